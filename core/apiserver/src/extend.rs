@@ -16,6 +16,7 @@ mod access;
 mod admission;
 mod catalog;
 mod context;
+mod decoded;
 mod extensions;
 mod handler;
 mod mask;
@@ -33,6 +34,7 @@ pub use admission::{Admission, Position, Reinvocation, Review};
 pub use async_trait::async_trait;
 pub(crate) use catalog::Catalog;
 pub use context::Context;
+pub(crate) use decoded::Decoded;
 pub(crate) use extensions::Extensions;
 pub use handler::{Handler, Input, Outcome};
 pub use luthier_object::{

@@ -120,6 +120,7 @@
 //! | threads for long work | half of the cores for each user | a queue, then 429 |
 //! | a discovery or OpenAPI document of an aggregated API | 5 s, 16 MiB | it is left out |
 //! | each cache of tokens, certificates and reviews | 16 MiB | the oldest are verified again |
+//! | decoded bodies of recent pods with `generateName` | 32, each 16 KiB as sent and 96 KiB decoded | the body is decoded again |
 //! | audit events not yet written | 32 MiB | events are dropped, and a health check fails |
 //! | one call of an admission hook | 10 s | 500 |
 //! | waiting for the store to reach a revision | 3 s | 504 |

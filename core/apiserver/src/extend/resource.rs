@@ -1,6 +1,6 @@
 //! A served kind with all of its behaviour.
 
-use super::{Context, FieldMask, Handler, Strategy};
+use super::{Context, Decoded, FieldMask, Handler, Strategy};
 use crate::{
     request::{Info, Policy, Write},
     storage::resource_of,
@@ -61,6 +61,9 @@ pub struct Resource {
     /// The time after its last write at which an object expires.
     pub(crate) ttl: Option<Duration>,
     pub(crate) redaction: Option<&'static Redaction>,
+    /// The recent creates of a kind that controllers make from templates. Its defaults must depend
+    /// on nothing but the body, and not on the name.
+    pub(crate) decoded: Option<Arc<Decoded>>,
 }
 
 /// A list or watch that returns only a part of each object, under a permission of its own.
@@ -168,6 +171,7 @@ impl Resource {
             has_default_name: false,
             ttl: None,
             redaction: None,
+            decoded: None,
             kind,
         }
     }
@@ -223,13 +227,10 @@ impl Resource {
 
     /// Returns the faults of an object. If there are none, the request gets its warnings.
     pub(crate) fn validate(&self, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
-        let mut errors = metadata::validate(
-            &self.kind,
-            write.subresource,
-            self.name_rule,
-            new,
-            write.old,
-        );
+        let mut errors = match write.old {
+            Some(old) if metadata::is_routine_update(new, old) => Vec::new(),
+            old => metadata::validate(&self.kind, write.subresource, self.name_rule, new, old),
+        };
         if let Ok(strategy) = self.strategy(write.subresource) {
             let own = strategy.validate(write, new);
             if !own.is_empty() && write.old.is_none() {

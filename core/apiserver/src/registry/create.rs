@@ -20,24 +20,50 @@ use luthier_object::{
 const MAX_NAME_ATTEMPTS: usize = 8;
 /// The maximum length of a generated name's prefix, so that the name fits a DNS label.
 const MAX_NAME_PREFIX_BYTES: usize = 58;
+const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
 
 impl Call {
     pub(super) async fn create(&self, body: Bytes) -> Result<Reply> {
         check_write_options(&self.request.query, "CreateOptions")?;
-        let mut new = decode(&self.request, &self.kind, body)?;
-        self.resource.set_defaults(&mut new);
+        let new = self.read_new(&body)?;
         self.create_object(new).await.map(Written::into_reply)
+    }
+
+    /// Returns the object of a body with its defaults and managedFields. For a request that repeats
+    /// a recent one, that is a copy with its own name and time.
+    fn read_new(&self, body: &Bytes) -> Result<Tree> {
+        let recent = self.resource.decoded.as_deref();
+        let recent = recent.filter(|_| self.subresource().is_empty());
+        if let Some(mut new) = recent.and_then(|recent| recent.get(&self.request, body)) {
+            if let Some(own) = new.path(&MANAGED_FIELDS).and_then(|all| new.first(all)) {
+                new.set(own, "time", &self.cx.time());
+            }
+            return Ok(new);
+        }
+
+        let mut new = decode(&self.request, &self.kind, body.clone())?;
+        self.resource.set_defaults(&mut new);
+        // The entries that a client sends have times of their own.
+        let is_template = new.path(&["metadata", "generateName"]).is_some()
+            && new.path(&MANAGED_FIELDS).is_none();
+        self.match_namespace(&mut new)?;
+        self.take_ownership(&mut new, None)?;
+        if let Some(recent) = recent.filter(|_| is_template && self.request.warnings().is_empty()) {
+            recent.insert(&self.request, body, &new);
+        }
+        Ok(new)
     }
 
     /// Creates an object that the server has built, and returns it as stored.
     pub(crate) async fn insert(&self, mut new: Tree) -> Result<Tree> {
         self.resource.normalize(&mut new)?;
+        self.match_namespace(&mut new)?;
+        self.take_ownership(&mut new, None)?;
         self.create_object(new).await.map(Written::into_tree)
     }
 
     async fn create_object(&self, mut new: Tree) -> Result<Written> {
-        self.match_namespace(&mut new)?;
-        self.mutate(&mut new, None).await?;
+        self.admit_mutations(&mut new, None).await?;
         let at = metadata(&mut new);
         let (mut name, prefix) = (text(&new, at, "name"), text(&new, at, "generateName"));
         if self.resource.has_default_name && name.is_empty() && prefix.is_empty() {

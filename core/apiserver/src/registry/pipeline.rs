@@ -22,6 +22,7 @@ use crate::{
     request::Operation,
     storage::{Claims, Commit, Committed, Encoded, Object, fill_required_times, key_of},
 };
+use http::HeaderName;
 use luthier_object::{
     limits::{self, MAX_NAME_BYTES},
     schema,
@@ -31,7 +32,7 @@ use luthier_object::{
 use std::sync::Arc;
 
 /// The header that fences a leader's write to its term: `NAMESPACE/LEASE;HOLDER;TRANSITIONS`.
-const LEADER: &str = "luthier-leader";
+static LEADER: HeaderName = HeaderName::from_static("luthier-leader");
 
 /// The effect that an accepted write has on the store.
 pub(super) enum Plan {
@@ -70,6 +71,12 @@ impl Written {
 impl Call {
     /// Runs the stages up to mutating admission on a decoded and defaulted object.
     pub(super) async fn mutate(&self, new: &mut Tree, old: Option<&Tree>) -> Result<()> {
+        self.take_ownership(new, old)?;
+        self.admit_mutations(new, old).await
+    }
+
+    /// Applies the field mask, and updates managedFields.
+    pub(super) fn take_ownership(&self, new: &mut Tree, old: Option<&Tree>) -> Result<()> {
         let name = name_of(old.unwrap_or(new));
         let review = self.review_of(&name, old);
         match old {
@@ -96,6 +103,13 @@ impl Call {
         if is_patch {
             deduplicate_owners(&self.request, new);
         }
+        Ok(())
+    }
+
+    /// Runs mutating admission, which cannot change what the request cannot.
+    pub(super) async fn admit_mutations(&self, new: &mut Tree, old: Option<&Tree>) -> Result<()> {
+        let name = name_of(old.unwrap_or(new));
+        let review = self.review_of(&name, old);
         admission::mutate(&self.cx, &review, Some(new)).await?;
         offload::stage().await;
         deduplicate_owners(&self.request, new);
@@ -152,7 +166,7 @@ impl Call {
             expected,
             new,
             claims,
-            fence: self.request.header(LEADER),
+            fence: self.request.header(&LEADER),
             ttl: self.resource.ttl,
         };
         self.cx.storage.commit(commit).await

@@ -67,6 +67,42 @@ pub(crate) fn validate(
     }
 }
 
+/// Returns whether an update adds no fault to the metadata, judging only by what most updates
+/// change. If not, [`validate`] decides.
+pub(crate) fn is_routine_update(new: &Tree, old: &Tree) -> bool {
+    let (Some(is), Some(was)) = (new.path(&["metadata"]), old.path(&["metadata"])) else {
+        return false;
+    };
+    let mut count = 0;
+    for (name, at) in new.fields(is) {
+        let before = old.get_hashed(was, new.key_hash(at), name);
+        count += usize::from(before.is_some());
+        let is_accepted = match name {
+            "managedFields" => true,
+            "generation" => new.i64(at).is_some_and(|generation| generation >= 0),
+            "resourceVersion" => new.str(at).is_some_and(|version| !version.is_empty()),
+            // Some kinds accept these faults only in a create.
+            "generateName" if !prefix_faults(&new.text(at, &[]), name::path_segment).is_empty() => {
+                false
+            }
+            "finalizers"
+                if new
+                    .items(at)
+                    .any(|item| !has_domain(&Field::at(new, item, ""))) =>
+            {
+                false
+            }
+            _ => before.is_some_and(|before| new.equal(at, old, before)),
+        };
+        if !is_accepted {
+            return false;
+        }
+    }
+    let mut errors = Errors::default();
+    managers(&Field::at(new, is, "metadata"), &mut errors);
+    errors.0.is_empty() && count == old.len(was) && new.get(is, "resourceVersion").is_some()
+}
+
 /// Returns whether Kubernetes reports this fault of a new object's metadata only if the kind's own
 /// validation passes, because that does not check it.
 pub(crate) fn is_checked_last(kind: &Kind, error: &FieldError) -> bool {
@@ -198,6 +234,10 @@ fn common(metadata: &Field<'_>, errors: &mut Errors) {
     labels(&metadata.get("labels"), errors);
     annotations(&metadata.get("annotations"), errors);
     owners(&metadata.get("ownerReferences"), errors);
+    managers(metadata, errors);
+}
+
+fn managers(metadata: &Field<'_>, errors: &mut Errors) {
     for entry in metadata.get("managedFields").items() {
         let (operation, format, manager) = (
             entry.get("operation"),
@@ -276,12 +316,51 @@ fn finalizers(metadata: &Field<'_>, errors: &mut Errors) {
     }
 }
 
+/// Returns whether a finalizer has a domain, or needs none.
+fn has_domain(finalizer: &Field<'_>) -> bool {
+    finalizer.text().contains('/') || finalizer.is_in(&STANDARD_FINALIZERS)
+}
+
 /// Rejects a finalizer that is not one of Kubernetes' own and has no domain.
 pub(crate) fn finalizer_domain(finalizer: &Field<'_>, errors: &mut Errors) {
-    if !finalizer.text().contains('/') && !finalizer.is_in(&STANDARD_FINALIZERS) {
+    if !has_domain(finalizer) {
         errors.invalid(
             finalizer,
             "name is neither a standard finalizer name nor is it fully qualified",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_is_routine_only_if_no_other_metadata_changes() {
+        let object = |fields: &str| {
+            Tree::parse(format!(r#"{{"metadata":{{"name":"a",{fields}}}}}"#).into()).unwrap()
+        };
+        let old = object(r#""uid":"u","resourceVersion":"1""#);
+        for (fields, is_routine) in [
+            (r#""resourceVersion":"1","uid":"u","generation":2"#, true),
+            (r#""resourceVersion":"1","uid":"u","generation":-1"#, false),
+            (r#""resourceVersion":"1","uid":"v""#, false),
+            (r#""resourceVersion":"1","generation":2"#, false),
+            (r#""resourceVersion":"","uid":"u""#, false),
+            (
+                r#""resourceVersion":"1","uid":"u","labels":{"!":""}"#,
+                false,
+            ),
+            (
+                r#""resourceVersion":"1","uid":"u","managedFields":[{}]"#,
+                false,
+            ),
+        ] {
+            assert_eq!(
+                is_routine_update(&object(fields), &old),
+                is_routine,
+                "{fields}"
+            );
+        }
     }
 }

@@ -5,7 +5,7 @@ use luthier_apiserver::ApiServer;
 use luthier_env::Env;
 use luthier_store::{MemoryStore, StoreExt};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 const NAMESPACE: &str = "/api/v1/namespaces/core-rules";
 const CONTAINER: &str = r#""containers":[{"name":"c","image":"i"}]"#;
@@ -185,5 +185,60 @@ async fn job_with_spec_before_metadata_gets_generated_labels_unless_it_has_its_o
         let labels = &made["metadata"]["labels"];
         assert_eq!(labels["a"], "b", "{made}");
         assert_eq!(labels["job-name"].as_str(), expected, "{made}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_create_has_its_own_name_time_manager_and_warnings() {
+    let api = simulated().await;
+    create_namespace(&api).await;
+    let create = async |query: &str, agent: &str, field: &str| {
+        let line = format!("POST {NAMESPACE}/pods{query}");
+        let body =
+            format!(r#"{{{field}"metadata":{{"generateName":"a-"}},"spec":{{{CONTAINER}}}}}"#);
+        send(&api, &line, &[("user-agent", agent)], body).await
+    };
+    let entry = |pod: &Value| pod["metadata"]["managedFields"][0].clone();
+
+    let first = json_of(&create("", "one", "").await);
+    api.server().env.sleep(Duration::from_secs(5)).await;
+    let second = json_of(&create("", "one", "").await);
+    assert_eq!(second["spec"], first["spec"]);
+    assert_ne!(second["metadata"]["name"], first["metadata"]["name"]);
+    assert_eq!(entry(&second)["fieldsV1"], entry(&first)["fieldsV1"]);
+    assert_ne!(entry(&second)["time"], entry(&first)["time"]);
+
+    for (query, agent, manager) in [("", "two", "two"), ("?fieldManager=three", "one", "three")] {
+        let pod = json_of(&create(query, agent, "").await);
+        assert_eq!(entry(&pod)["manager"], manager);
+    }
+    for _ in 0..2 {
+        let response = create("", "one", r#""unknown":1,"#).await;
+        assert!(response.headers().contains_key("warning"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_whose_bodies_differ_in_one_string_get_what_each_has_sent() {
+    let api = simulated().await;
+    create_namespace(&api).await;
+    let line = format!("POST {NAMESPACE}/pods?dryRun=All");
+    for (written, name, label) in [
+        ("a-1", "a-1", "x"),
+        ("a-2", "a-2", "x"),
+        ("a-2", "a-2", "y"),
+        // The label must not be taken for the name.
+        ("b-1", "b-1", "b-1"),
+        ("b-1", "b-1", "b-2"),
+        (r"\u0063-1", "c-1", "c-1"),
+        (r"\u0063-1", "c-1", "c-2"),
+    ] {
+        let metadata =
+            format!(r#""generateName":"a-","labels":{{"l":"{label}"}},"name":"{written}""#);
+        let body = format!(r#"{{"metadata":{{{metadata}}},"spec":{{{CONTAINER}}}}}"#);
+        let response = send(&api, &line, &[("content-type", "application/json")], body).await;
+        let pod = json_of(&response);
+        assert_eq!(pod["metadata"]["name"], name);
+        assert_eq!(pod["metadata"]["labels"]["l"], label);
     }
 }

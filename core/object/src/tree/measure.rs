@@ -112,6 +112,13 @@ impl Tree {
         self.nodes.len()
     }
 
+    /// Returns about how much memory a clone keeps allocated, replaced values included.
+    #[doc(hidden)]
+    pub fn heap_bytes(&self) -> usize {
+        let duplicates: usize = self.duplicates.iter().map(String::len).sum();
+        self.text.len() + self.added.len() + size_of_val(&self.nodes[..]) + duplicates
+    }
+
     /// Returns the bytes of text that edits have added.
     pub(crate) fn added_bytes(&self) -> usize {
         self.added.len()

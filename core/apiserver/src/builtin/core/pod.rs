@@ -93,6 +93,7 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
         );
     resource.printer = Printer::new(COLUMNS).with_conditions(summary::conditions);
     resource.redaction = Some(&network_view::REDACTION);
+    resource.decoded = Some(Arc::default());
     resource
 }
 
