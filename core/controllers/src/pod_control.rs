@@ -4,6 +4,7 @@ use crate::{
     controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
+    json,
     writer::{DeleteOptions, Kind, Writer},
 };
 use futures::{FutureExt, future::join_all};
@@ -224,7 +225,33 @@ impl PodControl {
         &self,
         env: &Env,
         parent: &Parent<'_, P>,
+        pods: Vec<Pod>,
+    ) -> (usize, Result<()>) {
+        self.create_encoded(env, parent, pods, &|pod| json::to_bytes(pod))
+            .await
+    }
+
+    /// Like [`create`](Self::create), for `count` copies of a pod. Its spec is encoded only once.
+    pub(crate) async fn create_replicas<P: Kind>(
+        &self,
+        env: &Env,
+        parent: &Parent<'_, P>,
+        mut pod: Pod,
+        count: usize,
+    ) -> Result<()> {
+        let spec = json::to_bytes(&pod.spec.take().unwrap_or_default());
+        let encode = |pod: &Pod| json::with_field(pod, "spec", &spec);
+        self.create_encoded(env, parent, vec![pod; count], &encode)
+            .await
+            .1
+    }
+
+    async fn create_encoded<P: Kind>(
+        &self,
+        env: &Env,
+        parent: &Parent<'_, P>,
         mut pods: Vec<Pod>,
+        encode: &(dyn Fn(&Pod) -> Vec<u8> + Sync),
     ) -> (usize, Result<()>) {
         if pods.is_empty() {
             return (0, Ok(()));
@@ -235,7 +262,8 @@ impl PodControl {
         while !rest.is_empty() && !stop {
             let (batch, later) = rest.split_at_mut(size.min(rest.len()));
             self.assign_names(env, parent.key, batch);
-            let results = join_all(batch.iter().map(|p| self.create_one(parent, p))).await;
+            let creations = batch.iter().map(|p| self.create_one(parent, p, encode(p)));
+            let results = join_all(creations).await;
             for (pod, result) in batch.iter().zip(results) {
                 match result {
                     Ok(version) => {
@@ -321,10 +349,15 @@ impl PodControl {
     }
 
     /// Creates a pod and returns its resourceVersion. An earlier attempt may have created it.
-    async fn create_one<P: Kind>(&self, parent: &Parent<'_, P>, pod: &Pod) -> Result<u64> {
+    async fn create_one<P: Kind>(
+        &self,
+        parent: &Parent<'_, P>,
+        pod: &Pod,
+        body: Vec<u8>,
+    ) -> Result<u64> {
         let conflict = match self
             .writer
-            .create_returning_version(pod, "its controller lacks a pod")
+            .create_encoded(pod, body, "its controller lacks a pod")
             .await
         {
             Ok(version) => return Ok(version),

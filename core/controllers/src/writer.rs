@@ -91,7 +91,8 @@ impl Writer {
 
     /// Creates `object` in the namespace that its metadata names.
     pub(crate) async fn create<K: Kind>(&self, object: &K, reason: &str) -> Result<K> {
-        self.post(object, reason).await?.object(object)
+        let body = json::to_bytes(object);
+        self.post(object, body, reason).await?.object(object)
     }
 
     /// Like [`create`](Self::create), but decodes only the resourceVersion of the response.
@@ -100,14 +101,25 @@ impl Writer {
         object: &K,
         reason: &str,
     ) -> Result<u64> {
-        self.post(object, reason).await?.version(object)
+        self.create_encoded(object, json::to_bytes(object), reason)
+            .await
     }
 
-    async fn post<K: Kind>(&self, object: &K, reason: &str) -> Result<Response> {
+    /// Creates the object in `body`, which has the name and namespace of `object`. Returns its
+    /// resourceVersion.
+    pub(crate) async fn create_encoded<K: Kind>(
+        &self,
+        object: &K,
+        body: Vec<u8>,
+        reason: &str,
+    ) -> Result<u64> {
+        self.post(object, body, reason).await?.version(object)
+    }
+
+    async fn post<K: Kind>(&self, object: &K, body: Vec<u8>, reason: &str) -> Result<Response> {
         let name = || subject(object);
         tracing::debug!(object = name(), reason, "creating");
 
-        let body = json::to_bytes(object);
         let request = requests::<K>(object.namespace().as_deref())
             .create(&post_params(), body)
             .map_err(|e| Error::api("create", name(), kube::Error::BuildRequest(e)))?;
