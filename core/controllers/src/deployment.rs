@@ -10,7 +10,7 @@ use crate::{
     conditions, controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
-    pacing::Pacing,
+    pacing::{MAX_LOAD_DELAY, Pacing},
     pod_status::is_terminal,
     progress::STATUS_INTERVAL,
     time::{now, requeue, until},
@@ -24,8 +24,8 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of, owned_by,
-    version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, controller_of, key_of,
+    owned_by, version_of,
 };
 use luthier_macros::async_impl;
 use plan::{Change, Plan, size};
@@ -63,7 +63,10 @@ impl ControlLoop for DeploymentController {
         // Recreate waits for old pods to end. The status of their ReplicaSet need not report that,
         // or may do so before the pod cache does.
         let (deployments, sets) = (self.deployments.clone(), self.sets.clone());
-        s.stream(self.pods.subscribe().map(move |change| {
+        let pods = self
+            .pods
+            .when(|old, new| is_terminal(new) || controller_of(old) != controller_of(new));
+        s.stream(pods.subscribe().map(move |change| {
             let ended = match change {
                 Delta::Delete(pod) => pod,
                 Delta::Upsert {
@@ -158,13 +161,13 @@ impl DeploymentController {
         if let Some(set) = &plan.create {
             match self
                 .writer
-                .create(set, "no ReplicaSet has the current template")
+                .create_returning_version(set, "no ReplicaSet has the current template")
                 .await
             {
-                Ok(created) => {
-                    self.expectations.0.record_write(key, version_of(&created));
-                    if size(&created) > 0 {
-                        self.record_scaling_event(d, &created, 0, size(&created));
+                Ok(version) => {
+                    self.expectations.0.record_write(key, version);
+                    if size(set) > 0 {
+                        self.record_scaling_event(d, set, 0, size(set));
                     }
                 }
                 Err(e) => {
@@ -205,11 +208,16 @@ impl DeploymentController {
         if !renumbered && d.status.as_ref() == Some(&plan.status) {
             return Ok(None);
         }
-        if !renumbered
-            && !status::is_urgent(d, &plan.status)
-            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
-        {
-            return Ok(Some(wait));
+
+        let mut wait = None;
+        if !renumbered && !status::is_urgent(d, &plan.status) {
+            wait = self.pacing.write_delay(cx, key, STATUS_INTERVAL);
+        }
+        if (!renumbered || has.is_none()) && status::is_interim(d, &plan.status) {
+            wait = wait.max(self.pacing.load_delay(cx, key, MAX_LOAD_DELAY));
+        }
+        if wait.is_some() {
+            return Ok(wait);
         }
 
         let write = |live: &mut Deployment| {

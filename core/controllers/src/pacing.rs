@@ -4,6 +4,9 @@
 //! proportion to the visits lets changes accumulate, and keeps the total near linear. Kubernetes
 //! uses fixed delays, such as the Job controller's `SyncJobBatchPeriod`, which also slow down small
 //! objects.
+//!
+//! A controller that writes many objects is busy. It then holds back the states that it expects to
+//! replace soon, most of which are never written.
 
 use crate::{sync::lock, time::debounce};
 use luthier_core::Ctx;
@@ -20,11 +23,23 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// makes progress is therefore not held back.
 const VISITS_PER_WRITE: usize = 200;
 
+/// The time for which a write counts as load. A controller can write five objects a second without
+/// ever being busy.
+const LOAD_PER_WRITE: Duration = Duration::from_millis(200);
+/// The load above which a controller is busy: a burst of 50 writes.
+const QUIET_LOAD: Duration = Duration::from_secs(10);
+/// The longest time for which a busy controller holds back a write.
+pub(crate) const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
+
 /// The recent work of one controller, by queue key.
 ///
 /// The retry of a failed reconcile is never delayed, because a requeue would reset its backoff.
 #[derive(Debug)]
-pub(crate) struct Pacing<K = ObjectKey>(Mutex<BTreeMap<K, Record>>);
+pub(crate) struct Pacing<K = ObjectKey> {
+    records: Mutex<BTreeMap<K, Record>>,
+    /// The time at which the writes of all keys no longer count as load.
+    unloaded_at: Mutex<MonotonicTime>,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Record {
@@ -34,18 +49,23 @@ struct Record {
     /// The end of the pauses for all reconciles.
     idle_at: MonotonicTime,
     written_at: Option<MonotonicTime>,
+    /// The time at which the next write was first held back because of the load.
+    held_since: Option<MonotonicTime>,
 }
 
 impl<K> Default for Pacing<K> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self {
+            records: Mutex::default(),
+            unloaded_at: Mutex::default(),
+        }
     }
 }
 
 impl<K: Ord + Clone> Pacing<K> {
     /// Returns the time after which to requeue `key`, if it must not be reconciled now.
     pub(crate) async fn pause(&self, cx: &Ctx, key: &K) -> Option<Duration> {
-        let resume_at = lock(&self.0).get(key)?.resume_at;
+        let resume_at = lock(&self.records).get(key)?.resume_at;
         if cx.attempt > 0 || resume_at - cx.env.now() < MIN_PAUSE {
             return None;
         }
@@ -61,7 +81,7 @@ impl<K: Ord + Clone> Pacing<K> {
         let pause = PAUSE_PER_VISIT.saturating_mul(unpaid.try_into().unwrap_or(u32::MAX));
         let now = cx.env.now();
 
-        let mut records = lock(&self.0);
+        let mut records = lock(&self.records);
         let record = records.entry(key.clone()).or_default();
         // Retries do not wait, and must not add up to a long pause afterwards.
         record.resume_at = record.idle_at.clamp(now, now + MAX_PAUSE);
@@ -70,17 +90,47 @@ impl<K: Ord + Clone> Pacing<K> {
 
     /// Returns the time until `interval` has passed since the last write of `key`, if any.
     pub(crate) fn write_delay(&self, cx: &Ctx, key: &K, interval: Duration) -> Option<Duration> {
-        let wait = (lock(&self.0).get(key)?.written_at? + interval) - cx.env.now();
+        let wait = (lock(&self.records).get(key)?.written_at? + interval) - cx.env.now();
         (cx.attempt == 0 && !wait.is_zero()).then_some(wait)
     }
 
-    /// Records a write for [`write_delay`](Self::write_delay).
+    /// Returns the time for which to hold back a write of `key` because the controller is busy.
+    /// The delays of one write add up to at most `limit`.
+    pub(crate) fn load_delay(&self, cx: &Ctx, key: &K, limit: Duration) -> Option<Duration> {
+        let now = cx.env.now();
+        let excess = (*lock(&self.unloaded_at) - now).saturating_sub(QUIET_LOAD);
+        if cx.attempt > 0 || excess.is_zero() {
+            return None;
+        }
+
+        let mut records = lock(&self.records);
+        let record = records.entry(key.clone()).or_default();
+        let wait = (*record.held_since.get_or_insert(now) + excess.min(limit)) - now;
+        (!wait.is_zero()).then_some(wait)
+    }
+
+    /// Ends a [`load_delay`](Self::load_delay) that may not be followed by a write.
+    pub(crate) fn end_load_delay(&self, key: &K) {
+        if let Some(record) = lock(&self.records).get_mut(key) {
+            record.held_since = None;
+        }
+    }
+
+    /// Records a write for [`write_delay`](Self::write_delay) and [`load_delay`](Self::load_delay).
     pub(crate) fn record_write(&self, cx: &Ctx, key: &K) {
-        lock(&self.0).entry(key.clone()).or_default().written_at = Some(cx.env.now());
+        let now = cx.env.now();
+        let mut records = lock(&self.records);
+        let record = records.entry(key.clone()).or_default();
+        record.written_at = Some(now);
+        record.held_since = None;
+
+        let mut unloaded_at = lock(&self.unloaded_at);
+        let latest = now + QUIET_LOAD + MAX_LOAD_DELAY;
+        *unloaded_at = latest.min(now.max(*unloaded_at) + LOAD_PER_WRITE);
     }
 
     /// Drops the record of a key whose object was deleted.
     pub(crate) fn forget(&self, key: &K) {
-        lock(&self.0).remove(key);
+        lock(&self.records).remove(key);
     }
 }

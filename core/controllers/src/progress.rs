@@ -30,6 +30,15 @@ impl Progress {
             || milestones.iter().all(|reached| *reached)
     }
 
+    /// Returns whether a busy controller may hold back the change from `old`: no pod was lost, and
+    /// some have yet to become ready or to go.
+    pub(crate) fn is_interim_after(&self, old: &Self) -> bool {
+        let [_, all_ready, ..] = self.milestones();
+        self.ready >= old.ready
+            && self.available >= old.available
+            && !(all_ready && self.is_urgent_after(old))
+    }
+
     fn milestones(&self) -> [bool; 4] {
         let created = self.replicas == self.desired && self.updated == self.desired;
         [
@@ -71,6 +80,22 @@ mod tests {
         ] {
             let actual = progress(new).is_urgent_after(&progress(old));
             assert_eq!(actual, is_urgent, "{old:?} to {new:?}");
+        }
+    }
+
+    #[test]
+    fn neither_a_loss_nor_a_final_state_is_interim() {
+        for (old, new, is_interim) in [
+            ([0, 0, 0, 0], [9, 0, 0, 0], true),
+            ([9, 0, 0, 0], [9, 8, 8, 0], true),
+            ([9, 9, 9, 3], [9, 9, 9, 1], true),
+            ([9, 8, 0, 0], [9, 9, 0, 0], false),
+            ([9, 9, 8, 0], [9, 9, 9, 0], false),
+            ([9, 5, 5, 0], [9, 4, 4, 0], false),
+            ([9, 9, 9, 1], [9, 9, 9, 0], false),
+        ] {
+            let actual = progress(new).is_interim_after(&progress(old));
+            assert_eq!(actual, is_interim, "{old:?} to {new:?}");
         }
     }
 

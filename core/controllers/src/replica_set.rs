@@ -7,7 +7,7 @@ use crate::{
     conditions, controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    pacing::Pacing,
+    pacing::{MAX_LOAD_DELAY, Pacing},
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::{is_active, is_terminating, replica_changed},
     progress::{Progress, STATUS_INTERVAL},
@@ -138,8 +138,9 @@ impl<K: Replicated> ReplicaSetController<K> {
             return Ok(());
         };
         let pod = template::pod(template, &key.namespace, &key.name, parent.owner.clone());
-        let missing = vec![pod; difference];
-        self.pods.create(&cx.env, parent, missing).await.1
+        self.pods
+            .create_replicas(&cx.env, parent, pod, difference)
+            .await
     }
 
     /// Writes the status, unless it is up to date or can wait. Returns the time for which it waits.
@@ -155,8 +156,7 @@ impl<K: Replicated> ReplicaSetController<K> {
             return Ok(None);
         }
         if object.has_failure() == failure.is_some()
-            && let Some(interval) = self.status_interval(object, counts)
-            && let Some(wait) = self.pacing.write_delay(cx, key, interval)
+            && let Some(wait) = self.status_delay(cx, key, object, counts)
         {
             debounce(cx).await;
             return Ok(Some(wait));
@@ -172,8 +172,14 @@ impl<K: Replicated> ReplicaSetController<K> {
         Ok(None)
     }
 
-    /// Returns the time that must pass after the last write before `counts` are written, if any.
-    fn status_interval(&self, set: &K, counts: &Counts) -> Option<Duration> {
+    /// Returns the time that must pass before `counts` are written, if any.
+    fn status_delay(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        set: &K,
+        counts: &Counts,
+    ) -> Option<Duration> {
         let old = set.progress();
         let new = Progress {
             observed_generation: set.meta().generation,
@@ -184,17 +190,23 @@ impl<K: Replicated> ReplicaSetController<K> {
             available: counts.available,
             leaving: counts.terminating,
         };
-        if new.is_urgent_after(&old) {
-            return None;
-        }
+        let is_urgent = new.is_urgent_after(&old);
+        let paced = |interval| {
+            self.pacing
+                .write_delay(cx, key, interval)
+                .filter(|_| !is_urgent)
+        };
 
         let is_other = |other: &Arc<K>| other.meta().uid != set.meta().uid && other.replicas() > 0;
-        if new.available == old.available || !self.siblings(set).iter().any(is_other) {
-            return Some(STATUS_INTERVAL);
+        if new.available != old.available && self.siblings(set).iter().any(is_other) {
+            // A rollout that counted on a lost pod would take too many others down.
+            return paced(ROLLOUT_STATUS_INTERVAL).filter(|_| new.available > old.available);
         }
 
-        // A rollout that counted on a lost pod would take too many others down.
-        (new.available > old.available).then_some(ROLLOUT_STATUS_INTERVAL)
+        if !new.is_interim_after(&old) {
+            return paced(STATUS_INTERVAL);
+        }
+        paced(STATUS_INTERVAL).max(self.pacing.load_delay(cx, key, MAX_LOAD_DELAY))
     }
 }
 

@@ -122,7 +122,31 @@ pub(crate) fn is_urgent(d: &Deployment, new: &DeploymentStatus) -> bool {
         return true;
     };
 
-    let progress = |status: &DeploymentStatus| Progress {
+    progress(d, new).is_urgent_after(&progress(d, old))
+        || condition_states(new) != condition_states(old)
+}
+
+/// Returns whether a busy controller may hold back `new`.
+///
+/// That excludes the start of any rollout but the first: its deadline depends on a condition that
+/// only the reconcile which creates the ReplicaSet sets.
+pub(crate) fn is_interim(d: &Deployment, new: &DeploymentStatus) -> bool {
+    let Some(old) = d
+        .status
+        .as_ref()
+        .filter(|s| s.observed_generation.is_some())
+    else {
+        let all = new.conditions.as_deref().unwrap_or_default();
+        return !conditions::is_true(all, AVAILABLE) && !conditions::is_true(all, FAILURE);
+    };
+
+    old.observed_generation == new.observed_generation
+        && progress(d, new).is_interim_after(&progress(d, old))
+        && condition_states(new) == condition_states(old)
+}
+
+fn progress(d: &Deployment, status: &DeploymentStatus) -> Progress {
+    Progress {
         observed_generation: status.observed_generation,
         desired: Limits::of(d).replicas,
         replicas: status.replicas.unwrap_or(0),
@@ -130,8 +154,7 @@ pub(crate) fn is_urgent(d: &Deployment, new: &DeploymentStatus) -> bool {
         ready: status.ready_replicas.unwrap_or(0),
         available: status.available_replicas.unwrap_or(0),
         leaving: status.terminating_replicas.unwrap_or(0),
-    };
-    progress(new).is_urgent_after(&progress(old)) || condition_states(new) != condition_states(old)
+    }
 }
 
 /// Returns the type, status and reason of each condition. The reasons of a rollout that is under

@@ -23,6 +23,8 @@ use std::{
 
 /// The least time between a write and the next one that is not urgent.
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time for which a busy controller holds back such a write.
+const BUSY_BATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The cost of building and comparing one endpoint, in the visits that [`Pacing`] counts.
 const VISITS_PER_ENDPOINT: usize = 5;
 
@@ -49,24 +51,38 @@ impl Batching {
             vec![key]
         });
 
-        // Traffic must leave a pod that fails or terminates without delay.
         let has_ready = self.has_ready.clone();
         let all = services.clone();
-        let mark_urgent = move |delta: &Delta<Pod>| {
-            if let Delta::Upsert { old: Some(old), .. } | Delta::Delete(old) = delta
-                && gets_traffic(old)
-            {
-                for key in services_of(old, &all) {
-                    lock(&has_ready).remove(&key);
+        let to_keys = move |delta: Delta<Pod>| {
+            let (old, new) = match &delta {
+                Delta::Upsert { old, new } => (old.as_deref(), Some(&**new)),
+                Delta::Delete(old) => (Some(&**old), None),
+                _ => return Delta::Synced,
+            };
+
+            let old = old.filter(|old| backends::is_backend(old));
+            let mut keys = old.map(|old| services_of(old, &all)).unwrap_or_default();
+            // Traffic must leave a pod that fails or terminates without delay.
+            if old.is_some_and(gets_traffic) {
+                for key in &keys {
+                    lock(&has_ready).remove(key);
                 }
+            }
+
+            if let Some(new) = new
+                && old.is_none_or(|old| old.metadata.labels != new.metadata.labels)
+            {
+                keys.extend(services_of(new, &all));
+            }
+            Delta::Upsert {
+                old: None,
+                new: Arc::new(keys),
             }
         };
 
+        // Unlike a plain stream, deltas delay the loop until the pods are cached.
         let changes = pods.when(endpoint_changed).subscribe();
-        let all = services.clone();
-        sources.deltas(changes.inspect(mark_urgent).boxed(), move |pod| {
-            services_of(pod, &all)
-        });
+        sources.deltas(changes.map(to_keys).boxed(), Vec::clone);
     }
 
     /// Returns the pods to publish now, or the time for which to wait for further changes.
@@ -81,13 +97,21 @@ impl Batching {
         let has_ready = selected.iter().any(|pod| gets_traffic(pod));
         let is_changing = |pod: &Arc<Pod>| phase(pod) == "Pending" || is_terminating(pod);
 
-        let can_wait =
-            lock(&self.has_ready).get(key) == Some(&has_ready) && selected.iter().any(is_changing);
-        if can_wait && let Some(wait) = self.pacing.write_delay(cx, key, BATCH_INTERVAL) {
+        let had_ready = lock(&self.has_ready).get(key).copied();
+        let wait = if had_ready.is_none_or(|had_ready| had_ready && !has_ready) {
+            None
+        } else if had_ready == Some(has_ready) && selected.iter().any(is_changing) {
+            let paced = self.pacing.write_delay(cx, key, BATCH_INTERVAL);
+            paced.max(self.pacing.load_delay(cx, key, BUSY_BATCH_INTERVAL))
+        } else {
+            self.pacing.load_delay(cx, key, BATCH_INTERVAL)
+        };
+        if let Some(wait) = wait {
             self.pacing.record_work(cx, key, selected.len(), 0);
             return ControlFlow::Break(wait);
         }
 
+        self.pacing.end_load_delay(key);
         lock(&self.has_ready).insert(key.clone(), has_ready);
         let visits = selected.len() * VISITS_PER_ENDPOINT;
         self.pacing.record_work(cx, key, visits, 0);

@@ -146,6 +146,69 @@ async fn counts_of_starting_pods_are_coalesced_and_the_final_state_is_written_at
 }
 
 #[tokio::test(start_paused = true)]
+async fn busy_controllers_skip_interim_statuses_and_write_final_ones_at_once() {
+    let cluster = start(&["deployment", "replicaset"]).await;
+    let deployments = format!("{APPS}/deployments");
+    for number in 0..80 {
+        let empty = workload(&format!("empty-{number}"), json!({ "replicas": 0 }));
+        cluster.create(&deployments, empty).await;
+    }
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+
+    for name in ["quick", "stuck"] {
+        let spec = json!({ "replicas": 2, "template": { "spec": { "nodeName": "idle" } } });
+        cluster.create(&deployments, workload(name, spec)).await;
+    }
+    sleep_millis(&cluster, 100).await;
+    let pods = cluster.items(PODS).await;
+    let quick = pods.iter().map(name_of).filter(|n| n.starts_with("quick"));
+    for (number, name) in quick.enumerate() {
+        run_pod(&cluster, name, number, true).await;
+        sleep_millis(&cluster, 50).await;
+    }
+
+    let quick = cluster.get(&deployments, "quick").await;
+    assert_eq!(quick["status"]["availableReplicas"], 2);
+    assert_eq!(writes(&cluster, &["/replicasets/", "/status"]), 1);
+    assert_eq!(writes(&cluster, &["/deployments/", "/status"]), 1);
+
+    cluster.sleep(20).await;
+    let stuck = cluster.get(&deployments, "stuck").await;
+    assert_eq!(stuck["status"]["replicas"], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_controller_batches_new_endpoints_and_withdraws_a_failed_one_at_once() {
+    let cluster = start(&["replicaset", "endpointslice"]).await;
+    let spec = json!({ "replicas": 3, "template": { "spec": { "nodeName": "idle" } } });
+    let sets = format!("{APPS}/replicasets");
+    cluster.create(&sets, workload("web", spec)).await;
+    cluster.create(SERVICES, service("web")).await;
+    cluster.sleep(1).await;
+    for number in 0..70 {
+        cluster
+            .create(SERVICES, service(&format!("s{number}")))
+            .await;
+    }
+    cluster.sleep(1).await;
+    forget_requests(&cluster);
+
+    let pods = cluster.items(PODS).await;
+    for (number, pod) in pods.iter().enumerate() {
+        run_pod(&cluster, name_of(pod), number, true).await;
+        sleep_millis(&cluster, 20).await;
+    }
+    sleep_millis(&cluster, 500).await;
+    assert_eq!(ready_endpoints(&cluster).await, 3);
+    assert_eq!(writes(&cluster, &["/endpointslices/"]), 1);
+
+    run_pod(&cluster, name_of(&pods[0]), 0, false).await;
+    sleep_millis(&cluster, 5).await;
+    assert_eq!(ready_endpoints(&cluster).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn endpoint_that_fails_is_withdrawn_at_once_while_other_pods_are_starting() {
     let cluster = start(&["replicaset", "endpointslice"]).await;
     let spec = json!({ "replicas": 3, "template": { "spec": { "nodeName": "idle" } } });
