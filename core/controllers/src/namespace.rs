@@ -24,7 +24,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects, ObjectsExt};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
@@ -87,7 +87,8 @@ impl ControlLoop for NamespaceController {
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         s.objects(&self.namespaces);
         let namespaces = self.namespaces.clone();
-        s.watch(&*self.pods, move |pod: &Pod| {
+        // A pass waits for pods to be gone, whatever their status.
+        s.watch(&*self.pods.when(|_, _| false), move |pod: &Pod| {
             let key = ObjectKey::new("", pod.namespace().unwrap_or_default());
             let terminating = namespaces
                 .get(&key)

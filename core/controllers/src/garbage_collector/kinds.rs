@@ -14,7 +14,10 @@ use luthier_env::{Cancel, MonotonicTime};
 use luthier_kube::{Informers, ObjectKey};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+    sync::{
+        Arc, PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 
 /// The deletion of a dependent enqueues a waiting owner only if it has no more than these left. One
@@ -32,6 +35,8 @@ pub(super) struct Kind {
     pub(super) watched_since: MonotonicTime,
     /// Stops the kind's event stream when cancelled.
     pub(super) stop: Cancel,
+    /// Whether an event has delivered an object that has an owner. Most kinds have none.
+    has_owned: AtomicBool,
 }
 
 impl Kind {
@@ -161,6 +166,7 @@ impl Kinds {
                 objects: is_collected(served).then(|| caches::of(informers, &served.resource)),
                 watched_since: now,
                 stop: Cancel::new(),
+                has_owned: AtomicBool::new(false),
             });
             table.next_number += 1;
             table.by_number.insert(kind.number, kind.clone());
@@ -195,8 +201,12 @@ impl Kinds {
 
     /// Returns the cached objects that have this UID among their owners, with their keys.
     pub(super) fn dependents(&self, uid: &str) -> Vec<(Key, Object)> {
+        self.dependents_among(uid, |_| true)
+    }
+
+    fn dependents_among(&self, uid: &str, is_searched: fn(&Kind) -> bool) -> Vec<(Key, Object)> {
         let mut found = vec![];
-        for kind in self.table().by_number.values() {
+        for kind in self.table().by_number.values().filter(|k| is_searched(k)) {
             for object in kind.objects.iter().flat_map(|o| o.by_index("owner", uid)) {
                 let served = kind.served.clone();
                 let key = Key::Object(kind.number, object.key());
@@ -235,6 +245,10 @@ impl Kinds {
         };
 
         let new = object.metadata();
+        if new.owner_references.is_some() {
+            kind.has_owned.store(true, SeqCst);
+        }
+
         let mut keys = vec![];
         if !old.is_some_and(|old| has_same_gc_fields(old, new)) && self.needs_attention(new) {
             keys.push(Key::Object(kind.number, object.key()));
@@ -282,7 +296,8 @@ impl Kinds {
     fn removed(&self, kind: &Kind, old: &ObjectMeta) -> Vec<Key> {
         let uid = old.uid.as_deref().unwrap_or_default();
         let mut keys = self.waiting_owners(old);
-        for (key, dependent) in self.dependents(uid) {
+        // A dependent of another kind has yet to be delivered, and will then lack its owner.
+        for (key, dependent) in self.dependents_among(uid, |k| k.has_owned.load(SeqCst)) {
             let namespace = &dependent.meta().namespace;
             let in_scope = old.namespace.is_none() || old.namespace == *namespace;
             for r in dependent.owners().iter().filter(|r| r.uid == uid) {
@@ -311,9 +326,20 @@ impl Kinds {
         let kinds: Vec<_> = self.table().by_number.values().cloned().collect();
         let (mut keys, mut unresolved) = (vec![], vec![]);
         for kind in kinds {
+            // The last object whose owners are all cached. Its siblings usually follow it.
+            let mut settled: Option<Arc<dyn Metadata>> = None;
             for object in kind.objects.iter().flat_map(|o| o.list()) {
                 let meta = object.metadata();
                 let mut suspect = is_deleting_dependents(meta) || is_orphaning(meta);
+                let is_sibling = |other: &Arc<dyn Metadata>| {
+                    other.metadata().owner_references == meta.owner_references
+                        && other.metadata().namespace == meta.namespace
+                };
+                if !suspect && settled.as_ref().is_some_and(is_sibling) {
+                    continue;
+                }
+
+                let unresolved_before = unresolved.len();
                 let references = meta.owner_references.iter().flatten();
                 for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
                     let Some(owner) = self.resolve(r) else {
@@ -327,6 +353,9 @@ impl Kinds {
                 }
                 if suspect {
                     keys.push(Key::Object(kind.number, object.key()));
+                } else if meta.deletion_timestamp.is_none() && unresolved.len() == unresolved_before
+                {
+                    settled = Some(object);
                 }
             }
         }

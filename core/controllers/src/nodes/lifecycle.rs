@@ -27,7 +27,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::MonotonicTime;
-use luthier_kube::{Informers, ObjectKey, Objects, Recorder};
+use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
@@ -95,7 +95,8 @@ impl ControlLoop for NodeLifecycleController {
             vec![Key::Node(lease.name_any())]
         });
         let nodes = self.nodes.clone();
-        s.watch(&*self.pods, move |pod: &Pod| {
+        let pods = self.pods.when(|old, new| is_ready(old) || is_ready(new));
+        s.watch(&*pods, move |pod: &Pod| {
             let name = pod_status::node(pod).filter(|_| is_ready(pod));
             let node = name.and_then(|name| nodes.get(&ObjectKey::new("", name)));
             let unknown = node.filter(|node| readiness(node) == Some("Unknown"));

@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::MonotonicTime;
-use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, key_of};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
@@ -69,7 +69,7 @@ impl ControlLoop for PodGcController {
         s.once(Key::Over);
 
         // Before the nodes are cached, every pod would seem to be on a missing one.
-        let pods = self.pods.clone();
+        let pods = self.pods.when(|old, new| node(old) != node(new));
         let changes = stream::once(self.nodes.ready()).flat_map(move |()| pods.subscribe());
         let nodes = self.nodes.clone();
         s.deltas(changes.boxed(), move |p: &Pod| {
