@@ -1,7 +1,8 @@
 //! String interning for pods.
 
 use crate::{PodInfo, Requirement};
-use std::{collections::BTreeSet, sync::Arc};
+use luthier_env::HashSet;
+use std::sync::Arc;
 
 /// A string interner that lets pods share equal namespaces, labels, annotations, images, selectors,
 /// tolerations and node names.
@@ -21,7 +22,7 @@ use std::{collections::BTreeSet, sync::Arc};
 /// ```
 #[derive(Debug, Default)]
 pub struct Interner {
-    strings: BTreeSet<Arc<str>>,
+    strings: HashSet<Arc<str>>,
     /// The number of strings left by the last sweep.
     survivors: usize,
 }

@@ -8,6 +8,7 @@ mod domains;
 mod domains_by_count;
 mod dynamic_resources;
 mod image_locality;
+mod label_counts;
 mod matching_pods;
 mod node_affinity;
 mod node_name;

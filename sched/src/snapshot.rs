@@ -350,7 +350,8 @@ impl Snapshot {
     }
 
     fn take(&mut self, pod: &PodUid, node: NodeId) -> Option<Arc<PodInfo>> {
-        let at = self.pods(node).iter().position(|p| p.uid == *pod)?;
+        // Pods change most while they are new, and those are last.
+        let at = self.pods(node).iter().rposition(|p| p.uid == *pod)?;
         let version = self.history.version();
         let s = &mut self.state;
         Arc::make_mut(&mut s.pods_versions)[node.index()] = version;

@@ -3,6 +3,7 @@
 use super::{
     domains::{DomainCache, Domains},
     domains_by_count::DomainsByCount,
+    label_counts::LabelCounts,
 };
 use crate::{
     Change, NodeId, NodeInfo, NodeSelector, NodeSet, PodInfo, PodSelector, Snapshot,
@@ -18,6 +19,7 @@ pub(super) struct SpreadCounts {
     changes: Vec<Change>,
     topology: DomainCache,
     groups: Lru<Group, 64>,
+    labels: LabelCounts,
 }
 
 /// The pods of one namespace that match a selector.
@@ -41,8 +43,6 @@ pub(super) struct DomainCounts {
     eligible_nodes: NodeSet,
     /// The number of matching pods in each domain.
     pub(super) pods_by_domain: Vec<i64>,
-    /// For each domain, whether it has an eligible node.
-    eligible_domains: Vec<bool>,
     /// Built on first use and maintained from then on.
     by_count: Option<DomainsByCount>,
 }
@@ -88,13 +88,10 @@ impl DomainCounts {
     pub(super) fn by_count(&mut self) -> &DomainsByCount {
         self.by_count.get_or_insert_with(|| {
             let mut by_count = DomainsByCount::default();
-            for (domain, (pods, eligible)) in self
-                .pods_by_domain
-                .iter()
-                .zip(&self.eligible_domains)
-                .enumerate()
-            {
-                by_count.insert(&self.domains, domain, *pods, *eligible);
+            for (domain, pods) in self.pods_by_domain.iter().enumerate() {
+                let nodes = self.domains.nodes(domain);
+                let is_eligible = nodes.iter().any(|node| self.eligible_nodes.contains(*node));
+                by_count.insert(&self.domains, domain, *pods, is_eligible);
             }
             by_count
         })
@@ -113,6 +110,7 @@ impl SpreadCounts {
                     Change::Left(pod, node) => (pod, node, -1),
                     _ => continue,
                 };
+                self.labels.add(&pod, pods);
                 let labels = LabelBloom::of(&pod);
                 let contains = |g: &&mut Group| labels.may_contain(g.labels) && g.contains(&pod);
                 for group in self.groups.iter_mut().filter(contains) {
@@ -121,6 +119,7 @@ impl SpreadCounts {
             }
         } else {
             self.groups.clear();
+            self.labels = LabelCounts::default();
         }
         self.changes = changes;
         self.synced_to = Some(cluster.version());
@@ -144,8 +143,10 @@ impl SpreadCounts {
                 by_node: vec![0; cluster.slots()],
                 domain_counts: Lru::default(),
             };
-            for (other, node) in cluster.pods_that_may_have(group.labels) {
-                group.by_node[node.index()] += i64::from(group.contains(other));
+            if self.labels.may_match(&pod.namespace, pods, cluster) {
+                for (other, node) in cluster.pods_that_may_have(group.labels) {
+                    group.by_node[node.index()] += i64::from(group.contains(other));
+                }
             }
             group
         });
@@ -199,12 +200,13 @@ fn count_by_domain(
         eligible_nodes = eligible_nodes.iter().filter(fits).collect();
     }
     let domains = topology.for_key(cluster, &key.topology);
-    let (mut pods_by_domain, mut eligible_domains) =
-        (vec![0; domains.count()], vec![false; domains.count()]);
-    for node in eligible_nodes.iter() {
-        if let Some(domain) = domains.of(node) {
-            pods_by_domain[domain] += by_node[node.index()];
-            eligible_domains[domain] = true;
+    let mut pods_by_domain = vec![0; domains.count()];
+    for (node, pods) in (0..).map(NodeId).zip(by_node) {
+        if *pods != 0
+            && eligible_nodes.contains(node)
+            && let Some(domain) = domains.of(node)
+        {
+            pods_by_domain[domain] += pods;
         }
     }
     DomainCounts {
@@ -213,7 +215,6 @@ fn count_by_domain(
         domains,
         eligible_nodes,
         pods_by_domain,
-        eligible_domains,
         by_count: None,
     }
 }
