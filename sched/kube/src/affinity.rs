@@ -136,5 +136,5 @@ pub(crate) fn with_pod_constraints(mut info: PodInfo, pod: &Pod, spec: &PodSpec)
     for constraint in spec.topology_spread_constraints.iter().flatten() {
         info = info.with_spread(spread(constraint, pod));
     }
-    info.with_terminating(pod.metadata.deletion_timestamp.is_some())
+    info
 }

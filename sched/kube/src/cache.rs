@@ -3,7 +3,7 @@ use crate::{
     action::Action,
     affinity::budget,
     dispatcher::{Dispatcher, Progress},
-    pod::scheduler_name,
+    pod::{scheduler_name, updated_info},
     pod_info,
 };
 use cycle::Cycle;
@@ -244,25 +244,30 @@ impl SchedulerCache {
                 if let Some(old) = old.take_if(|old| old.metadata.uid != new.metadata.uid) {
                     self.forget_pod(now, &uid(&old));
                 }
-                let status = old.as_ref().and_then(|old| old.status.as_ref());
-                self.upsert(
-                    now,
-                    &new,
-                    status.and_then(|s| s.nominated_node_name.as_deref()),
-                );
+                self.upsert(now, &new, old.as_deref());
             }
             Delta::Delete(old) => self.forget_pod(now, &uid(&old)),
             _ => self.mark_synced("pods"),
         }
     }
 
-    /// Adds or updates a pod. `nominated` is its nominated node before this change.
-    fn upsert(&mut self, now: MonotonicTime, pod: &Pod, nominated: Option<&str>) {
+    /// Converts a pod. The update of a bound pod usually leaves most of the result as it is.
+    fn convert(&mut self, pod: &Pod, old: Option<&Pod>) -> Arc<PodInfo> {
+        let updated = old.and_then(|old| {
+            let bound = self.placed.get(&uid(old)).filter(|p| p.assumed.is_none())?;
+            updated_info(&bound.pod, old, pod)
+        });
+        updated.map_or_else(|| self.interner.pod(&pod_info(pod)), Arc::new)
+    }
+
+    /// Adds a pod, or updates it from `old`.
+    fn upsert(&mut self, now: MonotonicTime, pod: &Pod, old: Option<&Pod>) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-        let info = self.interner.pod(&pod_info(pod));
         if matches!(phase, Some("Succeeded" | "Failed")) {
-            return self.forget_pod(now, &info.uid);
+            return self.forget_pod(now, &uid(pod));
         }
+
+        let info = self.convert(pod, old);
         let ours = self.scheduler.assign(&info.uid, scheduler_name(pod));
         if info.node_name.is_none() && (!ours || pod.metadata.deletion_timestamp.is_some()) {
             return self.forget_pod(now, &info.uid);
@@ -280,6 +285,7 @@ impl SchedulerCache {
         }
         // Follows the API's nomination only when it changes, because it may lag behind local
         // decisions.
+        let nominated = old.and_then(|old| old.status.as_ref()?.nominated_node_name.as_deref());
         if info.nominated.as_deref() != nominated && !self.placed.contains_key(&info.uid) {
             let kept = self.cluster.nomination(&info.uid);
             if let Some(node) = &info.nominated {

@@ -26,16 +26,14 @@ use std::net::IpAddr;
 /// ```
 pub fn pod_info(pod: &Pod) -> PodInfo {
     let meta = &pod.metadata;
-    let (requested, floor) = requests(pod);
     let mut info = PodInfo::new(meta.name.as_deref().unwrap_or_default())
         .with_uid(meta.uid.as_deref().unwrap_or_default())
-        .with_namespace(meta.namespace.as_deref().unwrap_or_default())
-        .with_requests(requested)
-        .with_floor(floor);
+        .with_namespace(meta.namespace.as_deref().unwrap_or_default());
     for (key, value) in meta.labels.iter().flatten() {
         info = info.with_label(&**key, &**value);
     }
     info.annotations = annotations(meta);
+    set_status(&mut info, pod);
     let Some(spec) = &pod.spec else {
         return info;
     };
@@ -59,25 +57,6 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     }
     info = with_pod_constraints(info, pod, spec);
     info = info.with_never_preempt(spec.preemption_policy.as_deref() == Some("Never"));
-    if let Some(status) = &pod.status {
-        if let Some(node) = status
-            .nominated_node_name
-            .as_deref()
-            .filter(|n| !n.is_empty())
-        {
-            info = info.with_nominated(node);
-        }
-        if let Some(at) = &status.start_time {
-            let at = u64::try_from(at.0.as_nanosecond()).unwrap_or(0);
-            info = info.with_started(WallTime(at));
-        }
-        let preempted = status.conditions.iter().flatten().any(|c| {
-            c.type_ == "DisruptionTarget"
-                && c.status == "True"
-                && c.reason.as_deref() == Some(PREEMPTED)
-        });
-        info = info.with_preempted(preempted && meta.deletion_timestamp.is_some());
-    }
     for t in spec.tolerations.iter().flatten().filter_map(toleration) {
         info = info.with_toleration(t);
     }
@@ -98,8 +77,41 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
     for feature in features(spec) {
         info = info.with_feature(feature);
     }
-    info.device_claims = crate::devices::pod_claims(pod);
     with_volumes(info, pod, spec)
+}
+
+/// Returns the [`pod_info`] of `new` from `known`, that of `old`, if only the status or the
+/// deletion of the pod differ.
+pub(crate) fn updated_info(known: &PodInfo, old: &Pod, new: &Pod) -> Option<PodInfo> {
+    let is_same = old.metadata.labels == new.metadata.labels
+        && old.metadata.annotations == new.metadata.annotations
+        && old.spec == new.spec;
+    is_same.then(|| {
+        let mut info = known.clone();
+        set_status(&mut info, new);
+        info
+    })
+}
+
+/// Sets all fields that depend on the status or the deletion of the pod.
+fn set_status(info: &mut PodInfo, pod: &Pod) {
+    (info.requests, info.floor) = requests(pod);
+    info.device_claims = crate::devices::pod_claims(pod);
+    info.ending = pod.metadata.deletion_timestamp.is_some();
+
+    let status = pod.status.as_ref();
+    let nominated = status.and_then(|s| s.nominated_node_name.as_deref());
+    info.nominated = nominated.filter(|node| !node.is_empty()).map(Into::into);
+    let started = status.and_then(|s| s.start_time.as_ref());
+    info.started = started.map(|at| WallTime(u64::try_from(at.0.as_nanosecond()).unwrap_or(0)));
+
+    let mut conditions = status.into_iter().flat_map(|s| &s.conditions).flatten();
+    info.giving_way = info.ending
+        && conditions.any(|c| {
+            c.type_ == "DisruptionTarget"
+                && c.status == "True"
+                && c.reason.as_deref() == Some(PREEMPTED)
+        });
 }
 
 /// Returns a pod's `schedulerName`, or the default.

@@ -25,6 +25,10 @@ pub(crate) fn requests(pod: &Pod) -> (Resources, Resources) {
         totals.resizes = Resizes::OfContainersAndPod;
     }
     let requested = pod_totals(pod, totals, Side::Requests);
+    if needs_no_defaults(pod) {
+        let requested = resources(requested);
+        return (requested.clone(), requested);
+    }
 
     let mut defaults = DEFAULT_REQUESTS.to_vec();
     if is_bound && has_pod_level_requests(pod) {
@@ -60,6 +64,29 @@ pub(crate) fn resources<'a>(
         }
     }
     all
+}
+
+/// Returns whether scoring uses the pod's requests as they are.
+fn needs_no_defaults(pod: &Pod) -> bool {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| spec.resources.is_none()) else {
+        return false;
+    };
+
+    let init_containers = spec.init_containers.iter().flatten();
+    let are_declared = init_containers.chain(&spec.containers).all(|container| {
+        let requests = container
+            .resources
+            .as_ref()
+            .and_then(|r| r.requests.as_ref());
+        requests.is_some_and(|r| {
+            DEFAULT_REQUESTS
+                .iter()
+                .all(|(name, _)| r.contains_key(*name))
+        })
+    });
+    // The requests of an infeasible resize do not count.
+    let mut conditions = pod.status.iter().flat_map(|s| &s.conditions).flatten();
+    are_declared && conditions.all(|c| c.type_ != "PodResizePending")
 }
 
 fn has_pod_level_requests(pod: &Pod) -> bool {

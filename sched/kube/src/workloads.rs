@@ -6,7 +6,7 @@ use k8s_openapi::api::{
 use luthier_core::{Key, Sources};
 use luthier_kube::{ObjectKey, Objects, SelectExt, Selects, VersionedField, controller_of};
 use luthier_sched::{Operator, PodSelector, Requirement};
-use std::collections::BTreeMap;
+use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 /// The informer caches from which a pod's default spreading selector is derived.
 #[derive(Clone, Debug)]
@@ -43,6 +43,22 @@ impl Workloads {
             _ => return None,
         };
         template.spec?.node_name
+    }
+
+    /// Returns a function like [`peers`](Self::peers) that reuses its result for consecutive
+    /// replicas. It misses later changes of the caches, so use it for one batch of pods.
+    pub(crate) fn batch_peers(&self) -> impl Fn(Arc<Pod>) -> PodSelector + '_ {
+        let last = RefCell::new(None::<(Arc<Pod>, PodSelector)>);
+        move |pod: Arc<Pod>| {
+            let mut last = last.borrow_mut();
+            last.take_if(|(other, _)| {
+                other.metadata.labels != pod.metadata.labels
+                    || other.metadata.namespace != pod.metadata.namespace
+                    || controller_of(&**other) != controller_of(&*pod)
+            });
+            let (_, peers) = last.get_or_insert_with(|| (pod.clone(), self.peers(&pod)));
+            peers.clone()
+        }
     }
 
     /// Returns the default spreading selector of `pod`: the combined selectors of its Services and

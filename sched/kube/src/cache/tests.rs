@@ -105,6 +105,45 @@ fn recreated_pod_replaces_the_pod_with_the_old_uid() {
 }
 
 #[test]
+fn updates_of_a_bound_pod_give_the_same_result_as_its_conversion() {
+    let mut cache = synced_cache(&["n1"]);
+    let mut old = pod("a", "1", Some("n1"));
+    cache.pod_changed(at(0), upsert(&old));
+
+    let time = "2026-01-01T00:00:00Z";
+    let resized = json!([{
+        "name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
+        "resources": { "requests": { "cpu": "900m" } },
+    }]);
+    let preempted =
+        json!([{ "type": "DisruptionTarget", "status": "True", "reason": crate::pod::PREEMPTED }]);
+    for (part, field, value) in [
+        ("status", "startTime", json!(time)),
+        ("status", "nominatedNodeName", json!("n1")),
+        ("status", "nominatedNodeName", json!("")),
+        ("status", "containerStatuses", resized),
+        ("status", "conditions", preempted),
+        ("metadata", "labels", json!({ "app": "web" })),
+        ("metadata", "annotations", json!({ "note": "1" })),
+        ("spec", "tolerations", json!([{ "operator": "Exists" }])),
+        ("metadata", "deletionTimestamp", json!(time)),
+    ] {
+        let mut object = serde_json::to_value(&*old).unwrap();
+        object[part][field] = value;
+        let new: Arc<Pod> = Arc::new(serde_json::from_value(object).unwrap());
+        let change = Delta::Upsert {
+            old: Some(old),
+            new: new.clone(),
+        };
+        cache.pod_changed(at(1), change);
+
+        assert_eq!(*cache.placed[&uid(&new)].pod, pod_info(&new), "{field}");
+        old = new;
+    }
+    assert_eq!(cache.cluster.cpu().requested, [900]);
+}
+
+#[test]
 fn pods_of_other_schedulers_are_counted_but_not_scheduled() {
     let mut cache = synced_cache(&["n1"]);
     let mut other = (*pod("a", "1", None)).clone();

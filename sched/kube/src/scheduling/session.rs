@@ -104,12 +104,8 @@ impl Session {
             self.apply_updates();
         }
         let Executor { env, caches, .. } = &*self.executor;
-        let peers = |pod: &PodInfo| {
-            let object = caches.pod(pod);
-            object
-                .map(|o| caches.workloads.peers(&o))
-                .unwrap_or_default()
-        };
+        let peers_of = caches.workloads.batch_peers();
+        let peers = |pod: &PodInfo| caches.pod(pod).map(&peers_of).unwrap_or_default();
         let until = env.now() + TIME_SLICE;
         let free_slots =
             Scheduling::MAX_CALLS_IN_FLIGHT.saturating_sub(Arc::strong_count(&self.in_flight) - 1);
