@@ -1,5 +1,6 @@
 //! Commits a change to the store by compare-and-swap.
 
+mod fence;
 mod reservation;
 
 use super::{Encoded, Object, Storage, is_same, lock, store_failed, store_key};
@@ -19,7 +20,6 @@ use std::{
     time::Duration,
 };
 
-const LEASES: &str = "coordination.k8s.io/leases";
 /// Expiring objects that are written within this time share a lease of the store.
 const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// The objects of a lease expire at once, which blocks writers and can overrun watchers.
@@ -99,10 +99,17 @@ impl Storage {
             (Some(_), _) => "update",
         };
         let mut attempts = Attempts::default();
+        // A commit with reservations has no second attempt, so it cannot rely on the cache.
+        let fence = commit.fence.filter(|_| commit.claims.reserve.is_empty());
+        let mut cached_term = fence.and_then(|fence| self.cached_term(fence));
         loop {
             attempts.count()?;
+            let term = match (cached_term.take(), commit.fence) {
+                (None, Some(fence)) => Some(self.term(fence).await?),
+                (term, _) => term,
+            };
             let mut txn = self
-                .transaction(commit, &at, new.as_ref().map(|(value, _)| value))
+                .transaction(commit, &at, new.as_ref().map(|(value, _)| value), term)
                 .await?;
             for reservation in &commit.claims.reserve {
                 txn = txn.when(Compare::modified(reservation.key.clone(), reserved));
@@ -150,11 +157,10 @@ impl Storage {
         commit: &Commit<'_>,
         at: &Bytes,
         value: Option<&Bytes>,
+        term: Option<Compare>,
     ) -> Result<Txn> {
         let mut txn = Txn::new().when(Compare::modified(at.clone(), Revision(commit.expected)));
-        if let Some(fence) = commit.fence {
-            txn = txn.when(self.term(fence).await?);
-        }
+        txn.when.extend(term);
         txn = match value {
             Some(value) => {
                 let lease = self.lease(commit.ttl).await?;
@@ -180,29 +186,6 @@ impl Storage {
             self.space.refused(&error);
         }
         store_failed(error)
-    }
-
-    /// Checks a leader's term, and returns the comparison that holds while its Lease is unchanged.
-    async fn term(&self, fence: &str) -> Result<Compare> {
-        let stale = |why: &str| Status::new(409, "StaleLeader", format!("not the leader: {why}"));
-        let mut parts = fence.split(';');
-        let (lease, holder) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
-        let transitions = parts.next().and_then(|t| t.parse::<i64>().ok());
-        let found = self.read(LEASES, lease).await?;
-        let found = found.ok_or_else(|| stale("the lease is gone"))?;
-        let tree = found.tree();
-        let now = tree.path(&["spec", "holderIdentity"]);
-        if now.and_then(|at| tree.str(at)).as_deref() != Some(holder) {
-            return Err(stale("another holds the lease"));
-        }
-        let now = tree.path(&["spec", "leaseTransitions"]);
-        if now.and_then(|at| tree.i64(at)).unwrap_or(0) != transitions.unwrap_or(-1) {
-            return Err(stale("the lease is of another term"));
-        }
-        Ok(Compare::modified(
-            store_key(LEASES, lease),
-            Revision(found.revision()),
-        ))
     }
 
     /// Returns a lease of the store that lasts at least `ttl`.
