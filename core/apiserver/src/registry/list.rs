@@ -17,6 +17,9 @@ use token::ContinueToken;
 /// The maximum number of candidates that a page reads at once.
 const MAX_KEYS_PER_READ: usize = 10_000;
 
+/// The number of a selector's labels among which the rarest is searched in the index.
+const MAX_SEARCHED_LABELS: usize = 8;
+
 /// The factor by which matching an object against a selector is faster than parsing it.
 const SELECTION_SPEEDUP: usize = 256;
 
@@ -45,7 +48,7 @@ struct Selection {
     objects: Vec<Arc<Object>>,
     /// Whether objects follow. As in Kubernetes, none of them may match the selector.
     has_more: bool,
-    /// Their number, unless an index was read.
+    /// Their number, if it is known. It is reported only without a selector.
     remaining: Option<u64>,
 }
 
@@ -94,10 +97,30 @@ impl Call {
         selector: &Selector,
         objects: &mut [Arc<Object>],
     ) -> Result<()> {
-        if self.kind.custom && selector.fields().any(|name| !name.starts_with("metadata.")) {
+        if self.selects_converted(selector) {
             self.convert_all(objects).await?;
         }
         Ok(())
+    }
+
+    pub(super) fn selects_converted(&self, selector: &Selector) -> bool {
+        self.kind.custom && selector.fields().any(|name| !name.starts_with("metadata."))
+    }
+
+    /// Returns labels that every selected object has as it is stored, for a search of the index.
+    pub(super) fn required_labels<'a>(&self, selector: &'a Selector) -> Vec<(&'a str, &'a str)> {
+        // A conversion webhook may change labels.
+        if self.selects_converted(selector) {
+            return Vec::new();
+        }
+        // The requirements of fields come last.
+        let mut requirements = selector.requirements();
+        requirements.truncate(requirements.len() - selector.fields().count());
+        let equal = requirements.into_iter().filter_map(|one| match one {
+            (name, "In", [value]) => Some((name, value.as_str())),
+            _ => None,
+        });
+        equal.take(MAX_SEARCHED_LABELS).collect()
     }
 
     pub(super) fn selects(&self, selector: &Selector, object: &Object) -> bool {
@@ -201,6 +224,7 @@ impl Call {
     async fn select(&self, source: &Source, options: &ListOptions) -> Result<Selection> {
         let (selector, namespace) = (&options.selector, self.namespace());
         let scope = self.scope(selector);
+        let labels = self.required_labels(selector);
         let mut start = key_of(
             namespace,
             options.next.as_ref().map_or("", |token| &token.start),
@@ -208,7 +232,7 @@ impl Call {
         let mut total = source
             .cached
             .as_ref()
-            .filter(|_| scope == self.scope(&Selector::default()))
+            .filter(|_| selector.is_empty())
             .map(
                 |all| match options.next.as_ref().map(|token| token.remaining) {
                     None => all.count(namespace),
@@ -217,11 +241,12 @@ impl Call {
                 },
             );
         let mut batch = (options.limit > 0).then(|| options.limit.min(MAX_KEYS_PER_READ) + 1);
-        let (mut objects, mut passed) = (Vec::new(), 0);
+        let mut objects: Vec<Arc<Object>> = Vec::new();
+        let mut passed = 0;
         loop {
             let mut candidates = match &source.cached {
                 Some(all) => Vec::from_iter(
-                    all.scan(&scope, &start)
+                    all.candidates(&scope, &labels, &start)
                         .take(batch.unwrap_or(usize::MAX))
                         .cloned(),
                 ),
@@ -234,7 +259,9 @@ impl Call {
                         batch.unwrap_or(0),
                     );
                     let (found, following) = past.await?.ok_or_else(|| self.too_old(options))?;
-                    total = total.or(Some(found.len() + following));
+                    if selector.is_empty() {
+                        total = total.or(Some(found.len() + following));
+                    }
                     found
                 }
             };
@@ -261,9 +288,15 @@ impl Call {
             match next {
                 Some(next) => start = next,
                 None => {
+                    // The index of labels has left out the objects that do not match.
+                    let last = objects.last().filter(|_| objects.len() == options.limit);
+                    let has_more = last.zip(source.cached.as_ref()).is_some_and(|(last, all)| {
+                        let after = format!("{}\0", last.key());
+                        all.scan(&scope, &after).next().is_some()
+                    });
                     return Ok(Selection {
                         objects,
-                        has_more: false,
+                        has_more,
                         remaining: None,
                     });
                 }

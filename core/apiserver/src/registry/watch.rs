@@ -123,20 +123,12 @@ impl Call {
 
     /// Returns the selected changes. An object that starts or stops matching the selector is added
     /// or deleted.
-    async fn select_changes(&self, selector: &Selector, changes: Vec<Change>) -> Result<Event> {
-        let mut states = Vec::from_iter(
-            changes
-                .iter()
-                .flat_map(|change| change.old.iter().chain(&change.new))
-                .cloned(),
-        );
-        self.make_selectable(selector, &mut states).await?;
-        let mut states = states.into_iter();
-        let mut selected = |state: Option<_>| {
-            state
-                .and_then(|_| states.next())
-                .filter(|object| self.selects(selector, object))
-        };
+    async fn select_changes(&self, selector: &Selector, mut changes: Vec<Change>) -> Result<Event> {
+        if self.selects_converted(selector) {
+            Box::pin(self.convert_changes(&mut changes)).await?;
+        }
+        let selected =
+            |state: Option<Arc<Object>>| state.filter(|object| self.selects(selector, object));
         let events = changes.into_iter().filter_map(|change| {
             match (selected(change.old), selected(change.new)) {
                 (None, None) => None,
@@ -146,6 +138,22 @@ impl Call {
             }
         });
         Ok(Event::Changes(events.collect()))
+    }
+
+    async fn convert_changes(&self, changes: &mut [Change]) -> Result<()> {
+        let mut states = Vec::new();
+        for change in &*changes {
+            states.extend(change.old.iter().chain(&change.new).cloned());
+        }
+        self.convert_all(&mut states).await?;
+
+        let places = changes
+            .iter_mut()
+            .flat_map(|change| change.old.iter_mut().chain(&mut change.new));
+        for (place, converted) in places.zip(states) {
+            *place = converted;
+        }
+        Ok(())
     }
 }
 
@@ -165,6 +173,20 @@ impl Watch {
         let Position { watcher, since, .. } =
             self.position.as_mut().map_err(|status| status.clone())?;
         while !self.is_over {
+            if watcher.is_caught_up() && self.last_revision.is_none() {
+                let final_bookmark =
+                    MonotonicTime(self.end_at.0.saturating_sub(FINAL_BOOKMARK_LEAD));
+                if final_bookmark > env.now() {
+                    self.bookmark_at = self.bookmark_at.min(final_bookmark);
+                }
+                let wake_at = self.bookmark_at.min(self.end_at);
+                luthier_env::select! {
+                    () = watcher.wait() => {}
+                    () = closing.cancelled() => break,
+                    () = env.sleep_until(wake_at) => {}
+                }
+            }
+
             let taken = watcher.take(MAX_BATCH_CHANGES);
             let (mut changes, revision) = taken.map_err(|lagged| too_old(*since, lagged))?;
             // This follows the read, so that no change under a later definition is delivered.
@@ -187,16 +209,6 @@ impl Watch {
                     }));
                 }
             }
-            let final_bookmark = MonotonicTime(self.end_at.0.saturating_sub(FINAL_BOOKMARK_LEAD));
-            if final_bookmark > now {
-                self.bookmark_at = self.bookmark_at.min(final_bookmark);
-            }
-            let wake_at = self.bookmark_at.min(self.end_at);
-            luthier_env::select! {
-                () = watcher.wait() => {}
-                () = closing.cancelled() => break,
-                () = env.sleep_until(wake_at) => {}
-            }
         }
         Ok(None)
     }
@@ -209,7 +221,8 @@ impl Watch {
             return Ok(None);
         };
         let (mut objects, mut bytes) = (Vec::new(), 0);
-        for object in all.scan(&call.scope(&self.selector), start) {
+        let labels = call.required_labels(&self.selector);
+        for object in all.candidates(&call.scope(&self.selector), &labels, start) {
             objects.push(object.clone());
             bytes += object.stored().len();
             if bytes >= INITIAL_BATCH_BYTES {

@@ -6,8 +6,10 @@
 //! the others.
 
 mod delta;
+mod draft;
 mod fields;
 mod follow;
+mod index;
 mod layout;
 mod legacy;
 mod log;
@@ -26,6 +28,7 @@ pub use object::{Object, encode};
 pub use view::{Collection, View};
 
 use super::lock;
+use draft::Spare;
 use log::{Log, Unpacked};
 use std::{
     collections::BTreeMap,
@@ -45,6 +48,8 @@ pub struct Cache {
 #[derive(Debug, Default)]
 struct State {
     view: View,
+    /// `None` unless a batch of the store's watch was the last change to `view`.
+    spare: Option<Spare>,
     logs: BTreeMap<Arc<str>, Log>,
     /// Watches can begin at this revision or later.
     floor: u64,
@@ -57,8 +62,8 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Waiters {
-    /// By revision and number.
-    all: BTreeMap<(u64, u64), oneshot::Sender<View>>,
+    /// By revision and number. They receive no view, which would keep the spare one shared.
+    all: BTreeMap<(u64, u64), oneshot::Sender<()>>,
     count: u64,
 }
 
@@ -76,36 +81,39 @@ impl Cache {
 
     /// Waits until the cache has applied every change up to `revision`.
     pub async fn reached(&self, revision: u64) -> View {
-        let (sender, receiver) = oneshot::channel();
-        let _waiting = {
-            let mut waiters = lock(&self.waiters);
-            let view = self.view();
-            if view.revision() >= revision {
-                return view;
-            }
-            waiters.count += 1;
-            let place = (revision, waiters.count);
-            waiters.all.insert(place, sender);
-            Waiting(self, place)
-        };
-        receiver.await.expect("a sender is removed only to send")
+        // A restored store can take the cache back before the waiter runs.
+        loop {
+            let (receiver, _waiting) = {
+                let mut waiters = lock(&self.waiters);
+                let view = self.view();
+                if view.revision() >= revision {
+                    return view;
+                }
+                let (sender, receiver) = oneshot::channel();
+                waiters.count += 1;
+                let place = (revision, waiters.count);
+                waiters.all.insert(place, sender);
+                (receiver, Waiting(self, place))
+            };
+            receiver.await.expect("a sender is removed only to send");
+        }
     }
 
     /// Changes the view and the logs at once, and wakes those who wait for the new revision.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.lock();
         change(&mut state);
-        let view = state.view.clone();
+        let revision = state.view.revision();
         let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
         // It is freed outside of the locks.
-        let _previous = std::mem::replace(&mut *latest, view.clone());
+        let _previous = std::mem::replace(&mut *latest, state.view.clone());
         drop((latest, state));
         let mut waiters = lock(&self.waiters);
-        let later = waiters.all.split_off(&(view.revision() + 1, 0));
+        let later = waiters.all.split_off(&(revision + 1, 0));
         let reached = std::mem::replace(&mut waiters.all, later);
         drop(waiters);
         for sender in reached.into_values() {
-            let _ = sender.send(view.clone());
+            let _ = sender.send(());
         }
     }
 

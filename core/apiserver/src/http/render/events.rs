@@ -14,6 +14,7 @@ use crate::{
         ApiResponse, Body, Media, Shape,
         websocket::{self, Handshake, Message},
     },
+    storage::Object,
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -25,6 +26,9 @@ use luthier_object::{
     wire::protobuf,
 };
 use std::{mem, sync::Arc};
+
+/// Room for what an event in JSON adds to a stored text: its type and the `resourceVersion`.
+const EVENT_FRAMING_BYTES: usize = 80;
 
 /// The encoded events of a watch.
 struct Events {
@@ -114,11 +118,13 @@ impl Events {
                 if weight > 0 {
                     offload::stage_of(weight).await;
                 }
+                self.reserve(objects.iter(), out);
                 for item in self.encoder.items(objects).await? {
                     self.write_item("ADDED", &item, out)?;
                 }
             }
             Event::Changes(changes) => {
+                self.reserve(changes.iter().map(|(_, object, _)| object), out);
                 for (kind, object, revision) in changes {
                     let format = self.encoder.format;
                     let weight = weight::of_object(&self.encoder.call, format, &object);
@@ -154,9 +160,16 @@ impl Events {
         Ok(())
     }
 
+    /// Makes room for the events of all objects at once, because a buffer that grows is copied.
+    fn reserve<'a>(&self, objects: impl Iterator<Item = &'a Arc<Object>>, out: &mut Vec<u8>) {
+        if self.encoder.format.is_plain() {
+            let sizes = objects.map(|object| object.stored().len() + EVENT_FRAMING_BYTES);
+            out.reserve(sizes.sum());
+        }
+    }
+
     fn write_item(&mut self, kind: &str, item: &Item, out: &mut Vec<u8>) -> Result<()> {
         if self.encoder.format.is_plain() {
-            out.reserve(item.size_hint());
             append_json(kind, |out| item.write(out), out);
         } else {
             let object = self

@@ -81,6 +81,13 @@ pub(super) fn fields_of(resource: &str) -> &'static [Selectable] {
     found.map_or(&[], |(_, fields)| fields)
 }
 
+/// Returns whether one of `selectable` is a member of the top-level field `outer`.
+pub(super) fn has_selectable_member(selectable: &[Selectable], outer: &[u8]) -> bool {
+    selectable
+        .iter()
+        .any(|field| field.path.0.as_bytes() == outer && !field.path.1.is_empty())
+}
+
 /// Returns the name that [`Object::field`](super::Object::field) takes for a field in a selector of
 /// `kind`. The error is the message for the client.
 pub(crate) fn stored_field(resource: &str, kind: &Kind, name: &str) -> Result<String, String> {

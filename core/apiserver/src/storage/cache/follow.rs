@@ -1,6 +1,10 @@
 //! The task that watches the store and updates the cache.
 
-use super::{Change, Object, view::INDEXED_BY_NODE};
+use super::{
+    Change, Object,
+    draft::{PendingChange, Spare},
+    view::INDEXED_BY_NODE,
+};
 use crate::{
     offload,
     storage::{
@@ -30,14 +34,6 @@ const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 /// The number of objects that one task decodes when the cache is loaded.
 const OBJECTS_PER_TASK: usize = 2048;
 const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
-
-/// A change to a key that has been read but not yet published.
-struct PendingChange {
-    resource: Arc<str>,
-    key: Arc<str>,
-    revision: u64,
-    new: Option<Arc<Object>>,
-}
 
 /// The way in which a change was detected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -171,17 +167,6 @@ fn read(storage: &Storage, changes: Changes, pending: &mut Vec<PendingChange>) {
     }
 }
 
-impl PendingChange {
-    fn put(resource: &str, object: Object) -> Self {
-        Self {
-            resource: resource.into(),
-            key: object.key().clone(),
-            revision: object.revision(),
-            new: Some(Arc::new(object)),
-        }
-    }
-}
-
 /// Decodes the plaintext of a stored value. A fault is logged, and affects no other object.
 fn decode(kv: &KeyValue, text: Result<Bytes, String>) -> Option<PendingChange> {
     let (resource, key) = keys::split(&kv.key)?;
@@ -301,50 +286,56 @@ async fn load(storage: &Storage) -> luthier_store::Result<Revision> {
 }
 
 fn publish(storage: &Storage, pending: Vec<PendingChange>, revision: u64, origin: Origin) {
-    let mut view = storage.view();
-    let has_moved = !pending.is_empty() || revision != view.revision();
+    let latest = storage.view();
+    let spare = storage.cache.lock().spare.take();
+    let mut view = spare.map_or_else(|| latest.clone(), Spare::catch_up);
+    let has_moved = !pending.is_empty() || revision != latest.revision();
     let mut logged: BTreeMap<Arc<str>, Vec<Change>> = BTreeMap::new();
     let mut observers = Vec::from_iter(storage.observers.iter().map(|observer| (observer, false)));
     let mut redefined = Vec::new();
-    for PendingChange {
-        resource,
-        key,
-        revision,
-        new,
-    } in pending
-    {
-        let old = view.change(&resource, &key, revision, new.clone());
+    for change in &pending {
+        let PendingChange {
+            resource, key, new, ..
+        } = change;
+        let old = change.apply(&mut view);
         if old.is_none() && new.is_none() {
             continue;
         }
         for (observer, has_observed) in &mut observers {
-            if observer.observes(&resource) {
-                observer.observe(&resource, &key, old.as_ref(), new.as_ref());
+            if observer.observes(resource) {
+                observer.observe(resource, key, old.as_ref(), new.as_ref());
                 *has_observed = true;
             }
         }
-        if &*resource == CRDS
+        if &**resource == CRDS
             && let Some((plural, group)) = key.split_once('.')
         {
             redefined.push(format!("{group}/{plural}"));
         }
         if origin == Origin::Watch {
-            logged
-                .entry(resource)
-                .or_default()
-                .push(Change { revision, old, new });
+            logged.entry(resource.clone()).or_default().push(Change {
+                revision: change.revision,
+                old,
+                new: new.clone(),
+            });
         }
     }
     view.set_revision(match origin {
-        Origin::Watch => revision.max(view.revision()),
+        Origin::Watch => revision.max(latest.revision()),
         Origin::List => revision,
     });
     for (observer, _) in observers.iter().filter(|(_, has_observed)| *has_observed) {
         observer.settle(&view);
     }
     let now = storage.env.now();
+    // After a load, the second view comes about node by node, as changes copy them.
+    let spare = (origin == Origin::Watch).then_some(Spare {
+        view: latest,
+        missed: pending,
+    });
     storage.cache.update(|state| {
         state.view = view;
+        state.spare = spare;
         if origin == Origin::List && has_moved {
             state.skip_to(revision);
         }

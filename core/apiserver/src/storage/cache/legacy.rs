@@ -64,8 +64,10 @@ fn required_times(resource: &str) -> &'static [&'static [&'static str]] {
 /// Returns whether a canonical text may have a value that this module changes.
 pub(super) fn may_apply(resource: &str, text: &[u8]) -> bool {
     let has = |word: &str| memchr::memmem::find(text, word.as_bytes()).is_some();
+    // Nearly every Event has some other time that is null.
+    let has_time = |path: &&[&str]| path.last().is_some_and(|name| *name == EACH || has(name));
     base64_fields(resource).iter().any(|path| has(path[0]))
-        || !required_times(resource).is_empty() && has(":null")
+        || required_times(resource).iter().any(has_time) && has(":null")
 }
 
 /// Writes Go's zero time for each required time that is null, and returns whether there was one.

@@ -1,5 +1,7 @@
 //! The log of a resource's recent changes, and its watchers.
 
+mod watchers;
+
 use super::{
     Cache, Collection, Object, State, View,
     version::{Packer, Version},
@@ -9,10 +11,11 @@ use crate::{request::Selector, storage::key_of};
 use luthier_env::MonotonicTime;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::sync::Notify;
+use watchers::{Cursor, Scopes};
 
 /// A change to one object.
 #[derive(Clone, Debug)]
@@ -51,7 +54,7 @@ const MAX_BYTES: usize = 8 << 20;
 /// notice and to resume at another server.
 const RECENT_AGE: Duration = Duration::from_secs(60);
 const MAX_RECENT_BYTES: usize = 64 << 20;
-/// The size of the logs of all resources.
+/// The size of the logs of all resources, unless the objects themselves are larger.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// The age of the oldest change: kube-apiserver's compaction interval.
 const MAX_AGE: Duration = Duration::from_secs(300);
@@ -64,6 +67,8 @@ const MAX_UNPACKED_BYTES: usize = 4 << 20;
 const MAX_TAKEN_BYTES: usize = 256 << 10;
 /// The number of revisions of a resource that are kept for paged lists.
 const MAX_KEPT_REVISIONS: usize = 32;
+/// The number of collections that are kept after they were restored from a log.
+const MAX_UNDONE: usize = 4;
 const TOKEN_REUSE_SECONDS: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -75,11 +80,14 @@ pub(super) struct Log {
     bytes: usize,
     /// Revision of the last change that was dropped.
     dropped: u64,
-    waiting: BTreeMap<Scope, Watchers>,
+    waiting: Scopes,
     next_watcher: u64,
     /// The collections of paged lists and their times, by revision. Each goes with the first change
     /// after it, so that it holds no object which the log has dropped.
     kept: BTreeMap<u64, (Collection, u64)>,
+    /// The results of [`Cache::undo_to`] by revision and namespace, for the next pages. They hold
+    /// unpacked objects, so they last only until the next check of age.
+    undone: BTreeMap<(u64, String), Collection>,
 }
 
 /// A [`Change`] in a log.
@@ -97,35 +105,6 @@ pub(super) struct Unpacked {
     /// The resource, number and size of each, the oldest first.
     changes: VecDeque<(Arc<str>, u64, usize)>,
     bytes: usize,
-}
-
-/// The watchers of one scope.
-#[derive(Debug, Default)]
-struct Watchers {
-    by_id: BTreeMap<u64, Arc<Notify>>,
-    /// The number that follows the last dropped change in this scope. A watcher at or after this
-    /// position has missed nothing, however many changes of other scopes were dropped.
-    dropped_before: u64,
-    /// The numbers of a narrow scope's changes from `indexed_from` on, so that its watchers do not
-    /// read the others.
-    numbers: VecDeque<u64>,
-    indexed_from: u64,
-}
-
-impl Watchers {
-    fn wake(&self) {
-        self.by_id.values().for_each(|watcher| watcher.notify_one());
-    }
-
-    /// Returns the first number from `next` on that may be of this scope; `None` if none is.
-    fn seek(&self, next: u64) -> Option<u64> {
-        if next < self.indexed_from {
-            return Some(next);
-        }
-        self.numbers
-            .get(self.numbers.partition_point(|number| *number < next))
-            .copied()
-    }
 }
 
 impl Entry {
@@ -166,17 +145,15 @@ impl State {
             }
         }
 
+        let collection_bytes = self.view.collection(&resource).stored_bytes();
         let log = self.log(resource);
         let before = log.bytes;
         changes.into_iter().for_each(|change| log.push(change, now));
-        log.waiting
-            .get(&Scope::All)
-            .into_iter()
-            .for_each(Watchers::wake);
-        log.trim(now);
+        log.waiting.all.wake();
+        log.trim(now, collection_bytes);
         let after = log.bytes;
         self.logged_bytes = self.logged_bytes + after - before;
-        while self.logged_bytes > MAX_TOTAL_BYTES
+        while self.logged_bytes > MAX_TOTAL_BYTES.max(self.view.stored_bytes())
             && let Some(largest) = self.logs.values_mut().max_by_key(|log| log.bytes)
         {
             self.logged_bytes -= largest.drop_oldest();
@@ -201,7 +178,8 @@ impl State {
     /// Drops old changes, and removes the empty logs of resources that are no longer served.
     pub(super) fn expire(&mut self, now: MonotonicTime, is_served: impl Fn(&str) -> bool) {
         self.logs.retain(|resource, log| {
-            log.trim(now);
+            log.trim(now, self.view.collection(resource).stored_bytes());
+            log.undone.clear();
             log.changes.shrink_to(2 * log.changes.len());
             if log.changes.is_empty() {
                 log.packer = Packer::default();
@@ -210,6 +188,7 @@ impl State {
             if !is_used {
                 self.removed = self.removed.max(log.dropped);
                 self.view.forget(resource);
+                self.spare = None;
             }
             is_used
         });
@@ -219,12 +198,14 @@ impl State {
         unpacked.changes.retain(|(resource, number, _)| {
             (self.logs.get(resource)).is_some_and(|log| log.first <= *number)
         });
+        unpacked.changes.shrink_to(2 * unpacked.changes.len());
         unpacked.bytes = unpacked.changes.iter().map(|(.., bytes)| bytes).sum();
     }
 }
 
 impl Log {
-    fn trim(&mut self, now: MonotonicTime) {
+    fn trim(&mut self, now: MonotonicTime, collection_bytes: usize) {
+        let mut slowest = None;
         while let Some(oldest) = self.changes.front() {
             // The store's history may be too short for the later pages of a list, also of one whose
             // collection has made room for those of newer lists.
@@ -237,6 +218,15 @@ impl Log {
             };
             if self.bytes <= max_bytes {
                 return;
+            }
+
+            // A watcher that expires reads the whole collection again, which is worse for a busy
+            // server than the changes that it has yet to read.
+            if max_bytes > 0 && self.bytes <= collection_bytes {
+                let find = || self.waiting.all.slowest_from(self.first);
+                if *slowest.get_or_insert_with(find) == Some(self.first) {
+                    return;
+                }
             }
             self.drop_oldest();
         }
@@ -273,18 +263,14 @@ impl Log {
         let Some(change) = self.changes.pop_front() else {
             return 0;
         };
+        let number = self.first;
         self.first += 1;
         self.bytes -= change.logged_bytes();
         self.dropped = change.revision;
         self.kept.retain(|revision, _| *revision >= change.revision);
-        for scope in self.narrow_scopes(&change).iter().chain([&Scope::All]) {
-            if let Some(watchers) = self.waiting.get_mut(scope) {
-                watchers.dropped_before = self.first;
-                if watchers.numbers.front() == Some(&(self.first - 1)) {
-                    watchers.numbers.pop_front();
-                }
-            }
-        }
+        self.waiting.all.drop_change(number);
+        self.waiting
+            .visit(&change, |watchers| watchers.drop_change(number));
         change.logged_bytes()
     }
 
@@ -292,8 +278,9 @@ impl Log {
         (self.first, self.dropped) = (self.end() + 1, revision);
         self.changes.clear();
         self.kept.clear();
+        self.undone.clear();
         self.bytes = 0;
-        for watchers in self.waiting.values_mut() {
+        for watchers in self.waiting.iter_mut() {
             watchers.dropped_before = self.first;
             watchers.numbers.clear();
             watchers.wake();
@@ -309,35 +296,12 @@ impl Log {
             new: change.new.map(Version::Whole),
         };
         let number = self.end();
-        for scope in self.narrow_scopes(&change) {
-            if let Some(watchers) = self.waiting.get_mut(&scope) {
-                watchers.numbers.push_back(number);
-                watchers.wake();
-            }
-        }
+        self.waiting.visit(&change, |watchers| {
+            watchers.numbers.push_back(number);
+            watchers.wake();
+        });
         self.bytes += change.logged_bytes();
         self.changes.push_back(change);
-    }
-
-    /// Returns the scopes besides [`Scope::All`] that have a change. Some without watchers are left
-    /// out.
-    fn narrow_scopes(&self, change: &Entry) -> Vec<Scope> {
-        let narrowest = self.waiting.keys().next_back();
-        let any = change.versions().next();
-        let Some(any) = any.filter(|_| narrowest > Some(&Scope::All)) else {
-            return Vec::new();
-        };
-        let mut scopes = vec![Scope::Object(any.key().clone())];
-        if !any.namespace().is_empty() {
-            scopes.push(Scope::Namespace(any.namespace().into()));
-        }
-        // Looking for the field would scan objects that are not pods.
-        if matches!(narrowest, Some(Scope::Node(_))) {
-            let nodes = change.versions().map(Version::node);
-            scopes.extend(nodes.map(|node| Scope::Node((&*node).into())));
-            scopes.dedup();
-        }
-        scopes
     }
 
     fn end(&self) -> u64 {
@@ -381,9 +345,9 @@ pub struct Watcher {
     cache: Arc<Cache>,
     resource: Arc<str>,
     scope: Scope,
-    next: u64,
     id: u64,
-    wake: Arc<Notify>,
+    cursor: Arc<Cursor>,
+    is_caught_up: bool,
 }
 
 impl Cache {
@@ -423,8 +387,8 @@ impl Cache {
 
     /// Wakes the watchers of a resource, which then check that it is still served.
     pub(crate) fn wake(&self, resource: &str) {
-        if let Some(log) = self.lock().logs.get(resource) {
-            log.waiting.values().for_each(Watchers::wake);
+        if let Some(log) = self.lock().logs.get_mut(resource) {
+            log.waiting.iter_mut().for_each(|watchers| watchers.wake());
         }
     }
 
@@ -475,6 +439,12 @@ impl Cache {
         if revision < state.floor.max(log.dropped) {
             return None;
         }
+        let place = (revision, namespace.to_owned());
+        if let Some(collection) = log.undone.get(&place) {
+            return Some(collection.clone());
+        }
+
+        let floor = state.floor;
         let start = log.changes.partition_point(|c| c.revision <= revision);
         let scope = match namespace {
             "" => Scope::All,
@@ -493,7 +463,19 @@ impl Cache {
                 view.change(&resource, &key, revision, change.old.map(Version::unpack));
             }
         }
-        Some(view.collection(&resource).clone())
+        let collection = view.collection(&resource).clone();
+
+        let mut state = self.lock();
+        // After a reload, the revision may stand for another state.
+        if state.floor == floor
+            && let Some(log) = state.logs.get_mut(&resource)
+        {
+            if log.undone.len() >= MAX_UNDONE {
+                log.undone.pop_first();
+            }
+            log.undone.insert(place, collection.clone());
+        }
+        Some(collection)
     }
 
     fn register(
@@ -505,27 +487,19 @@ impl Cache {
     ) -> Watcher {
         let id = log.next_watcher;
         log.next_watcher += 1;
-        let wake = Arc::new(Notify::new());
-        let indexed_from = if scope == Scope::All {
-            u64::MAX
-        } else {
-            log.end()
-        };
-        let waiting = log
-            .waiting
-            .entry(scope.clone())
-            .or_insert_with(|| Watchers {
-                indexed_from,
-                ..Watchers::default()
-            });
-        waiting.by_id.insert(id, wake.clone());
+        let cursor = Arc::new(Cursor {
+            next: next.into(),
+            wake: Notify::new(),
+        });
+        let end = log.end();
+        log.waiting.add(&scope, id, cursor.clone(), end);
         Watcher {
             cache: self.clone(),
             resource,
             scope,
-            next,
             id,
-            wake,
+            cursor,
+            is_caught_up: false,
         }
     }
 }
@@ -546,52 +520,59 @@ impl Watcher {
         let state = self.cache.lock();
         let revision = state.view.revision();
         let Some(log) = state.logs.get(&self.resource) else {
+            self.is_caught_up = true;
             return Ok((Vec::new(), revision));
         };
-        let watchers = &log.waiting[&self.scope];
-        if self.next < log.first {
-            if self.next < watchers.dropped_before {
+        let watchers = log.waiting.of(&self.scope);
+        let mut next = self.cursor.next.load(Relaxed);
+        self.is_caught_up = false;
+        if next < log.first {
+            if next < watchers.dropped_before {
                 let oldest = log.dropped;
                 return Err(Lagged { oldest });
             }
-            self.next = log.first;
+            next = log.first;
         }
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        loop {
-            self.next = watchers.seek(self.next).unwrap_or(log.end());
-            let Some(change) = log.changes.get((self.next - log.first) as usize) else {
-                break;
+
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let complete_to = loop {
+            next = watchers.seek(next).unwrap_or(log.end());
+            let Some(change) = log.changes.get((next - log.first) as usize) else {
+                self.is_caught_up = true;
+                break revision;
             };
             if found.len() == most || bytes >= MAX_TAKEN_BYTES {
-                return Ok((found, change.revision - 1));
+                break change.revision - 1;
             }
-            self.next += 1;
-            if self.scope.has(change) {
+            if watchers.is_indexed(next) || self.scope.has(change) {
                 let sizes = change.versions().map(Version::stored_bytes);
                 bytes += sizes.max().unwrap_or(0);
                 found.push(change.clone());
             }
-        }
-        Ok((found, revision))
+            next += 1;
+        };
+        self.cursor.next.store(next, Relaxed);
+        Ok((found, complete_to))
+    }
+
+    /// Returns whether the last [`take`](Self::take) left no change, so that any further one ends a
+    /// [`wait`](Self::wait).
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.is_caught_up
     }
 
     /// Waits until there may be changes.
     pub async fn wait(&self) {
-        self.wake.notified().await;
+        self.cursor.wake.notified().await;
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
         let mut state = self.cache.lock();
-        let Some(log) = state.logs.get_mut(&self.resource) else {
-            return;
-        };
-        if let Some(waiting) = log.waiting.get_mut(&self.scope) {
-            waiting.by_id.remove(&self.id);
-            if waiting.by_id.is_empty() {
-                log.waiting.remove(&self.scope);
-            }
+        if let Some(log) = state.logs.get_mut(&self.resource) {
+            log.waiting.remove(&self.scope, self.id);
         }
     }
 }

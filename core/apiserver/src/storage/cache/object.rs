@@ -1,14 +1,14 @@
 //! A cached object: its stored bytes, and the offsets of the values that selectors match.
 
 use super::{
-    fields::{Selectable, fields_of},
+    fields::{Selectable, fields_of, has_selectable_member},
     layout::Layout,
     legacy,
     scan::{self, Span},
 };
 use crate::{request::Selector, storage::is_same};
 use bytes::Bytes;
-use luthier_object::tree::{Tree, quote, unescape};
+use luthier_object::tree::{NodeId, Tree, quote, unescape};
 use std::{
     borrow::Cow,
     sync::{Arc, OnceLock},
@@ -17,6 +17,8 @@ use std::{
 const METADATA: &[u8] = br#""metadata":"#;
 /// The initial size of the buffer in which an object is encoded.
 const ENCODE_BUFFER_BYTES: usize = 16 << 10;
+/// Room for the members of a pod's metadata, spec and status.
+const USUAL_SPANS: usize = 48;
 
 /// A stored object at one revision. It is cheap to share and is parsed only on demand.
 #[derive(Clone)]
@@ -42,7 +44,7 @@ pub(crate) struct Encoded(Arc<Object>);
 impl Encoded {
     /// Encodes a normalized object. Returns `None` if it has no metadata.
     pub(crate) fn new(resource: &str, key: &str, tree: &Tree) -> Option<Self> {
-        let (text, known) = encode_with_spans(tree)?;
+        let (text, known) = encode_with_spans(tree, fields_of(resource))?;
         Object::locate(resource, key, text, 0, &known).map(|object| Self(Arc::new(object)))
     }
 
@@ -266,17 +268,37 @@ impl Object {
     /// Returns all labels.
     pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
         let name = |span| str::from_utf8(scan::slice(&self.text, span)).unwrap_or_default();
-        self.layout
-            .labels
+        self.label_spans()
             .iter()
-            .map(move |(key, value)| (name(*key), self.scalar(*value)))
+            .map(move |[key, value]| (name(*key), self.scalar(*value)))
+    }
+
+    /// Returns the JSON of the labels, which is empty if they are absent.
+    pub(super) fn labels_text(&self) -> &[u8] {
+        scan::slice(&self.text, self.layout.labels)
+    }
+
+    pub(super) fn label_count(&self) -> usize {
+        self.label_spans().len()
+    }
+
+    fn label_spans(&self) -> &[[Span; 2]] {
+        self.layout.spans[self.selectable.len()..].as_chunks().0
+    }
+
+    /// Returns `spec.nodeName` if selectors can match it, and otherwise nothing.
+    pub(super) fn node(&self) -> Cow<'_, str> {
+        match self.selectable.first() {
+            Some(field) if field.name == "spec.nodeName" => self.field(field.name),
+            _ => Cow::Borrowed(""),
+        }
     }
 
     /// Returns the value of a label.
     pub fn label(&self, name: &str) -> Option<&str> {
-        let mut labels = self.layout.labels.iter();
-        let (_, value) =
-            labels.find(|(key, _)| scan::slice(&self.text, *key) == name.as_bytes())?;
+        let mut labels = self.label_spans().iter();
+        let [_, value] =
+            labels.find(|[key, _]| scan::slice(&self.text, *key) == name.as_bytes())?;
         Some(self.scalar(*value))
     }
 
@@ -289,7 +311,7 @@ impl Object {
             ("metadata.name", _) => return self.name().into(),
             ("metadata.namespace", _) => return self.namespace().into(),
             ("metadata.resourceVersion", _) => return self.revision.to_string().into(),
-            (_, Some(i)) => match self.scalar(self.layout.fields[i]) {
+            (_, Some(i)) => match self.scalar(self.layout.spans[i]) {
                 // An Event of events.k8s.io has no source, and is selected by its controller.
                 "" if path == "source" => return self.field("reportingComponent"),
                 "" => self.selectable[i].absent,
@@ -346,52 +368,122 @@ fn is_printable(text: &[u8]) -> bool {
 /// Encodes an object for the store: `kind`, `apiVersion` and `metadata` first, without
 /// `resourceVersion`. Returns `None` if the tree is not an object.
 pub fn encode(tree: &Tree) -> Option<Bytes> {
-    encode_with_spans(tree).map(|(text, _)| text)
+    encode_with_spans(tree, &[]).map(|(text, _)| text)
 }
 
-/// Also returns the spans of the values in `metadata`, which has half of the text in managedFields.
-fn encode_with_spans(tree: &Tree) -> Option<(Bytes, Vec<Span>)> {
+/// Also returns the spans of the values that [`Layout::of`] then need not scan.
+fn encode_with_spans(tree: &Tree, selectable: &[Selectable]) -> Option<(Bytes, Vec<Span>)> {
     let root = tree.root();
     let metadata = tree.get(root, "metadata")?;
-    let (mut out, mut spans) = (
-        Vec::with_capacity(ENCODE_BUFFER_BYTES),
-        Vec::with_capacity(16),
-    );
-    let open = |name: &str, out: &mut Vec<u8>| {
-        out.push(if out.is_empty() { b'{' } else { b',' });
-        quote(name, out);
-        out.push(b':');
+    let mut writer = Writer {
+        tree,
+        out: Vec::with_capacity(ENCODE_BUFFER_BYTES),
+        spans: Vec::with_capacity(USUAL_SPANS),
     };
+
+    writer.out.push(b'{');
     for name in ["kind", "apiVersion"] {
-        open(name, &mut out);
+        writer.name(name);
         match tree.get(root, name) {
-            Some(at) => tree.write_at(at, &mut out),
-            None => out.extend_from_slice(b"\"\""),
+            Some(at) => tree.write_at(at, &mut writer.out),
+            None => writer.out.extend_from_slice(b"\"\""),
         }
     }
-    open("metadata", &mut out);
-    out.push(b'{');
-    for (name, at) in tree.fields(metadata) {
-        if name == "resourceVersion" {
+    writer.name("metadata");
+    let fields = tree.fields(metadata);
+    writer.object(fields.filter(|(name, _)| *name != "resourceVersion"));
+
+    for (name, at) in tree.fields(root) {
+        if matches!(name, "kind" | "apiVersion" | "metadata") {
             continue;
         }
-        if !spans.is_empty() {
-            out.push(b',');
-        }
-        quote(name, &mut out);
-        out.push(b':');
-        let start = out.len() as u32;
-        tree.write_at(at, &mut out);
-        spans.push((start, out.len() as u32));
-    }
-    out.push(b'}');
-    for (name, at) in tree.fields(root) {
-        if !matches!(name, "kind" | "apiVersion" | "metadata") {
-            open(name, &mut out);
-            tree.write_at(at, &mut out);
+        writer.name(name);
+        if has_selectable_member(selectable, name.as_bytes()) && tree.fields(at).next().is_some() {
+            writer.object(tree.fields(at));
+        } else {
+            writer.value(at);
         }
     }
-    out.push(b'}');
+    writer.out.push(b'}');
+
     // Shrinking the buffer in place would fragment the heap.
-    Some((Bytes::copy_from_slice(&out), spans))
+    Some((Bytes::copy_from_slice(&writer.out), writer.spans))
+}
+
+/// A text that is being encoded, and the spans of its values.
+struct Writer<'a> {
+    tree: &'a Tree,
+    out: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+impl<'a> Writer<'a> {
+    fn name(&mut self, name: &str) {
+        if !self.out.ends_with(b"{") {
+            self.out.push(b',');
+        }
+        quote(name, &mut self.out);
+        self.out.push(b':');
+    }
+
+    fn value(&mut self, at: NodeId) {
+        let start = self.out.len() as u32;
+        self.tree.write_at(at, &mut self.out);
+        self.spans.push((start, self.out.len() as u32));
+    }
+
+    fn object(&mut self, fields: impl Iterator<Item = (&'a str, NodeId)>) {
+        self.out.push(b'{');
+        for (name, at) in fields {
+            self.name(name);
+            self.value(at);
+        }
+        self.out.push(b'}');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_object_has_the_text_labels_and_fields_of_a_loaded_one() {
+        let head = r#"{"kind":"K","apiVersion":"v1","metadata":{"labels":{"a":"1","b":""}}"#;
+        for (resource, rest, field, value) in [
+            (
+                "/pods",
+                r#""spec":{"x":[{}],"nodeName":"n"},"status":{}"#,
+                "spec.nodeName",
+                "n",
+            ),
+            (
+                "/pods",
+                r#""spec":null,"status":{"phase":"Failed"}"#,
+                "status.phase",
+                "Failed",
+            ),
+            (
+                "/events",
+                r#""source":{"component":"c"},"reason":"r""#,
+                "reason",
+                "r",
+            ),
+            (
+                "/things",
+                r#""data":{"a":{}},"spec":{"size":1}"#,
+                "spec.size",
+                "1",
+            ),
+        ] {
+            let text = Bytes::from(format!("{head},{rest}}}"));
+            let tree = Tree::parse(text.clone()).unwrap();
+            let encoded = Encoded::new(resource, "ns/o", &tree).unwrap().at(1);
+            let loaded = Object::new(resource, "ns/o", text.clone(), 1).unwrap();
+            for object in [encoded, loaded] {
+                assert_eq!(*object.stored(), text);
+                assert_eq!(Vec::from_iter(object.labels()), [("a", "1"), ("b", "")]);
+                assert_eq!(object.field(field), value);
+            }
+        }
+    }
 }

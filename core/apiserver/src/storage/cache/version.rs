@@ -57,7 +57,7 @@ impl Version {
     /// Returns `spec.nodeName`.
     pub(super) fn node(&self) -> Cow<'_, str> {
         match self {
-            Self::Whole(object) => object.field("spec.nodeName"),
+            Self::Whole(object) => object.node(),
             Self::Packed(packed) => Cow::Borrowed(&packed.node),
         }
     }
@@ -109,7 +109,7 @@ impl Packer {
             // Shrinking the buffer in place would fragment the heap.
             delta: delta[..].into(),
             stored_bytes: text.len(),
-            node: object.field("spec.nodeName").into(),
+            node: object.node().into(),
         })))
     }
 

@@ -1,6 +1,9 @@
 //! Immutable snapshots of the cache. A clone copies one pointer.
 
-use super::{Object, Scope};
+use super::{
+    Object, Scope,
+    index::{Index, Term},
+};
 use imbl::OrdMap;
 use std::{ops::Bound, sync::Arc};
 
@@ -13,6 +16,7 @@ struct Snapshot {
     revision: u64,
     /// The number of changes so far. Unlike a revision, it does not repeat after a restore.
     generation: u64,
+    stored_bytes: usize,
     resources: OrdMap<Arc<str>, Arc<Collection>>,
 }
 
@@ -25,11 +29,11 @@ pub struct Collection {
     /// The number of objects in each namespace.
     counts: OrdMap<Arc<str>, usize>,
     objects: OrdMap<Arc<str>, Arc<Object>>,
-    /// Pods by `NODE/KEY`, because each kubelet lists its own.
-    by_node: OrdMap<Arc<str>, Arc<Object>>,
+    index: Index,
+    stored_bytes: usize,
 }
 
-/// The resource that has an index by `spec.nodeName`.
+/// The resource whose lists and watches use the index by `spec.nodeName`.
 pub(super) const INDEXED_BY_NODE: &str = "/pods";
 
 static NOTHING: std::sync::LazyLock<Collection> = std::sync::LazyLock::new(Collection::default);
@@ -42,6 +46,11 @@ impl View {
 
     pub(in crate::storage) fn generation(&self) -> u64 {
         self.0.generation
+    }
+
+    /// Returns the size of all objects.
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.0.stored_bytes
     }
 
     /// Returns the objects of a resource.
@@ -86,37 +95,20 @@ impl View {
     ) -> Option<Arc<Object>> {
         let snapshot = Arc::make_mut(&mut self.0);
         snapshot.generation += 1;
-        let all = Arc::make_mut(snapshot.resources.entry(resource.clone()).or_default());
-        (all.changed, all.generation) = (revision, snapshot.generation);
-        let old = match &new {
-            Some(new) => all.objects.insert(new.key().clone(), new.clone()),
-            None => all.objects.remove(key),
+        let added_bytes = stored_bytes(new.as_deref());
+        let generation = snapshot.generation;
+        let apply = |all: &mut Arc<Collection>| {
+            let all = Arc::make_mut(all);
+            all.changed = revision;
+            all.generation = generation;
+            all.change(key, new)
         };
-        if old.is_some() != new.is_some()
-            && let Some((namespace, _)) = key.split_once('/')
-        {
-            match all.counts.get_mut(namespace) {
-                Some(count) if new.is_some() => *count += 1,
-                Some(1) => _ = all.counts.remove(namespace),
-                Some(count) => *count -= 1,
-                None => _ = all.counts.insert(namespace.into(), 1),
-            }
-        }
-        if &**resource == INDEXED_BY_NODE {
-            let place = |o: &Object| match &*o.field("spec.nodeName") {
-                "" => None,
-                node => Some(Arc::<str>::from([node, "/", o.key()].concat())),
-            };
-            let after = new.as_deref().and_then(place);
-            if let Some(place) = old.as_deref().and_then(place)
-                && after.as_ref() != Some(&place)
-            {
-                all.by_node.remove(&place);
-            }
-            if let Some((place, new)) = after.zip(new) {
-                all.by_node.insert(place, new);
-            }
-        }
+        let old = match snapshot.resources.get_mut(&**resource) {
+            Some(all) => apply(all),
+            None => apply(snapshot.resources.entry(resource.clone()).or_default()),
+        };
+        snapshot.stored_bytes += added_bytes;
+        snapshot.stored_bytes -= stored_bytes(old.as_deref());
         old
     }
 
@@ -135,6 +127,11 @@ impl Collection {
 
     pub(in crate::storage) fn generation(&self) -> u64 {
         self.generation
+    }
+
+    /// Returns the size of all objects.
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.stored_bytes
     }
 
     /// Returns the number of objects in a namespace, or of all if `namespace` is empty.
@@ -157,10 +154,27 @@ impl Collection {
             Scope::Object(key) => {
                 Box::new(self.get_key(key).filter(|_| **key >= *start).into_iter())
             }
-            Scope::Node(node) => {
-                Box::new(within(&self.by_node, node, &[&**node, "/", start].concat()))
-            }
+            Scope::Node(node) => Box::new(self.on_node(node.clone(), start)),
         }
+    }
+
+    /// Iterates like [`scan`](Self::scan), but may leave out objects that lack one of `labels`.
+    pub(crate) fn candidates<'a>(
+        &'a self,
+        scope: &Scope,
+        labels: &[(&str, &str)],
+        start: &str,
+    ) -> Box<dyn Iterator<Item = &'a Arc<Object>> + Send + 'a> {
+        let namespace = match scope {
+            Scope::All => "",
+            Scope::Namespace(namespace) => &**namespace,
+            Scope::Object(_) | Scope::Node(_) => return self.scan(scope, start),
+        };
+        let Some(term) = self.index.rarest(labels, namespace, start) else {
+            return self.scan(scope, start);
+        };
+        let keys = self.index.keys(term, namespace, start);
+        Box::new(keys.filter_map(|key| self.get_key(key)))
     }
 
     /// Returns the number of objects.
@@ -210,8 +224,44 @@ impl Collection {
 
     /// Iterates over the pods bound to `node`.
     pub fn node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        within(&self.by_node, node, "")
+        self.on_node(node.into(), "")
     }
+
+    fn on_node<'a>(
+        &'a self,
+        node: Arc<str>,
+        start: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        let keys = self.index.keys(Term::node(&node), "", start);
+        keys.filter_map(|key| self.get_key(key))
+            .filter(move |object| object.node() == *node)
+    }
+
+    fn change(&mut self, key: &str, new: Option<Arc<Object>>) -> Option<Arc<Object>> {
+        let old = match &new {
+            Some(new) => self.objects.insert(new.key().clone(), new.clone()),
+            None => self.objects.remove(key),
+        };
+        self.index.change(old.as_deref(), new.as_deref());
+        self.stored_bytes += stored_bytes(new.as_deref());
+        self.stored_bytes -= stored_bytes(old.as_deref());
+
+        if old.is_some() != new.is_some()
+            && let Some((namespace, _)) = key.split_once('/')
+        {
+            match self.counts.get_mut(namespace) {
+                Some(count) if new.is_some() => *count += 1,
+                Some(1) => _ = self.counts.remove(namespace),
+                Some(count) => *count -= 1,
+                None => _ = self.counts.insert(namespace.into(), 1),
+            }
+        }
+        old
+    }
+}
+
+fn stored_bytes(object: Option<&Object>) -> usize {
+    object.map_or(0, |object| object.stored().len())
 }
 
 /// Iterates over the objects whose key begins with `folder/`, from `start` on.
@@ -234,6 +284,61 @@ fn within<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luthier_env::Rng;
+
+    fn put(view: &mut View, key: &str, labels: &str, node: &str) {
+        let text = format!(
+            r#"{{"kind":"Pod","apiVersion":"v1","metadata":{{"labels":{{{labels}}}}},"spec":{{"nodeName":"{node}"}}}}"#
+        );
+        let pod = Object::new("/pods", key, text.into(), 1).unwrap();
+        view.change(&"/pods".into(), key, 1, Some(Arc::new(pod)));
+    }
+
+    #[test]
+    fn index_yields_only_the_objects_of_the_rarest_label_or_of_the_node() {
+        let mut rng = Rng::new(1);
+        let mut view = View::default();
+        for _ in 0..2000 {
+            let namespace = ["a", "a-b", "a0"][rng.below(3) as usize];
+            let key = format!("{namespace}/{}", rng.below(50));
+            let labels = format!(r#""all":"","app":"{}""#, rng.below(3));
+            match rng.below(4) as usize {
+                3 => _ = view.change(&"/pods".into(), &key, 1, None),
+                node => put(&mut view, &key, &labels, ["", "m", "n"][node]),
+            }
+        }
+
+        let pods = view.collection("/pods");
+        let sizes = pods.iter().map(|pod| pod.stored().len());
+        assert_eq!(pods.stored_bytes(), sizes.sum::<usize>());
+        for start in ["", "a/2", "a0/4", "b"] {
+            for scope in [Scope::All, Scope::Namespace("a".into())] {
+                let found = pods.candidates(&scope, &[("all", ""), ("app", "1")], start);
+                let expected = pods
+                    .scan(&scope, start)
+                    .filter(|o| o.label("app") == Some("1"));
+                assert!(found.map(|o| o.key()).eq(expected.map(|o| o.key())));
+            }
+            let found = pods.scan(&Scope::Node("n".into()), start);
+            let expected = pods.after("", start).filter(|o| o.node() == "n");
+            assert!(found.map(|o| o.key()).eq(expected.map(|o| o.key())));
+        }
+    }
+
+    #[test]
+    fn object_with_too_many_labels_for_the_index_is_still_a_candidate() {
+        let mut view = View::default();
+        let labels = Vec::from_iter((0..100).map(|n| format!(r#""l{n}":"""#)));
+        put(&mut view, "a/many", &labels.join(","), "");
+        put(&mut view, "b/none", "", "");
+
+        let pods = view.collection("/pods");
+        let count = |namespace: &str| {
+            let scope = Scope::Namespace(namespace.into());
+            pods.candidates(&scope, &[("l99", "")], "").count()
+        };
+        assert_eq!([count("a"), count("b")], [1, 0]);
+    }
 
     #[test]
     fn range_of_a_folder_has_exactly_its_keys_from_the_start_on() {

@@ -1,6 +1,7 @@
 //! The memory of a log, and what watchers get from its packed part.
 
 use super::*;
+use futures::FutureExt;
 use std::sync::Weak;
 
 const PODS: usize = 1000;
@@ -86,4 +87,54 @@ fn paged_list_that_newer_ones_displace_is_served_from_the_log() {
     let then = cache.undo_to("/pods", "a", 1).unwrap();
     let objects = Vec::from_iter(then.iter().map(|object| object.json()));
     assert_eq!(objects, [pod(0, 1).json()]);
+}
+
+#[test]
+fn later_page_from_the_log_reuses_the_objects_that_the_first_unpacked() {
+    let cache = Cache::default();
+    churn(&cache);
+    let [first, second] = [(); 2].map(|()| cache.undo_to("/pods", "a", 500).unwrap());
+    assert_eq!(first.len(), 500);
+    assert!(
+        first
+            .iter()
+            .zip(second.iter())
+            .all(|(a, b)| Arc::ptr_eq(a, b))
+    );
+}
+
+#[test]
+fn slow_watcher_holds_changes_up_to_the_size_of_the_collection() {
+    let cache = Arc::new(Cache::default());
+    let mut slow = cache.watch_from_now("/pods", Scope::All).1;
+    churn(&cache);
+    let trim = |collection_bytes| {
+        let mut state = cache.lock();
+        let log = state.logs.get_mut("/pods").unwrap();
+        log.trim(MonotonicTime(2 * RECENT_AGE), collection_bytes);
+        log.first
+    };
+
+    assert_eq!(trim(MAX_RECENT_BYTES), 0);
+    assert_eq!(slow.take(10).unwrap().0.len(), 10);
+    assert_eq!(trim(MAX_RECENT_BYTES), 10);
+    assert!(trim(MAX_BYTES) > 10);
+    assert!(slow.take(10).is_err());
+}
+
+#[test]
+fn change_wakes_no_watcher_of_another_node_object_or_namespace() {
+    let cache = Arc::new(Cache::default());
+    let scopes = [
+        Scope::Node("n1".into()),
+        Scope::Object("a/p1".into()),
+        Scope::Namespace("a".into()),
+        Scope::Node("other".into()),
+        Scope::Object("a/other".into()),
+        Scope::Namespace("other".into()),
+    ];
+    let watchers = scopes.map(|scope| cache.watch_from_now("/pods", scope).1);
+    churn(&cache);
+    let woken = watchers.map(|watcher| watcher.wait().now_or_never().is_some());
+    assert_eq!(woken, [true, true, true, false, false, false]);
 }
