@@ -2,6 +2,7 @@
 
 mod index;
 mod subscriber;
+mod table;
 mod untyped;
 
 use crate::Key;

@@ -5,7 +5,8 @@
 
 use super::{
     index::{Index, IndexFn, Object, Slot, Slots, missing_from},
-    subscriber::{Notification, Subscriber},
+    subscriber::{HashedKey, Notification, Subscriber},
+    table::{Table, hash_of},
 };
 use crate::{Key, sync::lock};
 use futures::{Stream, future::BoxFuture};
@@ -23,7 +24,7 @@ pub(super) struct UntypedCache<K> {
 }
 
 struct State<K> {
-    objects: Slots<K>,
+    objects: Table<K>,
     type_name: &'static str,
     indexes: BTreeMap<&'static str, Index<K>>,
     /// Whether an unknown index has been logged. Later ones are not, to bound the log.
@@ -43,7 +44,7 @@ impl<K> Debug for UntypedCache<K> {
         write!(
             f,
             "MemoryCache({} objects, version {})",
-            state.objects.len(),
+            state.objects.ordered().len(),
             state.version
         )
     }
@@ -52,7 +53,7 @@ impl<K> Debug for UntypedCache<K> {
 impl<K: Key> UntypedCache<K> {
     pub(super) fn new(type_name: &'static str) -> Self {
         let state = State {
-            objects: BTreeMap::new(),
+            objects: Table::new(),
             type_name,
             indexes: BTreeMap::new(),
             logged_unknown_index: false,
@@ -82,6 +83,7 @@ impl<K: Key> UntypedCache<K> {
     pub(super) fn retain(&self, keys: &BTreeSet<K>) {
         let deleted: Vec<K> = lock(&self.state)
             .objects
+            .ordered()
             .keys()
             .filter(|key| !keys.contains(&***key))
             .map(|key| K::clone(key))
@@ -127,20 +129,23 @@ impl<K: Key> UntypedCache<K> {
     }
 
     pub(super) fn change(&self, key: K, new: Option<Object>) {
+        let hash = hash_of(&key);
+
         // Push while holding the lock, so that subscribers receive the changes to a key in order.
         let mut state = lock(&self.state);
-        let Some(change) = state.store(key, new) else {
+        let Some(change) = state.store(hash, key, new) else {
             return;
         };
 
+        let key = HashedKey::new(hash, change.key.clone());
         state.all_subscribers.retain(|subscriber| {
             let Some(subscriber) = subscriber.upgrade() else {
                 return false;
             };
-            subscriber.push(&change.key, change.old.as_ref(), change.new.as_ref());
+            subscriber.push(&key, change.old.as_ref(), change.new.as_ref());
             true
         });
-        state.update_indexes(&change);
+        state.update_indexes(&change, &key);
     }
 
     pub(super) fn subscription(
@@ -150,7 +155,7 @@ impl<K: Key> UntypedCache<K> {
     ) -> Subscription<K> {
         let mut state = lock(&self.state);
         let subscriber = Arc::new(match only {
-            None => Subscriber::new(&state.objects, keeps_steps),
+            None => Subscriber::new(state.objects.ordered(), keeps_steps),
             Some((index, value)) => Subscriber::new(
                 state.indexed(index, value).unwrap_or(&Slots::new()),
                 keeps_steps,
@@ -177,11 +182,14 @@ impl<K: Key> UntypedCache<K> {
     }
 
     pub(super) fn get(&self, key: &K) -> Option<Object> {
-        lock(&self.state).objects.get(key).map(Slot::get)
+        let hash = hash_of(key);
+        let state = lock(&self.state);
+        state.objects.get(hash, key).map(|(_, slot)| slot.get())
     }
 
     pub(super) fn list(&self) -> Vec<Object> {
-        lock(&self.state).objects.values().map(Slot::get).collect()
+        let state = lock(&self.state);
+        state.objects.ordered().values().map(Slot::get).collect()
     }
 
     pub(super) fn by_index(&self, index: &str, value: &str) -> Vec<Object> {
@@ -216,7 +224,8 @@ impl<K: Key> UntypedCache<K> {
 impl<K: Key> State<K> {
     /// Removes and returns the waiters whose version has been reached.
     fn reached(&mut self) -> BTreeMap<u64, Vec<oneshot::Sender<()>>> {
-        if !self.synced {
+        let earliest = self.waiters.first_key_value();
+        if !self.synced || earliest.is_none_or(|(version, _)| *version > self.version) {
             return BTreeMap::new();
         }
         let later = self.waiters.split_off(&self.version.saturating_add(1));
@@ -239,13 +248,15 @@ impl<K: Key> State<K> {
             let known = self.indexes.keys();
             tracing::error!("the cache of {objects} has no index {index:?}, only {known:?}");
         }
-        self.indexes.get_mut(index)?.find(&self.objects, value)
+        self.indexes
+            .get_mut(index)?
+            .find(self.objects.ordered(), value)
     }
 
     /// Sets or removes the object of `key`. Returns `None` if there was nothing to remove.
-    fn store(&mut self, key: K, new: Option<Object>) -> Option<Change<K>> {
+    fn store(&mut self, hash: u64, key: K, new: Option<Object>) -> Option<Change<K>> {
         let Some(object) = new.clone() else {
-            let (key, slot) = self.objects.remove_entry(&key)?;
+            let (key, slot) = self.objects.remove(hash, &key)?;
             let old = Some(slot.get());
             return Some(Change {
                 key,
@@ -255,7 +266,7 @@ impl<K: Key> State<K> {
             });
         };
 
-        if let Some((key, slot)) = self.objects.get_key_value(&key) {
+        if let Some((key, slot)) = self.objects.get(hash, &key) {
             return Some(Change {
                 key: key.clone(),
                 slot: slot.clone(),
@@ -266,7 +277,7 @@ impl<K: Key> State<K> {
 
         let key = Arc::new(key);
         let slot = Slot::new(object);
-        self.objects.insert(key.clone(), slot.clone());
+        self.objects.insert(hash, &key, &slot);
         Some(Change {
             key,
             slot,
@@ -276,7 +287,7 @@ impl<K: Key> State<K> {
     }
 
     /// Applies a change to the indexes in use, and pushes it to the subscribers of their values.
-    fn update_indexes(&mut self, change: &Change<K>) {
+    fn update_indexes(&mut self, change: &Change<K>, key: &HashedKey<K>) {
         let in_use = self.indexes.iter_mut();
         for (&name, index) in in_use.filter(|(_, index)| index.is_built()) {
             let before = index.values_of(change.old.as_ref());
@@ -299,7 +310,7 @@ impl<K: Key> State<K> {
                     let Some(subscriber) = subscriber.upgrade() else {
                         return false;
                     };
-                    subscriber.push(&change.key, old, new);
+                    subscriber.push(key, old, new);
                     true
                 });
                 if subscribers.is_empty() {
