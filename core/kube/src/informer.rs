@@ -4,6 +4,7 @@ use crate::{
     ObjectKey,
     collection::Collection,
     indexes::indexed,
+    omit::Omitted,
     reflector::Reflector,
     sink::{CachedResource, Sink, Writer},
 };
@@ -12,7 +13,7 @@ use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache};
 use luthier_env::{Check, Env, Impact, Task};
 use std::{
-    any::Any,
+    any::{Any, TypeId},
     collections::BTreeMap,
     fmt::Debug,
     sync::{
@@ -53,7 +54,12 @@ pub type Objects<K> = Arc<dyn Cache<ObjectKey, K>>;
 /// Clones share the caches. A watch ends when all clones, all its [`Objects`] and all subscriptions
 /// are dropped.
 #[derive(Clone)]
-pub struct Informers(Arc<Inner>, Client);
+pub struct Informers {
+    inner: Arc<Inner>,
+    client: Client,
+    /// The fields that the caches of this handle omit, by Rust type.
+    omitted: BTreeMap<TypeId, Arc<Omitted>>,
+}
 
 impl Debug for Informers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -64,7 +70,7 @@ impl Debug for Informers {
 struct Inner {
     env: Env,
     client: Client,
-    /// The shared informers by name, one for each Rust type.
+    /// The shared informers by name, one for each Rust type and set of omitted fields.
     started: Mutex<BTreeMap<String, Vec<Informer>>>,
     /// All watches, including those of caches that are not shared.
     watches: Mutex<Vec<Weak<Watch>>>,
@@ -73,6 +79,7 @@ struct Inner {
 struct Informer {
     /// An `InformerCache<K>`.
     cache: Box<dyn Any + Send + Sync>,
+    omitted: Arc<Omitted>,
     watch: Arc<Watch>,
 }
 
@@ -200,18 +207,54 @@ impl Informers {
             started: Mutex::default(),
             watches: Mutex::default(),
         };
-        Self(Arc::new(inner), client)
+        Self {
+            inner: Arc::new(inner),
+            client,
+            omitted: BTreeMap::new(),
+        }
     }
 
     /// Sets the result of [`client`](Self::client) for this handle and its clones, so that users
     /// with different permissions can share the caches. Lists and watches keep their client.
     pub fn with_client(self, client: Client) -> Self {
-        Self(self.0, client)
+        Self { client, ..self }
+    }
+
+    /// Omits fields from the objects of type `K`, in the caches that this handle and its clones
+    /// return from now on. The fields are skipped without being decoded, which saves time and
+    /// memory. Calls add up.
+    ///
+    /// A path consists of JSON names, and passes through lists: `spec.containers.env`. A last name
+    /// in brackets omits the items of a list that have that field: `spec.volumes[secret]`.
+    ///
+    /// # Guarantees
+    /// Other handles still get whole objects, from a watch of their own, and share the caches of
+    /// other types. Handles that omit the same fields share a watch.
+    ///
+    /// # Caveats
+    /// An omitted field looks absent, also to indexes, so `K` must be decodable without it. Write
+    /// such an object with a patch or an apply: replacing it would erase the field.
+    ///
+    /// # Panics
+    /// Panics if a path is malformed, or names `metadata` or its `name`, `namespace`, `uid` or
+    /// `resourceVersion`.
+    #[doc(alias = "transform")]
+    #[must_use = "only the returned handle omits the fields"]
+    #[track_caller]
+    pub fn without_fields<K: CachedResource>(
+        mut self,
+        paths: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
+        let omitted = Arc::make_mut(self.omitted.entry(TypeId::of::<K>()).or_default());
+        for path in paths {
+            omitted.add(path.as_ref());
+        }
+        self
     }
 
     /// Returns the client used for lists and watches, or that of [`with_client`](Self::with_client).
     pub fn client(&self) -> &Client {
-        &self.1
+        &self.client
     }
 
     /// Returns the cache of all objects of a kind, in all namespaces.
@@ -266,20 +309,25 @@ impl Informers {
         let informers = self.started().remove(&metadata_name(resource));
         for Informer { watch, .. } in informers.into_iter().flatten() {
             watch.task.abort();
-            lock(&self.0.watches).retain(|other| other.as_ptr() != Arc::as_ptr(&watch));
+            lock(&self.inner.watches).retain(|other| other.as_ptr() != Arc::as_ptr(&watch));
         }
     }
 
     /// Returns the path and selectors of each cache that has not read its objects yet.
     pub fn unsynced(&self) -> Vec<String> {
-        let watches = lock(&self.0.watches);
+        let watches = lock(&self.inner.watches);
         let running = watches.iter().filter_map(Weak::upgrade);
         let unsynced = running.filter(|watch| !watch.sink.is_synced());
         unsynced.map(|watch| watch.subject.clone()).collect()
     }
 
     fn started(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Informer>>> {
-        lock(&self.0.started)
+        lock(&self.inner.started)
+    }
+
+    fn omitted<K: 'static>(&self) -> Arc<Omitted> {
+        let omitted = self.omitted.get(&TypeId::of::<K>());
+        omitted.cloned().unwrap_or_default()
     }
 
     /// Returns the shared cache `name` of type `K`, and starts its watch if it is new.
@@ -294,13 +342,15 @@ impl Informers {
     ) -> InformerCache<K> {
         let mut started = self.started();
         let informers = started.entry(name.clone()).or_default();
-        let mut caches = informers.iter();
+        let omitted = self.omitted::<K>();
+        let mut caches = informers.iter().filter(|i| i.omitted == omitted);
         if let Some(cache) = caches.find_map(|i| i.cache.downcast_ref::<InformerCache<K>>()) {
             return cache.clone();
         }
         let cache = self.unshared(&name, collection, indexed::<K>());
         informers.push(Informer {
             cache: Box::new(cache.clone()),
+            omitted,
             watch: cache.watch.clone(),
         });
         cache
@@ -315,15 +365,21 @@ impl Informers {
     ) -> InformerCache<K> {
         let objects = Arc::new(objects);
         InformerCache {
-            env: self.0.env.clone(),
-            watch: self.spawn(name, collection, objects.clone()),
+            env: self.inner.env.clone(),
+            watch: self.spawn(name, collection, self.omitted::<K>(), objects.clone()),
             objects,
             is_strict: false,
         }
     }
 
-    fn spawn(&self, name: &str, collection: Collection, sink: Arc<dyn Sink>) -> Arc<Watch> {
-        let env = &self.0.env;
+    fn spawn(
+        &self,
+        name: &str,
+        collection: Collection,
+        omitted: Arc<Omitted>,
+        sink: Arc<dyn Sink>,
+    ) -> Arc<Watch> {
+        let env = &self.inner.env;
         let (optional, lost_version) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let subject = name.trim_end_matches(['?', '&']);
         // Metadata is watched for every served kind, and one faulty CRD can break its own watch, so
@@ -333,11 +389,12 @@ impl Informers {
             false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
         };
         let types = collection.types.clone();
+        let lost = lost_version.clone();
         let reflector = Reflector {
             env: env.clone(),
-            client: self.0.client.clone(),
+            client: self.inner.client.clone(),
             collection,
-            cache: Writer::new(env, subject, types, sink.clone(), lost_version.clone()),
+            cache: Writer::new(env, subject, types, omitted, sink.clone(), lost),
             optional: optional.clone(),
             name: name.to_owned(),
             check,
@@ -350,7 +407,7 @@ impl Informers {
             lost_version,
             unknown_index: OnceLock::new(),
         });
-        let mut watches = lock(&self.0.watches);
+        let mut watches = lock(&self.inner.watches);
         watches.retain(|watch| watch.strong_count() > 0);
         watches.push(Arc::downgrade(&watch));
         watch

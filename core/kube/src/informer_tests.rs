@@ -182,6 +182,53 @@ async fn lone_surrogates_and_deep_managed_fields_are_decoded_in_lists_and_watche
 }
 
 #[tokio::test(start_paused = true)]
+async fn events_are_applied_in_any_spelling() {
+    let h = Harness::new(|_, _| {
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(|name| object(name, 2, ""));
+        let events = [
+            initial(&[object("c", 1, ""), object("d", 1, "")], 1),
+            format!(r#"{{ "object": {a}, "type": "ADDED" }}"#),
+            format!(r#"{{"type":"ADDED","object":{b},"more":{{}}}}"#),
+            format!(r#"{{"type":"DELETED","object":{c},"more":{{}}}}"#),
+            event("DELETED", &d),
+        ];
+        Reply::Open(events.join("\r\n"))
+    });
+    let services = h.services();
+    h.wait(1).await;
+    assert_eq!(contents(&services), ["a@2", "b@2"]);
+    assert_eq!(h.uris.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fields_are_omitted_only_for_the_handles_that_ask_for_it() {
+    for streams in [true, false] {
+        let h = Harness::new(move |call, _| {
+            let objects = [object(
+                "a",
+                1,
+                r#"},"spec":{"ports":[{"name":"web","port":80}]"#,
+            )];
+            match call {
+                Call::Initial if streams => Reply::Open(initial(&objects, 1)),
+                Call::Initial => Reply::Status(422),
+                Call::List => list(&objects, 1),
+                Call::Resume => Reply::Open("\n".into()),
+            }
+        });
+        let whole = Informers::new(h.env.clone(), h.client.clone());
+        let slim = || whole.clone().without_fields::<Service>(["spec.ports.name"]);
+        let caches: [Objects<Service>; 3] = [slim().all(), slim().of().start(), whole.all()];
+        h.wait(1).await;
+
+        let [first, second, third] = caches.map(|cache| cache.list().remove(0));
+        assert!(Arc::ptr_eq(&first, &second));
+        assert_eq!(json!(*first)["spec"]["ports"], json!([{ "port": 80 }]));
+        assert_eq!(json!(*third)["spec"]["ports"][0]["name"], "web");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn any_failure_of_initial_events_leads_to_a_list() {
     let failures: [fn() -> Reply; 7] = [
         || Reply::Status(500),

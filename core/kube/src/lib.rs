@@ -6,6 +6,7 @@
 //! | make a loop from a function | [`Controller`] |
 //! | cache objects, by namespace, selector and index | [`Informers`], [`InformerBuilder`] |
 //! | do both for a kind that is known only at run time | [`Informers::dynamic`] |
+//! | cache only a part of each object | [`Informers::without_fields`] |
 //! | match label selectors, in both directions | [`SelectExt`] |
 //! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
 //! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
@@ -47,7 +48,7 @@
 //!
 //! # Invariants
 //! - An [`Informers`] runs one watch per Rust type and set of selectors, however many loops read
-//!   it. A cache with indexes of its own has its own watch.
+//!   it. A cache with indexes or omitted fields of its own has its own watch.
 //! - Objects deleted while a watch was down are delivered as deletions when it recovers.
 //! - A watch runs until its [`Informers`], all its [`Objects`] and all subscriptions are dropped.
 //! - After a failure an informer rereads all objects, with a list if the streamed initial events
@@ -102,6 +103,7 @@ mod key;
 mod kind;
 mod lease;
 mod monitoring;
+mod omit;
 mod operator;
 mod pod_group;
 mod predicates;

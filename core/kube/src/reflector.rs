@@ -14,6 +14,7 @@ use luthier_env::{Check, Env, Task};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::{
+    borrow::Cow,
     collections::BTreeSet,
     pin::pin,
     sync::{
@@ -185,7 +186,7 @@ impl Reflector {
                 }
             }
             let was_initial = initial_keys.is_some();
-            let version = self.apply(&String::from_utf8_lossy(&line), &mut initial_keys)?;
+            let version = self.apply(&text_of(&line), &mut initial_keys)?;
             line = Vec::new(); // do not retain the capacity of one large event
             if initial_keys.is_none() && version > 0 {
                 progress.version = Some(version.to_string());
@@ -218,6 +219,9 @@ impl Reflector {
         line: &str,
         initial_keys: &mut Option<BTreeSet<ObjectKey>>,
     ) -> Result<u64, Error> {
+        if let Some(version) = self.apply_usual(line, initial_keys) {
+            return Ok(version);
+        }
         if line.trim().is_empty() {
             return Ok(0);
         }
@@ -260,6 +264,32 @@ impl Reflector {
         })
     }
 
+    /// Applies a change that is written as API servers write it, without a scan for the end of its
+    /// object. Does nothing and returns `None` for any other line.
+    fn apply_usual(
+        &mut self,
+        line: &str,
+        initial_keys: &mut Option<BTreeSet<ObjectKey>>,
+    ) -> Option<u64> {
+        // If a member follows the object, the text is not one value, and cannot be decoded.
+        let event = line.trim_ascii_end().strip_suffix('}')?;
+        if let Some(json) = event.strip_prefix(r#"{"type":"DELETED","object":"#) {
+            let (key, version) = self.cache.try_remove(json)?;
+            if let Some(keys) = initial_keys {
+                keys.remove(&key);
+            }
+            return Some(version);
+        }
+
+        let modified = event.strip_prefix(r#"{"type":"MODIFIED","object":"#);
+        let json = modified.or_else(|| event.strip_prefix(r#"{"type":"ADDED","object":"#))?;
+        let (key, version) = self.cache.try_put(json)?;
+        if let Some(keys) = initial_keys {
+            keys.insert(key);
+        }
+        Some(version)
+    }
+
     /// Fills the cache from a list, and returns its version.
     async fn list(&mut self) -> Result<String, Error> {
         let mut keys = BTreeSet::new();
@@ -274,7 +304,7 @@ impl Reflector {
                     .map_err(Error::ReadEvents)
             };
             with_timeout(&self.env, IDLE_TIMEOUT, read).await?;
-            let text = String::from_utf8_lossy(&bytes);
+            let text = text_of(&bytes);
             let page: Page = serde_json::from_str(&text).map_err(Error::SerdeError)?;
             for item in page.items.into_iter().flatten() {
                 keys.extend(self.cache.put(item.get()).map(|(key, _)| key));
@@ -325,6 +355,11 @@ async fn read_line(
             return Err(failure("an event is larger than 64 MiB"));
         }
     }
+}
+
+/// Replaces invalid UTF-8. The lossy conversion alone is several times slower for valid text.
+fn text_of(bytes: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
 
 fn failure(text: impl Into<String>) -> Error {

@@ -1,6 +1,6 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
-use crate::{ObjectKey, key_of, repair, trim, version_of};
+use crate::{ObjectKey, key_of, omit::Omitted, repair, trim, version_of};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Resource,
@@ -47,7 +47,8 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
         let (key, version) = (key_of(&object), version_of(&object));
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
         // versions is not enough, because a restored store reuses them.
-        if self.get(&key).is_none_or(|old| old.meta() != object.meta()) {
+        let is_same = |old: Arc<K>| version_of(&*old) == version && old.meta() == object.meta();
+        if !self.get(&key).is_some_and(is_same) {
             MemoryCache::put(self, key.clone(), object);
         }
         Ok((key, version))
@@ -84,6 +85,7 @@ pub(crate) struct Writer {
     env: Env,
     name: String,
     types: TypeMeta,
+    omitted: Arc<Omitted>,
     sink: Arc<dyn Sink>,
     /// The newest version in the cache.
     version: u64,
@@ -93,6 +95,22 @@ pub(crate) struct Writer {
     undecodable: BTreeMap<ObjectKey, Check>,
     /// The health check for objects whose name cannot be decoded.
     nameless: Check,
+}
+
+/// An object of which only the identity is decoded.
+#[derive(Deserialize)]
+struct Identified {
+    metadata: Identity,
+}
+
+impl Identified {
+    /// Returns the key, the version and the UID.
+    fn into_parts(self) -> (ObjectKey, u64, Option<String>) {
+        let Self { metadata } = self;
+        let key = ObjectKey::new(metadata.namespace.unwrap_or_default(), metadata.name);
+        let version = metadata.resource_version.parse().unwrap_or(0);
+        (key, version, metadata.uid)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -109,6 +127,7 @@ impl Writer {
         env: &Env,
         name: &str,
         types: TypeMeta,
+        omitted: Arc<Omitted>,
         sink: Arc<dyn Sink>,
         lost: Arc<AtomicU64>,
     ) -> Self {
@@ -116,6 +135,7 @@ impl Writer {
             env: env.clone(),
             name: name.to_owned(),
             types,
+            omitted,
             sink,
             version: 0,
             lost_version: lost,
@@ -126,11 +146,21 @@ impl Writer {
         }
     }
 
+    /// Stores an object that needs no repair, and returns its key and version. Does nothing if
+    /// `json` is anything else.
+    pub(crate) fn try_put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
+        let (key, version) = self.sink.put(&self.omitted.cut(json)?, &self.types).ok()?;
+        self.undecodable.remove(&key);
+        Some((key, version))
+    }
+
     /// Stores an object, and returns its key and version. If it cannot be decoded, the cache keeps
     /// its previous version, because a loop would treat a missing object as deleted.
     pub(crate) fn put(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
         let put = |json: &str| self.sink.put(json, &self.types);
-        let stored = put(&trim::without_managed_fields(json)).or_else(|_| {
+        let kept = self.omitted.cut(json);
+        let json = kept.as_deref().unwrap_or(json);
+        let stored = put(json).or_else(|_| {
             let repaired = repair::text(json);
             put(&repaired).or_else(|_| put(&repair::transition_times(&repaired)?))
         });
@@ -154,12 +184,25 @@ impl Writer {
         Some((key, version))
     }
 
+    /// Removes an object whose name needs no repair, and returns its key and version. Does nothing
+    /// if `json` is anything else.
+    pub(crate) fn try_remove(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
+        let object: Identified = serde_json::from_str(&self.omitted.cut(json)?).ok()?;
+        let (key, version, _) = object.into_parts();
+        self.forget(&key);
+        Some((key, version))
+    }
+
     /// Removes an object, and returns its key and version.
     pub(crate) fn remove(&mut self, json: &str) -> Option<(ObjectKey, u64)> {
         let (key, version, _) = self.identify(json)?;
-        self.sink.remove(&key);
-        self.undecodable.remove(&key);
+        self.forget(&key);
         Some((key, version))
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.sink.remove(key);
+        self.undecodable.remove(key);
     }
 
     /// Completes a full read that found `keys` at `version`. A version of 0 is unknown.
@@ -189,17 +232,9 @@ impl Writer {
 
     /// Returns an object's key, version and UID without decoding the rest of it.
     fn identify(&self, json: &str) -> Option<(ObjectKey, u64, Option<String>)> {
-        #[derive(Deserialize)]
-        struct Object {
-            metadata: Identity,
-        }
-        let object = serde_json::from_str::<Object>(json);
+        let object = serde_json::from_str::<Identified>(json);
         match object.or_else(|_| serde_json::from_str(&repair::text(json))) {
-            Ok(Object { metadata }) => Some((
-                ObjectKey::new(metadata.namespace.unwrap_or_default(), metadata.name),
-                metadata.resource_version.parse().unwrap_or(0),
-                metadata.uid,
-            )),
+            Ok(object) => Some(object.into_parts()),
             Err(error) => {
                 let cause = format!("skipped an object, cannot decode its name: {error}");
                 self.nameless.failed(cause);
