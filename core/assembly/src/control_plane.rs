@@ -13,6 +13,8 @@ mod served;
 mod server_options;
 #[cfg(feature = "server")]
 mod start;
+#[cfg(feature = "operator")]
+mod unread_fields;
 
 pub use builder::Builder;
 
@@ -98,6 +100,9 @@ impl ControlPlane {
     ///
     /// They can read every object, so share them only with trusted components. Any number of
     /// simulated nodes can share them at the cost of one watch per kind.
+    ///
+    /// Pods are whole. The controllers cache only a part of each, so asking for pods costs a second
+    /// cache, unless the control plane was built [`with_whole_pods`](Builder::with_whole_pods).
     #[cfg(feature = "operator")]
     pub fn informers(&self) -> &luthier_kube::Informers {
         &self.informers

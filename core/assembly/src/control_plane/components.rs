@@ -1,8 +1,8 @@
 //! The elected parts of a control plane: the controllers, the scheduler and the embedder's loops.
 
-use super::Builder;
+use super::{Builder, unread_fields};
 use crate::election::{self, Candidacy, IsSoleServer};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
+use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{
     ControlLoop, Leadership, Metrics, Observer, ReconcileEvent, Runner, ShutdownReport,
@@ -52,6 +52,8 @@ pub(crate) struct Components {
     pub(crate) is_sole_server: Option<IsSoleServer>,
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
+    /// Whether the built-in loops share the embedder's cache of pods.
+    has_whole_pods: bool,
     observers: Vec<Observer>,
 }
 
@@ -193,6 +195,14 @@ impl Builder {
         self.components.election.is_some()
     }
 
+    /// Makes the controllers and the scheduler cache whole pods, not only the fields that they
+    /// read. Use it if you take pods from [`informers`](crate::ControlPlane::informers), as
+    /// simulated nodes do: the process then holds each pod once.
+    pub fn with_whole_pods(mut self) -> Self {
+        self.components.has_whole_pods = true;
+        self
+    }
+
     /// Calls `observer` after every reconcile. Calls add up.
     pub fn with_observer(mut self, observer: Observer) -> Self {
         self.components.observers.push(observer);
@@ -302,7 +312,19 @@ impl Components {
         api
     }
 
-    /// Starts the components. Returns the controllers' informers, and the tasks.
+    /// Returns the handle of `informers` for the built-in loops.
+    fn for_built_in_loops(&self, informers: Informers) -> Informers {
+        #[cfg(feature = "scheduler")]
+        if self.scheduler.given.iter().any(Profiles::has_extenders) {
+            return informers;
+        }
+        if self.has_whole_pods {
+            return informers;
+        }
+        informers.without_fields::<Pod>(unread_fields::of_pods())
+    }
+
+    /// Starts the components. Returns the embedder's informers, and the tasks.
     #[allow(unused_mut, reason = "only some features need it")]
     #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
     pub(super) fn start(
@@ -317,7 +339,9 @@ impl Components {
         // them, which saves a second copy of every pod.
         let manager = Identity::new("system:kube-controller-manager").component();
         let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
-        let informers = Informers::new(env.clone(), api.client(manager.clone()));
+        let whole = Informers::new(env.clone(), api.client(manager.clone()));
+        #[allow(unused_variables, reason = "only some features have built-in loops")]
+        let informers = self.for_built_in_loops(whole.clone());
         let mut tasks = Vec::from_iter(self.release_abandoned(env, api));
         let observer = combine(self.observers);
         let server = self.is_sole_server.unwrap_or_else(|| Arc::new(|| false));
@@ -395,7 +419,7 @@ impl Components {
             );
             tasks.push(env.spawn(name, run));
         }
-        (informers.with_client(api.client(embedder)), tasks)
+        (whole.with_client(api.client(embedder)), tasks)
     }
 }
 

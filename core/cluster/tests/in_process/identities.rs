@@ -153,6 +153,22 @@ fn embedder_can_write_through_the_client_of_the_shared_informers() {
 }
 
 #[test]
+fn embedder_gets_whole_pods_from_the_shared_informers() {
+    run(1, async |sim| {
+        let cluster = start(ControlPlane::builder(sim.env.clone())).await;
+        deploy(&cluster).await;
+        assert!(has_pod(&cluster).await);
+
+        let pods = cluster.informers().all::<Pod>();
+        pods.ready().await;
+        let cached = pods.list().remove(0);
+        let api = Api::<Pod>::default_namespaced(cluster.admin());
+        let live = api.get(cached.metadata.name.as_ref().unwrap()).await;
+        assert_eq!(cached.spec, live.unwrap().spec);
+    });
+}
+
+#[test]
 fn standalone_controllers_impersonate_each_account_that_has_a_role() {
     run(1, async |sim| {
         let cluster = start(ControlPlane::builder(sim.env.clone()).without_controllers()).await;

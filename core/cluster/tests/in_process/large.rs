@@ -21,6 +21,7 @@ fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
         let env = sim.env;
         let cluster = ControlPlane::builder(env.clone()).with_observer(Arc::new(print_failure));
         let cluster = cluster
+            .with_whole_pods()
             .start()
             .await
             .expect("the control plane should start");
