@@ -2,6 +2,7 @@
 //! resource.
 
 mod client;
+mod coalesce;
 mod connection;
 mod deadline;
 mod discovery;

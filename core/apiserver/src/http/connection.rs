@@ -15,11 +15,12 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::Duration,
 };
+use tokio::sync::Notify;
 
 /// The time for the head of a connection's first request.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +31,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The same, while other responses wait for the memory that it holds.
 const CONGESTED_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The further pause between checks while all responses wait for the server, as the watches of
+/// thousands of nodes do.
+const QUIET_INTERVAL: Duration = Duration::from_secs(30);
 /// A response is handed to hyper in slices of this size, so that it cannot buffer all of a large
 /// one, and so that progress shows.
 const SLICE_BYTES: usize = 128 << 10;
@@ -56,6 +60,10 @@ pub(super) struct Activity {
     slices: AtomicUsize,
     /// The size of the chunks that hyper has not finished sending.
     unsent_bytes: AtomicUsize,
+    /// Ends a [`QUIET_INTERVAL`]: the last response has ended, or much is unsent.
+    changed: Notify,
+    /// Whether a response has produced a frame while others were open.
+    expects_more: AtomicBool,
 }
 
 impl Activity {
@@ -66,6 +74,11 @@ impl Activity {
         OpenRequest {
             activity: self.clone(),
         }
+    }
+
+    /// Returns whether there are new frames that those of other responses may follow at once.
+    pub(super) fn take_expects_more(&self) -> bool {
+        self.expects_more.swap(false, Relaxed)
     }
 
     /// Waits until the connection should be closed, and returns the reason.
@@ -101,6 +114,10 @@ impl Activity {
             if idle >= IDLE_TIMEOUT {
                 return CloseReason::Idle;
             }
+            if unsent_bytes == 0 && self.open.load(Relaxed) > 0 {
+                let changed = self.changed.notified();
+                let _ = router.cx.env.timeout(QUIET_INTERVAL, changed).await;
+            }
         }
     }
 }
@@ -129,7 +146,9 @@ impl OpenRequest {
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.activity.open.fetch_sub(1, Relaxed);
+        if self.activity.open.fetch_sub(1, Relaxed) == 1 {
+            self.activity.changed.notify_one();
+        }
     }
 }
 
@@ -190,6 +209,11 @@ impl http_body::Body for Metered {
             };
             this.rest = frame.into_data().unwrap_or_default();
             let bytes = this.rest.len();
+            let activity = &this.request.activity;
+            if bytes < SLICE_BYTES / 4 && activity.open.load(Relaxed) > 1 {
+                activity.expects_more.store(true, Relaxed);
+            }
+
             let is_immediate = this.is_whole && (bytes <= SLICE_BYTES || !this.is_success);
             if is_immediate
                 && bytes > UNCOUNTED_BYTES
@@ -206,9 +230,11 @@ impl http_body::Body for Metered {
                 return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.rest)))));
             }
 
-            this.request.activity.unsent_bytes.fetch_add(bytes, Relaxed);
+            if activity.unsent_bytes.fetch_add(bytes, Relaxed) + bytes >= SLICE_BYTES / 4 {
+                activity.changed.notify_one();
+            }
             let unsent = Unsent {
-                activity: this.request.activity.clone(),
+                activity: activity.clone(),
                 bytes,
                 _charge: this.account.as_ref().map(|account| account.send(bytes)),
             };

@@ -2,6 +2,7 @@
 
 use super::{
     Mount, Router,
+    coalesce::Coalesced,
     connection::{Activity, CloseReason},
     handle::{MAX_HEADER_BYTES, Peer},
     yielding::Yielding,
@@ -21,8 +22,11 @@ use luthier_pki::{CertificateError, ServerTls, Subject};
 use rustls::pki_types::CertificateDer;
 use std::{
     convert::Infallible,
+    future::poll_fn,
     net::SocketAddr,
+    pin::Pin,
     sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
@@ -33,9 +37,11 @@ use tokio_rustls::TlsAcceptor;
 
 /// The time that a client has for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The length of the HTTP/2 preface, which hyper recognizes only in one piece. These first bytes
-/// show that a client has started.
-const PREFACE_BYTES: usize = 24;
+/// The HTTP/2 preface, which hyper recognizes only in one piece.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The new connections after which other tasks get a turn. A handshake takes milliseconds, and
+/// after a restart all nodes connect at once. In the kernel's queue, its time limit does not run.
+const ACCEPTS_PER_TURN: usize = 16;
 /// The time that responses in flight have to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent requests on one HTTP/2 connection.
@@ -48,6 +54,9 @@ const BUFFER_BYTES: usize = MAX_HEADER_BYTES + (96 << 10);
 
 /// The least time between two warnings about client certificates.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The result of a connection.
+type Ended = Result<(), tower::BoxError>;
 
 /// The log of rejected client certificates, with the time of its last warning. Their holders learn
 /// only the 401.
@@ -103,7 +112,10 @@ pub(crate) async fn serve(
     let mut was_full = false;
     let accepting = env.check("accept", "the API's port", luthier_env::Impact::Advisory);
     let accepting = accepting.with_grace(Duration::ZERO);
-    loop {
+    for attempt in 1_usize.. {
+        if attempt.is_multiple_of(ACCEPTS_PER_TURN) {
+            tokio::task::yield_now().await;
+        }
         let accepted = luthier_env::select! {
             () = cancel.cancelled() => break,
             () = closing.cancelled() => break,
@@ -172,7 +184,7 @@ pub(crate) async fn serve(
 pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[Mount]>) {
     let (env, closing) = (peer.router.cx.env.clone(), peer.closing.clone());
     // A silent client gets no buffers, and the wait for it is bounded.
-    let mut stream = BufReader::with_capacity(PREFACE_BYTES, Yielding::new(stream));
+    let mut stream = BufReader::with_capacity(PREFACE.len(), Yielding::new(stream));
     let begun = luthier_env::select! {
         begun = env.timeout(super::connection::FIRST_REQUEST_TIMEOUT, stream.fill_buf()) => matches!(begun, Ok(Ok([_, ..]))),
         () = closing.cancelled() => false,
@@ -180,6 +192,14 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
     if !begun {
         return;
     }
+    // An upgraded HTTP/1 connection leaves this task, so its flushes must take effect.
+    let (stream, output): (Box<dyn Duplex>, _) = if stream.buffer() == PREFACE {
+        let output = Coalesced::new(stream);
+        (Box::new(output.clone()), Some(output))
+    } else {
+        (Box::new(stream), None)
+    };
+
     let mut builder = auto::Builder::new(Tasks(env.clone()));
     // `pipeline_flush` must stay off: with it hyper buffers a response that is not read without
     // bound. The watchdog bounds the time for a head, without a timer for each request.
@@ -201,8 +221,9 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
     // connection may succeed, so this one ends after a 401.
     let refused = Cancel::new();
     let on_401 = matches!(peer.holder, Holder::Unknown).then(|| refused.clone());
+    let requests = activity.clone();
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let open = activity.begin();
+        let open = requests.begin();
         let work = match mounts
             .iter()
             .find(|mount| mount.serves(request.uri().path()))
@@ -222,8 +243,28 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
     });
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
+    let mut has_yielded = false;
+    let mut drive = |connection: Pin<&mut (dyn Future<Output = Ended> + Send)>,
+                     task: &mut Context<'_>| {
+        let Some(output) = &output else {
+            return connection.poll(task);
+        };
+        // A response wakes this task ahead of all others. Those that are ready, such as the watch
+        // that reports the same write, add their frames first. An idle server has none to wait for.
+        has_yielded = activity.take_expects_more() && !has_yielded;
+        if has_yielded {
+            task.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
+        let polled = connection.poll(task);
+        match output.poll_send(task) {
+            Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error.into())),
+            _ => polled,
+        }
+    };
     let ended = luthier_env::select! {
-        done = connection.as_mut() => Some(done),
+        done = poll_fn(|task| drive(connection.as_mut(), task)) => Some(done),
         () = closing.cancelled() => None,
         () = refused.cancelled() => None,
         verdict = watchdog => match verdict {
@@ -235,9 +276,8 @@ pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[M
         Some(done) => done,
         None => {
             connection.as_mut().graceful_shutdown();
-            env.timeout(DRAIN_TIMEOUT, connection)
-                .await
-                .unwrap_or(Ok(()))
+            let drained = poll_fn(|task| drive(connection.as_mut(), task));
+            env.timeout(DRAIN_TIMEOUT, drained).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = done {
