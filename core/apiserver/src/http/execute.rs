@@ -278,10 +278,9 @@ impl Exchange<'_> {
     /// Reads the body. That of an in-process client is in memory already, and is not charged.
     async fn receive(&mut self, info: &Info) -> Result<(Input, Option<Charge>)> {
         let mut charge = self.peer.identity.is_none().then(|| self.account.receive());
-        let is_lease = info.resource == "leases" && info.group == "coordination.k8s.io";
         let limits = Limits {
             max_bytes: MAX_BODY_BYTES,
-            is_lease,
+            is_lease: is_lease(info),
         };
         let env = &self.cx.env;
         let body = self
@@ -342,8 +341,13 @@ impl Exchange<'_> {
         // A dry run cannot be left half done, so it ends as soon as nothing waits for its result.
         let is_dry_run = call.request.dry_run();
         let (_waiter, abandoned) = is_dry_run.then(oneshot::channel::<()>).unzip();
+        let is_paced = self.peer.address.is_none() && !is_lease(&call.request.info);
+        let turn = is_paced.then(|| threads.turn_to_start());
         let work = async move {
             let _held = held;
+            if let Some(turn) = turn {
+                turn.await;
+            }
             let work = pin!(threads.run(&mut seats, work));
             let Some(abandoned) = abandoned else {
                 return work.await?;
@@ -404,6 +408,10 @@ fn job(call: &Arc<Call>, input: Input, weight: usize) -> BoxFuture<'static, Resu
         offload::stage_of(weight).await;
         call.run(input).await
     })
+}
+
+fn is_lease(info: &Info) -> bool {
+    info.resource == "leases" && info.group == "coordination.k8s.io"
 }
 
 /// Returns the size that a body may reach. Aliases in YAML and copies in a JSON patch multiply it.

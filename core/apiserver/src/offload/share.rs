@@ -30,6 +30,9 @@ const USERS_PER_POOL: usize = 3;
 /// The turns that one user has queued, from which its new writes wait before they begin.
 const MAX_QUEUED_TURNS: usize = 32;
 
+/// The tasks of one user that may be in the runtime's queue for their first poll.
+pub(super) const MAX_STARTING_TASKS: usize = 16;
+
 /// The time of a poll on the runtime that causes no debt. A shorter poll repays some.
 const FREE_POLL_MICROS: u64 = 1_000;
 /// The debt for each further microsecond. Debt expires in real time, so a user's slow polls get a
@@ -71,6 +74,7 @@ impl Pool {
             env: env.clone(),
             pool: self.clone(),
             permits: Arc::new(Semaphore::new(self.threads_per_user)),
+            starts: Arc::new(Semaphore::new(MAX_STARTING_TASKS)),
             turns: AtomicUsize::new(0),
             indebted_until_micros: AtomicU64::new(0),
         })
@@ -83,6 +87,7 @@ pub(crate) struct Share {
     env: Env,
     pool: Pool,
     permits: Arc<Semaphore>,
+    starts: Arc<Semaphore>,
     /// The turns that are queued or running.
     turns: AtomicUsize,
     /// The end of the debt for slow polls on the runtime. It catches work that no stage foresees,
@@ -155,6 +160,20 @@ impl Share {
             Some((item?, (share, rest)))
         })
         .boxed()
+    }
+
+    /// Returns what a task that is about to be spawned awaits first. The runtime has no priorities,
+    /// so a burst of hundreds would delay every step of every other request, such as the renewal of
+    /// a Lease. The excess waits here instead, but never for the I/O of an earlier task.
+    pub(crate) fn turn_to_start(&self) -> impl Future<Output = ()> + Send + use<> {
+        let starts = self.starts.clone();
+        let permit = starts.clone().try_acquire_owned();
+        async move {
+            if permit.is_err() {
+                let _permit = starts.acquire().await;
+                tokio::task::yield_now().await;
+            }
+        }
     }
 
     /// Waits until the user's queue is short. Queued jobs hold memory but no seats, so this is what

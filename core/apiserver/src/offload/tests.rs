@@ -91,6 +91,24 @@ async fn backlog_of_one_user_holds_no_seats_and_delays_no_other_user() {
 }
 
 #[tokio::test]
+async fn burst_of_one_user_starts_in_steps_and_delays_no_other_user() {
+    let [busy, other] = users();
+    let turns = (0..3 * share::MAX_STARTING_TASKS).map(|_| busy.turn_to_start().boxed());
+    let mut turns = Vec::from_iter(turns);
+    let mut excess = turns.split_off(share::MAX_STARTING_TASKS);
+    for turn in &mut excess {
+        assert!(poll!(turn).is_pending());
+    }
+    assert!(other.turn_to_start().now_or_never().is_some());
+
+    for turn in turns {
+        assert!(turn.now_or_never().is_some());
+    }
+    futures::future::join_all(excess).await;
+    assert!(busy.turn_to_start().now_or_never().is_some());
+}
+
+#[tokio::test]
 async fn panic_on_a_thread_reaches_the_caller_and_frees_the_turn() {
     let [user] = users();
     let job = user.call::<()>(usize::MAX, || panic!("on purpose"));
