@@ -8,6 +8,7 @@ use crate::{
     request::{Identity, Info},
     storage::{Object, key_of},
 };
+use luthier_env::HashMap;
 use luthier_object::tree::Tree;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,7 @@ impl BoundPod {
         let parse = || {
             self.object
                 .as_ref()
-                .map(|pod| granted_by(&pod.tree(), pod.name()))
+                .map(|pod| granted_by(&relevant_part(pod), pod.name()))
                 .unwrap_or_default()
         };
         let references = self.references.get_or_init(parse);
@@ -37,11 +38,23 @@ impl BoundPod {
     }
 }
 
+/// Returns whether a pod's status may have the names of generated claims.
+fn names_claims(pod: &Object) -> bool {
+    memchr::memmem::find(pod.stored(), b"esourceClaimStatus").is_some()
+}
+
+/// Parses the spec of a pod, and the rest only if that can change what it grants.
+fn relevant_part(pod: &Object) -> Tree {
+    let has = |text: &[u8]| memchr::memmem::find(pod.metadata(), text).is_some();
+    let may_be_mirror = has(b"config.mirror") || has(br"\u");
+    let spec = pod.member("spec");
+    spec.filter(|_| !may_be_mirror && !names_claims(pod))
+        .and_then(|spec| Tree::parse_canonical(&[&br#"{"spec":"#[..], spec, b"}"].concat()).ok())
+        .unwrap_or_else(|| pod.tree())
+}
+
 /// Returns whether two states of a pod are sure to refer to the same objects.
 fn has_same_references(old: &Object, new: &Object) -> bool {
-    // The names of generated claims are in the status.
-    let names_claims =
-        |pod: &Object| memchr::memmem::find(pod.stored(), b"esourceClaimStatus").is_some();
     old.uid() == new.uid()
         && old.member("spec") == new.member("spec")
         && !names_claims(old)
@@ -52,7 +65,7 @@ fn has_same_references(old: &Object, new: &Object) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct NodeGraph {
     /// The bound pods, by node and key.
-    pods: BTreeMap<String, BTreeMap<Arc<str>, BoundPod>>,
+    pods: HashMap<String, BTreeMap<Arc<str>, BoundPod>>,
     /// The node of each VolumeAttachment, ResourceSlice and local volume, by resource and name.
     placed: BTreeMap<(String, String), String>,
     /// For each volume, its claim and the Secrets needed to mount it.
@@ -117,21 +130,28 @@ impl NodeGraph {
 
     /// Follows a change of a stored pod without parsing it.
     pub(super) fn set_pod(&mut self, old: Option<&Arc<Object>>, new: Option<&Arc<Object>>) {
-        let mut references = old
-            .and_then(|old| self.remove_pod(old))
-            .map(|pod| pod.references)
-            .unwrap_or_default();
-        let Some(new) = new else { return };
-        let node = new.field("spec.nodeName");
-        if node.is_empty() {
+        let node = new.map(|new| new.field("spec.nodeName"));
+        let node = node.unwrap_or_default();
+        let pods = self.pods.get_mut(&*node);
+        if let Some((old, new)) = old.zip(new)
+            && let Some(pod) = pods.and_then(|pods| pods.get_mut(new.key()))
+        {
+            if pod.references.get().is_some() && !has_same_references(old, new) {
+                pod.references.take();
+            }
+            pod.object = Some(new.clone());
             return;
         }
-        if references.get().is_some() && !old.is_some_and(|old| has_same_references(old, new)) {
-            references.take();
+
+        if let Some(old) = old {
+            self.remove_pod(old);
         }
+        let Some(new) = new.filter(|_| !node.is_empty()) else {
+            return;
+        };
         let pod = BoundPod {
             object: Some(new.clone()),
-            references,
+            references: OnceLock::new(),
         };
         self.pods
             .entry(node.into_owned())
@@ -139,14 +159,15 @@ impl NodeGraph {
             .insert(new.key().clone(), pod);
     }
 
-    fn remove_pod(&mut self, pod: &Object) -> Option<BoundPod> {
+    fn remove_pod(&mut self, pod: &Object) {
         let node = pod.field("spec.nodeName");
-        let pods = self.pods.get_mut(&*node)?;
-        let removed = pods.remove(pod.key());
+        let Some(pods) = self.pods.get_mut(&*node) else {
+            return;
+        };
+        pods.remove(pod.key());
         if pods.is_empty() {
             self.pods.remove(&*node);
         }
-        removed
     }
 
     fn set_volume(&mut self, name: &str, new: Option<&Tree>) {
@@ -394,6 +415,36 @@ mod tests {
         for (resource, name) in all {
             assert!(!get(&graph, "n", resource, name), "{resource} {name}");
         }
+        assert!(graph.pods.is_empty());
+    }
+
+    #[test]
+    fn stored_pod_grants_what_its_current_state_refers_to() {
+        let pod = |metadata: &str, node: &str, status: &str| {
+            let text = format!(
+                r#"{{"kind":"Pod","apiVersion":"v1","metadata":{{"name":"p",{metadata}}},"spec":{{"nodeName":"{node}","resourceClaims":[{{"name":"c"}}],"volumes":[{{"name":"v","secret":{{"secretName":"s"}}}}]}},"status":{{{status}}}}}"#
+            );
+            Arc::new(Object::new("/pods", "a/p", text.into(), 1).unwrap())
+        };
+        let claims = r#""resourceClaimStatuses":[{"name":"c","resourceClaimName":"made"}]"#;
+        let mirror = r#""uid":"3","annotations":{"kubernetes.io/config.mirror":"x"}"#;
+        let mut graph = NodeGraph::default();
+        let mut old = None;
+        for (new, expected) in [
+            (pod(r#""uid":"1""#, "", ""), [false, false]),
+            (pod(r#""uid":"1""#, "n", ""), [true, false]),
+            (pod(r#""uid":"1""#, "n", claims), [true, true]),
+            (pod(r#""uid":"2""#, "m", ""), [false, false]),
+            (pod(r#""uid":"4""#, "n", ""), [true, false]),
+            (pod(mirror, "n", ""), [false, false]),
+        ] {
+            graph.set_pod(old.as_ref(), Some(&new));
+            let reached = [("secrets", "s"), ("resourceclaims", "made")]
+                .map(|(resource, name)| graph.reaches("n", &(resource, "a".into(), name.into())));
+            assert_eq!(reached, expected);
+            old = Some(new);
+        }
+        graph.set_pod(old.as_ref(), None);
         assert!(graph.pods.is_empty());
     }
 
