@@ -48,6 +48,7 @@ pub(crate) async fn render(router: &Router) -> String {
             [([], view.revision() as f64)],
         )
         .with_health(cx.env.health());
+    router.metrics.requests.forget_deleted(cx);
     let own = router.metrics.requests.export(own);
     let own = settings
         .aggregator

@@ -244,3 +244,21 @@ async fn metrics_count_requests_watches_store_operations_and_probes() {
     let informers = send(&api, "GET /readyz/informer-sync", &[], "").await;
     assert_eq!(informers.status(), 200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn request_series_of_a_custom_resource_end_with_its_definition() {
+    let api = simulated().await;
+    let has_series = async || {
+        let response = send(&api, "GET /metrics", &[], "").await;
+        let mut lines = std::str::from_utf8(response.body()).unwrap().lines();
+        lines.any(|line| line.starts_with("apiserver_request_") && line.contains(r#""foos""#))
+    };
+    define(&api, anything()).await;
+    get(&api, "/apis/example.com/v1/foos").await;
+    assert!(has_series().await);
+
+    let line = format!("DELETE {DEFINITIONS}/foos.example.com");
+    write(&api, &line, json!({})).await;
+    api.server().env.sleep(Duration::from_secs(10)).await;
+    assert!(!has_series().await);
+}

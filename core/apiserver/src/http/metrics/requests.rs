@@ -2,8 +2,8 @@
 
 use super::{is_served, lock};
 use crate::{
-    http::route::is_stream, registry::Call, request::Request, response::Attachment,
-    storage::BOUNDS_SECONDS,
+    extend::Context, http::route::is_stream, registry::Call, request::Request,
+    response::Attachment, storage::BOUNDS_SECONDS,
 };
 use luthier_core::{Histogram, MetricSet};
 use luthier_env::{Clock, HashMap, MonotonicTime};
@@ -27,6 +27,7 @@ struct Series {
     subresource: String,
     verb: &'static str,
     scope: &'static str,
+    is_custom: bool,
     clock: Arc<dyn Clock>,
     counts: Mutex<Counts>,
 }
@@ -84,7 +85,7 @@ impl Requests {
             return found;
         }
         if call.kind.custom && !all.contains_key(&call.resource.collection) {
-            all.retain(|resource, _| is_served(&call.cx, resource));
+            retain_served(&mut all, &call.cx);
         }
         let new = Arc::new(Series {
             group: info.group.clone(),
@@ -93,6 +94,7 @@ impl Requests {
             subresource: info.subresource.clone(),
             verb,
             scope,
+            is_custom: call.kind.custom,
             clock: call.cx.env.clock().clone(),
             counts: Mutex::new(Counts {
                 in_flight: 0,
@@ -105,6 +107,12 @@ impl Requests {
             .or_default()
             .push(new.clone());
         new
+    }
+
+    /// Drops the series of custom resources whose definition has been deleted.
+    pub(super) fn forget_deleted(&self, cx: &Context) {
+        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        retain_served(&mut all, cx);
     }
 
     pub(super) fn export(&self, set: MetricSet) -> MetricSet {
@@ -204,6 +212,10 @@ impl Drop for InFlight {
         let seconds = seconds.or_insert_with(|| Histogram::new(BOUNDS_SECONDS));
         seconds.observe(took.as_secs_f64());
     }
+}
+
+fn retain_served(all: &mut HashMap<Arc<str>, Vec<Arc<Series>>>, cx: &Context) {
+    all.retain(|resource, series| !series.iter().any(|s| s.is_custom) || is_served(cx, resource));
 }
 
 fn verb(
