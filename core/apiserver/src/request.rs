@@ -183,16 +183,18 @@ impl Info {
     /// Parses the attributes from a request's method, path and query.
     pub fn new(method: &Method, uri: &Uri, query: &Query) -> Self {
         let mut info = Self {
-            verb: method.as_str().to_lowercase(),
+            // With room for the verb that replaces it in a resource request.
+            verb: String::with_capacity("deletecollection".len()),
             path: uri.path().to_owned(),
             ..Self::default()
         };
+        info.verb.push_str(method.as_str());
+        info.verb.make_ascii_lowercase();
+
         // An empty segment names nothing, except in the path that a proxy passes on.
-        let (path, gap) = match uri.path().split_once("//") {
-            Some((before, _)) => (before, true),
-            None => (uri.path(), false),
-        };
-        if gap {
+        if uri.path().contains("//")
+            && let Some((path, _)) = uri.path().split_once("//")
+        {
             let mut before = Self::default();
             before.locate(segments(&decode_path(path)).get(2..).unwrap_or_default());
             if !path.starts_with("/api/") || before.subresource != "proxy" {
@@ -214,15 +216,15 @@ impl Info {
             _ => return info,
         };
         info.is_resource = true;
-        info.verb = match *method {
+        let verb = match *method {
             Method::POST => "create",
             Method::GET | Method::HEAD => "get",
             Method::PUT => "update",
             Method::PATCH => "patch",
             Method::DELETE => "delete",
             _ => "",
-        }
-        .into();
+        };
+        verb.clone_into(&mut info.verb);
         info.locate(rest);
         // Kubernetes authorizes the deprecated `/watch/` paths without their selectors.
         let by_prefix = info.verb == "watch";
@@ -265,17 +267,17 @@ impl Info {
     /// `/namespaces/A/namespaces/B` would be authorized in A and act on B.
     pub(crate) fn is_route_of(&self, kind: &Kind) -> bool {
         let path = decode_path(&self.path);
-        let parts = segments(&path);
-        let parts = parts.get(if self.group.is_empty() { 2 } else { 3 }..);
-        let (by_prefix, parts) = match parts.unwrap_or_default() {
-            ["watch", rest @ ..] => (true, rest),
-            all => (false, all),
+        // The segments after the version. Most requests are decided without them.
+        let parts = || {
+            let all = path.split('/').filter(|part| !part.is_empty());
+            all.skip(if self.group.is_empty() { 2 } else { 3 })
         };
+        let by_prefix = || parts().next() == Some("watch");
         let in_namespace = !self.namespace.is_empty();
         let scope_fits = match kind.namespaced {
-            true => in_namespace || !by_prefix || self.name.is_empty(),
+            true => in_namespace || !by_prefix() || self.name.is_empty(),
             false if kind.group.is_empty() && kind.plural == "namespaces" => {
-                parts.get(2).is_none_or(|third| *third != "namespaces")
+                parts().nth(2 + usize::from(by_prefix())) != Some("namespaces")
             }
             false => !in_namespace,
         };
