@@ -14,8 +14,9 @@ use std::{
 };
 use tokio::net::{TcpListener, TcpSocket};
 
-/// The backlog of the API's listener.
-const MAX_PENDING_CONNECTIONS: u32 = 1024;
+/// The backlog of the API's listener. All nodes connect at once after a restart. The kernel caps it
+/// at `net.core.somaxconn`.
+const MAX_PENDING_CONNECTIONS: u32 = 16_384;
 
 /// The lifetime of certificates that are not renewed, because they end with the process.
 const EPHEMERAL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
