@@ -8,8 +8,8 @@
 //! - An update also rolls Deployments and StatefulSets, and deletion is by namespace.
 //! - There are no persistent volumes, and no kube-proxy watches from each node.
 //!
-//! The driver shares the machine with the system. It runs on one thread, decodes only the fields
-//! that it needs, and learns of progress from watches.
+//! The driver shares the machine with the system. It runs on one thread, reads its sockets in
+//! batches, decodes only the fields that it needs, and learns of progress from watches.
 
 mod client;
 mod driver;
@@ -71,6 +71,9 @@ The benchmark `cluster`:
 
 /// The descriptors that the driver or a server needs besides one for each node.
 const SPARE_DESCRIPTORS: usize = 256;
+/// The driver's pause when it has no work. Frames gather meanwhile, as in the buffers of a network,
+/// so that the servers do not wake the driver for each, and one read gets several.
+const IDLE_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Options of `cluster`")]
@@ -126,6 +129,7 @@ pub(crate) fn run(measurements: &mut Measurements, options: &Options) -> Outcome
         // Dropping the runtime ends the nodes and watches of this system.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
+            .on_thread_park(pause)
             .build()?;
         let mut report = Report::new(product, plan.pods());
         if let Err(why) = runtime.block_on(measure(&mut report, &plan, options)) {
@@ -154,6 +158,14 @@ async fn measure(report: &mut Report, plan: &Plan, options: &Options) -> Outcome
         }
     }
     Ok(())
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a timer would wake for each socket"
+)]
+fn pause() {
+    std::thread::sleep(IDLE_PAUSE);
 }
 
 /// Raises the soft limit on open files, which the servers inherit.

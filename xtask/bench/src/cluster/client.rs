@@ -4,7 +4,10 @@ use super::{latencies::Verb, observed::Shared};
 use crate::{Outcome, systems::System};
 use bytes::Bytes;
 use futures::future::{self, BoxFuture, FutureExt};
-use http::{Method, StatusCode, header};
+use http::{
+    HeaderValue, Method, StatusCode, Uri, header,
+    uri::{Authority, Scheme},
+};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -104,6 +107,7 @@ pub(super) struct Client {
     pub(super) env: Env,
     pub(super) observed: Shared,
     address: SocketAddr,
+    authority: Authority,
     tls: TlsConnector,
     connection: Mutex<Option<Connection>>,
     rng: Mutex<Rng>,
@@ -126,6 +130,7 @@ impl Client {
             env: env.clone(),
             observed: observed.clone(),
             address: system.address,
+            authority: system.address.to_string().parse()?,
             tls: Arc::new(tls).into(),
             connection: Mutex::new(None),
             rng: Mutex::new(env.rng(&format!("{user:?}"))),
@@ -192,17 +197,21 @@ impl Client {
             Verb::Patch => Method::PATCH,
             Verb::Delete => Method::DELETE,
         };
-        let is_patch = request.verb == Verb::Patch;
-        let message = http::Request::builder()
+        let uri = Uri::builder()
+            .scheme(Scheme::HTTPS)
+            .authority(self.authority.clone())
+            .path_and_query(request.path.as_str());
+        let mut message = http::Request::builder()
             .method(method)
-            .uri(format!("https://{}{}", self.address, request.path))
-            .header(header::USER_AGENT, "bench")
-            .header(header::ACCEPT, request.accept)
-            .header(
-                header::CONTENT_TYPE,
-                if is_patch { STRATEGIC_PATCH } else { JSON },
-            )
-            .body(Full::new(request.body.clone()))?;
+            .uri(uri.build()?)
+            .header(header::USER_AGENT, HeaderValue::from_static("bench"))
+            .header(header::ACCEPT, HeaderValue::from_static(request.accept));
+        if !request.body.is_empty() {
+            let is_patch = request.verb == Verb::Patch;
+            let media_type = if is_patch { STRATEGIC_PATCH } else { JSON };
+            message = message.header(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+        }
+        let message = message.body(Full::new(request.body.clone()))?;
 
         let mut sender = self.connection().await?;
         Ok(sender.send_request(message).await?)

@@ -1,4 +1,6 @@
 //! The objects and patches that the driver and its nodes send.
+//!
+//! The frequent ones are formatted as text, which costs the driver much less than a `Value`.
 
 use super::plan::{Kind, Workload};
 use serde_json::{Value, json};
@@ -10,71 +12,80 @@ pub(super) fn named(name: &str) -> Value {
     json!({ "metadata": { "name": name } })
 }
 
-pub(super) fn workload(workload: &Workload) -> Value {
-    let name = &workload.name;
-    let labels = json!({ "group": "load", "name": name });
-    let selector = json!({ "matchLabels": { "name": name } });
-    let mut template = json!({ "metadata": { "labels": labels }, "spec": pod_spec() });
-
-    let mut spec = match workload.kind {
+pub(super) fn workload(workload: &Workload) -> String {
+    let Workload { name, replicas, .. } = workload;
+    let selector = format!(r#""selector":{{"matchLabels":{{"name":"{name}"}}}}"#);
+    let mut pod = pod_spec("", "");
+    let fields = match workload.kind {
         Kind::Deployment => {
-            template["spec"]["volumes"] = json!([
-                { "name": "configmap", "configMap": { "name": name } },
-                { "name": "secret", "secret": { "secretName": name } },
-            ]);
-            template["spec"]["containers"][0]["volumeMounts"] = json!([
-                { "name": "configmap", "mountPath": "/var/configmap" },
-                { "name": "secret", "mountPath": "/var/secret" },
-            ]);
-            json!({ "replicas": workload.replicas, "selector": selector })
+            let mounts = r#","volumeMounts":[{"name":"configmap","mountPath":"/var/configmap"},
+                {"name":"secret","mountPath":"/var/secret"}]"#;
+            let volumes = format!(
+                r#","volumes":[{{"name":"configmap","configMap":{{"name":"{name}"}}}},
+                {{"name":"secret","secret":{{"secretName":"{name}"}}}}]"#
+            );
+            pod = pod_spec(&volumes, mounts);
+            format!(r#""replicas":{replicas},{selector}"#)
         }
-        Kind::StatefulSet => json!({
-            "replicas": workload.replicas,
-            "selector": selector,
-            "serviceName": name,
-            "podManagementPolicy": "Parallel",
-        }),
+        Kind::StatefulSet => format!(
+            r#""replicas":{replicas},{selector},"serviceName":"{name}",
+            "podManagementPolicy":"Parallel""#
+        ),
         Kind::DaemonSet => {
-            let rolling = json!({ "maxUnavailable": (workload.replicas / 20).max(10) });
-            json!({ "selector": selector, "updateStrategy": { "rollingUpdate": rolling } })
+            let most = (replicas / 20).max(10);
+            format!(
+                r#"{selector},"updateStrategy":{{"rollingUpdate":{{"maxUnavailable":{most}}}}}"#
+            )
         }
         Kind::Job => {
-            template["spec"]["restartPolicy"] = json!("Never");
-            json!({ "parallelism": workload.replicas, "completions": workload.replicas })
+            pod = pod_spec(r#","restartPolicy":"Never""#, "");
+            format!(r#""parallelism":{replicas},"completions":{replicas}"#)
         }
     };
-    spec["template"] = template;
-    json!({ "metadata": { "name": name, "labels": labels }, "spec": spec })
+
+    let labels = format!(r#""labels":{{"group":"load","name":"{name}"}}"#);
+    format!(
+        r#"{{"metadata":{{"name":"{name}",{labels}}},
+        "spec":{{{fields},"template":{{"metadata":{{{labels}}},"spec":{pod}}}}}}}"#
+    )
 }
 
-pub(super) fn pod(name: &str) -> Value {
-    json!({ "metadata": { "name": name }, "spec": pod_spec() })
+pub(super) fn pod(name: &str) -> String {
+    let spec = pod_spec("", "");
+    format!(r#"{{"metadata":{{"name":"{name}"}},"spec":{spec}}}"#)
 }
 
-/// Returns the spec of a pod that requests half a percent of a node.
-fn pod_spec() -> Value {
-    let requests = json!({ "cpu": "5m", "memory": "20M" });
-    json!({
-        "containers": [{ "name": "main", "image": IMAGE, "resources": { "requests": requests } }],
-        "terminationGracePeriodSeconds": 1,
-    })
+/// Returns the spec of a pod that requests half a percent of a node. Each of the further fields of
+/// the pod and of its container begins with a comma.
+fn pod_spec(pod_fields: &str, container_fields: &str) -> String {
+    format!(
+        r#"{{"containers":[{{"name":"main","image":"{IMAGE}",
+        "resources":{{"requests":{{"cpu":"5m","memory":"20M"}}}}{container_fields}}}],
+        "terminationGracePeriodSeconds":1{pod_fields}}}"#
+    )
 }
 
-pub(super) fn service(workload: &Workload) -> Value {
+pub(super) fn service(workload: &Workload) -> String {
     let name = &workload.name;
-    let mut spec = json!({ "selector": { "name": name }, "ports": [{ "port": 80 }] });
-    if workload.kind == Kind::StatefulSet {
-        spec["clusterIP"] = json!("None");
-    }
-    json!({ "metadata": { "name": name }, "spec": spec })
+    let is_headless = workload.kind == Kind::StatefulSet;
+    let address = if is_headless {
+        r#","clusterIP":"None""#
+    } else {
+        ""
+    };
+    format!(
+        r#"{{"metadata":{{"name":"{name}"}},
+        "spec":{{"selector":{{"name":"{name}"}},"ports":[{{"port":80}}]{address}}}}}"#
+    )
 }
 
-pub(super) fn config_map(name: &str) -> Value {
-    json!({ "metadata": { "name": name }, "data": { "settings.yaml": "level: info\nport: 80\n" } })
+pub(super) fn config_map(name: &str) -> String {
+    let data = r#"{"settings.yaml":"level: info\nport: 80\n"}"#;
+    format!(r#"{{"metadata":{{"name":"{name}"}},"data":{data}}}"#)
 }
 
-pub(super) fn secret(name: &str) -> Value {
-    json!({ "metadata": { "name": name }, "stringData": { "password": name } })
+pub(super) fn secret(name: &str) -> String {
+    format!(r#"{{"metadata":{{"name":"{name}"}},"stringData":{{"password":"{name}"}}}}"#)
 }
 
 /// Returns a binding that lets `user` do everything, without exempting it from fairness.
@@ -117,12 +128,17 @@ pub(super) fn node_conditions(now: &str) -> Value {
 }
 
 /// Returns a node's Lease. An empty `version` is for its creation.
-pub(super) fn lease(node: &str, node_uid: &str, version: &str, now: &str) -> Value {
-    let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": node_uid });
-    json!({
-        "metadata": { "name": node, "resourceVersion": version, "ownerReferences": [owner] },
-        "spec": { "holderIdentity": node, "leaseDurationSeconds": 40, "renewTime": now },
-    })
+pub(super) fn lease(node: &str, node_uid: &str, version: &str, now: &str) -> String {
+    format!(
+        r#"{{"metadata":{{"name":"{node}","resourceVersion":"{version}","ownerReferences":[
+        {{"apiVersion":"v1","kind":"Node","name":"{node}","uid":"{node_uid}"}}]}},
+        "spec":{{"holderIdentity":"{node}","leaseDurationSeconds":40,"renewTime":"{now}"}}}}"#
+    )
+}
+
+/// Returns the options with which a node removes a pod that has stopped.
+pub(super) fn pod_removal(uid: &str) -> String {
+    format!(r#"{{"gracePeriodSeconds":0,"preconditions":{{"uid":"{uid}"}}}}"#)
 }
 
 /// The contents of a pod's status that differ between pods.
@@ -135,7 +151,6 @@ pub(super) struct PodStatus<'a> {
 }
 
 impl PodStatus<'_> {
-    /// Returns the patch as text, which costs the driver much less than a `Value` for each pod.
     pub(super) fn patch(&self) -> String {
         let Self {
             uid,
@@ -171,5 +186,40 @@ impl PodStatus<'_> {
             "containerID":"bench://{uid}","ready":{is_running},"started":{is_running},
             "restartCount":0,"state":{{{state}}}}}]}}}}"#
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifests_formatted_as_text_are_json_with_each_field_in_its_place() {
+        let of = |kind| Workload {
+            kind,
+            namespace: "a".into(),
+            name: "b".into(),
+            replicas: 5,
+            scaled_replicas: 5,
+            has_service: true,
+            is_rolled: false,
+        };
+        let [deployment, stateful_set, daemon_set, job] = Kind::ALL.map(|kind| workload(&of(kind)));
+        for (text, pointer) in [
+            (&deployment, "/spec/template/spec/volumes/1/secret"),
+            (&deployment, "/spec/template/spec/containers/0/volumeMounts"),
+            (&stateful_set, "/spec/podManagementPolicy"),
+            (&daemon_set, "/spec/updateStrategy/rollingUpdate"),
+            (&job, "/spec/template/spec/restartPolicy"),
+            (&service(&of(Kind::StatefulSet)), "/spec/clusterIP"),
+            (&pod("b"), "/spec/containers/0/resources/requests"),
+            (&config_map("b"), "/data/settings.yaml"),
+            (&secret("b"), "/stringData/password"),
+            (&lease("b", "c", "1", "d"), "/spec/renewTime"),
+            (&pod_removal("c"), "/preconditions/uid"),
+        ] {
+            let object: Value = serde_json::from_str(text).unwrap();
+            assert!(object.pointer(pointer).is_some(), "no {pointer} in {text}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use super::{
     watch,
 };
 use crate::Outcome;
-use futures::future::try_join3;
+use futures::future::{try_join_all, try_join3};
 use http::StatusCode;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
@@ -214,11 +214,13 @@ impl Node {
 
     async fn start_pod(&self, pod: &Object, ip_offset: u32) -> Outcome {
         let namespace = format!("/api/v1/namespaces/{}", pod.metadata.namespace);
-        let mounts = Vec::from_iter(pod.mounts());
-        for (resource, name) in mounts {
+        // The kubelet mounts a pod's volumes concurrently.
+        let mut reads = Vec::new();
+        for (resource, name) in pod.mounts() {
             let path = format!("{namespace}/{resource}/{name}");
-            self.read_mount(pod, resource, &path).await?;
+            reads.push(self.read_mount(pod, resource, path));
         }
+        try_join_all(reads).await?;
         if !self.is_starting(pod) {
             return Ok(());
         }
@@ -238,9 +240,9 @@ impl Node {
 
     /// Reads a ConfigMap or a Secret. The Node authorizer has a watch of its own, so it may learn
     /// of the pod later than the node.
-    async fn read_mount(&self, pod: &Object, resource: &'static str, path: &str) -> Outcome {
+    async fn read_mount(&self, pod: &Object, resource: &'static str, path: String) -> Outcome {
         while self.is_starting(pod) {
-            let read = Request::new(Verb::Get, resource, path).discarding_response();
+            let read = Request::new(Verb::Get, resource, &path).discarding_response();
             let read = read.tolerating(&[StatusCode::FORBIDDEN]);
             if self.client.call(read).await?.code.is_success() {
                 break;
@@ -259,7 +261,7 @@ impl Node {
             "/api/v1/namespaces/{}/pods/{}",
             metadata.namespace, metadata.name
         );
-        let options = json!({ "gracePeriodSeconds": 0, "preconditions": { "uid": metadata.uid } });
+        let options = manifests::pod_removal(&metadata.uid);
         let delete = Request::new(Verb::Delete, "pods", path).with_body(options);
         let delete = delete.tolerating(POD_IS_GONE).discarding_response();
         self.client.call(delete).await.map(drop)

@@ -38,7 +38,7 @@ pub(super) struct Metadata {
 pub(super) struct Spec {
     pub(super) node_name: String,
     replicas: usize,
-    restart_policy: String,
+    restart_policy: Word,
     volumes: Vec<Volume>,
     taints: Vec<IgnoredAny>,
     #[serde(rename = "podCIDR")]
@@ -61,7 +61,7 @@ struct VolumeSource {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
-    phase: String,
+    phase: Word,
     conditions: Vec<Condition>,
     observed_generation: u64,
     replicas: usize,
@@ -75,8 +75,21 @@ struct Status {
 #[derive(Debug, Deserialize)]
 struct Condition {
     #[serde(rename = "type")]
-    kind: String,
-    status: String,
+    kind: Word,
+    status: Word,
+}
+
+/// A value of a field that is only compared. Unlike a `String`, it costs no allocation.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+enum Word {
+    Complete,
+    Never,
+    Ready,
+    Succeeded,
+    True,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -93,7 +106,7 @@ struct EndpointConditions {
 impl Object {
     /// Returns whether a pod or a node is Ready.
     pub(super) fn is_ready(&self) -> bool {
-        self.has_condition("Ready")
+        self.has_condition(Word::Ready)
     }
 
     /// Returns whether a node is Ready, and the controllers have prepared it for pods.
@@ -103,11 +116,11 @@ impl Object {
 
     /// Returns whether a pod is one of a Job.
     pub(super) fn runs_once(&self) -> bool {
-        self.spec.restart_policy == "Never"
+        self.spec.restart_policy == Word::Never
     }
 
     pub(super) fn has_succeeded(&self) -> bool {
-        self.status.phase == "Succeeded"
+        self.status.phase == Word::Succeeded
     }
 
     /// Returns the resource and the name of each ConfigMap and Secret that a pod mounts.
@@ -143,13 +156,13 @@ impl Object {
                 let counts = [status.updated_number_scheduled, status.number_ready];
                 is_current && desired > 0 && counts == [desired; 2]
             }
-            Kind::Job => self.has_condition("Complete"),
+            Kind::Job => self.has_condition(Word::Complete),
         }
     }
 
-    fn has_condition(&self, kind: &str) -> bool {
+    fn has_condition(&self, kind: Word) -> bool {
         let mut conditions = self.status.conditions.iter();
-        conditions.any(|condition| condition.kind == kind && condition.status == "True")
+        conditions.any(|condition| condition.kind == kind && condition.status == Word::True)
     }
 }
 

@@ -14,6 +14,8 @@ use luthier::core::error_chain;
 use serde::{Deserialize, de::IgnoredAny};
 use std::{collections::BTreeSet, io::BufRead, mem};
 
+const MANAGED_FIELDS: &str = r#""managedFields":["#;
+
 #[derive(Deserialize)]
 struct Event<T> {
     #[serde(rename = "type")]
@@ -117,27 +119,27 @@ impl<F: FnMut(Change)> Position<F> {
     }
 
     fn feed(&mut self, mut data: &[u8]) -> Outcome {
-        while data.read_until(b'\n', &mut self.line)? > 0 && self.line.ends_with(b"\n") {
-            let line = mem::take(&mut self.line);
-            self.handle_event(&line)?;
+        while !data.is_empty() {
+            let start = data;
+            let length = data.skip_until(b'\n')?;
+            let part = &start[..length];
+            if !part.ends_with(b"\n") {
+                self.line.extend_from_slice(part);
+            } else if self.line.is_empty() {
+                self.handle_event(part)?;
+            } else {
+                let mut line = mem::take(&mut self.line);
+                line.extend_from_slice(part);
+                self.handle_event(&line)?;
+            }
         }
         Ok(())
     }
 
     fn handle_event(&mut self, line: &[u8]) -> Outcome {
-        let Event { kind, object } = match serde_json::from_slice::<Event<Object>>(line) {
-            Ok(event) => event,
-            // The object of an error is a Status, whose field `status` has another type.
-            Err(why) => match serde_json::from_slice::<Event<IgnoredAny>>(line)?.kind {
-                EventKind::Error => Event {
-                    kind: EventKind::Error,
-                    object: Object::default(),
-                },
-                _ => return Err(why.into()),
-            },
-        };
+        let Event { kind, mut object } = decode(str::from_utf8(line)?)?;
 
-        self.version = Some(object.metadata.resource_version.clone());
+        self.version = Some(mem::take(&mut object.metadata.resource_version));
         match kind {
             EventKind::Added | EventKind::Modified => self.apply(object),
             EventKind::Deleted => {
@@ -152,14 +154,54 @@ impl<F: FnMut(Change)> Position<F> {
     }
 
     fn apply(&mut self, object: Object) {
-        self.uids.insert(object.metadata.uid.clone());
+        if !self.uids.contains(&object.metadata.uid) {
+            self.uids.insert(object.metadata.uid.clone());
+        }
         (self.handle)(Change::Applied(Box::new(object)));
     }
+}
+
+fn decode(line: &str) -> Outcome<Event<Object>> {
+    let shortened = without_managed_fields(line);
+    if let Some(event) = shortened.and_then(|text| serde_json::from_str(&text).ok()) {
+        return Ok(event);
+    }
+
+    match serde_json::from_str(line) {
+        Ok(event) => Ok(event),
+        // The object of an error is a Status, whose field `status` has another type.
+        Err(why) => match serde_json::from_str::<Event<IgnoredAny>>(line)?.kind {
+            EventKind::Error => Ok(Event {
+                kind: EventKind::Error,
+                object: Object::default(),
+            }),
+            _ => Err(why.into()),
+        },
+    }
+}
+
+/// Empties `managedFields`, which are half of an object and the slowest part to skip. They contain
+/// no list. If one of their keys has a bracket, the result is not valid JSON.
+fn without_managed_fields(text: &str) -> Option<String> {
+    let start = text.find(MANAGED_FIELDS)? + MANAGED_FIELDS.len();
+    let end = start + text[start..].find(']')?;
+    Some([&text[..start], &text[end..]].concat())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fields_after_managed_fields_are_decoded_even_if_a_key_has_a_bracket() {
+        for key in ["f:spec", "f:a]b", "f:a]"] {
+            let fields = format!(r#""managedFields":[{{"fieldsV1":{{"{key}":{{}}}}}}]"#);
+            let object = format!(r#"{{"metadata":{{"name":"a",{fields},"uid":"b"}}}}"#);
+            let event = decode(&format!(r#"{{"type":"ADDED","object":{object}}}"#)).unwrap();
+            assert_eq!(event.object.metadata.name, "a");
+            assert_eq!(event.object.metadata.uid, "b");
+        }
+    }
 
     #[test]
     fn list_after_an_expired_watch_reports_the_objects_deleted_meanwhile() {
