@@ -7,11 +7,14 @@
 //! - Jobs complete at once. None has 250 pods, so that nearly all pods keep running.
 //! - An update also rolls Deployments and StatefulSets, and deletion is by namespace.
 //! - There are no persistent volumes, and no kube-proxy watches from each node.
+//! - Nodes get a pod's ConfigMap and Secret without watching them, request no tokens, and write no
+//!   Events. They use JSON, which costs kube-apiserver more than a kubelet's protobuf.
 //!
 //! The driver shares the machine with the system. It runs on one thread, reads its sockets in
 //! batches, decodes only the fields that it needs, and learns of progress from watches.
 
 mod client;
+mod comparison;
 mod driver;
 mod latencies;
 mod manifests;
@@ -36,7 +39,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use phases::Phase;
 use plan::{Plan, Shape};
 use report::Report;
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The end of `--help`.
 pub(crate) const DESCRIPTION: &str = "\
@@ -61,13 +64,20 @@ The benchmark `cluster`:
     scale    gives each Deployment and StatefulSet between half and 1.5 times its pods
     update   rolls the DaemonSet, and every tenth Deployment and StatefulSet of each size
     restart  kills Luthier with SIGKILL, times the first new pod of a Deployment until it is bound,
-             and counts the other objects that change, except Leases and Events
+             and counts the other objects that change, except Leases and Events; left out beside
+             Kubernetes, so that both systems begin `delete` after the same work
     delete   deletes the namespaces
 
-  CPU time and memory are sums over the system's processes; the resident sets are sampled every
-  100 ms. CPU time for a pod is divided by the pods that the phase creates, replaces or deletes.
-  A p99 is that of the slowest pair of verb and resource, as clients see it, with retries. Ratios
-  are Kubernetes' figure divided by Luthier's. The run fails if a phase exceeds --phase-seconds.";
+  CPU time and memory are sums over the system's processes. The resident sets are sampled every
+  250 ms, and the kernel's high-water mark makes Luthier's overall peak exact. CPU time for a pod is
+  divided by the pods that the phase creates, replaces or deletes. Added memory for a pod is the
+  rise during `create`. A p99 is that of the slowest pair of verb and resource, as clients see it,
+  with retries and up to 2 ms of the driver's. Ratios are Kubernetes' figure divided by Luthier's.
+  The run fails if a phase exceeds --phase-seconds.
+
+  With several sizes, as in --nodes 50,500,5000, each runs on a new system. Growth is a figure for a
+  pod divided by that of the size before. --service-endpoints and --jobs apply to the largest size,
+  and in proportion to the others.";
 
 /// The descriptors that the driver or a server needs besides one for each node.
 const SPARE_DESCRIPTORS: usize = 256;
@@ -78,9 +88,9 @@ const IDLE_PAUSE: Duration = Duration::from_millis(2);
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Options of `cluster`")]
 pub(crate) struct Options {
-    /// Number of nodes
-    #[arg(long, default_value_t = 100, value_parser = between(1, 16_000))]
-    nodes: usize,
+    /// Number of nodes, or several numbers, comma-separated
+    #[arg(long, default_value = "100", value_delimiter = ',', value_parser = between(1, 16_000))]
+    nodes: Vec<usize>,
     /// Pods for each node, besides that of the DaemonSet
     #[arg(long, default_value_t = 30, value_parser = between(1, 60))]
     pods_per_node: usize,
@@ -88,10 +98,10 @@ pub(crate) struct Options {
     #[arg(long, value_parser = between(1, 10_000))]
     namespaces: Option<usize>,
     /// Put this many of the pods into one Deployment behind one Service
-    #[arg(long, default_value_t = 0, value_name = "PODS")]
+    #[arg(long, default_value_t = 0, value_name = "PODS", value_parser = between(0, 1_000_000))]
     service_endpoints: usize,
     /// Put this many of the pods into Jobs of one pod, all in one namespace
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = between(0, 1_000_000))]
     jobs: usize,
     /// Systems to measure, comma-separated [default: both, if Kubernetes is installed]
     #[arg(long, value_delimiter = ',')]
@@ -108,55 +118,68 @@ fn between(least: u64, most: u64) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(least..=most)
 }
 
-/// Measures each system in turn. The failure of one does not keep the other from running.
+/// Measures each size and system in turn. The failure of one does not keep others from running.
 pub(crate) fn run(measurements: &mut Measurements, options: &Options) -> Outcome {
-    let plan = Plan::new(&Shape {
-        nodes: options.nodes,
+    let sizes = BTreeSet::from_iter(options.nodes.iter().copied());
+    let largest = Shape {
+        nodes: *sizes.last().ok_or("--nodes is empty")?,
         pods_per_node: options.pods_per_node,
         namespaces: options.namespaces,
         service_endpoints: options.service_endpoints,
         jobs: options.jobs,
-    })?;
-    raise_descriptor_limit(options.nodes)?;
+    };
+    let plans = sizes
+        .iter()
+        .map(|&nodes| Plan::new(&largest.reduced_to(nodes)));
+    let plans = plans.collect::<Outcome<Vec<_>>>()?;
+    raise_descriptor_limit(largest.nodes)?;
+
     let mut products = options.systems.clone();
     if products.is_empty() {
         products = systems::installed(Parts::All);
     }
+    let mut phases = Phase::ALL.to_vec();
+    phases.retain(|phase| !options.skip.contains(phase));
+    if products.contains(&Product::Kubernetes) {
+        phases.retain(|phase| *phase != Phase::Restart);
+    }
+    let limit = Duration::from_secs(options.phase_seconds);
 
     let mut reports = Vec::new();
     let mut failures = Vec::new();
-    for product in products {
-        // Dropping the runtime ends the nodes and watches of this system.
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .on_thread_park(pause)
-            .build()?;
-        let mut report = Report::new(product, plan.pods());
-        if let Err(why) = runtime.block_on(measure(&mut report, &plan, options)) {
-            failures.push(format!("{product}: {}", luthier::core::error_chain(&*why)));
+    for plan in &plans {
+        eprintln!("  {} nodes, {} pods", plan.nodes, plan.pods());
+        for &product in &products {
+            // Dropping the runtime ends the nodes and watches of this system.
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .on_thread_park(pause)
+                .build()?;
+            let mut report = Report::new(product, plan.nodes, plan.pods());
+            if let Err(why) = runtime.block_on(measure(&mut report, plan, &phases, limit)) {
+                let why = luthier::core::error_chain(&*why);
+                failures.push(format!("{product}, {} nodes: {why}", plan.nodes));
+            }
+            reports.push(report);
         }
-        reports.push(report);
     }
 
-    report::publish(measurements, &reports);
+    comparison::publish(measurements, &reports);
     if failures.is_empty() {
         return Ok(());
     }
     Err(failures.join("\n").into())
 }
 
-async fn measure(report: &mut Report, plan: &Plan, options: &Options) -> Outcome {
+async fn measure(report: &mut Report, plan: &Plan, phases: &[Phase], limit: Duration) -> Outcome {
     let env = Env::real();
     let system = System::start(&env, report.product, Parts::All).await?;
     let driver = Driver::start(&env, system, plan).await?;
 
-    let limit = Duration::from_secs(options.phase_seconds);
-    for phase in Phase::ALL {
-        let is_possible = phase != Phase::Restart || report.product == Product::Luthier;
-        if is_possible && !options.skip.contains(&phase) {
-            report.measure(&driver, phase, limit).await?;
-        }
+    for &phase in phases {
+        report.measure(&driver, phase, limit).await?;
     }
+    report.finish();
     Ok(())
 }
 

@@ -27,8 +27,9 @@ use tempfile::TempDir;
 /// Room for 32,768 nodes. The default of Luthier has room for 256.
 const CLUSTER_CIDR: &str = "--cluster-cidr=10.128.0.0/9";
 const SERVICE_CIDR: &str = "10.43.0.0/16";
-/// 8 GiB, the most that etcd recommends. The default of both stores is 2 GiB.
-const STORE_QUOTA: &str = "--quota-backend-bytes=8589934592";
+/// 8 GiB, the most that etcd recommends, because it keeps five to ten minutes of history. Luthier
+/// runs with its default.
+const ETCD_QUOTA: &str = "--quota-backend-bytes=8589934592";
 
 /// The flags of kube-controller-manager and kube-scheduler. Their default rate limits would set the
 /// pace, and with leader election they exit when the machine is overloaded.
@@ -93,6 +94,8 @@ pub(crate) struct System {
     servers: Vec<Server>,
     /// The CPU time of the processes that were killed.
     former_cpu: Duration,
+    /// The largest resident set that any one process had until the last [`System::peak_memory`].
+    record_megabytes: f64,
     dir: TempDir,
 }
 
@@ -124,17 +127,42 @@ impl System {
 
     /// Returns the sum of the resident sets in megabytes. Fails if a process has exited.
     pub(crate) fn memory(&mut self) -> Outcome<f64> {
+        let statuses = self.statuses()?;
+        statuses
+            .iter()
+            .map(|status| megabytes(status, "VmRSS"))
+            .sum()
+    }
+
+    /// As [`System::memory`], or the record of one process if that is higher and was set since the
+    /// last call. The highest result is thus the exact peak of Luthier, and at most that of
+    /// Kubernetes, whose processes have their peaks at different times.
+    pub(crate) fn peak_memory(&mut self) -> Outcome<f64> {
         let mut sum = 0.0;
+        let mut record = self.record_megabytes;
+        for status in self.statuses()? {
+            sum += megabytes(&status, "VmRSS")?;
+            record = record.max(megabytes(&status, "VmHWM")?);
+        }
+
+        let is_new = record > self.record_megabytes;
+        self.record_megabytes = record;
+        Ok(if is_new { record.max(sum) } else { sum })
+    }
+
+    /// Returns `/proc/PID/status` of each process. Fails if one has exited.
+    fn statuses(&mut self) -> Outcome<Vec<String>> {
+        let mut statuses = Vec::new();
         for server in &mut self.servers {
             let status = fs::read_to_string(format!("/proc/{}/status", server.child.id()))?;
             // A process that is exiting has no resident set.
-            let Ok(resident) = megabytes(&status, "VmRSS") else {
+            if !status.contains("VmRSS") {
                 let status = server.child.wait()?;
                 return Err(server.failure(&format!("ended with {status}")));
-            };
-            sum += resident;
+            }
+            statuses.push(status);
         }
-        Ok(sum)
+        Ok(statuses)
     }
 
     /// Kills Luthier with SIGKILL, and starts it on the same data without waiting for it.
@@ -144,6 +172,7 @@ impl System {
         }
 
         self.former_cpu = self.cpu()?;
+        self.record_megabytes = 0.0;
         self.servers.clear();
         let server = spawn_luthier(self.dir.path(), self.address, self.parts)?;
         self.servers.push(server);
@@ -170,6 +199,7 @@ impl System {
             parts,
             servers: vec![server],
             former_cpu: Duration::ZERO,
+            record_megabytes: 0.0,
             dir,
         })
     }
@@ -183,6 +213,7 @@ impl System {
             parts,
             servers: Vec::new(),
             former_cpu: Duration::ZERO,
+            record_megabytes: 0.0,
             dir: tempfile::tempdir()?,
         };
 
@@ -207,7 +238,7 @@ impl System {
     async fn start_etcd(&mut self, env: &Env, store: SocketAddr, peers: SocketAddr) -> Outcome {
         let flags = [
             "--data-dir=etcd",
-            STORE_QUOTA,
+            ETCD_QUOTA,
             &format!("--listen-client-urls=http://{store}"),
             &format!("--advertise-client-urls=http://{store}"),
             &format!("--listen-peer-urls=http://{peers}"),
@@ -283,7 +314,6 @@ fn spawn_luthier(dir: &Path, address: SocketAddr, parts: Parts) -> Outcome<Serve
         &port,
         &services,
         CLUSTER_CIDR,
-        STORE_QUOTA,
     ];
     if parts == Parts::Api {
         flags.extend(["--disable-scheduler", "--disable-controller-manager"]);

@@ -25,6 +25,8 @@ fn cluster_of_two_nodes_finishes_each_phase() {
     let text = Vec::from_iter(text.split_whitespace()).join(" ");
     for figure in [
         "create: pods 22 ",
+        "create: added memory for a pod ",
+        "create: p99 of lists ",
         "probe: p99 from creation to binding ",
         "scale: CPU time for a pod ",
         "update: CPU time for a pod ",

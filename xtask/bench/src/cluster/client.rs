@@ -23,13 +23,15 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::TlsConnector;
 
 const JSON: &str = "application/json";
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
-/// A retry follows after one to three times this pause, so that nodes do not retry in step.
-const MIN_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before a retry doubles within these bounds, as in client-go's reflector and Lease
+/// controller. A random part of up to the same length keeps nodes from retrying in step.
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(800);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(7);
 
 type Sender = http2::SendRequest<Full<Bytes>>;
 /// An attempt to connect, whose result all requests share.
@@ -109,17 +111,19 @@ pub(super) struct Client {
     address: SocketAddr,
     authority: Authority,
     tls: TlsConnector,
+    handshakes: Arc<Semaphore>,
     connection: Mutex<Option<Connection>>,
     rng: Mutex<Rng>,
 }
 
 impl Client {
-    /// Issues a certificate for `user`. The first request connects.
+    /// Issues a certificate for `user`. The first request connects, with a permit of `handshakes`.
     pub(super) fn new(
         env: &Env,
         system: &System,
         user: &CertificateTemplate,
         observed: &Shared,
+        handshakes: &Arc<Semaphore>,
     ) -> Outcome<Arc<Self>> {
         let credentials = system.authority.issue(env, user)?;
         let authority = system.authority.certificate_pem();
@@ -132,6 +136,7 @@ impl Client {
             address: system.address,
             authority: system.address.to_string().parse()?,
             tls: Arc::new(tls).into(),
+            handshakes: handshakes.clone(),
             connection: Mutex::new(None),
             rng: Mutex::new(env.rng(&format!("{user:?}"))),
         }))
@@ -154,14 +159,14 @@ impl Client {
     /// connection, until the time limit of the phase.
     pub(super) async fn call(&self, request: Request) -> Outcome<Response> {
         let started = self.env.now();
+        let mut failures = 0;
         let response = loop {
-            match self.attempt(&request).await {
-                Ok(response) if is_transient(response.code) => {
-                    self.back_off(describe(&request, &response)).await;
-                }
+            let cause = match self.attempt(&request).await {
+                Ok(response) if is_transient(response.code) => describe(&request, &response),
                 Ok(response) => break response,
-                Err(why) => self.back_off(error_chain(&*why)).await,
-            }
+                Err(why) => error_chain(&*why),
+            };
+            self.back_off(&mut failures, cause).await;
         };
 
         let time = self.env.now() - started;
@@ -217,10 +222,11 @@ impl Client {
         Ok(sender.send_request(message).await?)
     }
 
-    /// Counts a failed attempt, and pauses before the next.
-    pub(super) async fn back_off(&self, cause: String) {
+    /// Counts a failed attempt, also in the consecutive `failures`, and pauses before the next.
+    pub(super) async fn back_off(&self, failures: &mut u32, cause: String) {
         self.count_retry(cause);
-        let pause = MIN_RETRY_PAUSE.mul_f64(1.0 + 2.0 * self.random_unit());
+        let pause = retry_pause(*failures).mul_f64(1.0 + self.random_unit());
+        *failures += 1;
         self.env.sleep(pause).await;
     }
 
@@ -249,7 +255,12 @@ impl Client {
         });
 
         let attempt = current.get_or_insert_with(|| {
-            let connecting = connect(self.env.clone(), self.tls.clone(), self.address);
+            let connecting = connect(
+                self.env.clone(),
+                self.tls.clone(),
+                self.address,
+                self.handshakes.clone(),
+            );
             let connecting = connecting.map(|result| result.map_err(|why| error_chain(&*why)));
             connecting.boxed().shared()
         });
@@ -257,7 +268,13 @@ impl Client {
     }
 }
 
-async fn connect(env: Env, tls: TlsConnector, address: SocketAddr) -> Outcome<Sender> {
+async fn connect(
+    env: Env,
+    tls: TlsConnector,
+    address: SocketAddr,
+    handshakes: Arc<Semaphore>,
+) -> Outcome<Sender> {
+    let _permit = handshakes.acquire().await?;
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let stream = tls.connect(address.ip().into(), stream).await?;
@@ -265,6 +282,11 @@ async fn connect(env: Env, tls: TlsConnector, address: SocketAddr) -> Outcome<Se
     let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
     env.spawn("connection", connection).detach();
     Ok(sender)
+}
+
+fn retry_pause(earlier_failures: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(earlier_failures);
+    MIN_RETRY_PAUSE.saturating_mul(factor).min(MAX_RETRY_PAUSE)
 }
 
 /// Returns whether a request that got this code may succeed if it is repeated.
@@ -276,4 +298,15 @@ fn describe(request: &Request, response: &Response) -> String {
     let Request { verb, path, .. } = request;
     let body = String::from_utf8_lossy(&response.body);
     format!("{verb:?} {path}: {}: {body:.500}", response.code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_pause_doubles_up_to_its_bound() {
+        let pauses = [0, 1, 3, 4, 100].map(|failures| retry_pause(failures).as_millis());
+        assert_eq!(pauses, [800, 1600, 6400, 7000, 7000]);
+    }
 }

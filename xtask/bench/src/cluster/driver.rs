@@ -17,6 +17,7 @@ use crate::{
 use futures::{StreamExt, TryStreamExt, stream};
 use luthier::{env::Env, pki::CertificateTemplate};
 use std::{cell::RefCell, sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
 
 /// The number of writes that the driver has in flight.
 const CONCURRENT_REQUESTS: usize = 16;
@@ -44,12 +45,14 @@ impl Driver {
     /// Waits until the controllers run, and starts the watches and the periodic read.
     pub(super) async fn start(env: &Env, system: System, plan: &Plan) -> Outcome<Self> {
         let observed = Shared::default();
+        let handshakes = Arc::new(Semaphore::new(Semaphore::MAX_PERMITS));
+        let client = |user| Client::new(env, &system, &user, &observed, &handshakes);
         // A connection of their own keeps the watches' events from delaying the writes.
-        let watcher = Client::new(env, &system, &administrator(), &observed)?;
+        let watcher = client(administrator())?;
         let driver = Self {
             env: env.clone(),
-            admin: Client::new(env, &system, &administrator(), &observed)?,
-            user: Client::new(env, &system, &CertificateTemplate::client(USER), &observed)?,
+            admin: client(administrator())?,
+            user: client(CertificateTemplate::client(USER))?,
             system: RefCell::new(system),
             plan: RefCell::new(plan.clone()),
             observed,
@@ -190,7 +193,7 @@ impl Driver {
         let plan = self.plan.borrow();
         let observed = self.observed.lock();
         let mut text = format!(
-            "{} of {} nodes, {} of {} pods, {} of {} endpoints, {} namespaces, {} retries",
+            "{} of {} nodes, {} of {} pods bound, {} of {} endpoints, {} namespaces, {} retries",
             observed.schedulable_nodes.len(),
             plan.nodes,
             observed.pods,

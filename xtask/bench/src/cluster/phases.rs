@@ -15,8 +15,12 @@ use futures::future::{try_join, try_join_all};
 use http::StatusCode;
 use luthier::pki::CertificateTemplate;
 use serde_json::json;
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
 
+/// The TLS handshakes that nodes have in flight. Real nodes have a CPU each. After a restart,
+/// thousands at once on the driver's one thread would all exceed the server's time limit.
+const MAX_NODE_HANDSHAKES: usize = 32;
 /// One period of the nodes' Leases.
 const REST_DURATION: Duration = Duration::from_secs(10);
 const MAX_PROBE_PODS: usize = 200;
@@ -93,6 +97,7 @@ impl Phase {
 
 async fn register_nodes(driver: &Driver) -> Outcome {
     let nodes = driver.plan.borrow().nodes;
+    let handshakes = Arc::new(Semaphore::new(MAX_NODE_HANDSHAKES));
     let register = async |index| {
         let user = CertificateTemplate::kubelet_client(&node::name(index));
         let client = Client::new(
@@ -100,6 +105,7 @@ async fn register_nodes(driver: &Driver) -> Outcome {
             &driver.system.borrow(),
             &user,
             &driver.observed,
+            &handshakes,
         )?;
         Node::start(client, index).await
     };

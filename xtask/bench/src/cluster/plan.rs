@@ -23,6 +23,18 @@ pub(super) struct Shape {
     pub(super) jobs: usize,
 }
 
+impl Shape {
+    /// Returns the same shape on fewer nodes, with the large Service and the Jobs in proportion.
+    pub(super) fn reduced_to(&self, nodes: usize) -> Self {
+        Self {
+            nodes,
+            service_endpoints: self.service_endpoints * nodes / self.nodes,
+            jobs: self.jobs * nodes / self.nodes,
+            ..*self
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Deployment,
@@ -262,6 +274,11 @@ mod tests {
         assert_eq!(plan.pods(), 15_500);
         assert_eq!(count(&plan, Kind::Job, 1), 5000);
         assert_eq!(plan.pods_of(|w| w.has_service && w.replicas > 250), 5000);
+
+        let reduced = Plan::new(&shape.reduced_to(50)).unwrap();
+        assert_eq!(reduced.pods(), 1550);
+        assert_eq!(count(&reduced, Kind::Job, 1), 500);
+        assert_eq!(count(&reduced, Kind::Deployment, 500), 1);
 
         shape.nodes = 100;
         let error = Plan::new(&shape).unwrap_err().to_string();

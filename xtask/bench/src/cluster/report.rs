@@ -7,44 +7,57 @@ use super::{
 };
 use crate::{Outcome, measurements::Measurements, process::cpu_time, systems::Product};
 use futures::future::{Either, select};
+use luthier::core::error_chain;
 use std::{error::Error, mem, pin::pin, time::Duration};
 
-const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const SHOWN_CHANGED_OBJECTS: usize = 20;
 
 /// The results of one system.
 pub(super) struct Report {
     pub(super) product: Product,
+    pub(super) nodes: usize,
     /// The number of pods in the full cluster.
     pods: usize,
-    figures: Vec<Figure>,
+    pub(super) figures: Vec<Figure>,
     /// The requests of all phases but `restart`.
     latencies: Latencies,
     peak_megabytes: f64,
     not_ready_nodes: usize,
-    unfinished: Option<Phase>,
+    pub(super) unfinished: Option<Phase>,
 }
 
-struct Figure {
-    what: String,
-    value: f64,
+pub(super) struct Figure {
+    pub(super) what: String,
+    pub(super) value: f64,
     unit: &'static str,
-    /// Whether it is a cost, of which the ratio between the systems is shown.
-    is_compared: bool,
+    pub(super) role: Role,
+}
+
+/// The comparison in which a figure takes part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    None,
+    /// It is compared between the systems.
+    Cost,
+    /// It is compared between the sizes.
+    CostOfPod,
 }
 
 /// The resources that the system used in one phase.
-struct Usage {
-    time: Duration,
-    cpu: Duration,
-    peak_megabytes: f64,
+pub(super) struct Usage {
+    pub(super) time: Duration,
+    pub(super) cpu: Duration,
+    pub(super) initial_megabytes: f64,
+    pub(super) peak_megabytes: f64,
 }
 
 impl Report {
-    pub(super) fn new(product: Product, pods: usize) -> Self {
+    pub(super) fn new(product: Product, nodes: usize, pods: usize) -> Self {
         Self {
             product,
+            nodes,
             pods,
             figures: Vec::new(),
             latencies: Latencies::default(),
@@ -62,9 +75,11 @@ impl Report {
         limit: Duration,
     ) -> Outcome {
         let subject = format!("{}: {phase}", self.product);
+        self.unfinished = Some(phase);
         let started = driver.env.now();
         let cpu_before = driver.system.borrow().cpu()?;
         let own_cpu_before = cpu_time(std::process::id(), false)?;
+        let initial_megabytes = driver.system.borrow_mut().memory()?;
         driver.observed.lock().latencies = Latencies::default();
 
         let mut peak_megabytes = 0.0;
@@ -78,20 +93,22 @@ impl Report {
 
         let latencies = mem::take(&mut driver.observed.lock().latencies);
         let summary = summarize(&latencies);
+        let slowest = [
+            ("p99 of requests for one object", latencies.slowest_single()),
+            ("p99 of lists", latencies.slowest_list()),
+        ];
         if phase != Phase::Restart {
             self.latencies.merge(latencies);
         }
         self.not_ready_nodes = driver.observed.lock().ever_not_ready_nodes.len();
         self.peak_megabytes = self.peak_megabytes.max(peak_megabytes);
-        let finding = finding.map_err(|why| {
-            self.unfinished = Some(phase);
-            format!("{phase}: {}", luthier::core::error_chain(&*why))
-        })?;
+        let finding = finding.map_err(|why| format!("{phase}: {}", error_chain(&*why)))?;
 
-        let final_megabytes = driver.system.borrow_mut().memory()?;
+        let final_megabytes = driver.system.borrow_mut().peak_memory()?;
         let usage = Usage {
             time: driver.env.now() - started,
             cpu: driver.system.borrow().cpu()? - cpu_before,
+            initial_megabytes,
             peak_megabytes: peak_megabytes.max(final_megabytes),
         };
         let own_cpu = cpu_time(std::process::id(), false)? - own_cpu_before;
@@ -99,11 +116,20 @@ impl Report {
             "  {subject}: {:.1?}, CPU {:.1?} (driver {own_cpu:.1?}), {:.0} MB, {summary}",
             usage.time, usage.cpu, usage.peak_megabytes
         );
+        self.unfinished = None;
+
+        let is_under_load = matches!(finding, Finding::ChangedPods(_));
         self.record(phase, &usage, finding);
+        // In the p99 of the whole run, the heartbeats of quiet phases hide a slow phase.
+        for (what, group) in slowest {
+            if is_under_load && let Some(group) = group {
+                self.add(phase, what, 1e3 * group.p99.as_secs_f64(), "ms");
+            }
+        }
         Ok(())
     }
 
-    fn record(&mut self, phase: Phase, usage: &Usage, finding: Finding) {
+    pub(super) fn record(&mut self, phase: Phase, usage: &Usage, finding: Finding) {
         self.peak_megabytes = self.peak_megabytes.max(usage.peak_megabytes);
         let cpu = usage.cpu.as_secs_f64();
         match finding {
@@ -116,7 +142,8 @@ impl Report {
                 self.add_cost(phase, "CPU time", cpu, "s");
                 if let Finding::ChangedPods(pods @ 1..) = finding {
                     self.add(phase, "pods", pods as f64, "");
-                    self.add(phase, "CPU time for a pod", 1e3 * cpu / pods as f64, "ms");
+                    let millis = 1e3 * cpu / pods as f64;
+                    self.add(phase, "CPU time for a pod", millis, "ms").role = Role::CostOfPod;
                 }
             }
             Finding::Binding(p99) => {
@@ -143,6 +170,29 @@ impl Report {
             }
         }
         self.add_cost(phase, "peak memory", usage.peak_megabytes, "MB");
+
+        // The memory of an empty server would hide the growth from a small size.
+        if phase == Phase::Create {
+            let added = 1e3 * (usage.peak_megabytes - usage.initial_megabytes) / self.pods as f64;
+            self.add(phase, "added memory for a pod", added, "KB").role = Role::CostOfPod;
+        }
+    }
+
+    /// Adds the figures that only a run with all its phases has.
+    pub(super) fn finish(&mut self) {
+        let kilobytes = 1e3 * self.peak_megabytes / self.pods as f64;
+        for (what, value, unit, role) in [
+            ("peak memory", self.peak_megabytes, "MB", Role::Cost),
+            ("peak memory for a pod", kilobytes, "KB", Role::CostOfPod),
+        ] {
+            let what = what.to_owned();
+            self.figures.push(Figure {
+                what,
+                value,
+                unit,
+                role,
+            });
+        }
     }
 
     fn add(&mut self, phase: Phase, what: &str, value: f64, unit: &'static str) -> &mut Figure {
@@ -150,31 +200,28 @@ impl Report {
             what: format!("{phase}: {what}"),
             value,
             unit,
-            is_compared: false,
+            role: Role::None,
         })
     }
 
     fn add_cost(&mut self, phase: Phase, what: &str, value: f64, unit: &'static str) {
-        self.add(phase, what, value, unit).is_compared = true;
+        self.add(phase, what, value, unit).role = Role::Cost;
     }
 
-    fn publish(&self, measurements: &mut Measurements) {
-        let named = |what: &str| format!("{}: {what}", self.product);
+    /// Adds the figures. `size` follows the system's name in each.
+    pub(super) fn publish(&self, measurements: &mut Measurements, size: &str) {
+        let named = |what: &str| format!("{}{size}: {what}", self.product);
         for figure in &self.figures {
             measurements.add(named(&figure.what), figure.value, figure.unit);
         }
         if let Some(phase) = self.unfinished {
             measurements.add(named(&format!("{phase}: DID NOT FINISH")), 1.0, "");
+            measurements.add(named("peak memory until then"), self.peak_megabytes, "MB");
         } else if self.figures.is_empty() {
             // The system did not start.
             return;
         }
 
-        measurements.add(named("peak memory"), self.peak_megabytes, "MB");
-        if self.unfinished.is_none() {
-            let kilobytes = 1e3 * self.peak_megabytes / self.pods as f64;
-            measurements.add(named("peak memory for a pod"), kilobytes, "KB");
-        }
         if let Some(slowest) = self.latencies.slowest_single() {
             measurements.time(named("p99 of requests for one object"), slowest.p99);
         }
@@ -190,43 +237,6 @@ impl Report {
     }
 }
 
-/// Adds the figures of each system, and the ratios of the phases that both have finished.
-pub(super) fn publish(measurements: &mut Measurements, reports: &[Report]) {
-    for report in reports {
-        report.publish(measurements);
-    }
-
-    let of = |product| reports.iter().find(|report| report.product == product);
-    let Some((ours, theirs)) = of(Product::Luthier).zip(of(Product::Kubernetes)) else {
-        return;
-    };
-    for figure in ours
-        .figures
-        .iter()
-        .filter(|f| f.is_compared && f.value > 0.0)
-    {
-        if let Some(other) = theirs
-            .figures
-            .iter()
-            .find(|other| other.what == figure.what)
-        {
-            measurements.ratio(
-                format!("ratio: {}", figure.what),
-                other.value / figure.value,
-            );
-        }
-    }
-    if [ours, theirs]
-        .iter()
-        .all(|r| r.unfinished.is_none() && !r.figures.is_empty())
-    {
-        measurements.ratio(
-            "ratio: peak memory",
-            theirs.peak_megabytes / ours.peak_megabytes,
-        );
-    }
-}
-
 /// Samples memory and prints progress. Returns only with the reason why the phase has failed.
 async fn monitor(
     driver: &Driver,
@@ -237,7 +247,7 @@ async fn monitor(
     let started = driver.env.now();
     let mut next_progress = PROGRESS_INTERVAL;
     loop {
-        let megabytes = match driver.system.borrow_mut().memory() {
+        let megabytes = match driver.system.borrow_mut().peak_memory() {
             Ok(megabytes) => megabytes,
             Err(why) => return why,
         };
@@ -270,40 +280,4 @@ fn summarize(latencies: &Latencies) -> String {
         );
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unfinished_phase_is_reported_and_has_no_ratio() {
-        let usage = |seconds| Usage {
-            time: Duration::from_secs(seconds),
-            cpu: Duration::from_secs(seconds),
-            peak_megabytes: 100.0,
-        };
-        let mut ours = Report::new(Product::Luthier, 1000);
-        ours.record(Phase::Create, &usage(2), Finding::ChangedPods(1000));
-        ours.record(Phase::Delete, &usage(1), Finding::ChangedPods(1000));
-        let mut theirs = Report::new(Product::Kubernetes, 1000);
-        theirs.record(Phase::Create, &usage(24), Finding::ChangedPods(1000));
-        theirs.unfinished = Some(Phase::Delete);
-
-        let mut measurements = Measurements::default();
-        publish(&mut measurements, &[ours, theirs]);
-        let text = measurements.to_string();
-        let text = Vec::from_iter(text.split_whitespace()).join(" ");
-        assert!(
-            text.contains("luthier: create: CPU time for a pod 2 ms"),
-            "{text}"
-        );
-        assert!(text.contains("ratio: create: CPU time 12 x"), "{text}");
-        assert!(
-            text.contains("kubernetes: delete: DID NOT FINISH"),
-            "{text}"
-        );
-        assert!(!text.contains("ratio: delete"), "{text}");
-        assert!(!text.contains("ratio: peak memory"), "{text}");
-    }
 }

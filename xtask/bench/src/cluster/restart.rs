@@ -8,6 +8,7 @@ use super::{
     plan::{Kind, Workload},
 };
 use crate::Outcome;
+use http::StatusCode;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIGroupList, APIResourceList};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, time::Duration};
@@ -95,7 +96,13 @@ async fn read_versions(driver: &Driver) -> Outcome<Versions> {
         loop {
             let path = format!("{collection}?limit={PAGE_OBJECTS}&continue={token}");
             let request = Request::new(Verb::List, "metadata", path).accepting(METADATA_LIST);
-            let page: List = driver.admin.call(request).await?.decode()?;
+            // The response to a compacted token has another, which continues at the latest version.
+            let request = request.tolerating(&[StatusCode::GONE]);
+            let response = driver.admin.call(request).await?;
+            let page: List = response.decode()?;
+            if response.code == StatusCode::GONE && page.metadata.continue_token.is_empty() {
+                return Err(format!("the list of {collection} expired and cannot continue").into());
+            }
 
             let objects = page
                 .items

@@ -42,6 +42,7 @@ pub(super) async fn follow(
     handle: impl FnMut(Change),
 ) -> Outcome {
     let mut position = Position::new(handle);
+    let mut failures = 0;
     loop {
         let Some(version) = &position.version else {
             // Version 0 lets the server respond from its cache, as for an informer.
@@ -57,6 +58,7 @@ pub(super) async fn follow(
         let request = Request::new(Verb::List, resource, format!("{path}?{options}&{query}"));
         let cause = match client.open(&request).await {
             Ok(response) if response.status().is_success() => {
+                failures = 0;
                 position.read(response.into_body()).await?;
                 "ended".to_owned()
             }
@@ -68,7 +70,9 @@ pub(super) async fn follow(
             Ok(response) => return Err(format!("watch {path}: {}", response.status()).into()),
             Err(why) => error_chain(&*why),
         };
-        client.back_off(format!("watch {path}: {cause}")).await;
+        client
+            .back_off(&mut failures, format!("watch {path}: {cause}"))
+            .await;
     }
 }
 
