@@ -125,6 +125,7 @@ fn reduce(invocation: &Invocation) -> Reduced {
                     &words[3..],
                     &["--listed-pods", "600", "--round-millis", "100"],
                 ),
+                ("churn", _) => with(built("luthier-bench"), &words[3..], &["--minutes", "1"]),
                 ("cluster", _) => with(
                     built("luthier-bench"),
                     &words[3..],

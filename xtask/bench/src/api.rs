@@ -38,7 +38,7 @@ fn named(name: &str) -> String {
 }
 
 /// Sends JSON, as a merge patch for PATCH, and returns the body of a successful response.
-async fn open(client: &Client, method: &str, path: &str, body: String) -> Outcome<Body> {
+pub(crate) async fn open(client: &Client, method: &str, path: &str, body: String) -> Outcome<Body> {
     let media = match method {
         "PATCH" => "application/merge-patch+json",
         _ => "application/json",
@@ -54,7 +54,12 @@ async fn open(client: &Client, method: &str, path: &str, body: String) -> Outcom
     }
 }
 
-async fn call(client: &Client, method: &str, path: &str, body: String) -> Outcome<String> {
+pub(crate) async fn call(
+    client: &Client,
+    method: &str,
+    path: &str,
+    body: String,
+) -> Outcome<String> {
     text(open(client, method, path, body).await?).await
 }
 

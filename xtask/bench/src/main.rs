@@ -2,6 +2,7 @@
 
 mod api;
 mod availability;
+mod churn;
 mod cluster;
 mod inprocess;
 mod measurements;
@@ -107,6 +108,11 @@ const CLUSTER: (&str, &str) = (
     "a whole control plane under the load test of Kubernetes' SIG Scalability, beside Kubernetes",
 );
 
+const CHURN: (&str, &str) = (
+    "churn",
+    "memory of `luthier up` over hours of Jobs, namespaces, CRDs and dropped streams (needs root)",
+);
+
 const API_PEER: (&str, &str) = (
     "api-peer",
     "CPU time of gets, writes and lists, and memory of a pod, beside kube-apiserver with etcd",
@@ -132,13 +138,15 @@ struct Args {
     #[command(flatten)]
     api_rounds: api::peer::Rounds,
     #[command(flatten)]
+    churn: churn::Length,
+    #[command(flatten)]
     cluster: cluster::Options,
 }
 
 fn names() -> Vec<PossibleValue> {
     let scenarios = SCENARIOS.iter().map(|s| (s.0, s.1));
     let all = BENCHES.iter().map(|b| (b.0, b.1)).chain(scenarios);
-    let all = all.chain([API_PEER, CLUSTER, NET, PODS]);
+    let all = all.chain([API_PEER, CHURN, CLUSTER, NET, PODS]);
     all.map(|(name, about)| PossibleValue::new(name).help(about))
         .collect()
 }
@@ -180,6 +188,10 @@ fn main() -> ExitCode {
     if named(CLUSTER.0) {
         eprintln!("{}: {} ...", CLUSTER.0, CLUSTER.1);
         ended(CLUSTER.0, cluster::run(&mut measurements, &args.cluster));
+    }
+    if named(CHURN.0) {
+        eprintln!("{}: {} ...", CHURN.0, CHURN.1);
+        ended(CHURN.0, churn::run(&mut measurements, &args.churn));
     }
     if named(PODS.0) {
         eprintln!("{}: {} ...", PODS.0, PODS.1);

@@ -9,7 +9,7 @@ use nix::{
 };
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -27,14 +27,33 @@ pub(crate) fn program() -> Outcome<PathBuf> {
 pub(crate) struct Up {
     child: Option<Child>,
     dir: TempDir,
+    /// The words of the command before the program.
+    launcher: &'static [&'static str],
     pub(crate) started: MonotonicTime,
 }
 
 impl Up {
     pub(crate) fn start(env: &Env, flags: &[&str]) -> Outcome<Self> {
+        Self::launch(env, tempfile::tempdir()?, &[], flags)
+    }
+
+    /// Starts a process with its data below `parent`. It also stops, and removes its pods, when the
+    /// calling thread ends or is killed.
+    pub(crate) fn start_supervised(env: &Env, parent: &Path) -> Outcome<Self> {
+        let launcher = &["setpriv", "--pdeathsig", "INT"];
+        Self::launch(env, tempfile::tempdir_in(parent)?, launcher, &[])
+    }
+
+    fn launch(
+        env: &Env,
+        dir: TempDir,
+        launcher: &'static [&'static str],
+        flags: &[&str],
+    ) -> Outcome<Self> {
         let mut up = Self {
             child: None,
-            dir: tempfile::tempdir()?,
+            dir,
+            launcher,
             started: env.now(),
         };
         up.restart(env, flags)?;
@@ -46,8 +65,14 @@ impl Up {
         self.finish()?;
         let (luthier, dir) = (program()?, &self.dir);
         let loopback = ["--bind-address", "127.0.0.1", "--node-ip", "127.0.0.1"];
+        let mut command = Command::new(&luthier);
+        if let [launcher, arguments @ ..] = self.launcher {
+            command = Command::new(launcher);
+            command.args(arguments).arg(&luthier);
+        }
+
         self.started = env.now();
-        let child = Command::new(&luthier)
+        let child = command
             .args(["up", "--https-listen-port", "0", "--data-dir"])
             .arg(dir.path().join("data"))
             .args(loopback)
@@ -72,7 +97,7 @@ impl Up {
                 }
                 let child = self.child.as_mut().expect("the process should be running");
                 if let Some(status) = child.try_wait()? {
-                    let output = fs::read_to_string(self.dir.path().join("errors"))?;
+                    let output = self.log()?;
                     return Err(format!("`luthier up` ended: {status}\n{output}").into());
                 }
                 env.sleep(Duration::from_millis(1)).await;
@@ -94,14 +119,27 @@ impl Up {
         luthier_lab::output(import.arg(self.dir.path().join("data"))).map(drop)
     }
 
+    /// Returns the standard error of the process so far.
+    pub(crate) fn log(&self) -> Outcome<String> {
+        Ok(fs::read_to_string(self.dir.path().join("errors"))?)
+    }
+
     fn try_client(&self) -> Outcome<Client> {
         let file = Kubeconfig::read_from(self.kubeconfig())?;
         Ok(Client::try_from(file)?)
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.as_ref().map_or(0, Child::id)
+    }
+
     fn proc(&self, file: &str) -> PathBuf {
-        let id = self.child.as_ref().map_or(0, Child::id);
-        PathBuf::from(format!("/proc/{id}/{file}"))
+        PathBuf::from(format!("/proc/{}/{file}", self.pid()))
+    }
+
+    /// Returns the number of entries in a directory of `/proc/PID`, such as `fd` or `task`.
+    pub(crate) fn count(&self, directory: &str) -> Outcome<usize> {
+        Ok(fs::read_dir(self.proc(directory))?.count())
     }
 
     /// Returns a `field` of `/proc/PID/status`, such as `VmRSS`, in megabytes (10^6 bytes).
@@ -111,7 +149,7 @@ impl Up {
 
     /// Returns the CPU time that the process has used.
     pub(crate) fn cpu(&self) -> Outcome<Duration> {
-        cpu_time(self.child.as_ref().map_or(0, Child::id), false)
+        cpu_time(self.pid(), false)
     }
 
     /// Stops the process as Ctrl-C does, which also removes its pods.

@@ -74,10 +74,14 @@ impl Server {
     /// Returns an error that ends with the last lines of the log.
     pub(crate) fn failure(&self, what: &str) -> Box<dyn std::error::Error + Send + Sync> {
         let log = fs::read_to_string(&self.log).unwrap_or_else(|e| e.to_string());
-        let lines = Vec::from_iter(log.lines());
-        let tail = lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..].join("\n");
-        format!("{} {what}:\n{tail}", self.name).into()
+        format!("{} {what}:\n{}", self.name, tail(&log)).into()
     }
+}
+
+/// Returns the last lines of a log.
+pub(crate) fn tail(log: &str) -> String {
+    let lines = Vec::from_iter(log.lines());
+    lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..].join("\n")
 }
 
 impl Drop for Server {

@@ -1,8 +1,12 @@
 //! The built program, as `cargo xtask bench` calls it.
 
+use luthier::env::Env;
 use std::{
+    fs,
+    io::{BufRead, BufReader},
     path::Path,
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
+    time::Duration,
 };
 
 #[test]
@@ -48,8 +52,44 @@ fn cluster_phase_that_exceeds_its_limit_fails_the_run() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("did not finish in 1s"));
 }
 
-/// Runs the benchmark `cluster` at a small size, if this machine can.
-fn cluster(flags: &[&str]) -> Option<Output> {
+#[tokio::test]
+async fn churn_finishes_a_round_and_its_node_stops_when_it_is_killed() {
+    if !nix::unistd::geteuid().is_root() || luthier_lab::find_program("busybox").is_none() {
+        eprintln!("SKIPPED: churn needs root and busybox");
+        return;
+    }
+    let Some(mut command) = bench() else {
+        return;
+    };
+    let command = command.args(["churn", "--minutes=1"]);
+    let mut bench = command.stderr(Stdio::piped()).spawn().unwrap();
+
+    let mut stderr = BufReader::new(bench.stderr.take().unwrap());
+    let mut log = String::new();
+    while !log.contains("after round 1:") {
+        assert!(stderr.read_line(&mut log).unwrap() > 0, "{log}");
+    }
+    bench.kill().unwrap();
+    bench.wait().unwrap();
+
+    // A zombie has an empty command line.
+    let pid = log
+        .lines()
+        .find_map(|line| line.strip_prefix("  the node is process "));
+    let path = format!("/proc/{}/cmdline", pid.unwrap());
+    let env = Env::real();
+    let stopped = async {
+        while fs::read(&path).is_ok_and(|line| !line.is_empty()) {
+            env.sleep(Duration::from_millis(50)).await;
+        }
+    };
+    env.timeout(Duration::from_secs(120), stopped)
+        .await
+        .unwrap();
+}
+
+/// Returns the command for a benchmark that starts `luthier`, if this machine can run one.
+fn bench() -> Option<Command> {
     let bench = Path::new(env!("CARGO_BIN_EXE_luthier-bench"));
     if std::env::var_os("LUTHIER").is_none() && !bench.with_file_name("luthier").exists() {
         eprintln!("SKIPPED: the luthier binary has not been built");
@@ -68,7 +108,12 @@ fn cluster(flags: &[&str]) -> Option<Output> {
         return None;
     }
 
-    let mut command = Command::new(bench);
+    Some(Command::new(bench))
+}
+
+/// Runs the benchmark `cluster` at a small size, if this machine can.
+fn cluster(flags: &[&str]) -> Option<Output> {
+    let mut command = bench()?;
     command.args([
         "cluster",
         "--systems=luthier",
