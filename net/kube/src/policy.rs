@@ -43,7 +43,8 @@ pub enum PolicyKey {
 /// # Guarantees
 /// - Pods and namespaces are watched only while the cluster has a NetworkPolicy.
 /// - A pod of another node causes work only if a policy in the namespace of a local pod can refer
-///   to it, or it shares an address with another pod.
+///   to it, or it shares an address with another pod. The work then reads only such pods, the
+///   local ones and their policies.
 /// - The dataplane is not touched before the caches have synced. With
 ///   [`with_state_dir`](Self::with_state_dir), a restart opens nothing.
 /// - While a pod is isolated, the loop calls [`verify`](PolicyDataplane::verify) every 2 seconds,

@@ -2,7 +2,7 @@
 
 use super::{
     compile::compile,
-    interest::Interest,
+    interest::{BY_PORT_NAME, Interest},
     pods::{PodFacts, pod_facts},
     saved::{Sandboxes, Saved},
 };
@@ -17,6 +17,7 @@ use luthier_env::{Env, MonotonicTime, Task};
 use luthier_kube::{Informers, ObjectKey, Objects, key_of};
 use luthier_net::{Error, ErrorKind, PolicyDataplane, PolicyState, Result};
 use std::{
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{
         Arc, Mutex,
@@ -167,6 +168,9 @@ impl Enforcer {
     }
 
     async fn is_intact(&self, applied: &Applied) -> bool {
+        if applied.state.pods.is_empty() {
+            return true; // there is no rule to lose
+        }
         match self.dataplane.verify().await {
             Ok(()) => true,
             Err(error) if matches!(error.kind, ErrorKind::Unsupported(_)) => {
@@ -197,22 +201,24 @@ impl Enforcer {
             sandboxes.clone()
         };
 
-        let policies = self.policies.list();
+        // A policy isolates only pods of its own namespace.
         let bound = peers.pods.by_index("node", &self.node);
-        let bound = bound.iter().map(|pod| key_of(&**pod).namespace);
-        let attached = sandboxes
-            .values()
-            .map(|sandbox| sandbox.pod.namespace.clone());
-        let all = peers.read_pods(Interest::new(&policies, &bound.chain(attached).collect()));
+        let mut local = BTreeSet::from_iter(bound.iter().map(|pod| key_of(&**pod).namespace));
+        local.extend(sandboxes.values().map(|s| s.pod.namespace.clone()));
+        let of_namespace = |namespace: &String| self.policies.by_index("namespace", namespace);
+        let policies = Vec::from_iter(local.iter().flat_map(of_namespace));
+        let relevant = peers.read_pods(Interest::new(&policies), bound);
 
-        let mut pods = pod_facts(&self.node, sandboxes.values(), all);
+        let mut pods = pod_facts(&self.node, sandboxes.values(), relevant);
         self.save(sandboxes).await;
         let dns = lock(&self.settings).cluster_dns.clone();
         let dns_set = dns.iter().map(|address| (*address).into()).collect();
         pods.push(PodFacts::cluster_dns(dns));
-        let namespaces = peers.namespaces.list().into_iter().map(|namespace| {
+        let names = BTreeSet::from_iter(pods.iter().map(|pod| &pod.namespace));
+        let namespaces = names.into_iter().filter_map(|name| {
+            let namespace = peers.namespaces.get(&ObjectKey::new("", name))?;
             let labels = namespace.metadata.labels.clone();
-            (key_of(&*namespace).name, labels.unwrap_or_default())
+            Some((name.clone(), labels.unwrap_or_default()))
         });
         let state = compile(&policies, &namespaces.collect(), &pods);
         Ok(state.with_peers(CLUSTER_DNS, dns_set))
@@ -249,7 +255,12 @@ impl Enforcer {
             let addresses = PodFacts::of(pod, "").addresses.into_iter();
             addresses.map(|address| address.to_string())
         };
-        let pods = pods.index(BY_ADDRESS, addresses).start();
+        let port_names = |pod: &Pod| {
+            let ports = PodFacts::of(pod, "").named_ports.into_iter();
+            BTreeSet::from_iter(ports.map(|(name, ..)| name))
+        };
+        let pods = pods.index(BY_ADDRESS, addresses);
+        let pods = pods.index(BY_PORT_NAME, port_names).start();
         let namespaces = self.informers.of::<Namespace>();
         let namespaces = namespaces.index("unshared", |_| None).start();
         let interest = Arc::<Mutex<Interest>>::default();
@@ -282,20 +293,32 @@ impl Enforcer {
 }
 
 impl Peers {
-    /// Returns all pods, and makes `interest` the filter for their later changes.
-    fn read_pods(&self, mut interest: Interest) -> Vec<Arc<Pod>> {
+    /// Returns the `local` pods, the peers, and all others that have one of their addresses, sorted
+    /// by key. Makes `interest` the filter for later changes.
+    fn read_pods(&self, mut interest: Interest, local: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
         // Held throughout, so that a change is either read here or meets the new filter.
         let mut current = lock(&self.interest);
-        let pods = self.pods.list();
-        for pod in &pods {
-            let facts = PodFacts::of(pod, "");
-            if is_peer(&interest, &self.namespaces, &facts) {
-                interest.compiled.insert(key_of(&**pod));
-                interest.compiled_addresses.extend(facts.addresses);
-            }
+        let mut pods = BTreeMap::new();
+        let peers = interest.find(&self.pods, &self.namespaces);
+        for pod in local.into_iter().chain(peers) {
+            pods.entry(key_of(&*pod)).or_insert(pod);
         }
+
+        let mut holders = Vec::new();
+        for (key, pod) in &pods {
+            let addresses = PodFacts::of(pod, "").addresses;
+            for address in &addresses {
+                holders.append(&mut self.pods.by_index(BY_ADDRESS, &address.to_string()));
+            }
+            interest.compiled.insert(key.clone());
+            interest.compiled_addresses.extend(addresses);
+        }
+        for pod in holders {
+            pods.entry(key_of(&*pod)).or_insert(pod);
+        }
+
         *current = interest;
-        pods
+        pods.into_values().collect()
     }
 }
 

@@ -1,30 +1,50 @@
 //! The pods of other nodes that this node's rules can depend on. It does no I/O.
 //!
-//! It may include too many, which costs a compilation, but never too few.
+//! It may include too many, which costs a compilation, but never too few. A compilation reads only
+//! these pods, so its cost does not grow with the rest of the cluster.
 
 use super::{
     compile::selector,
     pods::{Labels, PodFacts},
 };
 use k8s_openapi::{
-    api::networking::v1::{NetworkPolicy, NetworkPolicyPeer},
+    api::{
+        core::v1::{Namespace, Pod},
+        networking::v1::{NetworkPolicy, NetworkPolicyPeer},
+    },
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use kube::core::{Selector, SelectorExt};
-use luthier_kube::ObjectKey;
+use kube::{
+    ResourceExt,
+    core::{Selector, SelectorExt},
+};
+use luthier_kube::{ObjectKey, Objects};
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+/// The index of pods by the name of each of their ports.
+pub(super) const BY_PORT_NAME: &str = "port-name";
+/// The built-in index whose values are `NAMESPACE/KEY=VALUE`.
+const BY_LABEL: &str = "luthier/label";
 
 /// The peers of the policies that can select a pod of this node.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
-    peers: Vec<(Namespaces, Selector)>,
-    /// Whether an egress rule names a port, whose number any pod can define.
-    has_named_egress: bool,
-    /// The pods that were peers at the last compilation. It may have read a version that no delta
+    peers: Vec<Peer>,
+    /// The ports that egress rules name. Any pod can define their numbers.
+    egress_ports: BTreeSet<String>,
+    /// The peers and local pods of the last compilation. It may have read a version that no delta
     /// shows, because deltas are coalesced.
     pub(super) compiled: BTreeSet<ObjectKey>,
     /// The addresses of those pods. No delta reports a pod that is added and deleted at once.
     pub(super) compiled_addresses: BTreeSet<IpAddr>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    namespaces: Namespaces,
+    pods: Selector,
+    /// The `matchLabels` of `pods`, which an index can find.
+    labels: Labels,
 }
 
 #[derive(Debug)]
@@ -34,12 +54,12 @@ enum Namespaces {
 }
 
 impl Interest {
-    /// Collects the peers of those `policies` that are in the namespaces of the `local` pods.
-    pub(super) fn new(policies: &[Arc<NetworkPolicy>], local: &BTreeSet<String>) -> Self {
+    /// Collects the peers of `policies`.
+    pub(super) fn new(policies: &[Arc<NetworkPolicy>]) -> Self {
         let mut interest = Self::default();
         for policy in policies {
             let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
-            let Some(spec) = policy.spec.as_ref().filter(|_| local.contains(namespace)) else {
+            let Some(spec) = &policy.spec else {
                 continue;
             };
             for rule in spec.ingress.iter().flatten() {
@@ -47,9 +67,11 @@ impl Interest {
             }
             for rule in spec.egress.iter().flatten() {
                 interest.add(namespace, rule.to.as_deref().unwrap_or_default());
-                let mut ports = rule.ports.iter().flatten();
-                interest.has_named_egress |=
-                    ports.any(|port| matches!(port.port, Some(IntOrString::String(_))));
+                for port in rule.ports.iter().flatten() {
+                    if let Some(IntOrString::String(name)) = &port.port {
+                        interest.egress_ports.insert(name.clone());
+                    }
+                }
             }
         }
         interest
@@ -57,27 +79,76 @@ impl Interest {
 
     /// Returns whether a rule can depend on `pod`, whose namespace has `labels` if they are known.
     pub(super) fn includes(&self, pod: &PodFacts, labels: Option<&Labels>) -> bool {
-        let selects = |(namespaces, pods): &(Namespaces, Selector)| {
-            let is_inside = match namespaces {
+        let selects = |peer: &Peer| {
+            let is_inside = match &peer.namespaces {
                 Namespaces::One(name) => *name == pod.namespace,
                 Namespaces::Matching(wanted) => labels.is_none_or(|labels| wanted.matches(labels)),
             };
-            is_inside && pods.matches(&pod.labels)
+            is_inside && peer.pods.matches(&pod.labels)
         };
-        let defines_ports = self.has_named_egress && !pod.named_ports.is_empty();
-        !pod.addresses.is_empty() && (defines_ports || self.peers.iter().any(selects))
+        let mut ports = pod.named_ports.iter();
+        let defines_port = ports.any(|(name, ..)| self.egress_ports.contains(name));
+        !pod.addresses.is_empty() && (defines_port || self.peers.iter().any(selects))
+    }
+
+    /// Returns the pods that a rule can depend on, some of them more than once. It leaves out those
+    /// that are selected by a namespace which is not cached yet.
+    pub(super) fn find(
+        &self,
+        pods: &Objects<Pod>,
+        namespaces: &Objects<Namespace>,
+    ) -> Vec<Arc<Pod>> {
+        let mut found = Vec::new();
+        for name in &self.egress_ports {
+            found.append(&mut pods.by_index(BY_PORT_NAME, name));
+        }
+
+        let mut all_namespaces = None;
+        for peer in &self.peers {
+            match &peer.namespaces {
+                Namespaces::One(name) => found.append(&mut peer.pods_in(pods, name)),
+                Namespaces::Matching(wanted) => {
+                    let all = all_namespaces.get_or_insert_with(|| namespaces.list());
+                    for namespace in all.iter().filter(|n| wanted.matches(n.labels())) {
+                        found.append(&mut peer.pods_in(pods, &namespace.name_any()));
+                    }
+                }
+            }
+        }
+        found
     }
 
     /// Adds the peers that select pods. An invalid selector selects none.
     fn add(&mut self, own: &str, peers: &[NetworkPolicyPeer]) {
         for peer in peers {
-            let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
+            let of_pods = peer.pod_selector.as_ref();
+            let namespaces = match (&peer.namespace_selector, of_pods) {
                 (None, None) => None,
                 (None, Some(_)) => Some(Namespaces::One(own.to_owned())),
                 (Some(wanted), _) => selector(Some(wanted)).map(Namespaces::Matching),
             };
-            self.peers
-                .extend(namespaces.zip(selector(peer.pod_selector.as_ref())));
+            if let Some((namespaces, pods)) = namespaces.zip(selector(of_pods)) {
+                let labels = of_pods.and_then(|s| s.match_labels.clone());
+                self.peers.push(Peer {
+                    namespaces,
+                    pods,
+                    labels: labels.unwrap_or_default(),
+                });
+            }
         }
+    }
+}
+
+impl Peer {
+    /// Returns the matching pods of one namespace. It visits those with the rarest label.
+    fn pods_in(&self, pods: &Objects<Pod>, namespace: &str) -> Vec<Arc<Pod>> {
+        let labels = self.labels.iter();
+        let values = labels.map(|(key, value)| format!("{namespace}/{key}={value}"));
+        let mut found = match values.min_by_key(|value| pods.count(BY_LABEL, value)) {
+            Some(rarest) => pods.by_index(BY_LABEL, &rarest),
+            None => pods.by_index("namespace", namespace),
+        };
+        found.retain(|pod| self.pods.matches(pod.labels()));
+        found
     }
 }

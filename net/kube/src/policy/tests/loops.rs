@@ -1,7 +1,10 @@
 //! The loops and the gate, in simulated time.
 
 use super::{api::Server, lab::ip};
-use crate::{Policies, UnenforcedPolicies, policy::compile::block};
+use crate::{
+    Policies, UnenforcedPolicies,
+    policy::{compile::block, interest::Interest},
+};
 use futures::FutureExt;
 use k8s_openapi::api::networking::v1::IPBlock;
 use luthier_core::{Metrics, Options, Runner};
@@ -362,4 +365,28 @@ async fn new_remote_pod_is_allowed_by_its_namespace_or_its_named_port() {
     web["spec"]["containers"] = json!([{ "name": "c", "ports": ports }]);
     h.write("pods", "MODIFIED", web).await;
     assert!(h.allows(DB, REMOTE));
+}
+
+#[tokio::test(start_paused = true)]
+async fn compilation_reads_only_the_pods_that_a_rule_selects() {
+    let h = Harness::start().await;
+    for n in 0..50 {
+        let other = pod(&format!("other-{n}"), "b", Some(&format!("10.42.2.{n}")));
+        h.server.write("pods", "ADDED", other);
+    }
+    h.write("pods", "ADDED", pod("web", "b", Some(REMOTE)))
+        .await;
+    let informers = Informers::new(h.env.clone(), h.server.client());
+    let pods = informers.all();
+    let namespaces = informers.all();
+    settle(&h.env).await;
+
+    let mut everywhere = web_to_db();
+    everywhere["spec"]["ingress"][0]["from"][0]["namespaceSelector"] = json!({});
+    for policy in [web_to_db(), everywhere] {
+        let policy = Arc::new(serde_json::from_value(policy).unwrap());
+        let found = Interest::new(&[policy]).find(&pods, &namespaces);
+        let names = found.iter().map(|pod| pod.metadata.name.as_deref());
+        assert_eq!(Vec::from_iter(names), [Some("web")]);
+    }
 }
