@@ -43,7 +43,13 @@ impl HintBroadcaster {
             resync: true,
             ..Pending::default()
         }));
-        lock(&self.0).push(Arc::downgrade(&subscriber));
+
+        // On a quiet node no hint removes the subscriptions of streams that have ended.
+        let mut subscribers = lock(&self.0);
+        subscribers.retain(|other| other.strong_count() > 0);
+        subscribers.push(Arc::downgrade(&subscriber));
+        drop(subscribers);
+
         poll_fn(move |cx| {
             let mut pending = lock(&subscriber);
             if std::mem::take(&mut pending.resync) {
@@ -92,6 +98,15 @@ impl HintBroadcaster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dropped_subscriptions_do_not_add_up_without_a_hint() {
+        let hints = HintBroadcaster::default();
+        for _ in 0..100 {
+            drop(hints.subscribe());
+        }
+        assert_eq!(lock(&hints.0).len(), 1);
+    }
 
     #[tokio::test]
     async fn slow_subscriber_receives_one_hint_per_pod() {
