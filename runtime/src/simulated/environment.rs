@@ -1,6 +1,6 @@
 //! The environment variables of simulated containers, which are stored once where they are equal.
 
-use crate::sync::lock;
+use crate::{ContainerConfig, sync::lock};
 use luthier_env::Rng;
 use std::{
     collections::BTreeSet,
@@ -74,6 +74,49 @@ impl Drop for Stored {
 impl Environment {
     pub(super) fn variables(&self) -> impl Iterator<Item = &Variable> {
         self.0.runs.iter().flat_map(|run| run.iter())
+    }
+}
+
+/// Copies a configuration without its variables, which are most of it.
+pub(super) fn without_variables(config: &ContainerConfig) -> ContainerConfig {
+    ContainerConfig {
+        name: config.name.clone(),
+        image: config.image.clone(),
+        image_id: config.image_id.clone(),
+        attempt: config.attempt,
+        command: config.command.clone(),
+        args: config.args.clone(),
+        env: Vec::new(),
+        working_dir: config.working_dir.clone(),
+        mounts: config.mounts.clone(),
+        devices: config.devices.clone(),
+        stdin: config.stdin,
+        stdin_once: config.stdin_once,
+        tty: config.tty,
+        user: config.user.clone(),
+        add_capabilities: config.add_capabilities.clone(),
+        drop_capabilities: config.drop_capabilities.clone(),
+        privileged: config.privileged,
+        read_only_root: config.read_only_root,
+        no_new_privileges: config.no_new_privileges,
+        seccomp: config.seccomp.clone(),
+        app_armor: config.app_armor.clone(),
+        se_linux: config.se_linux.clone(),
+        unmasked_proc: config.unmasked_proc,
+        strict_groups: config.strict_groups,
+        pid_target: config.pid_target.clone(),
+        resources: config.resources.clone(),
+        log_path: config.log_path.clone(),
+        stop_signal: config.stop_signal.clone(),
+        labels: config.labels.clone(),
+        annotations: config.annotations.clone(),
+        pod_name: config.pod_name.clone(),
+        pod_namespace: config.pod_namespace.clone(),
+        pod_labels: config.pod_labels.clone(),
+        pod_annotations: config.pod_annotations.clone(),
+        runs_to_completion: config.runs_to_completion,
+        hook_commands: config.hook_commands.clone(),
+        extensions: config.extensions.clone(),
     }
 }
 

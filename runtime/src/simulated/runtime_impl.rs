@@ -1,7 +1,9 @@
 //! The [`ContainerRuntime`] implementation of [`Simulated`].
 
 use super::{
-    Inner, Simulated, SimulatedContainer, exited, killed, latency, not_found,
+    Inner, Simulated, SimulatedContainer,
+    environment::without_variables,
+    exited, killed, latency, not_found,
     process::{Place, Process},
 };
 use crate::{
@@ -14,7 +16,7 @@ use crate::{
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use luthier_env::Cancel;
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 #[async_trait]
 impl ContainerRuntime for Simulated {
@@ -172,9 +174,10 @@ impl ContainerRuntime for Simulated {
         view.image.clone_from(&config.image);
 
         // An image's ID is the name under which it was pulled, and decides what runs.
-        let mut config = config.clone();
-        if self.images.has(&config.image_id) {
-            config.image = config.image_id.clone();
+        let mut config = Cow::Borrowed(config);
+        if config.image != config.image_id && self.images.has(&config.image_id) {
+            let config = config.to_mut();
+            config.image.clone_from(&config.image_id);
         }
         view.image_id.clone_from(&config.image);
         view.labels.clone_from(&config.labels);
@@ -195,8 +198,8 @@ impl ContainerRuntime for Simulated {
         pod.generation = pods.changes;
 
         let program = (self.programs)(&config);
-        let environment = self.environments.store(&std::mem::take(&mut config.env));
-        let config = Arc::new(config);
+        let environment = self.environments.store(&config.env);
+        let config = Arc::new(without_variables(&config));
         let ended = Cancel::new();
         let process = self.disk.as_ref().zip(pods.places.get(sandbox));
         let process = process

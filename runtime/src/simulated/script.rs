@@ -108,6 +108,10 @@ impl Simulated {
         let Some((process, ended)) = self.inner.lock().containers.get(id).and_then(of) else {
             return;
         };
+        if process.is_opaque() && process.input.is_none() && !process.config.runs_to_completion {
+            return; // it stands for a server, and has nothing to run
+        }
+
         let (runtime, of, command) = (self.clone(), id.clone(), process.run());
         let work = async move {
             let code = luthier_env::select! {
