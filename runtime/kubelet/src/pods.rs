@@ -3,6 +3,7 @@
 //! Each sync reads the runtime status, calls [`step`](crate::lifecycle::step), saves the pod's
 //! record, and starts slow operations as child tasks of the key. The end of a child task triggers
 //! the next sync. So a slow pod blocks no other, and a restarted agent resumes where it was.
+//! Changes that a child task causes itself wait briefly for its end, and need no sync of their own.
 //!
 //! | child task | purpose |
 //! |---|---|
@@ -55,7 +56,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_kube::{Objects, key_of};
 use luthier_macros::async_impl;
 use luthier_runtime::{Error, Hint};
-use pod_sync::PodSync;
+use pod_sync::{PodSync, postponement};
 use std::sync::Arc;
 use tracing::Instrument;
 
@@ -149,6 +150,10 @@ impl ControlLoop for PodWorkers {
         if pods.source(uid) != self.source {
             return Ok(Next::Done);
         }
+        if let Some(delay) = postponement(cx, pods, uid) {
+            return Ok(Next::After(delay));
+        }
+
         let is_working = cx.running("work") || cx.running("resize");
         let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await?;
         let entry = lock(&pods.entries).entry(uid.clone()).or_default().clone();

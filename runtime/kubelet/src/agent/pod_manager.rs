@@ -4,11 +4,11 @@
 use crate::{
     agent::{
         config::PodConfig,
-        worker_state::{Admission, PodWorkerState, Progress},
+        worker_state::{PodWorkerState, Progress},
     },
     lifecycle::record::Termination,
     locks::lock,
-    spec::{self, is_mirror, is_terminal, rejection::Rejection, uid_of},
+    spec::{self, is_mirror, rejection::Rejection, uid_of},
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
@@ -111,11 +111,21 @@ impl PodManager {
         let entries: Vec<_> = lock(&self.entries).values().cloned().collect();
         let active = entries.iter().filter_map(|entry| {
             let state = lock(&entry.state);
-            let is_rejected = matches!(state.admission, Admission::Rejected(..));
-            let pod = state.pod.clone()?;
-            (state.progress < Progress::Ended && !is_rejected && !is_terminal(&pod)).then_some(pod)
+            state.pod.clone().filter(|_| state.is_active())
         });
         active.collect()
+    }
+
+    /// Returns the CPU that the active Burstable pods request.
+    pub(crate) fn burstable_millicores(&self) -> i128 {
+        let states = Vec::from_iter(lock(&self.entries).values().map(|e| e.state.clone()));
+        let active = states.iter().filter_map(|state| {
+            let state = lock(state);
+            state
+                .is_active()
+                .then_some(state.resize.burstable_millicores)
+        });
+        active.sum()
     }
 
     /// Returns a pod of this node. The name or UID of a mirror pod gives its static pod.

@@ -10,6 +10,7 @@ use crate::{
     },
     spec::{
         fetched::{Fetched, Token},
+        is_terminal,
         rejection::Rejection,
     },
 };
@@ -62,6 +63,10 @@ pub(crate) struct PodWorkerState {
     pub(crate) sent: Option<Box<(PodStatus, u64)>>,
     /// The time since which the status in the API has been out of date.
     pub(crate) stale: Option<MonotonicTime>,
+    /// The time until which the steps of the pod's first setup are neither synced nor reported.
+    pub(crate) quiet_setup_until: Option<MonotonicTime>,
+    /// The brief child task that was started last, and the time until which syncs wait for it.
+    pub(crate) awaited_task: Option<(&'static str, MonotonicTime)>,
     /// The objects from which containers last got their environment.
     pub(crate) environment: Option<Arc<Fetched>>,
     /// Whether this agent has set up all volumes.
@@ -121,6 +126,13 @@ impl Refreshed {
 }
 
 impl PodWorkerState {
+    /// Returns whether the pod has neither been rejected nor ended.
+    pub(crate) fn is_active(&self) -> bool {
+        self.progress < Progress::Ended
+            && !matches!(self.admission, Admission::Rejected(..))
+            && !self.pod.as_deref().is_some_and(is_terminal)
+    }
+
     /// Requests an update of the volumes, because the pod has changed.
     pub(crate) fn outdate_files(&mut self) {
         if let Some(refreshed) = &mut self.refreshed {
@@ -185,6 +197,8 @@ pub(crate) type Requirements = Option<ResourceRequirements>;
 pub(crate) struct Resize {
     /// A version of the pod whose resources are allocated.
     pub(crate) allocated: Option<Arc<Pod>>,
+    /// Its CPU request if it is Burstable, else 0.
+    pub(crate) burstable_millicores: i128,
     /// The resources in force, by container name.
     pub(crate) in_force: BTreeMap<String, Box<InForce>>,
     pub(crate) sandbox: SandboxInForce,

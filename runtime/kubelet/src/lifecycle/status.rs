@@ -96,18 +96,20 @@ pub(super) fn from_history(
 ) -> PodStatus {
     let view = &history.view;
     let start_time = history.record.start_time.map_or(now, WallTime);
-    let old = pod.status.clone().unwrap_or_default();
+    let none = PodStatus::default();
+    let old = pod.status.as_ref().unwrap_or(&none);
     let builder = containers::StatusBuilder {
         pod,
         history,
         actions,
         context,
     };
+    let specs = pod_containers(pod);
     let of = |roles: &[ContainerRole]| -> Option<Vec<_>> {
-        let all = pod_containers(pod)
-            .into_iter()
-            .filter(|m| roles.contains(&m.role));
-        let mut all: Vec<_> = all.map(|m| builder.container(&m)).collect();
+        let wanted = specs.iter().filter(|m| roles.contains(&m.role));
+        // A status is large, and `collect` would make room for four.
+        let mut all = Vec::with_capacity(wanted.clone().count());
+        all.extend(wanted.map(|m| builder.container(m)));
 
         // Only init containers keep the order of the spec (`normalizeStatus` in
         // pkg/kubelet/status/status_manager.go).
@@ -143,7 +145,7 @@ pub(super) fn from_history(
     status.phase = Some(phase.into());
     (status.reason, status.message) = match &context.verdict {
         Some(v) if phase == "Failed" => (Some(v.reason.clone()), Some(v.message.clone())),
-        _ if keeps => (old.reason, old.message),
+        _ if keeps => (old.reason.clone(), old.message.clone()),
         _ => (None, None),
     };
 

@@ -8,7 +8,12 @@ use super::{
 };
 use crate::{
     admission,
-    agent::{Agent, capacity::AdmissionState, worker_state::PodWorkerState},
+    agent::{
+        Agent,
+        capacity::{AdmissionState, was_admitted},
+        pod_manager::PodManager,
+        worker_state::PodWorkerState,
+    },
     containers::{hooks, termination_message::add_termination_messages},
     lifecycle::{
         self, Input, Request, Step,
@@ -20,7 +25,7 @@ use crate::{
     network,
     spec::{self, containers::pod_container, is_projected, is_terminal, volumes},
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{self as api, Pod};
 use luthier_core::{Ctx, Next};
 use luthier_env::MonotonicTime;
 use luthier_runtime::{ContainerId, Feature, PodStatus};
@@ -33,6 +38,29 @@ use tracing::Instrument;
 
 /// The delay before a record that could not be saved is written again.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time for which a new pod's setup runs without syncs and status writes of its own steps.
+/// Most pods whose images are present run by then.
+const QUIET_SETUP_PERIOD: Duration = Duration::from_secs(1);
+/// The child tasks that end right after the changes that they cause, so that one sync sees both.
+const BRIEF_TASKS: [&str; 3] = ["status", "sandbox", "remove"];
+/// The time for which a sync waits for one of [`BRIEF_TASKS`].
+const MAX_BRIEF_TASK_WAIT: Duration = Duration::from_millis(200);
+
+/// Returns the time for which a pod's sync can wait for a child task, whose end starts one.
+pub(super) fn postponement(cx: &Ctx, pods: &PodManager, uid: &str) -> Option<Duration> {
+    let entry = lock(&pods.entries).get(uid)?.clone();
+    let pod = entry.key.and_then(|key| pods.current(&key, uid));
+
+    let state = lock(&entry.state);
+    let is_known = (state.pod.as_ref().zip(pod)).is_some_and(|(a, b)| Arc::ptr_eq(a, &b));
+    let setup = state.quiet_setup_until.map(|until| ("work", until));
+    let setup = setup.filter(|_| is_known && state.termination.is_none());
+
+    let now = cx.env.now();
+    let mut awaited = setup.into_iter().chain(state.awaited_task);
+    let (_, until) = awaited.find(|(task, until)| *until > now && cx.running(task))?;
+    Some(until - now)
+}
 
 /// The context of one sync of one pod.
 pub(super) struct PodSync<'a> {
@@ -136,6 +164,10 @@ impl PodSync<'_> {
     ) {
         if !self.cx.running(task) {
             tracing::debug!(task, reason, "starting a task");
+            if let Some(brief) = BRIEF_TASKS.into_iter().find(|brief| *brief == task) {
+                let until = self.agent.env.now() + MAX_BRIEF_TASK_WAIT;
+                lock(&self.state).awaited_task = Some((brief, until));
+            }
             let work = work(self.agent.clone(), self.state.clone());
             self.cx.child(task, work.in_current_span());
         }
@@ -237,6 +269,10 @@ impl PodSync<'_> {
             ..
         } = step;
         self.report_notices(pod);
+        if let Some(left) = self.quiet_setup_left(pod, &status) {
+            return Some(left);
+        }
+
         if status.container_statuses.is_some() {
             resize::report(self, pod, &mut status, record.life.end_cause().is_some());
             let runtime = self.agent.handlers.capabilities(pod);
@@ -261,6 +297,17 @@ impl PodSync<'_> {
             self.finish(pod, is_evicted, matches!(written, StatusSync::Synced));
         }
         written.delay()
+    }
+
+    /// Returns the time for which a pod's first status waits for its setup, unless it has a result.
+    fn quiet_setup_left(&self, pod: &Pod, status: &api::PodStatus) -> Option<Duration> {
+        let until = lock(&self.state).quiet_setup_until?;
+        let now = self.agent.env.now();
+        let is_quiet = now < until
+            && !was_admitted(pod)
+            && status.phase.as_deref() == Some("Pending")
+            && self.cx.running("work");
+        is_quiet.then(|| until - now)
     }
 
     /// Turns each of the runtime's notices into one event.
@@ -337,6 +384,10 @@ impl PodSync<'_> {
         let waits = nothing || setup_back_off.is_some_and(|(until, _)| until > now);
         if waits || self.is_working || self.cx.running("resize") {
             return;
+        }
+        if self.view.sandboxes.is_empty() {
+            let until = now + QUIET_SETUP_PERIOD;
+            lock(&self.state).quiet_setup_until.get_or_insert(until);
         }
 
         let pod = pod.clone();

@@ -3,7 +3,6 @@
 
 use crate::{
     agent::{
-        capacity,
         local_node::LocalNode,
         pod_manager::PodManager,
         qos::{self, cpu_shares},
@@ -16,7 +15,6 @@ use crate::{
     spec::quantity::{ResourceList, milli, whole},
 };
 use luthier_env::{Cancel, Env, Impact};
-use luthier_kube::rules::{QosClass, qos_class};
 use luthier_runtime::{ContainerRuntime, ErrorKind, Feature, Resources};
 use std::time::Duration;
 
@@ -95,14 +93,12 @@ fn groups(qos_groups: QosGroups<'_>) -> [(&'static str, Resources); 3] {
             .saturating_sub(reserved_pids);
         all.pids_limit = qos::pids_limit(left);
     }
-    let active = qos_groups.pods.active();
-    let burstable = active
-        .iter()
-        .filter(|pod| qos_class(pod) == QosClass::Burstable);
-    let requested = burstable.filter_map(|pod| capacity::requests(pod).remove("cpu"));
     [
         ("", all),
-        ("burstable", weighted(requested.sum())),
+        (
+            "burstable",
+            weighted(qos_groups.pods.burstable_millicores()),
+        ),
         ("besteffort", weighted(0)),
     ]
 }

@@ -176,8 +176,8 @@ pub(super) async fn write_status(
     }
 
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let patch = status_patch(pod.status.as_ref(), status);
-    let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": patch});
+    let mut patch = json!({"metadata": {"uid": pod.metadata.uid}});
+    patch["status"] = status_patch(pod.status.as_ref(), status); // `json!` would copy it
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
     let request = requests_for(pod).patch_subresource("status", name, &params, &patch);
     let request = request.map_err(kube::Error::BuildRequest)?;

@@ -32,6 +32,7 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
+use luthier_kube::rules::{QosClass, qos_class};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 
@@ -110,6 +111,7 @@ pub(super) fn allocate(
         agent
             .events
             .about_pod(pod, false, "ResizeStarted", summary(pod, "started", None));
+        resize.burstable_millicores = burstable_millicores(pod, &capacity::requests(pod));
         agent.pods.requests_changed.notify_one();
         (resize.started, resize.error) = (pod.metadata.generation, None);
     }
@@ -128,7 +130,7 @@ pub(super) fn allocate(
 }
 
 /// Returns the pod with the resources that its status reports, or with its own if it is new.
-fn adopt(pod_sync: &PodSync<'_>, pod: &Pod, saved: Option<&Pod>) -> Arc<Pod> {
+fn adopt(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, saved: Option<&Pod>) -> Arc<Pod> {
     let agent = pod_sync.agent;
     let reported = pod
         .status
@@ -139,15 +141,32 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Pod, saved: Option<&Pod>) -> Arc<Pod> {
     let of_pod = reported
         .map_or(pod_requirements(pod), |s| &s.resources)
         .clone();
-    let allocated = with_requirements(pod, of_pod, |c| {
-        reported_requirements(pod, saved, c).or_else(|| c.resources.clone())
-    });
-    lock(&agent.tracker).set_requests(uid_of(pod), capacity::requests(&allocated));
-    agent.pods.requests_changed.notify_one();
+    let is_new = of_pod == *pod_requirements(pod)
+        && containers(pod).all(|c| api_status(pod, &c.name).is_none());
+    let allocated = if is_new {
+        pod.clone()
+    } else {
+        Arc::new(with_requirements(pod, of_pod, |c| {
+            reported_requirements(pod, saved, c).or_else(|| c.resources.clone())
+        }))
+    };
+
+    let requests = capacity::requests(&allocated);
+    let millicores = burstable_millicores(&allocated, &requests);
+    lock(&agent.tracker).set_requests(uid_of(pod), requests);
+
     let resize = &mut lock(&pod_sync.state).resize;
+    resize.burstable_millicores = millicores;
+    agent.pods.requests_changed.notify_one();
     resize.record_sandbox(agent.sizing(), &allocated);
     resize.sandbox.is_certain = !may_be_resized(&agent.handlers, pod);
-    Arc::new(allocated)
+    allocated
+}
+
+fn burstable_millicores(pod: &Pod, requests: &capacity::Units) -> i128 {
+    let cpu = requests.get("cpu").copied();
+    cpu.filter(|_| qos_class(pod) == QosClass::Burstable)
+        .unwrap_or(0)
 }
 
 /// Returns the resources in a container's status. One that has not started reports only requests,

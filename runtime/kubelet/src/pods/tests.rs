@@ -53,6 +53,23 @@ async fn pod_runs_and_is_removed_after_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn setup_is_reported_only_if_it_takes_over_a_second() {
+    let node = TestNode::new(1, |runtime| {
+        runtime.with_programs(|c| {
+            Program::new().with_start_takes(Duration::from_millis(c.image.parse().unwrap()))
+        })
+    });
+    node.add(pod("quick", one("700")));
+    node.after(2.0).await;
+    assert_eq!(node.summary("quick"), "Running ready c#0:runs");
+    assert_eq!(node.writes(), 1);
+
+    node.add(pod("slow", one("5000")));
+    node.after(2.0).await;
+    assert_eq!(node.summary("slow"), "Pending c#0:ContainerCreating");
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_secs(1), 0))))
