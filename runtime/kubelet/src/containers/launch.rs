@@ -38,7 +38,7 @@ use luthier_runtime::{
     SandboxNetwork, SandboxStatus,
 };
 use serde_json::json;
-use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf};
+use std::{cell::OnceCell, collections::BTreeMap, io, net::SocketAddr, path::PathBuf};
 
 /// The services that configure, create and start a container.
 #[derive(Copy, Clone)]
@@ -68,6 +68,8 @@ pub(crate) struct SandboxContext<'a> {
     pub(crate) refs: &'a References,
     /// Whether `refs` lacks the API's objects, so that containers take their saved environment.
     pub(crate) from_checkpoint: bool,
+    /// Whether this agent has admitted this generation of the pod, and so checked its containers.
+    pub(crate) is_admitted: bool,
 }
 
 /// The outcome of a start that the runtime has on record.
@@ -141,8 +143,10 @@ impl SandboxContext<'_> {
                 None,
             )
         };
-        fields::check_container(launcher.checks, pod, pod_container)
-            .map_err(|e| fails("CreateContainerConfigError", e.message))?;
+        if !self.is_admitted || pod_container.role == ContainerRole::Ephemeral {
+            fields::check_container(launcher.checks, pod, pod_container)
+                .map_err(|e| fails("CreateContainerConfigError", e.message))?;
+        }
         image_volumes::mount_images(launcher, pod, pod_container, before).await?;
         let c = &pod_container.container;
         let wanted = (c.image.as_deref(), c.image_pull_policy.as_deref());
@@ -328,13 +332,21 @@ impl SandboxContext<'_> {
                 env.push((name, value));
             }
         }
-        let values: BTreeMap<&str, &str> = env.iter().map(|(n, v)| (&**n, &**v)).collect();
+        // Few commands refer to a variable.
+        let values = OnceCell::new();
+        let value_of = |name: &str| {
+            let by_name = || BTreeMap::from_iter(env.iter().map(|(n, v)| (&**n, &**v)));
+            values.get_or_init(by_name).get(name).copied()
+        };
         let budget = Budget::default();
         let words = |words: &Option<Vec<String>>| -> Result<Vec<String>, ConfigError> {
             let all = words.iter().flatten();
-            all.map(|w| budget.expand(w, |name| values.get(name).copied()))
-                .collect()
+            all.map(|w| budget.expand(w, value_of)).collect()
         };
+        let command = words(&c.command)?;
+        let args = words(&c.args)?;
+        drop(values);
+
         let mut annotations = BTreeMap::new();
         if !start.back_off.is_zero() {
             annotations.insert(
@@ -348,8 +360,8 @@ impl SandboxContext<'_> {
             ContainerConfig::new(pod_container.name(), c.image.clone().unwrap_or_default())
                 .with_image_id(image.map(|i| i.id.clone()).unwrap_or_default())
                 .with_attempt(start.attempt)
-                .with_command(words(&c.command)?)
-                .with_args(words(&c.args)?)
+                .with_command(command)
+                .with_args(args)
                 .with_working_dir(c.working_dir.clone().unwrap_or_default())
                 .with_mounts(mounts)
                 .with_stdin(on(c.stdin))

@@ -79,6 +79,7 @@ async fn sync_pod(agent: &Agent, uid: &str) {
                 sandbox,
                 refs: &refs,
                 from_checkpoint: true,
+                is_admitted: false,
             };
             let before = sync_state.failures.remove(&start.name);
             if let Err(failure) = context.start(&pod_container, start, before.as_ref()).await {

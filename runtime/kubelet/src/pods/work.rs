@@ -115,12 +115,14 @@ async fn steps(
     refs.pod_ips = addresses;
 
     checkpoint::save_pod(&agent.handlers, &agent.directories, pod, &refs.pod_ips).await;
+    let admitted = lock(state).admitted_generation;
     let context = SandboxContext {
         launcher: agent.launcher(),
         pod,
         sandbox: ready,
         refs: &refs,
         from_checkpoint,
+        is_admitted: admitted.is_some() && admitted == pod.metadata.generation,
     };
     for start in &actions.start {
         let Some(pod_container) = pod_container(pod, &start.name) else {

@@ -116,8 +116,10 @@ pub(crate) fn environment_with_files(
     for var in container.env.iter().flatten() {
         let value = match &var.value {
             Some(text) => Some(references.expand(text, |name| {
-                own.get(name)
-                    .or_else(|| services.get(name).map(String::as_str))
+                own.get(name).or_else(|| {
+                    let at = services.binary_search_by(|(other, _)| other.as_str().cmp(name));
+                    Some(services[at.ok()?].1.as_str())
+                })
             })?),
             None => value_from(pod, container, var, refs, files)?,
         };
@@ -128,6 +130,7 @@ pub(crate) fn environment_with_files(
     let Variables {
         mut all, positions, ..
     } = own;
+    all.reserve_exact(services.len());
     all.extend(
         services
             .into_iter()

@@ -4,10 +4,13 @@ use super::namespace;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use std::{collections::BTreeMap, sync::Arc};
 
+/// The number of variables of a Service with one unnamed port.
+const VARIABLES_OF_ONE_PORT: usize = 7;
+
 /// Returns `{NAME}_SERVICE_HOST`, `{NAME}_SERVICE_PORT` and the Docker link variables. The
 /// `kubernetes` Service is always included, and those of the pod's namespace unless
-/// `enableServiceLinks` is false.
-pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> BTreeMap<String, String> {
+/// `enableServiceLinks` is false. The names are sorted and distinct.
+pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> Vec<(String, String)> {
     let links = pod
         .spec
         .as_ref()
@@ -24,10 +27,20 @@ pub(super) fn variables(pod: &Pod, services: &[Arc<Service>]) -> BTreeMap<String
             by_name.entry(name).or_insert(service);
         }
     }
-    let mut all = BTreeMap::new();
+    let mut all = Vec::with_capacity(by_name.len() * VARIABLES_OF_ONE_PORT);
     for service in by_name.into_values() {
         add(service, &mut all);
     }
+
+    // The sort is stable, and the last definition of a name counts.
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.dedup_by(|later, kept| {
+        let is_same = later.0 == kept.0;
+        if is_same {
+            std::mem::swap(later, kept);
+        }
+        is_same
+    });
     all
 }
 
@@ -36,7 +49,9 @@ fn cluster_ip(service: &Service) -> Option<&str> {
     ip.filter(|ip| !matches!(*ip, "" | "None"))
 }
 
-fn add(service: &Service, all: &mut BTreeMap<String, String>) {
+/// Appends a Service's variables, nearly in sorted order. Each container has hundreds of them, so
+/// each string is allocated once, at its final size.
+fn add(service: &Service, all: &mut Vec<(String, String)>) {
     let (Some(name), Some(spec), Some(ip)) =
         (&service.metadata.name, &service.spec, cluster_ip(service))
     else {
@@ -44,28 +59,42 @@ fn add(service: &Service, all: &mut BTreeMap<String, String>) {
     };
     let upper = |text: &str| text.to_ascii_uppercase().replace('-', "_");
     let name = upper(name);
-    let host = if ip.contains(':') {
-        format!("[{ip}]")
+    let (open, close) = if ip.contains(':') {
+        ("[", "]")
     } else {
-        ip.to_owned()
+        ("", "")
     };
-    let mut set = |suffix: String, value: String| all.insert(format!("{name}_{suffix}"), value);
-    set("SERVICE_HOST".into(), ip.to_owned());
+    let mut set = |stem: &str, suffix: &str, value: &str| {
+        all.push(([stem, suffix].concat(), value.to_owned()));
+    };
+
     for (i, port) in spec.ports.iter().flatten().enumerate() {
         let number = port.port.to_string();
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        let url = format!("{}://{host}:{number}", protocol.to_ascii_lowercase());
+        let scheme = protocol.to_ascii_lowercase();
+        let url = [&*scheme, "://", open, ip, close, ":", &*number].concat();
+        let link = [
+            &*name,
+            "_PORT_",
+            &*number,
+            "_",
+            &*protocol.to_ascii_uppercase(),
+        ]
+        .concat();
+
         if i == 0 {
-            set("SERVICE_PORT".into(), number.clone());
-            set("PORT".into(), url.clone());
+            set(&name, "_PORT", &url);
+        }
+        set(&link, "", &url);
+        set(&link, "_ADDR", ip);
+        set(&link, "_PORT", &number);
+        set(&link, "_PROTO", &scheme);
+        if i == 0 {
+            set(&name, "_SERVICE_PORT", &number);
         }
         if let Some(port) = port.name.as_deref().filter(|n| !n.is_empty()) {
-            set(format!("SERVICE_PORT_{}", upper(port)), number.clone());
+            set(&name, &format!("_SERVICE_PORT_{}", upper(port)), &number);
         }
-        let link = format!("PORT_{number}_{}", protocol.to_ascii_uppercase());
-        set(link.clone(), url);
-        set(format!("{link}_PROTO"), protocol.to_ascii_lowercase());
-        set(format!("{link}_PORT"), number);
-        set(format!("{link}_ADDR"), ip.to_owned());
     }
+    set(&name, "_SERVICE_HOST", ip);
 }
