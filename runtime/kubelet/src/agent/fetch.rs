@@ -140,7 +140,8 @@ pub(crate) async fn for_environment(server: ApiServer<'_>, pod: &Pod) -> Result<
 }
 
 /// Fetches the objects that the pod's volumes reference, and their claims if `with_claims`. The
-/// tokens in `before` are kept until they are due for renewal and a new one is issued.
+/// tokens in `before` are kept until they are due for renewal and a new one is issued. Its
+/// ConfigMaps are not read again.
 ///
 /// # Errors
 /// An API request fails. A missing object, claim or token is not an error here.
@@ -153,15 +154,19 @@ pub(crate) async fn for_volumes(
 ) -> Result<Fetched, String> {
     let mut names = Names::default();
     names.of_volumes(pod);
+    names
+        .config_maps
+        .retain(|name| !before.config_maps.contains_key(name));
     let (objects, rest) = futures::join!(
         objects(server, pod, names),
         claims_and_tokens(server, node, pod, before, with_claims)
     );
     let Fetched {
-        config_maps,
+        mut config_maps,
         secrets,
         ..
     } = objects?;
+    config_maps.extend(before.config_maps.clone());
     Ok(Fetched {
         config_maps,
         secrets,

@@ -2,10 +2,11 @@
 //!
 //! A node may only watch these by name, so there is one watch for each object, shared by its pods.
 //! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
-//! periodically while the watch is down.
+//! periodically while the watch is down. The watch has the only timer for that, so a pod whose files
+//! are current sleeps until a token is due.
 
 use crate::locks::lock;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
     Api, Client,
@@ -28,6 +29,10 @@ const MAX_RETRY: Duration = Duration::from_secs(30);
 const WATCH_SECONDS: u32 = 290;
 /// A request that the server has not ended by then has lost its connection.
 const WATCH_LIMIT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
+/// The interval at which a watch wakes its subscribers if they cannot rely on it.
+const AUDIT_PERIOD: Duration = Duration::from_secs(60);
+/// The gain of the wall clock on the monotonic one above which tokens may be due early.
+const MAX_CLOCK_GAIN: Duration = Duration::from_secs(1);
 
 /// An object in a pod's namespace whose content is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +71,8 @@ struct State {
     version: Option<String>,
     /// Whether that request is still open.
     is_open: bool,
+    /// The resourceVersion at the last notification, empty for an object that did not exist.
+    notified: String,
     subscribers: Vec<Weak<Notify>>,
 }
 
@@ -86,7 +93,8 @@ impl VolumeWatches {
         }
     }
 
-    /// Notifies `changed` of each change of the object while the returned value lives.
+    /// Notifies `changed` of each change of the object while the returned value lives. It is also
+    /// notified within a minute if the watch is down, or the wall clock jumps ahead.
     pub(crate) fn subscribe(
         &self,
         namespace: &str,
@@ -107,6 +115,14 @@ impl VolumeWatches {
         watch
     }
 
+    /// Returns whether a running watch shows that an object does not exist.
+    pub(crate) fn is_absent(&self, namespace: &str, source: Source) -> bool {
+        let key = (namespace.to_owned(), source);
+        // Released before the watch is dropped, which may be its last reference.
+        let watch = lock(&self.running).get(&key).and_then(Weak::upgrade);
+        watch.is_some_and(|watch| watch.confirms("") && lock(&watch.state).notified.is_empty())
+    }
+
     fn start(&self, key: (String, Source)) -> Watch {
         let (namespace, source) = &key;
         let (resource, name) = match source {
@@ -115,7 +131,9 @@ impl VolumeWatches {
         };
         let api = Api::namespaced_with(self.client.clone(), namespace, &resource);
         let state = Arc::<Mutex<State>>::default();
-        let work = run(self.env.clone(), api, name.clone(), state.clone());
+        let requests = run(self.env.clone(), api, name.clone(), state.clone());
+        let audits = audit(self.env.clone(), state.clone());
+        let work = futures::future::join(requests, audits).map(drop);
         Watch {
             task: self.env.spawn(format!("watch {namespace}/{name}"), work),
             running: Arc::downgrade(&self.running),
@@ -170,6 +188,31 @@ impl State {
             self.subscribers.reserve(self.subscribers.len());
         }
         self.subscribers.push(Arc::downgrade(changed));
+    }
+
+    fn notify(&mut self) {
+        self.notified = self.version.clone().unwrap_or_default();
+        for subscriber in self.subscribers.iter().filter_map(Weak::upgrade) {
+            subscriber.notify_one();
+        }
+    }
+}
+
+/// Notifies the subscribers of what no event reports: a watch that is down, a deletion between two
+/// requests, and the end of a suspension of the machine.
+async fn audit(env: Env, state: Arc<Mutex<State>>) {
+    let mut last = (env.now(), env.wall());
+    loop {
+        env.sleep(AUDIT_PERIOD).await;
+        let passed = env.now() - last.0;
+        let passed_on_wall = Duration::from_nanos(env.wall().0.saturating_sub(last.1.0));
+        last = (env.now(), env.wall());
+
+        let mut state = lock(&state);
+        let is_unreported = state.version.as_deref().unwrap_or_default() != state.notified;
+        if !state.is_open || is_unreported || passed_on_wall > passed + MAX_CLOCK_GAIN {
+            state.notify();
+        }
     }
 }
 
@@ -232,9 +275,40 @@ async fn follow(
             continue; // the first event of a new request
         }
         last.clone_from(&state.version);
-        for subscriber in state.subscribers.iter().filter_map(Weak::upgrade) {
-            subscriber.notify_one();
-        }
+        state.notify();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn subscribers_are_woken_only_while_the_watch_may_miss_a_change() {
+        let env = Env::simulated(1);
+        let changed = Arc::<Notify>::default();
+        let state = Arc::new(Mutex::new(State {
+            version: Some("5".into()),
+            is_open: true,
+            notified: "5".into(),
+            subscribers: vec![Arc::downgrade(&changed)],
+        }));
+        env.spawn("audit", audit(env.clone(), state.clone()))
+            .detach();
+        let is_woken = async || {
+            let limit = AUDIT_PERIOD + Duration::from_secs(1);
+            env.timeout(limit, changed.notified()).await.is_ok()
+        };
+        assert!(!is_woken().await);
+
+        // The object was deleted between two requests, so the second has no event.
+        lock(&state).version = None;
+        assert!(is_woken().await);
+        assert!(!is_woken().await);
+
+        lock(&state).is_open = false;
+        assert!(is_woken().await);
+        assert!(is_woken().await);
+    }
 }

@@ -8,7 +8,7 @@ use crate::{
         fetch,
         local_node::LocalNode,
         qos,
-        watches::{VolumeWatches, Watch},
+        watches::{Source, VolumeWatches, Watch},
         worker_state::{PodWorkerState, Refreshed},
     },
     locks::lock,
@@ -29,13 +29,17 @@ use std::{
     time::Duration,
 };
 
-/// The interval at which tokens are renewed if due, and objects without a working watch are read.
+/// The interval at which files are updated while they are not known to be current.
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
+/// The longest sleep of a pod whose files are current.
+const MAX_REST: Duration = Duration::from_secs(24 * 3600);
 const REFRESH_RETRY: Duration = Duration::from_secs(10);
 /// The minimum interval between two updates of one pod's files.
 const MIN_REFRESH_GAP: Duration = Duration::from_millis(200);
 /// The time that a restarting container waits for the API before it reuses its earlier environment.
 const RESTART_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The ConfigMap with the API server's CA.
+const ROOT_CA: &str = "kube-root-ca.crt";
 
 /// The services that bring the objects that a pod refers to into its volumes and environment.
 #[derive(Copy, Clone)]
@@ -47,6 +51,7 @@ pub(crate) struct PodFiles<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) directories: &'a Directories,
     pub(crate) services: &'a Objects<Service>,
+    pub(crate) watches: &'a VolumeWatches,
     pub(crate) addresses: &'a NodeAddresses,
     pub(crate) allocatable: &'a ResourceList,
     pub(crate) is_simulated: bool,
@@ -150,24 +155,41 @@ pub(super) async fn follow(
     let env = pod_files.env;
     let changed = lock(state).files_changed.clone();
     let mut due = env.now() + REFRESH_PERIOD;
+    let mut was_current = false;
     changed.notify_one();
     loop {
         let hinted = luthier_env::select! {
             () = env.sleep_until(due) => false,
             () = changed.notified() => true,
         };
-        if hinted && !is_stale(&lock(state), watches) {
+        if is_current(&lock(state), watches, env.wall()) {
+            was_current = true;
+            due = env.now() + rest(&lock(state), watches, env.wall());
             continue;
         }
-        if is_current(&lock(state), watches, env.wall()) {
-            due = env.now() + REFRESH_PERIOD;
+        if hinted && !was_current && !is_stale(&lock(state), watches) {
             continue;
         }
 
+        was_current = false;
         let wait = Box::pin(update(pod_files, state)).await;
         due = env.now() + wait;
         env.sleep(MIN_REFRESH_GAP).await;
     }
+}
+
+/// Returns the time for which current files need no check, unless a watch asks for one.
+fn rest(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> Duration {
+    let tokens = state.refreshed.iter().flat_map(|last| &last.tokens);
+    let Some(renew) = tokens.map(|(_, token)| token.renew.0).min() else {
+        return MAX_REST;
+    };
+
+    // Only a watch reports that the wall clock has jumped.
+    if watches.is_empty() {
+        return REFRESH_PERIOD;
+    }
+    Duration::from_nanos(renew.saturating_sub(now.0)).clamp(MIN_REFRESH_GAP, MAX_REST)
 }
 
 /// Returns whether the files are known to be out of date.
@@ -221,10 +243,16 @@ async fn refresh(
         return Ok(None);
     }
     let tokens = lock(state).refreshed.as_ref().map(|r| r.tokens.clone());
-    let before = Fetched {
+    let mut before = Fetched {
         tokens: tokens.into_iter().flatten().collect(),
         ..Fetched::default()
     };
+
+    // Nearly every pod mounts it, and a cluster in one process publishes none.
+    let root_ca = Source::ConfigMap(ROOT_CA.to_owned());
+    if all && pod_files.watches.is_absent(namespace(pod), root_ca) {
+        before.config_maps.insert(ROOT_CA.to_owned(), None);
+    }
     let fetched =
         fetch::for_volumes(pod_files.api, &pod_files.node.get(), pod, &before, all).await?;
     let stale = volumes::prepare(

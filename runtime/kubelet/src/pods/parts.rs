@@ -148,6 +148,7 @@ impl Agent {
             node: &self.node,
             directories: &self.directories,
             services: &self.services,
+            watches: &self.watches,
             addresses: &self.addresses,
             allocatable: &self.allocatable,
             is_simulated: self.is_simulated,
