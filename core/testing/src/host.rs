@@ -231,6 +231,8 @@ impl TestCluster {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             other => drop(other.map_err(|e| not_created("the default ServiceAccount", &e))?),
         }
+        #[cfg(feature = "nodes")]
+        super::node::agent::follow_volume_tasks(shared);
         let nodes = Vec::from_iter(shared.plan.nodes.iter().enumerate());
         for batch in nodes.chunks(MAX_STARTING_NODES) {
             let mut starting = Vec::new();

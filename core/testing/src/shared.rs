@@ -72,6 +72,9 @@ pub(super) struct Boot {
     /// The caches that a master shares with the kubelets, if it does.
     #[cfg(feature = "nodes")]
     pub(super) caches: Option<(luthier_kube::Informers, luthier_kubelet::VolumeWatches)>,
+    /// Cancelled once a node has to run the controller of its local volumes.
+    #[cfg(feature = "nodes")]
+    pub(super) needs_storage: Cancel,
     /// A node's runtime.
     #[cfg(feature = "nodes")]
     pub(super) runtime: Option<luthier_runtime::Simulated>,
@@ -154,6 +157,8 @@ impl Shared {
             api: None,
             #[cfg(feature = "nodes")]
             caches: None,
+            #[cfg(feature = "nodes")]
+            needs_storage: Cancel::new(),
             #[cfg(feature = "nodes")]
             runtime: None,
             #[cfg(feature = "nodes")]

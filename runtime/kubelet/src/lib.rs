@@ -102,6 +102,7 @@
 //!   every 5 min.
 //! - Killing the agent never leaks or changes a pod's address. The plugin's `gc` runs at start and
 //!   every minute, never concurrently with `attach`. A pod that fails `check` is attached again.
+//!   A [stable network](Builder::stable_network) is collected once, and is not checked.
 //! - Volumes whose files come from the API are read-only in containers, and follow a change as soon
 //!   as a watch reports it.
 //! - A container restarts without the API, also under an agent that is still waiting to register.
@@ -122,6 +123,8 @@
 //! | cached responses of a credential provider | 1,024 | the one that expires first is dropped |
 //! | a static pod's manifest | 1 MiB | it is rejected |
 //! | the delay of a minor change to a pod's status | 2 s | |
+//! | the delay of a new pod's first status while its setup runs | 1 s | it is reported as `ContainerCreating` |
+//! | the wait of a pod's sync for its status write or teardown | 200 ms | the sync goes ahead |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
 //! | reviews in flight | 8 | a request waits 5 s, and then gets 429 |
 //! | the age of a pod's disk usage | 10 s | |

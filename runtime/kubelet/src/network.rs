@@ -170,7 +170,8 @@ pub(crate) async fn detach(
     Ok(())
 }
 
-/// Follows the plugin's status and runs `gc` and `check`, until cancelled.
+/// Follows the plugin's status and runs `gc` and `check`, until cancelled. For a stable plugin it
+/// returns after the first `gc`.
 pub(crate) async fn maintain(networking: Networking<'_>, cancel: Cancel) {
     let Some(plugin) = networking.network.plugin.as_deref() else {
         return cancel.cancelled().await;
@@ -184,6 +185,9 @@ pub(crate) async fn maintain(networking: Networking<'_>, cancel: Cancel) {
                 plugin,
             )
             .await;
+            if networking.network.is_stable {
+                return;
+            }
             networking.env.sleep(MAINTENANCE_PERIOD).await;
         }
     };

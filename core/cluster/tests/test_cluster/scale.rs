@@ -76,7 +76,7 @@ fn nodes_with_shared_caches_add_no_watch_and_see_each_change() {
         c.apply_object(&config_map("settings", "new")).await?;
         c.sleep(secs(5)).await;
 
-        for resource in ["configmaps", "pods", "services"] {
+        for resource in ["configmaps", "nodes", "pods", "services"] {
             let watches = metric(&c, "apiserver_longrunning_requests", "WATCH", resource).await?;
             assert!((1.0..8.0).contains(&watches), "{watches} of {resource}");
         }
@@ -86,6 +86,25 @@ fn nodes_with_shared_caches_add_no_watch_and_see_each_change() {
             let host = exec(&c, &name, &["printenv", "DB_SERVICE_HOST"]).await?;
             assert_eq!(at(&service, "/spec/clusterIP"), host.trim());
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn node_with_shared_caches_provisions_a_local_volume() {
+    let builder = TestCluster::builder().with_shared_caches();
+    builder.run(1, async |c| {
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: PersistentVolumeClaim, metadata: { name: data },
+               spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 1Gi } } } }",
+        )
+        .await?;
+        let spec = json!({
+            "containers": [{ "name": "main", "image": "db" }],
+            "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }],
+        });
+        c.apply_object(&pod("db", "db", spec)).await?;
+        c.until::<Pod>("db", is_pod_ready).await?;
         Ok(())
     });
 }

@@ -7,11 +7,13 @@ use crate::{
     report::{described, failure},
     shared::{Boot, Shared},
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use futures::StreamExt;
+use k8s_openapi::{api::core::v1::Node, apimachinery::pkg::api::resource::Quantity};
+use kube::{Client, ResourceExt};
 use luthier_apiserver::Identity;
 use luthier_controllers::LocalDirectories;
-use luthier_core::{Options, Runner};
-use luthier_kube::Informers;
+use luthier_core::{Delta, Options, Runner};
+use luthier_kube::{Informers, ObjectKey};
 use luthier_kubelet::{Kubelet, Machine};
 use luthier_net::MemoryIpam;
 use luthier_runtime::{NetworkOwner, Simulated, wrap_images};
@@ -22,6 +24,8 @@ const MAX_PODS: u32 = 1000;
 const FIRST_NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// Nothing answers there, but without an address every pod gets the warning `MissingClusterDNS`.
 const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+/// The prefix of the annotations in which the `local-path` provisioner gives a Node its tasks.
+const VOLUME_TASK_PREFIX: &str = "local-path.luthier.dev/";
 
 /// Starts the node at `index` with no containers, and returns once its agent has registered.
 pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Result {
@@ -55,20 +59,62 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
         .labels(labels.cloned())
         .taints(options.taints.clone())
         .machine(options.machine()?)
-        .network(Arc::new(luthier_net::Simulated::new(addresses)));
-    if let Some((informers, watches)) = caches {
+        .network(Arc::new(luthier_net::Simulated::new(addresses)))
+        .stable_network();
+    if let Some((informers, watches)) = caches.clone() {
         builder = builder.informers(informers).volume_watches(watches);
     }
     let started = builder.start().await;
     let kubelet = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
     shared.update_boot(name, boot, |boot| boot.kubelet = Some(Arc::new(kubelet)));
 
-    let mut runner = Runner::new(env.clone());
-    let directories = LocalDirectories::simulated(&Informers::new(env.clone(), client), name);
-    runner.add(directories, Options::default());
-    env.spawn("local storage", runner.run(boot.dead.clone()))
-        .detach();
+    // The controller has a watch of its own, which most of a large cluster's nodes never need.
+    let is_needed = caches.is_none_or(|(informers, _)| {
+        let node = informers.all::<Node>().get(&ObjectKey::new("", name));
+        node.is_some_and(|node| has_volume_task(&node))
+    });
+    if is_needed {
+        boot.needs_storage.cancel();
+    }
+    let storage = run_local_storage(boot.clone(), client, name.clone());
+    env.spawn("local storage", storage).detach();
     Ok(())
+}
+
+/// Runs the node's side of the `local-path` provisioner, from the time that it is needed.
+async fn run_local_storage(boot: Boot, client: Client, name: String) {
+    boot.needs_storage.cancelled().await;
+    let mut runner = Runner::new(boot.env.clone());
+    let directories = LocalDirectories::simulated(&Informers::new(boot.env.clone(), client), &name);
+    runner.add(directories, Options::default());
+    runner.run(boot.dead.clone()).await;
+}
+
+/// Lets each node that shares the master's caches start its local storage with its first task.
+pub(crate) fn follow_volume_tasks(shared: &Arc<Shared>) {
+    let master = shared.state().boots.get(&shared.plan.masters[0]).cloned();
+    let Some((informers, _)) = master.and_then(|master| master.caches) else {
+        return;
+    };
+
+    let mut deltas = informers.all::<Node>().subscribe();
+    let hosts = shared.clone();
+    let follow = async move {
+        while let Some(delta) = deltas.next().await {
+            if let Delta::Upsert { new, .. } = delta
+                && has_volume_task(&new)
+                && let Some(boot) = hosts.state().boots.get(&new.name_any())
+            {
+                boot.needs_storage.cancel();
+            }
+        }
+    };
+    shared.env.spawn("volume tasks", follow).detach();
+}
+
+fn has_volume_task(node: &Node) -> bool {
+    let mut keys = node.annotations().keys();
+    keys.any(|key| key.starts_with(VOLUME_TASK_PREFIX))
 }
 
 impl NodeOptions {

@@ -21,6 +21,8 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct PodNetwork {
     pub(crate) plugin: Option<Arc<dyn NetworkPlugin>>,
+    /// Whether the plugin stays ready once it is, and its attachments stay intact.
+    pub(crate) is_stable: bool,
     /// An entry exists from the first `attach` until `detach` succeeds.
     pub(crate) entries: Mutex<BTreeMap<SandboxId, Entry>>,
     /// Shared by `attach` and `detach`, and exclusive for `gc`, whose list of live sandboxes would
@@ -48,6 +50,10 @@ impl PodNetwork {
             plugin,
             ..Self::default()
         }
+    }
+
+    pub(crate) fn with_stable(self, is_stable: bool) -> Self {
+        Self { is_stable, ..self }
     }
 
     /// Returns an error if pods cannot be attached now.

@@ -76,6 +76,7 @@ pub struct Builder {
     pub(super) informers: Option<Informers>,
     pub(super) volume_watches: Option<VolumeWatches>,
     pub(super) network: Option<Arc<dyn NetworkPlugin>>,
+    pub(super) is_network_stable: bool,
     pub(super) events: bool,
     pub(super) dns: ClusterDns,
     pub(super) resolv_conf: ResolvConf,
@@ -130,6 +131,7 @@ impl Builder {
             informers: None,
             volume_watches: None,
             network: None,
+            is_network_stable: false,
             events: true,
             dns: ClusterDns::default(),
             api_address: None,
@@ -250,6 +252,14 @@ impl Builder {
     /// Ready only while the plugin is. The agent calls its `gc`, so it must serve this node alone.
     pub fn network(mut self, network: Arc<dyn NetworkPlugin>) -> Self {
         self.network = Some(network);
+        self
+    }
+
+    /// Declares that nothing but this agent changes the [network](Self::network) and the runtime's
+    /// sandboxes, as with simulated ones. Once the plugin is ready and has run `gc`, the agent then
+    /// calls neither `gc` nor `check`, and `status` only with each heartbeat.
+    pub fn stable_network(mut self) -> Self {
+        self.is_network_stable = true;
         self
     }
 

@@ -133,7 +133,7 @@ impl Builder {
             handlers: RuntimeHandlers::new(self.runtime.clone()),
             runtime: self.runtime,
             is_simulated: simulated,
-            network: Arc::new(PodNetwork::new(self.network)),
+            network: Arc::new(PodNetwork::new(self.network).with_stable(self.is_network_stable)),
             resolv_conf: self.resolv_conf,
             id_ranges: Arc::new(id_ranges),
             watches,
@@ -222,7 +222,9 @@ impl Builder {
 fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<EvictionManager>) {
     let (of_network, of_groups) = (agent.clone(), agent.clone());
     runner.service("pod network", |_, cancel| async move {
-        network::maintain(of_network.networking(), cancel).await;
+        // Boxed, so that its memory is freed if it ends early.
+        Box::pin(network::maintain(of_network.networking(), cancel.clone())).await;
+        cancel.cancelled().await;
     });
     runner.service("qos cgroups", |_, cancel| async move {
         maintain_qos_groups(of_groups.qos_groups(), cancel).await;

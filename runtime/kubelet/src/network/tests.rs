@@ -1,8 +1,8 @@
 //! Pods with networks of their own on a simulated node, in virtual time.
 
-use crate::test_node::TestNode;
+use crate::{agent::pod_network::PodNetwork, test_node::TestNode};
 use async_trait::async_trait;
-use luthier_env::Env;
+use luthier_env::{Cancel, Env};
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Bandwidth, Capabilities, Error, ErrorKind,
     HostPort, MemoryIpam, NetworkPlugin, Protocol, Result, Simulated,
@@ -378,4 +378,22 @@ async fn lost_interface_is_attached_again_while_gc_keeps_failing() {
     plugin.state().attached.clear();
     node.after(61.0).await;
     assert_eq!(plugin.state().attached.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn maintenance_of_a_stable_network_ends_once_it_is_ready_and_collected() {
+    let (node, plugin) = test_node();
+    plugin.state().not_ready = true;
+    let network = PodNetwork::new(Some(plugin.clone())).with_stable(true);
+    let networking = super::Networking {
+        network: &network,
+        ..node.agent.networking()
+    };
+    let mut maintained = Box::pin(super::maintain(networking, Cancel::new()));
+    let limit = Duration::from_secs(5);
+    assert!(node.env.timeout(limit, &mut maintained).await.is_err());
+
+    plugin.state().not_ready = false;
+    assert!(node.env.timeout(limit, &mut maintained).await.is_ok());
+    assert!(network.is_ready());
 }
