@@ -15,7 +15,9 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use http::{Request, Response};
 use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::ConfigMap;
 use luthier_env::{Env, Task};
 use luthier_store::MemoryStore;
@@ -361,4 +363,45 @@ async fn errors_in_a_connections_buffer_count_until_they_are_sent() {
 
     drop(buffered);
     assert_eq!(timed(&server, "", &line, false).await, (403, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_connection_with_a_watch_delivers_small_and_large_responses_at_once() {
+    let (_api, server) = start().await;
+    let env = &server.cx.env;
+    let (stream, _task) = connect(&server, b"").await;
+    let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut client, connection) = handshake.await.unwrap();
+    env.spawn("client", connection).detach();
+    let mut request = async |method: &str, query: &str, body: String| {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("http://x{MAPS}{query}"))
+            .header("authorization", "Bearer a")
+            .header("content-type", "application/json");
+        let request = request.body(Full::new(Bytes::from(body))).unwrap();
+        client.ready().await.unwrap();
+        let response = client.send_request(request).await.unwrap();
+        assert!(response.status().is_success(), "{response:?}");
+        response.into_body()
+    };
+
+    let mut watch = request("GET", "?watch=1", String::new()).await;
+    let started_at = env.now();
+    for bytes in [1, 10_000, 300_000] {
+        let data = "x".repeat(bytes);
+        let object = format!(r#"{{"metadata":{{"name":"a{bytes}"}},"data":{{"a":"{data}"}}}}"#);
+        let created = request("POST", "", object).await.collect().await.unwrap();
+        let created: ConfigMap = serde_json::from_slice(&created.to_bytes()).unwrap();
+        assert_eq!(created.data.unwrap()["a"], data);
+
+        let name = format!(r#""name":"a{bytes}""#);
+        let mut events = String::new();
+        while !(events.ends_with('\n') && events.contains(&name)) {
+            let frame = watch.frame().await.unwrap().unwrap();
+            events += str::from_utf8(frame.data_ref().unwrap()).unwrap();
+        }
+    }
+    // Output that was left behind would leave only with the watchdog's next check.
+    assert!(env.now() - started_at < Duration::from_millis(900));
 }
