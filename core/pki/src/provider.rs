@@ -7,7 +7,7 @@ pub(crate) use nist_p521::P521Key;
 
 use crate::signature::{Hash, KeyKind, PublicKey, Scheme};
 use rustls::{
-    SignatureScheme,
+    NamedGroup, SignatureScheme,
     crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms, ring},
     sign::SigningKey,
 };
@@ -22,6 +22,11 @@ type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 /// ECDSA over SHA-512. Call [`CryptoProvider::install_default`] on it to make it the process default.
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = of_ring();
+    // A client sends a key for the first group. rustls begins with P-384, which costs a server
+    // milliseconds for each connection; of these groups, Go prefers X25519 too.
+    provider
+        .kx_groups
+        .sort_by_key(|group| group.name() != NamedGroup::X25519);
     // Last, because it is the slowest. In TLS 1.2 a server uses a P-521 certificate only if the
     // client lists the curve.
     provider.kx_groups.push(&nist_p521::Group);
@@ -139,5 +144,18 @@ pub(crate) fn load_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     match ring::sign::any_supported_type(key) {
         Ok(key) => Some(key),
         Err(_) => Some(Arc::new(P521Key::from_der(key)?)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_exchange_prefers_x25519_and_keeps_the_nist_curves() {
+        let provider = provider();
+        let names = Vec::from_iter(provider.kx_groups.iter().map(|group| group.name()));
+        assert_eq!(names[0], NamedGroup::X25519);
+        assert_eq!(names.len(), of_ring().kx_groups.len() + 1);
     }
 }
