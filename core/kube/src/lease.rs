@@ -20,6 +20,8 @@ use luthier_env::{Env, Impact, MonotonicTime, WallTime};
 use sole_server::{LONG_TERM, Server};
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
+const DEFAULT_TERM: Duration = Duration::from_secs(15);
+
 /// Timeout for releasing a lease, so that an unresponsive server does not block shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -60,7 +62,7 @@ impl LeaseElector {
             api,
             key,
             holder: holder.into(),
-            term: Duration::from_secs(15),
+            term: DEFAULT_TERM,
             server: None,
         }
     }
@@ -76,6 +78,8 @@ impl LeaseElector {
 
     /// Declares that this candidate runs in the process of the API server that it uses. While
     /// `is_sole` returns `true`, no other server can use that server's store, and terms are long.
+    ///
+    /// A candidate for which it can return `true` must keep the default term.
     #[doc(hidden)]
     pub fn in_server(self, is_sole: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
@@ -157,7 +161,8 @@ impl LeaseElector {
     fn patience(&self, lease: &Lease) -> Duration {
         match &self.server {
             Some(server) if sole_server::is_marked(lease) && server.is_sole() => Duration::ZERO,
-            Some(_) if sole_server::is_marked(lease) => self.term,
+            // The holder reads and steps down by the default term, whatever this candidate's is.
+            Some(_) if sole_server::is_marked(lease) => DEFAULT_TERM,
             _ => term_of(lease),
         }
     }

@@ -87,6 +87,17 @@ async fn sole_server_rarely_writes_and_returns_to_short_terms_when_another_joins
 }
 
 #[tokio::test(start_paused = true)]
+async fn joining_server_with_a_shorter_term_does_not_depose_a_live_one() {
+    let cluster = Cluster::new();
+    let term = cluster.server("a").elected().await;
+
+    cluster.has_one_server.store(false, Ordering::Relaxed);
+    let hasty = cluster.server("b").with_term(Duration::from_secs(1));
+    assert!(!cluster.is_elected_within(60, &hasty).await);
+    assert!(!term.lost.is_cancelled());
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_server_waits_for_the_long_term_of_a_dead_one() {
     let cluster = Cluster::new();
     for holder in ["first", "first", "renamed"] {
