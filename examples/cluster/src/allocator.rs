@@ -10,26 +10,38 @@ use luthier::env::Env;
 use mimalloc::{MiMalloc, sys};
 use std::{
     alloc::{GlobalAlloc, Layout, System},
-    sync::atomic::{AtomicBool, Ordering},
+    cell::UnsafeCell,
+    hint::black_box,
     time::Duration,
 };
 
 /// mimalloc returns free pages while it allocates, so a process that falls idle must ask for it.
 const RELEASE_PERIOD: Duration = Duration::from_secs(10);
 
+/// The part of the heap that uses small pages, in KiB. Huge pages save a large cluster many misses
+/// of the TLB, but would add a third to the memory of a small one.
+const SMALL_PAGE_HEAP_KIB: std::ffi::c_long = 512 << 10;
+
 #[global_allocator]
 static ALLOCATOR: Switching = Switching {
-    is_switched: AtomicBool::new(false),
+    is_switched: UnsafeCell::new(false),
 };
 
 struct Switching {
     /// Whether new blocks come from mimalloc. It never becomes false again.
-    is_switched: AtomicBool,
+    ///
+    /// It is no atomic, because rustc would reuse the load that an unoptimized dependency has
+    /// compiled, and call it for every block.
+    is_switched: UnsafeCell<bool>,
 }
+
+// SAFETY: the flag is written only before the second thread starts.
+unsafe impl Sync for Switching {}
 
 impl Switching {
     fn is_switched(&self) -> bool {
-        self.is_switched.load(Ordering::Acquire)
+        // SAFETY: see `Sync`.
+        unsafe { *self.is_switched.get() }
     }
 
     fn is_from_mimalloc(&self, block: *mut u8) -> bool {
@@ -74,14 +86,23 @@ unsafe impl GlobalAlloc for Switching {
     }
 }
 
-/// Takes new blocks from mimalloc. Call it before the first thread starts.
-pub(crate) fn switch() {
-    // Ask for no huge pages, with which memory would return only in wholly free units of 2 MiB. A
-    // kernel that is set to `always` still hands them out. The crate's feature `no_thp` would stop
-    // that with `prctl`, but containers would inherit it.
-    // SAFETY: no other thread reads the options yet.
-    unsafe { sys::mi_option_set_default(sys::mi_option_allow_thp, 0) };
-    ALLOCATOR.is_switched.store(true, Ordering::Release);
+/// Takes new blocks from mimalloc.
+///
+/// # Safety
+///
+/// The process must have only one thread.
+pub(crate) unsafe fn switch() {
+    // mimalloc asks for huge pages when it reserves an arena, and the first block reserves the first
+    // one. A kernel that is set to `always` hands them out unasked. The crate's feature `no_thp`
+    // would stop that with `prctl`, but containers would inherit it.
+    // SAFETY: no other thread reads the options or the flag.
+    unsafe {
+        sys::mi_option_set_default(sys::mi_option_arena_reserve, SMALL_PAGE_HEAP_KIB);
+        sys::mi_option_set_default(sys::mi_option_allow_thp, 0);
+        *ALLOCATOR.is_switched.get() = true;
+        drop(black_box(Box::new(0_u8)));
+        sys::mi_option_set_default(sys::mi_option_allow_thp, 1);
+    }
 }
 
 /// Returns free memory to the system, for as long as the process runs.
@@ -99,7 +120,7 @@ mod tests {
     #[test]
     fn block_from_before_the_switch_stays_with_the_system() {
         let allocator = Switching {
-            is_switched: AtomicBool::new(false),
+            is_switched: UnsafeCell::new(false),
         };
         let small = Layout::new::<[u64; 4]>();
         let large = Layout::new::<[u64; 4096]>();
@@ -108,7 +129,7 @@ mod tests {
         unsafe {
             let early = allocator.alloc(small);
             early.write(7);
-            allocator.is_switched.store(true, Ordering::Release);
+            *allocator.is_switched.get() = true;
             let early = allocator.realloc(early, small, large.size());
             let late = allocator.alloc_zeroed(large);
 

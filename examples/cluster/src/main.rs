@@ -71,7 +71,11 @@ fn main() -> ExitCode {
     if matches!(invocation.cli.command, Command::Cni) {
         return cni::run();
     }
-    allocator::switch();
+    // SAFETY: nothing above starts a thread.
+    #[expect(unsafe_code, reason = "the allocator's flag is not synchronized")]
+    unsafe {
+        allocator::switch();
+    }
     invocation.cli.logging.install();
     // kubectl passes its limit on to editors and plugins.
     if !matches!(invocation.cli.command, Command::Kubectl(_)) {
