@@ -124,7 +124,7 @@
 //! | a static pod's manifest | 1 MiB | it is rejected |
 //! | the delay of a minor change to a pod's status | 2 s | |
 //! | the delay of a new pod's first status while its setup runs | 1 s | it is reported as `ContainerCreating` |
-//! | the wait of a pod's sync for its status write or teardown | 200 ms | the sync goes ahead |
+//! | the wait of a pod's sync for its teardown, or for the end of a status write that its cache shows | 200 ms | the sync goes ahead |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
 //! | reviews in flight | 8 | a request waits 5 s, and then gets 429 |
 //! | the age of a pod's disk usage | 10 s | |

@@ -62,6 +62,8 @@ struct State {
     events: Vec<String>,
     writes: usize,
     loses_next_delete: bool,
+    /// The time that a request takes on top of the usual.
+    delay: Duration,
 }
 
 impl TestNode {
@@ -211,6 +213,11 @@ impl TestNode {
     /// Makes the API accept the node's next deletion and keep the pod, as a restore does.
     pub(crate) fn lose_next_delete(&self) {
         self.api.state.lock().unwrap().loses_next_delete = true;
+    }
+
+    /// Makes each later request to the API take `delay` longer.
+    pub(crate) fn delay_requests(&self, delay: Duration) {
+        self.api.state.lock().unwrap().delay = delay;
     }
 
     /// Changes a pod's spec.
@@ -394,7 +401,8 @@ fn client(env: Env, api: Arc<FakeApi>, pods: Arc<MemoryCache<ObjectKey, Pod>>) -
     let serve = tower::service_fn(move |request: Request<Body>| {
         let (env, api, pods) = (env.clone(), api.clone(), pods.clone());
         async move {
-            env.sleep(Duration::from_millis(2)).await;
+            let delay = api.state.lock().unwrap().delay;
+            env.sleep(Duration::from_millis(2) + delay).await;
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             let body = serde_json::from_slice(&body).unwrap_or_default();

@@ -52,12 +52,22 @@ pub(super) fn postponement(cx: &Ctx, pods: &PodManager, uid: &str) -> Option<Dur
     let pod = entry.key.and_then(|key| pods.current(&key, uid));
 
     let state = lock(&entry.state);
-    let is_known = (state.pod.as_ref().zip(pod)).is_some_and(|(a, b)| Arc::ptr_eq(a, &b));
+    let versions = state.pod.as_ref().zip(pod.as_ref());
+    let is_known = versions.is_some_and(|(old, new)| Arc::ptr_eq(old, new));
     let setup = state.quiet_setup_until.map(|until| ("work", until));
     let setup = setup.filter(|_| is_known && state.termination.is_none());
 
+    // A slow API must hold up no container, so only the echo of a status write waits for its end.
+    let is_echo = versions.is_some_and(|(old, new)| {
+        old.metadata.resource_version != new.metadata.resource_version
+            && old.metadata.generation == new.metadata.generation
+            && old.metadata.deletion_timestamp == new.metadata.deletion_timestamp
+    });
+    let brief = state.awaited_task;
+    let brief = brief.filter(|(task, _)| *task != "status" || is_echo);
+
     let now = cx.env.now();
-    let mut awaited = setup.into_iter().chain(state.awaited_task);
+    let mut awaited = setup.into_iter().chain(brief);
     let (_, until) = awaited.find(|(task, until)| *until > now && cx.running(task))?;
     Some(until - now)
 }

@@ -70,6 +70,20 @@ async fn setup_is_reported_only_if_it_takes_over_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_status_write_does_not_delay_a_deletion() {
+    let node = test_node();
+    node.delay_requests(Duration::from_secs(2));
+    node.add(pod("a", one("web")));
+    node.after(0.1).await;
+    assert!(node.container("a", "c").await.state.is_running());
+
+    node.delete("a", 30);
+    node.after(0.05).await;
+    let view = node.runtime.view("uid-a").await.unwrap();
+    assert!(!view.containers.iter().any(|c| c.state.is_running()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_secs(1), 0))))
