@@ -115,7 +115,8 @@ impl VolumeWatches {
         watch
     }
 
-    /// Returns whether a running watch shows that an object does not exist.
+    /// Returns whether a running watch shows that an object does not exist. So does a new watch of
+    /// an object that exists, for the moment until its first event.
     pub(crate) fn is_absent(&self, namespace: &str, source: Source) -> bool {
         let key = (namespace.to_owned(), source);
         // Released before the watch is dropped, which may be its last reference.

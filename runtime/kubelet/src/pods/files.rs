@@ -248,9 +248,11 @@ async fn refresh(
         ..Fetched::default()
     };
 
-    // Nearly every pod mounts it, and a cluster in one process publishes none.
+    // Nearly every pod mounts it, and a cluster in one process publishes none. Only simulated
+    // volumes can do without it, and so bear a watch whose first event is still to come.
+    let is_optional = pod_files.runtime.memory_disk().is_some();
     let root_ca = Source::ConfigMap(ROOT_CA.to_owned());
-    if all && pod_files.watches.is_absent(namespace(pod), root_ca) {
+    if all && is_optional && pod_files.watches.is_absent(namespace(pod), root_ca) {
         before.config_maps.insert(ROOT_CA.to_owned(), None);
     }
     let fetched =
@@ -272,6 +274,10 @@ async fn refresh(
     });
     if (state.pod.as_ref()).is_none_or(|newest| !show_the_same(newest, pod)) {
         state.outdate_files();
+    }
+    if all {
+        // A concurrent `follow` may have written newer files than these, and gone to rest.
+        state.files_changed.notify_one();
     }
     Ok(stale)
 }
