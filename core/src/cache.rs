@@ -1,6 +1,11 @@
 //! Indexed in-memory caches with change subscriptions.
 
 mod index;
+mod packed;
+mod packer;
+#[cfg(test)]
+mod packing_tests;
+mod slot;
 mod subscriber;
 mod table;
 mod untyped;
@@ -11,10 +16,14 @@ use futures::{
     future::{BoxFuture, ready},
     stream::{self, BoxStream},
 };
-use index::Object;
+use luthier_env::Env;
+use packed::{Object, TypedCodec, keep_decoded, peeked, unpacked};
+use packer::Packer;
 use std::{collections::BTreeSet, fmt::Debug, iter::once, marker::PhantomData, sync::Arc};
 use subscriber::{Merged, Notification};
 use untyped::UntypedCache;
+
+pub use packer::Packing;
 
 const WRONG_TYPE: &str = "a cache should hold objects of one type";
 
@@ -169,6 +178,38 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
         self
     }
 
+    /// Makes the cache replace each idle object by the result of `encode`, and `decode` it when it
+    /// is next read. Both must depend on their argument alone.
+    ///
+    /// # Guarantees
+    /// Readers and subscribers get the same values as without packing. An object stays as it is
+    /// while a reader holds its `Arc`, and if it does not decode to an equal one. The work is in
+    /// proportion to the objects that were used; a cache at rest sets no timer.
+    ///
+    /// # Caveats
+    /// The first use of a lazy index decodes each packed object under the cache's lock. A `Weak`
+    /// does not keep an object from being packed. An object that a reader holds for more than 20
+    /// idle times is not packed before its next use.
+    ///
+    /// # Panics
+    /// Panics if called twice. The [`put`](Self::put) that makes the cache large enough spawns a
+    /// task, and panics outside a runtime.
+    pub fn with_packing(
+        self,
+        env: &Env,
+        packing: Packing,
+        encode: fn(&T) -> Option<Vec<u8>>,
+        decode: fn(&[u8]) -> Option<T>,
+    ) -> Self
+    where
+        T: PartialEq,
+    {
+        let codec = Arc::new(TypedCodec { encode, decode });
+        let packer = Packer::new(env.clone(), packing, codec);
+        self.untyped.set_packer(packer);
+        self
+    }
+
     /// Returns whether the cache has the index `name`.
     pub fn has_index(&self, name: &str) -> bool {
         self.untyped.has_index(name)
@@ -182,6 +223,20 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     /// Inserts or replaces an object.
     pub fn put(&self, key: K, object: T) {
         self.put_arc(key, Arc::new(object));
+    }
+
+    /// Inserts or replaces an object, unless `is_same(old, new)`. Unlike a check with
+    /// [`get`](Cache::get), this leaves an unchanged object [packed](Self::with_packing). The check
+    /// and the write are not atomic.
+    pub fn put_unless(&self, key: K, object: T, is_same: impl FnOnce(&T, &T) -> bool) {
+        if let Some(stored) = self.untyped.peek(&key) {
+            let old = peeked(&stored);
+            if is_same(old.downcast_ref().expect(WRONG_TYPE), &object) {
+                return;
+            }
+            keep_decoded(&stored, old);
+        }
+        self.put(key, object);
     }
 
     /// Inserts or replaces an object that is already in an `Arc`.
@@ -278,7 +333,13 @@ impl<K: Key, T: Send + Sync + 'static> Cache<K, T> for MemoryCache<K, T> {
 }
 
 fn typed<T: Send + Sync + 'static>(object: Object) -> Arc<T> {
-    object.downcast().expect(WRONG_TYPE)
+    let unpack = |packed: Object| unpacked(&packed).clone().downcast();
+    object.downcast().or_else(unpack).expect(WRONG_TYPE)
+}
+
+fn as_typed<T: 'static>(object: &Object) -> &T {
+    let unpack = || unpacked(object).downcast_ref();
+    object.downcast_ref().or_else(unpack).expect(WRONG_TYPE)
 }
 
 fn all_typed<T: Send + Sync + 'static>(objects: Vec<Object>) -> Vec<Arc<T>> {
@@ -288,7 +349,7 @@ fn all_typed<T: Send + Sync + 'static>(objects: Vec<Object>) -> Vec<Arc<T>> {
 /// Returns whether any of the merged updates `matters`, or the object was absent on the way.
 fn any_step<T: 'static>(change: &Merged, matters: &dyn Fn(&T, &T) -> bool) -> bool {
     let states = once(&change.old).chain(&change.steps).chain([&change.new]);
-    let states = states.map(|state| state.as_deref()?.downcast_ref::<T>());
+    let states = states.map(|state| state.as_ref().map(as_typed::<T>));
     states.clone().zip(states.skip(1)).any(|step| match step {
         (Some(old), Some(new)) => matters(old, new),
         _ => true,

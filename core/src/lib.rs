@@ -76,7 +76,7 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-pub use cache::{Cache, Delta, MemoryCache};
+pub use cache::{Cache, Delta, MemoryCache, Packing};
 #[allow(deprecated)]
 pub use compat::{Outcome, Reconciled, Report, Shared};
 pub use control_loop::{ControlLoop, Ctx, Next, Retry};

@@ -1,36 +1,13 @@
-//! The objects of a cache by key, and the indexes over them.
+//! The indexes over the objects of a cache.
 
-use crate::{Key, sync::lock};
-use std::{
-    any::Any,
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
+use super::{
+    packed::{Object, peeked, unpacked},
+    slot::{Slot, Slots},
 };
+use crate::Key;
+use std::{any::Any, collections::BTreeMap, sync::Arc};
 
-pub(super) type Object = Arc<dyn Any + Send + Sync>;
 pub(super) type IndexFn = Box<dyn Fn(&dyn Any) -> Vec<String> + Send + Sync>;
-
-/// Objects by key. A cache, its indexes and its subscribers share one copy of each key.
-pub(super) type Slots<K> = BTreeMap<Arc<K>, Slot>;
-
-/// The place of a key's current object. Indexes point to the place, so an update that keeps an
-/// object's index values does not touch them, and reading them needs no lookup by key.
-#[derive(Clone)]
-pub(super) struct Slot(Arc<Mutex<Object>>);
-
-impl Slot {
-    pub(super) fn new(object: Object) -> Self {
-        Self(Arc::new(Mutex::new(object)))
-    }
-
-    pub(super) fn get(&self) -> Object {
-        lock(&self.0).clone()
-    }
-
-    pub(super) fn replace(&self, object: Object) -> Object {
-        std::mem::replace(&mut *lock(&self.0), object)
-    }
-}
 
 /// An index that is built at its first use. Informers declare several for every kind, and read
 /// few of them.
@@ -53,6 +30,7 @@ impl<K: Key> Index<K> {
 
     /// Returns the index values of `object`, sorted and without duplicates.
     pub(super) fn values_of(&self, object: Option<&Object>) -> Vec<String> {
+        let object = object.map(unpacked);
         let mut values = object.map_or_else(Vec::new, |object| (self.values)(&**object));
         values.sort_unstable();
         values.dedup();
@@ -64,7 +42,7 @@ impl<K: Key> Index<K> {
         let entries = self.entries.get_or_insert_with(|| {
             let mut entries: BTreeMap<String, Slots<K>> = BTreeMap::new();
             for (key, slot) in all {
-                for value in (self.values)(&*slot.get()) {
+                for value in (self.values)(&*peeked(&slot.peek())) {
                     let slots = entries.entry(value).or_default();
                     slots.insert(key.clone(), slot.clone());
                 }

@@ -1,7 +1,8 @@
 //! The changes that a subscriber of a cache has not yet read.
 
 use super::{
-    index::{Object, Slots},
+    packed::Object,
+    slot::{Candidates, Slots},
     table::hash_of,
 };
 use crate::{Key, sync::lock};
@@ -112,11 +113,11 @@ struct Pending<K> {
 
 impl<K: Key> Subscriber<K> {
     /// Creates a subscriber that starts with each of `objects` as a new one.
-    pub(super) fn new(objects: &Slots<K>, keeps_steps: bool) -> Self {
+    pub(super) fn new(objects: &Slots<K>, candidates: &Candidates, keeps_steps: bool) -> Self {
         let hashed = |key: &Arc<K>| HashedKey::new(hash_of(&**key), key.clone());
         let keys: Vec<_> = objects.keys().map(hashed).collect();
         let added = objects.values();
-        let added = added.map(|slot| Merged::new(None, Some(slot.get())));
+        let added = added.map(|slot| Merged::new(None, Some(slot.get(candidates))));
         let pending = Pending {
             changes: keys.iter().cloned().zip(added).collect(),
             order: keys.into_iter().map(Some).collect(),

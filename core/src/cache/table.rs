@@ -1,6 +1,6 @@
 //! The objects of a cache, in the order of their keys and by the hashes of their keys.
 
-use super::index::{Slot, Slots};
+use super::slot::{Slot, Slots};
 use crate::Key;
 use std::{
     collections::BTreeMap,

@@ -4,7 +4,10 @@
 //! in this module.
 
 use super::{
-    index::{Index, IndexFn, Object, Slot, Slots, missing_from},
+    index::{Index, IndexFn, missing_from},
+    packed::{Object, needs_decoding, unpacked},
+    packer::Packer,
+    slot::{Candidates, Slot, Slots},
     subscriber::{HashedKey, Notification, Subscriber},
     table::{Table, hash_of},
 };
@@ -21,10 +24,12 @@ use tokio::sync::oneshot;
 
 pub(super) struct UntypedCache<K> {
     state: Arc<Mutex<State<K>>>,
+    candidates: Arc<Candidates>,
 }
 
 struct State<K> {
     objects: Table<K>,
+    packer: Option<Packer>,
     type_name: &'static str,
     indexes: BTreeMap<&'static str, Index<K>>,
     /// Whether an unknown index has been logged. Later ones are not, to bound the log.
@@ -54,6 +59,7 @@ impl<K: Key> UntypedCache<K> {
     pub(super) fn new(type_name: &'static str) -> Self {
         let state = State {
             objects: Table::new(),
+            packer: None,
             type_name,
             indexes: BTreeMap::new(),
             logged_unknown_index: false,
@@ -65,7 +71,19 @@ impl<K: Key> UntypedCache<K> {
         };
         Self {
             state: Arc::new(Mutex::new(state)),
+            candidates: Arc::default(),
         }
+    }
+
+    pub(super) fn set_packer(&self, packer: Packer) {
+        let mut state = lock(&self.state);
+        assert!(state.packer.is_none(), "with_packing was called twice");
+        state.packer = Some(packer);
+    }
+
+    #[cfg(test)]
+    pub(super) fn candidates(&self) -> &Candidates {
+        &self.candidates
     }
 
     pub(super) fn add_index(&self, name: &'static str, values: IndexFn) {
@@ -133,7 +151,13 @@ impl<K: Key> UntypedCache<K> {
 
         // Push while holding the lock, so that subscribers receive the changes to a key in order.
         let mut state = lock(&self.state);
-        let Some(change) = state.store(hash, key, new) else {
+        if let Some(old) = state.undecoded(hash, &key) {
+            // The indexes will read it.
+            drop(state);
+            unpacked(&old);
+            state = lock(&self.state);
+        }
+        let Some(change) = state.store(hash, key, new, &self.candidates) else {
             return;
         };
 
@@ -155,9 +179,10 @@ impl<K: Key> UntypedCache<K> {
     ) -> Subscription<K> {
         let mut state = lock(&self.state);
         let subscriber = Arc::new(match only {
-            None => Subscriber::new(state.objects.ordered(), keeps_steps),
+            None => Subscriber::new(state.objects.ordered(), &self.candidates, keeps_steps),
             Some((index, value)) => Subscriber::new(
                 state.indexed(index, value).unwrap_or(&Slots::new()),
+                &self.candidates,
                 keeps_steps,
             ),
         });
@@ -184,18 +209,30 @@ impl<K: Key> UntypedCache<K> {
     pub(super) fn get(&self, key: &K) -> Option<Object> {
         let hash = hash_of(key);
         let state = lock(&self.state);
-        state.objects.get(hash, key).map(|(_, slot)| slot.get())
+        let (_, slot) = state.objects.get(hash, key)?;
+        Some(slot.get(&self.candidates))
+    }
+
+    /// Returns the object of `key` without counting that as a use.
+    pub(super) fn peek(&self, key: &K) -> Option<Object> {
+        let hash = hash_of(key);
+        let state = lock(&self.state);
+        state.objects.get(hash, key).map(|(_, slot)| slot.peek())
     }
 
     pub(super) fn list(&self) -> Vec<Object> {
-        let state = lock(&self.state);
-        state.objects.ordered().values().map(Slot::get).collect()
+        self.get_all(lock(&self.state).objects.ordered())
     }
 
     pub(super) fn by_index(&self, index: &str, value: &str) -> Vec<Object> {
         let mut state = lock(&self.state);
         let slots = state.indexed(index, value);
-        slots.map_or_else(Vec::new, |slots| slots.values().map(Slot::get).collect())
+        slots.map_or_else(Vec::new, |slots| self.get_all(slots))
+    }
+
+    fn get_all(&self, slots: &Slots<K>) -> Vec<Object> {
+        let get = |slot: &Slot| slot.get(&self.candidates);
+        slots.values().map(get).collect()
     }
 
     pub(super) fn count(&self, index: &str, value: &str) -> usize {
@@ -253,11 +290,26 @@ impl<K: Key> State<K> {
             .find(self.objects.ordered(), value)
     }
 
+    /// Returns the object of `key`, if it exists only in its packed form.
+    fn undecoded(&self, hash: u64, key: &K) -> Option<Object> {
+        if !self.packer.as_ref().is_some_and(Packer::is_running) {
+            return None;
+        }
+        let (_, slot) = self.objects.get(hash, key)?;
+        Some(slot.peek()).filter(needs_decoding)
+    }
+
     /// Sets or removes the object of `key`. Returns `None` if there was nothing to remove.
-    fn store(&mut self, hash: u64, key: K, new: Option<Object>) -> Option<Change<K>> {
+    fn store(
+        &mut self,
+        hash: u64,
+        key: K,
+        new: Option<Object>,
+        candidates: &Arc<Candidates>,
+    ) -> Option<Change<K>> {
         let Some(object) = new.clone() else {
             let (key, slot) = self.objects.remove(hash, &key)?;
-            let old = Some(slot.get());
+            let old = Some(slot.peek());
             return Some(Change {
                 key,
                 slot,
@@ -270,7 +322,7 @@ impl<K: Key> State<K> {
             return Some(Change {
                 key: key.clone(),
                 slot: slot.clone(),
-                old: Some(slot.replace(object)),
+                old: Some(slot.replace(object, candidates)),
                 new,
             });
         }
@@ -278,6 +330,9 @@ impl<K: Key> State<K> {
         let key = Arc::new(key);
         let slot = Slot::new(object);
         self.objects.insert(hash, &key, &slot);
+        if let Some(packer) = &mut self.packer {
+            packer.added(&slot, self.objects.ordered(), candidates);
+        }
         Some(Change {
             key,
             slot,

@@ -1,0 +1,112 @@
+//! The task that packs the idle objects of a cache.
+
+use super::{
+    packed::Codec,
+    slot::{Candidates, Slot, Slots},
+};
+use luthier_env::{Env, Task};
+use std::{sync::Arc, time::Duration};
+
+/// The number of objects that the task visits before it lets other tasks run.
+const SLICE_OBJECTS: usize = 32;
+
+/// The shortest pause between two passes. With none, the task would spin.
+const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
+
+/// The conditions under which a cache packs objects. See
+/// [`MemoryCache::with_packing`](crate::MemoryCache::with_packing).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Packing {
+    min_objects: usize,
+    idle_time: Duration,
+}
+
+impl Default for Packing {
+    fn default() -> Self {
+        Self {
+            min_objects: 1000,
+            idle_time: Duration::from_secs(15),
+        }
+    }
+}
+
+impl Packing {
+    /// Sets the size from which on a cache packs, also if it shrinks again. The default is 1,000
+    /// objects, and `usize::MAX` switches packing off.
+    #[must_use]
+    pub fn with_min_objects(mut self, count: usize) -> Self {
+        self.min_objects = count;
+        self
+    }
+
+    /// Sets the time for which an object must be neither read nor changed. It is packed within
+    /// about twice that time. The default is 15 s, and the minimum 1 ms.
+    #[must_use]
+    pub fn with_idle_time(mut self, time: Duration) -> Self {
+        self.idle_time = time.max(MIN_IDLE_TIME);
+        self
+    }
+}
+
+pub(super) struct Packer {
+    env: Env,
+    packing: Packing,
+    codec: Arc<dyn Codec>,
+    /// Present once the cache has been large enough.
+    task: Option<Task<()>>,
+}
+
+impl Packer {
+    pub(super) fn new(env: Env, packing: Packing, codec: Arc<dyn Codec>) -> Self {
+        Self {
+            env,
+            packing,
+            codec,
+            task: None,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.task.is_some()
+    }
+
+    /// Takes note of the new `slot`, which is one of `all`.
+    pub(super) fn added<K>(&mut self, slot: &Slot, all: &Slots<K>, candidates: &Arc<Candidates>) {
+        if self.is_running() {
+            slot.track(candidates);
+        } else if all.len() >= self.packing.min_objects {
+            all.values().for_each(|slot| slot.track(candidates));
+            self.start(candidates.clone());
+        }
+    }
+
+    fn start(&mut self, candidates: Arc<Candidates>) {
+        let codec = self.codec.clone();
+        let work = run(self.env.clone(), self.packing.idle_time, codec, candidates);
+        self.task = Some(self.env.spawn("cache packer", work));
+    }
+}
+
+impl Drop for Packer {
+    fn drop(&mut self) {
+        if let Some(task) = &self.task {
+            task.abort();
+        }
+    }
+}
+
+async fn run(env: Env, idle_time: Duration, codec: Arc<dyn Codec>, candidates: Arc<Candidates>) {
+    loop {
+        candidates.filled().await;
+        env.sleep(idle_time).await;
+
+        for (number, candidate) in (1..).zip(candidates.take()) {
+            if candidate.visit(&codec) {
+                candidates.push(candidate);
+            }
+            if number % SLICE_OBJECTS == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
