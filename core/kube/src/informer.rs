@@ -5,13 +5,15 @@ use crate::{
     collection::Collection,
     indexes::indexed,
     omit::Omitted,
+    packing::JsonPacking,
     reflector::Reflector,
     sink::{CachedResource, Sink, Writer},
 };
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
-use luthier_core::{Cache, Delta, MemoryCache};
+use luthier_core::{Cache, Delta, MemoryCache, Packing};
 use luthier_env::{Check, Env, Impact, Task};
+use serde::Serialize;
 use std::{
     any::{Any, TypeId},
     collections::BTreeMap,
@@ -59,6 +61,8 @@ pub struct Informers {
     client: Client,
     /// The fields that the caches of this handle omit, by Rust type.
     omitted: BTreeMap<TypeId, Arc<Omitted>>,
+    /// A `JsonPacking<K>` for each Rust type that the caches of this handle pack.
+    packed: BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>,
 }
 
 impl Debug for Informers {
@@ -211,6 +215,7 @@ impl Informers {
             inner: Arc::new(inner),
             client,
             omitted: BTreeMap::new(),
+            packed: BTreeMap::new(),
         }
     }
 
@@ -249,6 +254,23 @@ impl Informers {
         for path in paths {
             omitted.add(path.as_ref());
         }
+        self
+    }
+
+    /// Keeps the idle objects of type `K` as JSON, in the large caches that this handle and its
+    /// clones start from now on. That takes a fraction of the memory, and readers get the same
+    /// values. See [`MemoryCache::with_packing`].
+    ///
+    /// # Caveats
+    /// Reading a packed object decodes it, so a loop that lists the cache periodically undoes the
+    /// gain. A shared cache keeps the setting of the handle that started it.
+    #[must_use = "only the returned handle packs objects"]
+    pub fn with_packing<K>(mut self, packing: Packing) -> Self
+    where
+        K: CachedResource + Serialize + PartialEq,
+    {
+        let packing = Arc::new(JsonPacking::<K>::new(packing));
+        self.packed.insert(TypeId::of::<K>(), packing);
         self
     }
 
@@ -361,8 +383,13 @@ impl Informers {
         &self,
         name: &str,
         collection: Collection,
-        objects: MemoryCache<ObjectKey, K>,
+        mut objects: MemoryCache<ObjectKey, K>,
     ) -> InformerCache<K> {
+        let packing = self.packed.get(&TypeId::of::<K>());
+        if let Some(packing) = packing.and_then(|p| p.downcast_ref::<JsonPacking<K>>()) {
+            objects = packing.apply(&self.inner.env, objects);
+        }
+
         let objects = Arc::new(objects);
         InformerCache {
             env: self.inner.env.clone(),

@@ -6,7 +6,7 @@ use futures::{FutureExt, StreamExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use k8s_openapi::api::core::v1::Service;
-use luthier_core::Elector;
+use luthier_core::{Elector, Packing};
 use luthier_env::Env;
 use serde_json::json;
 use std::{
@@ -226,6 +226,40 @@ async fn fields_are_omitted_only_for_the_handles_that_ask_for_it() {
         assert_eq!(json!(*first)["spec"]["ports"], json!([{ "port": 80 }]));
         assert_eq!(json!(*third)["spec"]["ports"][0]["name"], "web");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_object_is_packed_unless_json_would_change_it() {
+    let h = Harness::new(|call, _| {
+        // k8s-openapi writes whole seconds.
+        let precise = r#","creationTimestamp":"2026-01-01T00:00:00.5Z""#;
+        let ports = r#"},"spec":{"ports":[{"port":80}]"#;
+        let objects = [object("exact", 1, ports), object("precise", 1, precise)];
+        match call {
+            Call::Initial => Reply::Open(initial(&objects, 1)),
+            _ => Reply::Never,
+        }
+    });
+    let informers = Informers::new(h.env.clone(), h.client.clone());
+    let packing = Packing::default().with_min_objects(2);
+    let services: Objects<Service> = informers.with_packing::<Service>(packing).all();
+    h.wait(1).await;
+    let values = || Vec::from_iter(services.list().into_iter().map(Arc::unwrap_or_clone));
+    let before = values();
+    let exact = Arc::downgrade(&services.list()[0]);
+
+    h.wait(31).await;
+    assert!(exact.upgrade().is_none());
+    assert_eq!(values(), before);
+}
+
+#[test]
+fn lists_of_a_pod_template_lose_their_spare_capacity() {
+    let json = r#"{"spec":{"template":{"spec":{"containers":[{"name":"main"}]}}}}"#;
+    let mut job: k8s_openapi::api::batch::v1::Job = serde_json::from_str(json).unwrap();
+    crate::trim::shrink_object(&mut job);
+    let spec = job.spec.unwrap().template.spec.unwrap();
+    assert_eq!(spec.containers.capacity(), 1);
 }
 
 #[tokio::test(start_paused = true)]

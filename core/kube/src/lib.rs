@@ -7,6 +7,7 @@
 //! | cache objects, by namespace, selector and index | [`Informers`], [`InformerBuilder`] |
 //! | do both for a kind that is known only at run time | [`Informers::dynamic`] |
 //! | cache only a part of each object | [`Informers::without_fields`] |
+//! | keep idle objects as JSON | [`Informers::with_packing`] |
 //! | match label selectors, in both directions | [`SelectExt`] |
 //! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
 //! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
@@ -105,6 +106,7 @@ mod lease;
 mod monitoring;
 mod omit;
 mod operator;
+mod packing;
 mod pod_group;
 mod predicates;
 mod quantity;

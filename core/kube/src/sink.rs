@@ -1,7 +1,6 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
 use crate::{ObjectKey, key_of, omit::Omitted, repair, trim, version_of};
-use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Resource,
     core::{DynamicObject, TypeMeta},
@@ -41,16 +40,11 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
         if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>() {
             dynamic.types.get_or_insert_with(|| types.clone());
         }
-        if let Some(pod) = (&mut object as &mut dyn Any).downcast_mut::<Pod>() {
-            trim::shrink_pod(pod);
-        }
+        trim::shrink_object(&mut object);
         let (key, version) = (key_of(&object), version_of(&object));
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
         // versions is not enough, because a restored store reuses them.
-        let is_same = |old: Arc<K>| version_of(&*old) == version && old.meta() == object.meta();
-        if !self.get(&key).is_some_and(is_same) {
-            MemoryCache::put(self, key.clone(), object);
-        }
+        self.put_unless(key.clone(), object, |old, new| old.meta() == new.meta());
         Ok((key, version))
     }
 

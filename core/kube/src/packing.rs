@@ -1,0 +1,52 @@
+//! The packing of an informer's idle objects as JSON.
+
+use crate::{ObjectKey, sink::CachedResource, trim};
+use luthier_core::{Cache, MemoryCache, Packing};
+use luthier_env::Env;
+use serde::Serialize;
+
+/// The built-in indexes that take little memory. A cache that packs builds them while it is empty,
+/// because a later first use would decode all objects under its lock.
+const SMALL_INDEXES: [&str; 4] = ["namespace", "orphan", "node", "luthier/claim"];
+
+/// The packing of the caches of `K`. Its users need not know that `K` can be serialized.
+pub(crate) struct JsonPacking<K> {
+    packing: Packing,
+    enable: fn(MemoryCache<ObjectKey, K>, &Env, Packing) -> MemoryCache<ObjectKey, K>,
+}
+
+impl<K: CachedResource> JsonPacking<K> {
+    pub(crate) fn new(packing: Packing) -> Self
+    where
+        K: Serialize + PartialEq,
+    {
+        Self {
+            packing,
+            enable: |cache, env, packing| cache.with_packing(env, packing, encode, decode),
+        }
+    }
+
+    pub(crate) fn apply(
+        &self,
+        env: &Env,
+        cache: MemoryCache<ObjectKey, K>,
+    ) -> MemoryCache<ObjectKey, K> {
+        for index in SMALL_INDEXES {
+            if cache.has_index(index) {
+                cache.count(index, ""); // its first use
+            }
+        }
+        (self.enable)(cache, env, self.packing)
+    }
+}
+
+fn encode<K: Serialize>(object: &K) -> Option<Vec<u8>> {
+    serde_json::to_vec(object).ok()
+}
+
+fn decode<K: CachedResource>(json: &[u8]) -> Option<K> {
+    // From text, as the watch does, so that a program holds one decoder of `K`.
+    let mut object = serde_json::from_str::<K>(str::from_utf8(json).ok()?).ok()?;
+    trim::shrink_object(&mut object);
+    Some(object)
+}
