@@ -5,6 +5,8 @@ mod accounts;
 mod builder;
 #[cfg(feature = "operator")]
 mod components;
+#[cfg(any(feature = "controllers", feature = "scheduler"))]
+mod packed_kinds;
 #[cfg(all(feature = "server", feature = "worker"))]
 mod role;
 #[cfg(feature = "server")]

@@ -54,6 +54,8 @@ pub(crate) struct Components {
     pub(crate) is_durable: bool,
     /// Whether the built-in loops share the embedder's cache of pods.
     has_whole_pods: bool,
+    #[cfg(any(feature = "controllers", feature = "scheduler"))]
+    packing: Option<luthier_core::Packing>,
     observers: Vec<Observer>,
 }
 
@@ -203,6 +205,18 @@ impl Builder {
         self
     }
 
+    /// Sets when the caches of pods, workloads, Services and endpoints keep their idle objects as
+    /// JSON. See [`Informers::with_packing`].
+    #[cfg(any(feature = "controllers", feature = "scheduler"))]
+    pub fn with_packing(self, packing: luthier_core::Packing) -> Self {
+        self.set_by(
+            "with_packing",
+            |b| &mut b.components.packing,
+            packing,
+            PartialEq::eq,
+        )
+    }
+
     /// Calls `observer` after every reconcile. Calls add up.
     pub fn with_observer(mut self, observer: Observer) -> Self {
         self.components.observers.push(observer);
@@ -340,6 +354,8 @@ impl Components {
         let manager = Identity::new("system:kube-controller-manager").component();
         let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
         let whole = Informers::new(env.clone(), api.client(manager.clone()));
+        #[cfg(any(feature = "controllers", feature = "scheduler"))]
+        let whole = super::packed_kinds::pack(whole, self.packing.unwrap_or_default());
         #[allow(unused_variables, reason = "only some features have built-in loops")]
         let informers = self.for_built_in_loops(whole.clone());
         let mut tasks = Vec::from_iter(self.release_abandoned(env, api));

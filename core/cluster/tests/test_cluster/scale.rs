@@ -1,10 +1,21 @@
 //! The work of simulated nodes and their pods, and clusters whose nodes share caches.
 
 use crate::fixtures::{assert_fails, at, config_map, exec, has, pod};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use luthier::testing::{Result, TestCluster, is_node_ready, is_pod_ready, secs};
+use k8s_openapi::api::{
+    apps::v1::{Deployment, ReplicaSet},
+    core::v1::{Endpoints, Node, Pod, Service},
+};
+use luthier::{
+    ControlPlane,
+    core::Packing,
+    env::Env,
+    testing::{Result, TestCluster, is_node_ready, is_pod_ready, secs},
+};
 use serde_json::json;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 /// Returns the sum of an API server's metric over the series with this verb and resource.
 async fn metric(c: &TestCluster, name: &str, verb: &str, resource: &str) -> Result<f64> {
@@ -141,4 +152,84 @@ fn node_with_shared_caches_can_be_killed_and_other_faults_are_refused() {
         assert_fails(c.master().restart().await, &cause);
         Ok(())
     });
+}
+
+fn eager_packing() -> Packing {
+    let packing = Packing::default().with_min_objects(1);
+    packing.with_idle_time(secs(1))
+}
+
+/// Applies the Deployment `web`, and waits until only its three new pods are left and serve.
+async fn roll_out(c: &TestCluster, image: &str) -> Result {
+    c.apply_yaml(&format!(
+        "{{ apiVersion: apps/v1, kind: Deployment, metadata: {{ name: web }},
+            spec: {{ replicas: 3, selector: {{ matchLabels: {{ app: web }} }},
+              template: {{ metadata: {{ labels: {{ app: web }} }},
+                spec: {{ containers: [{{ name: main, image: {image} }}] }} }} }} }}"
+    ))
+    .await?;
+    let is_new = has::<Pod>("/spec/containers/0/image", image);
+    c.eventually("three new pods", async || {
+        let pods = c.api::<Pod>().list(&Default::default()).await?.items;
+        Ok(pods.len() == 3 && pods.iter().all(|pod| is_new(pod) && is_pod_ready(pod)))
+    })
+    .await?;
+    c.until::<Endpoints>("web", |endpoints| {
+        let addresses = at(endpoints, "/subsets/0/addresses");
+        addresses.as_array().is_some_and(|all| all.len() == 3)
+    })
+    .await?;
+    Ok(())
+}
+
+#[test]
+fn deployment_rests_rolls_and_is_deleted_while_the_caches_pack() {
+    let own = TestCluster::builder();
+    let shared = TestCluster::builder().with_shared_caches();
+    for builder in [own, shared] {
+        let builder = builder.with_control_plane(|b| b.with_packing(eager_packing()));
+        builder.with_nodes(2).run(1, async |c| {
+            c.apply_yaml(
+                "{ apiVersion: v1, kind: Service, metadata: { name: web },
+                   spec: { selector: { app: web }, ports: [{ port: 80 }] } }",
+            )
+            .await?;
+            for image in ["old", "new"] {
+                roll_out(&c, image).await?;
+                c.sleep(secs(30)).await;
+            }
+
+            let deployments = c.api::<Deployment>();
+            deployments.delete("web", &Default::default()).await?;
+            c.eventually("no pods and ReplicaSets", async || {
+                let pods = c.api::<Pod>().list(&Default::default()).await?;
+                let sets = c.api::<ReplicaSet>().list(&Default::default()).await?;
+                Ok(pods.items.is_empty() && sets.items.is_empty())
+            })
+            .await?;
+            let is_empty = |endpoints: &Endpoints| at(endpoints, "/subsets/0").is_null();
+            c.until::<Endpoints>("web", is_empty).await?;
+            Ok(())
+        });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn control_plane_packs_a_pod_at_rest() -> Result {
+    let env = Env::simulated(1);
+    let builder = ControlPlane::builder(env.clone()).with_packing(eager_packing());
+    let builder = builder.without_controllers().without_scheduler();
+    let control_plane = builder.start().await?;
+    let cached = control_plane.informers().all::<Pod>();
+    let pods = kube::Api::<Pod>::namespaced(control_plane.admin(), "default");
+    let web = pod("web", "web", json!({}));
+    let mut created = pods.create(&Default::default(), &web).await?;
+    created.metadata.managed_fields = None;
+
+    cached.observed(luthier::kube::version_of(&created)).await;
+    let decoded = Arc::downgrade(&cached.list()[0]);
+    env.sleep(secs(3)).await;
+    assert!(decoded.upgrade().is_none());
+    assert_eq!(*cached.list()[0], created);
+    Ok(())
 }
