@@ -32,8 +32,9 @@ const VISITS_PER_ENDPOINT: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
     pub(super) pacing: Pacing,
-    /// For each Service without an urgent change, whether a ready endpoint has been published.
-    has_ready: Arc<Mutex<BTreeMap<ObjectKey, bool>>>,
+    /// For each Service without an urgent change, whether a ready endpoint has been published. It
+    /// is `None` while the batch after such a change is being read.
+    has_ready: Arc<Mutex<BTreeMap<ObjectKey, Option<bool>>>>,
 }
 
 impl Batching {
@@ -93,11 +94,12 @@ impl Batching {
         service: &Service,
         pods: &Objects<Pod>,
     ) -> ControlFlow<Duration, Vec<Arc<Pod>>> {
+        // The entry exists before the pods are read, so that a later urgent change can remove it.
+        let had_ready = *lock(&self.has_ready).entry(key.clone()).or_default();
         let mut selected = pods.selected_by(service);
         let has_ready = selected.iter().any(|pod| gets_traffic(pod));
         let is_changing = |pod: &Arc<Pod>| phase(pod) == "Pending" || is_terminating(pod);
 
-        let had_ready = lock(&self.has_ready).get(key).copied();
         let wait = if had_ready.is_none_or(|had_ready| had_ready && !has_ready) {
             None
         } else if had_ready == Some(has_ready) && selected.iter().any(is_changing) {
@@ -112,7 +114,9 @@ impl Batching {
         }
 
         self.pacing.end_load_delay(key);
-        lock(&self.has_ready).insert(key.clone(), has_ready);
+        if let Some(published) = lock(&self.has_ready).get_mut(key) {
+            *published = Some(has_ready);
+        }
         let visits = selected.len() * VISITS_PER_ENDPOINT;
         self.pacing.record_work(cx, key, visits, 0);
 
