@@ -51,9 +51,8 @@ const LAG_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) enum Key {
     /// A run of API discovery.
     Kinds,
-    /// A scan of all caches for dependents whose owner is not cached. It finds the cases that cause
-    /// no event: an owner that was created and deleted unobserved, or one whose kind cannot be
-    /// watched.
+    /// A check of the suspects: the objects for which no event may follow, because an owner was
+    /// created and deleted unobserved, or is of a kind that cannot be watched.
     Sweep,
     /// An object of the kind with this number.
     Object(u32, ObjectKey),
@@ -104,7 +103,7 @@ impl ControlLoop for GarbageCollector {
             Key::Kinds => self.discover(cx).await,
             Key::Sweep => Ok(self.sweep().await),
             Key::Finalize(namespace) => self.finalize(cx, namespace).await,
-            Key::Object(number, key) => match self.kinds.cached(*number, key) {
+            Key::Object(number, key) => match self.kinds.suspect(*number, key) {
                 Some(owner)
                     if is_orphaning(owner.meta()) || is_deleting_dependents(owner.meta()) =>
                 {

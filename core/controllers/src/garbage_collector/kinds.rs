@@ -7,15 +7,19 @@ use super::{
     owners::Coordinates,
     recent::RecentSet,
 };
-use crate::discovery::{DiscoveryResult, ServedKind, group_of};
+use crate::{
+    discovery::{DiscoveryResult, ServedKind, group_of},
+    sync::lock,
+};
 use futures::FutureExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use luthier_env::{Cancel, MonotonicTime};
+use luthier_env::{Cancel, HashSet, MonotonicTime};
 use luthier_kube::{Informers, ObjectKey};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash, Hasher},
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard,
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
 };
@@ -37,6 +41,9 @@ pub(super) struct Kind {
     pub(super) stop: Cancel,
     /// Whether an event has delivered an object that has an owner. Most kinds have none.
     has_owned: AtomicBool,
+    /// The hashes of the UIDs of the existing objects that an event has delivered. Only their
+    /// deletion is certain to cause an event: that of another may cancel out its creation.
+    delivered: Mutex<HashSet<u64>>,
 }
 
 impl Kind {
@@ -63,10 +70,40 @@ impl Kind {
         (object.metadata().uid.as_deref() == Some(uid)).then_some(object)
     }
 
+    fn has_delivered(&self, uid: &str) -> bool {
+        lock(&self.delivered).contains(&hash(uid))
+    }
+
+    fn record_delivery(&self, change: &Change) {
+        let old = change
+            .old
+            .as_ref()
+            .and_then(|o| o.metadata().uid.as_deref());
+        let new = change
+            .new
+            .as_ref()
+            .and_then(|o| o.metadata().uid.as_deref());
+        if old == new {
+            return;
+        }
+
+        let mut delivered = lock(&self.delivered);
+        if let Some(uid) = old {
+            delivered.remove(&hash(uid));
+        }
+        delivered.extend(new.map(hash));
+    }
+
     pub(super) fn is_synced(&self) -> bool {
         let ready = self.objects.as_ref().map(|objects| objects.ready());
         ready.is_some_and(|ready| ready.now_or_never().is_some())
     }
+}
+
+fn hash(uid: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    uid.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Returns whether objects of a kind are collected. Events are not: they are many, and expire.
@@ -114,6 +151,10 @@ pub(super) struct Kinds {
     /// Owners whose deletion a watch has delivered. Once their kind is no longer served, as after
     /// the deletion of its definition, this is the only evidence that they are gone.
     pub(super) deleted: Arc<RecentSet<Coordinates>>,
+    /// The objects that the next sweep checks, each with the number of its kind.
+    suspects: Arc<Mutex<BTreeSet<(u32, ObjectKey)>>>,
+    /// Whether a kind that still had objects is no longer watched. Any object may depend on those.
+    has_lost_owners: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
@@ -148,6 +189,9 @@ impl Kinds {
                 new.remove(&name);
             } else {
                 kind.stop.cancel();
+                if !lock(&kind.delivered).is_empty() {
+                    self.has_lost_owners.store(true, SeqCst);
+                }
                 // Other controllers share the watch, so it ends only with its version.
                 if new
                     .get(&name)
@@ -167,6 +211,7 @@ impl Kinds {
                 watched_since: now,
                 stop: Cancel::new(),
                 has_owned: AtomicBool::new(false),
+                delivered: Mutex::default(),
             });
             table.next_number += 1;
             table.by_number.insert(kind.number, kind.clone());
@@ -181,7 +226,14 @@ impl Kinds {
         added
     }
 
-    pub(super) fn cached(&self, number: u32, key: &ObjectKey) -> Option<Object> {
+    /// Returns a cached object, and lets the sweeps check it until it has settled.
+    pub(super) fn suspect(&self, number: u32, key: &ObjectKey) -> Option<Object> {
+        let object = self.cached(number, key)?;
+        lock(&self.suspects).insert((number, key.clone()));
+        Some(object)
+    }
+
+    fn cached(&self, number: u32, key: &ObjectKey) -> Option<Object> {
         let kind = self.table().by_number.get(&number)?.clone();
         Some(Object {
             object: kind.objects.as_ref()?.get(key)?,
@@ -239,6 +291,7 @@ impl Kinds {
 
     /// Returns the keys that a change of an object of this kind affects.
     pub(super) fn affected(&self, kind: &Kind, change: &Change) -> Vec<Key> {
+        kind.record_delivery(change);
         let old = change.old.as_ref().map(|old| old.metadata());
         let Some(object) = &change.new else {
             return old.map(|old| self.removed(kind, old)).unwrap_or_default();
@@ -264,27 +317,30 @@ impl Kinds {
         keys
     }
 
-    /// Returns whether an object can give the collector work. Most cannot: their owners are cached,
-    /// and the event that deletes one enqueues them.
+    /// Returns whether an object can give the collector work. Most cannot: their owners have been
+    /// delivered, and the event that deletes one enqueues them.
     fn needs_attention(&self, meta: &ObjectMeta) -> bool {
         if meta.deletion_timestamp.is_some() {
             return is_deleting_dependents(meta) || is_orphaning(meta);
         }
         meta.owner_references.iter().flatten().any(|r| {
             let owner = self.cached_owner(meta, r);
-            owner.is_none_or(|(_, owner)| owner.metadata().deletion_timestamp.is_some())
+            owner.is_none_or(|(kind, owner)| {
+                owner.metadata().deletion_timestamp.is_some() || !kind.has_delivered(&r.uid)
+            })
         })
     }
 
-    /// Returns the number of the kind of an owner that is cached, and the owner.
+    /// Returns the kind of an owner that is cached, and the owner.
     fn cached_owner(
         &self,
         dependent: &ObjectMeta,
         reference: &OwnerReference,
-    ) -> Option<(u32, Arc<dyn Metadata>)> {
+    ) -> Option<(Arc<Kind>, Arc<dyn Metadata>)> {
         let kind = self.resolve(reference)?;
         let key = kind.locate(dependent, &reference.name)?;
-        Some((kind.number, kind.get(&key, &reference.uid)?))
+        let owner = kind.get(&key, &reference.uid)?;
+        Some((kind, owner))
     }
 
     fn count_dependents(&self, uid: &str) -> usize {
@@ -312,54 +368,64 @@ impl Kinds {
 
     fn waiting_owners(&self, of: &ObjectMeta) -> Vec<Key> {
         let owners = of.owner_references.iter().flatten().filter_map(|r| {
-            let (number, owner) = self.cached_owner(of, r)?;
+            let (kind, owner) = self.cached_owner(of, r)?;
             let is_due = is_deleting_dependents(owner.metadata())
                 && self.count_dependents(&r.uid) <= FEW_DEPENDENTS;
-            is_due.then(|| Key::Object(number, owner.key()))
+            is_due.then(|| Key::Object(kind.number, owner.key()))
         });
         owners.collect()
     }
 
-    /// Returns the keys of owners that are being finalized and of dependents whose owner is not
-    /// cached, and a description of each reference to a kind that is not served.
+    /// Returns the keys of the suspects that are being finalized or whose owner may go without an
+    /// event, and a description of each reference to a kind that is not served. The other suspects
+    /// have settled, and no further sweep reads them.
     pub(super) fn sweep_candidates(&self) -> (Vec<Key>, Vec<String>) {
-        let kinds: Vec<_> = self.table().by_number.values().cloned().collect();
-        let (mut keys, mut unresolved) = (vec![], vec![]);
-        for kind in kinds {
-            // The last object whose owners are all cached. Its siblings usually follow it.
-            let mut settled: Option<Arc<dyn Metadata>> = None;
-            for object in kind.objects.iter().flat_map(|o| o.list()) {
-                let meta = object.metadata();
-                let mut suspect = is_deleting_dependents(meta) || is_orphaning(meta);
-                let is_sibling = |other: &Arc<dyn Metadata>| {
-                    other.metadata().owner_references == meta.owner_references
-                        && other.metadata().namespace == meta.namespace
-                };
-                if !suspect && settled.as_ref().is_some_and(is_sibling) {
-                    continue;
-                }
+        let mut suspects = std::mem::take(&mut *lock(&self.suspects));
+        if self.has_lost_owners.swap(false, SeqCst) {
+            suspects.extend(self.all_dependents());
+        }
 
-                let unresolved_before = unresolved.len();
-                let references = meta.owner_references.iter().flatten();
-                for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
-                    let Some(owner) = self.resolve(r) else {
-                        let name = kind.served.name();
-                        let key = object.key();
-                        unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
-                        continue;
-                    };
-                    let key = owner.locate(meta, &r.name);
-                    suspect |= key.is_some_and(|key| owner.get(&key, &r.uid).is_none());
-                }
-                if suspect {
-                    keys.push(Key::Object(kind.number, object.key()));
-                } else if meta.deletion_timestamp.is_none() && unresolved.len() == unresolved_before
-                {
-                    settled = Some(object);
-                }
+        let mut keys = vec![];
+        let mut unresolved = vec![];
+        for (number, key) in suspects {
+            let Some(object) = self.cached(number, &key) else {
+                continue;
+            };
+            let meta = object.meta();
+            let mut is_due = is_deleting_dependents(meta) || is_orphaning(meta);
+            let unresolved_before = unresolved.len();
+
+            let references = object.owners().iter();
+            for r in references.filter(|_| meta.deletion_timestamp.is_none()) {
+                let Some(kind) = self.resolve(r) else {
+                    let name = object.served.name();
+                    unresolved.push(format!("{} {} in {name} {key}", r.api_version, r.kind));
+                    continue;
+                };
+                is_due |= kind.locate(meta, &r.name).is_some_and(|key| {
+                    !kind.has_delivered(&r.uid) || kind.get(&key, &r.uid).is_none()
+                });
+            }
+
+            if is_due {
+                keys.push(Key::Object(number, key.clone()));
+            }
+            if is_due || unresolved.len() > unresolved_before {
+                lock(&self.suspects).insert((number, key));
             }
         }
         (keys, unresolved)
+    }
+
+    fn all_dependents(&self) -> Vec<(u32, ObjectKey)> {
+        let kinds: Vec<_> = self.table().by_number.values().cloned().collect();
+        let mut found = vec![];
+        for kind in kinds.iter().filter(|kind| kind.has_owned.load(SeqCst)) {
+            let objects = kind.objects.iter().flat_map(|objects| objects.list());
+            let owned = objects.filter(|object| object.metadata().owner_references.is_some());
+            found.extend(owned.map(|object| (kind.number, object.key())));
+        }
+        found
     }
 }
 
