@@ -1,6 +1,7 @@
 //! The ResourceQuota controller: computes each quota's `status.used`.
 
 mod claims;
+mod pod_counts;
 mod reservations;
 mod usage;
 
@@ -22,9 +23,10 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, key_of,
+    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, key_of, version_of,
 };
 use luthier_macros::async_impl;
+use pod_counts::PodCounts;
 use reservations::Reservations;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -46,6 +48,7 @@ pub(crate) struct ResourceQuotaController {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) informers: Informers,
     pub(crate) writer: Writer,
+    pub(crate) pod_counts: PodCounts,
     pub(crate) reservations: Reservations,
     pub(crate) pacing: Pacing,
 }
@@ -65,14 +68,21 @@ impl ControlLoop for ResourceQuotaController {
             let namespace = new.metadata.namespace.as_deref().unwrap_or_default();
             quotas.count("namespace", namespace) > 0 && usage::has_changed(old, new)
         });
+        let quotas_of = self.in_same_namespace(limits_pods);
+        let pod_counts = self.pod_counts.clone();
         s.objects(&self.quotas)
-            .watch(&*pods, self.in_same_namespace(limits_pods))
+            .watch(&*pods, move |pod: &Pod| {
+                let keys = quotas_of(pod);
+                keys.iter().for_each(|key| pod_counts.forget(key));
+                keys
+            })
             .watch(&*self.services, self.in_same_namespace(|_| true))
             .watch(&*self.claims, self.in_same_namespace(|_| true));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(quota) = self.quotas.get(key) else {
+            self.pod_counts.forget(key);
             self.reservations.forget(key);
             self.pacing.forget(key);
             return Ok(Next::Done);
@@ -88,7 +98,10 @@ impl ControlLoop for ResourceQuotaController {
 
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
-        let mut pods = if limits_pods(&quota) {
+        let are_pods_counted = self
+            .pod_counts
+            .begin(key, version_of(&*quota), cx.env.now());
+        let mut pods = if limits_pods(&quota) && !are_pods_counted {
             self.pods.by_index("namespace", &key.namespace)
         } else {
             vec![]
@@ -103,6 +116,7 @@ impl ControlLoop for ResourceQuotaController {
         let old = quota.status.clone().unwrap_or_default();
         for name in hard.keys() {
             let amount = match pod_usage(name, &pods, at) {
+                Some(_) if are_pods_counted => None,
                 Some(a) if includes_devices(&spec, name) => self
                     .claimed(cx, key, name, &pods)
                     .await
@@ -128,7 +142,8 @@ impl ControlLoop for ResourceQuotaController {
         if lowers && old.hard.as_ref() == Some(&hard) && !reserved_for.is_zero() {
             return Ok(Next::After(reserved_for));
         }
-        if old.hard.as_ref() != Some(&hard) || !same_usage(old.used.as_ref(), &used) {
+        let is_outdated = old.hard.as_ref() != Some(&hard) || !same_usage(old.used.as_ref(), &used);
+        if is_outdated {
             // Admission adds the usage of new objects, and a status computed from an older version
             // would undo that.
             let version = quota.metadata.resource_version.clone();
@@ -148,6 +163,9 @@ impl ControlLoop for ResourceQuotaController {
         let terminating = pods
             .iter()
             .any(|p| p.metadata.deletion_timestamp.is_some() && usage::is_charged(p, at));
+        if !is_outdated && !terminating && !hard.keys().any(|n| includes_devices(&spec, n)) {
+            self.pod_counts.confirm(key, cx.env.now());
+        }
         Ok(if only_pods && !terminating {
             Next::Done
         } else {

@@ -169,7 +169,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 cx.writer(),
                 cx.writer_as(LEASE_SHORTENER),
                 cx.recorder(name),
-                crate::time::now(&cx.env),
+                cx.env.clone(),
             ),
         );
     }),
@@ -190,13 +190,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         let i = &cx.informers;
         add(
             runner,
-            PodGcController {
-                pods: i.all(),
-                nodes: i.all(),
-                terminated_threshold: cx.options.terminated_pods,
-                writer: cx.writer(),
-                missing: Arc::default(),
-            },
+            PodGcController::new(i.all(), i.all(), cx.options.terminated_pods, cx.writer()),
         );
     }),
     ("node-ipam-controller", |cx, runner, name| {
@@ -427,6 +421,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 claims: i.all(),
                 informers: i.clone(),
                 writer: cx.writer(),
+                pod_counts: Default::default(),
                 reservations: Default::default(),
                 pacing: Default::default(),
             },

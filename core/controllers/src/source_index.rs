@@ -69,6 +69,11 @@ impl<K: Resource + Send + Sync + 'static> SourceIndex<K> {
         indexed.filter_map(|key| self.objects.get(key)).collect()
     }
 
+    /// Returns the number of objects that had `value` in their last event, and reads none of them.
+    pub(crate) fn count(&self, value: &str) -> usize {
+        lock(&self.keys).get(value).map_or(0, BTreeSet::len)
+    }
+
     /// Returns all values that an object has, sorted.
     pub(crate) fn values(&self) -> Vec<String> {
         lock(&self.keys).keys().cloned().collect()
@@ -112,6 +117,7 @@ mod tests {
         put(pod("b", "n1", None));
         receive();
         assert_eq!(index.get("n1").len(), 2);
+        assert_eq!(index.count("n1"), 2);
 
         put(pod("a", "n2", None));
         cache.remove(&ObjectKey::new("default", "b"));

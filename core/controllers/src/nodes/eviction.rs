@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{HashMap, MonotonicTime};
-use luthier_kube::{ObjectKey, Objects, Recorder, key_of, rules::tolerates};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, Recorder, key_of, rules::tolerates};
 use luthier_macros::async_impl;
 use std::{sync::Mutex, time::Duration};
 
@@ -70,7 +70,8 @@ impl ControlLoop for TaintEvictionController {
             tainted.then(|| key_of(p)).into_iter().collect()
         });
         let pods = self.pods.clone();
-        s.watch(&*self.nodes, move |n: &Node| {
+        let nodes = self.nodes.when(|old, new| taints_of(old) != taints_of(new));
+        s.watch(&*nodes, move |n: &Node| {
             if no_execute(n).next().is_none() {
                 return vec![];
             }

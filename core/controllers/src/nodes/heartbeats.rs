@@ -18,6 +18,15 @@ pub(super) struct Heartbeats {
     last_tick: MonotonicTime,
     /// The end of the controller's last pause. Silence before it does not count.
     resumed: MonotonicTime,
+    /// The nodes that have not changed since their latest reconcile began.
+    checks: BTreeMap<String, Check>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    Begun,
+    /// The node is ready, and needs no reconcile as long as it renews its lease.
+    Passed,
 }
 
 #[derive(Debug)]
@@ -27,6 +36,24 @@ struct Record {
     renewed: Option<Timestamp>,
     lease_version: u64,
     last_seen: MonotonicTime,
+}
+
+impl Record {
+    fn observe_lease(&mut self, lease: &Lease, now: MonotonicTime) {
+        // A cached lease may be older than one that was read from the API.
+        let version = version_of(lease);
+        if version <= self.lease_version {
+            return;
+        }
+
+        let renewed = lease.spec.as_ref().and_then(|s| s.renew_time.as_ref());
+        let renewed = renewed.map(|time| time.0);
+        if renewed != self.renewed {
+            self.last_seen = now;
+        }
+        self.renewed = renewed;
+        self.lease_version = version;
+    }
 }
 
 /// Returns the time at which a node last posted its status.
@@ -72,16 +99,45 @@ impl Heartbeats {
             (record.uid, record.heartbeat) = (node.uid(), heartbeat(node));
             record.last_seen = now;
         }
-        // A cached lease may be older than one that was read from the API.
-        if let Some(lease) = lease.filter(|l| version_of(*l) > record.lease_version) {
-            let renewed = lease.spec.as_ref().and_then(|s| s.renew_time.as_ref());
-            let renewed = renewed.map(|time| time.0);
-            if renewed != record.renewed {
-                record.last_seen = now;
-            }
-            (record.renewed, record.lease_version) = (renewed, version_of(lease));
+        if let Some(lease) = lease {
+            record.observe_lease(lease, now);
         }
         now - record.last_seen.max(self.resumed)
+    }
+
+    /// Records the lease of a node that has passed its check. Returns `false` for any other node.
+    pub(super) fn note_renewal(&mut self, lease: &Lease, now: MonotonicTime) -> bool {
+        let name = lease.metadata.name.as_deref().unwrap_or_default();
+        let has_passed = self.checks.get(name) == Some(&Check::Passed);
+        let Some(record) = self.nodes.get_mut(name).filter(|_| has_passed) else {
+            return false;
+        };
+        record.observe_lease(lease, now);
+        true
+    }
+
+    /// Returns how long a node that has passed its check has been silent.
+    pub(super) fn silence_if_passed(&self, name: &str, now: MonotonicTime) -> Option<Duration> {
+        let record = self.nodes.get(name)?;
+        let has_passed = self.checks.get(name) == Some(&Check::Passed);
+        has_passed.then(|| now - record.last_seen.max(self.resumed))
+    }
+
+    /// Begins the check of a node. Call it before reading the node.
+    pub(super) fn begin_check(&mut self, name: &str) {
+        self.checks.insert(name.to_owned(), Check::Begun);
+    }
+
+    /// Records that a node is ready and needs no write, unless it has changed during the check.
+    pub(super) fn pass_check(&mut self, name: &str) {
+        if let Some(check) = self.checks.get_mut(name) {
+            *check = Check::Passed;
+        }
+    }
+
+    /// Records a change that calls for a new check of the node.
+    pub(super) fn require_check(&mut self, name: &str) {
+        self.checks.remove(name);
     }
 
     /// Restarts a node's grace period.
@@ -93,6 +149,7 @@ impl Heartbeats {
 
     pub(super) fn forget(&mut self, name: &str) {
         self.nodes.remove(name);
+        self.checks.remove(name);
     }
 }
 
@@ -127,6 +184,25 @@ mod tests {
             let silent = all.observe(&node, Some(&lease(version, renewed)), second(now));
             assert_eq!(silent.as_secs(), silence, "at second {now}");
         }
+    }
+
+    #[test]
+    fn renewal_is_only_noted_for_a_node_that_is_unchanged_since_its_check_began() {
+        let mut all = Heartbeats::default();
+        all.begin_check("");
+        all.observe(&Node::default(), None, second(0));
+        all.require_check("");
+        all.pass_check("");
+        assert!(!all.note_renewal(&lease(1, 1), second(10)));
+        assert_eq!(all.silence_if_passed("", second(10)), None);
+
+        all.begin_check("");
+        all.pass_check("");
+        assert!(all.note_renewal(&lease(2, 2), second(20)));
+        assert_eq!(
+            all.silence_if_passed("", second(25)),
+            Some(Duration::from_secs(5))
+        );
     }
 
     #[test]

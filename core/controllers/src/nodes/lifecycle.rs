@@ -16,6 +16,7 @@ use crate::{
     time::{api_time, now},
     writer::Writer,
 };
+use futures::{StreamExt, future::ready};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -25,8 +26,8 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::MonotonicTime;
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::{Env, MonotonicTime};
 use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
 use luthier_macros::async_impl;
 use std::{
@@ -64,7 +65,8 @@ pub(crate) struct NodeLifecycleController {
     writer: Writer,
     lease_writer: Writer,
     recorder: Recorder,
-    heartbeats: Mutex<Heartbeats>,
+    env: Env,
+    heartbeats: Arc<Mutex<Heartbeats>>,
     /// For each unready node, the time at which its pods were last marked as not ready.
     marked: Mutex<BTreeMap<String, MonotonicTime>>,
     /// The rate limiter of each zone, or `None` before the first pass over the zones.
@@ -84,16 +86,16 @@ impl ControlLoop for NodeLifecycleController {
 
     fn sources(&self, s: &mut Sources<Key>) {
         s.once(Key::Tick).once(Key::Zones);
-        s.watch(&*self.nodes, |node: &Node| {
+        let heartbeats = self.heartbeats.clone();
+        s.watch(&*self.nodes, move |node: &Node| {
+            lock(&heartbeats).require_check(&node.name_any());
             let zones = (!is_up(node)).then_some(Key::Zones);
             zones
                 .into_iter()
                 .chain([Key::Node(node.name_any())])
                 .collect()
         });
-        s.watch(&*self.leases, |lease: &Lease| {
-            vec![Key::Node(lease.name_any())]
-        });
+        self.watch_leases(s);
         let nodes = self.nodes.clone();
         let pods = self.pods.when(|old, new| is_ready(old) || is_ready(new));
         s.watch(&*pods, move |pod: &Pod| {
@@ -128,7 +130,7 @@ impl NodeLifecycleController {
         writer: Writer,
         lease_writer: Writer,
         recorder: Recorder,
-        started: Timestamp,
+        env: Env,
     ) -> Self {
         Self {
             nodes: informers.all(),
@@ -138,12 +140,40 @@ impl NodeLifecycleController {
             writer,
             lease_writer,
             recorder,
-            heartbeats: Mutex::default(),
+            heartbeats: Arc::default(),
             next_zone_pass: Mutex::default(),
-            started: api_time(started),
+            started: api_time(now(&env)),
+            env,
             marked: Mutex::default(),
             limiters: Mutex::default(),
         }
+    }
+
+    /// Enqueues the node of a changed lease. The renewal of a healthy node's is only noted.
+    fn watch_leases(&self, s: &mut Sources<Key>) {
+        let heartbeats = self.heartbeats.clone();
+        let env = self.env.clone();
+        let max_seconds = self.max_lease_seconds();
+        let changes = self.leases.subscribe().filter(move |delta| {
+            ready(match delta {
+                Delta::Upsert { new, .. } if lease_seconds(new) <= Some(max_seconds) => {
+                    !lock(&heartbeats).note_renewal(new, env.now())
+                }
+                _ => true,
+            })
+        });
+
+        let heartbeats = self.heartbeats.clone();
+        s.deltas(changes.boxed(), move |lease: &Lease| {
+            let name = lease.name_any();
+            lock(&heartbeats).require_check(&name);
+            vec![Key::Node(name)]
+        });
+    }
+
+    fn max_lease_seconds(&self) -> i32 {
+        let seconds = i32::try_from(self.grace.as_secs());
+        seconds.unwrap_or(i32::MAX).max(1)
     }
 
     fn period(&self) -> Duration {
@@ -173,7 +203,25 @@ impl NodeLifecycleController {
         heartbeats.observe(node, lease, cx.env.now())
     }
 
+    /// Returns the rest of the grace period of a healthy, unchanged node. For any other node it
+    /// begins a check.
+    fn time_to_next_check(&self, cx: &Ctx, name: &str) -> Option<Duration> {
+        let mut heartbeats = lock(&self.heartbeats);
+        heartbeats.record_tick(cx.env.now(), 2 * self.period());
+        match heartbeats.silence_if_passed(name, cx.env.now()) {
+            Some(silence) if silence < self.grace => Some(self.grace - silence),
+            _ => {
+                heartbeats.begin_check(name);
+                None
+            }
+        }
+    }
+
     async fn monitor(&self, cx: &Ctx, name: &str) -> Result<Next> {
+        if let Some(wait) = self.time_to_next_check(cx, name) {
+            return Ok(Next::After(wait));
+        }
+
         let Some(mut node) = self.nodes.get(&ObjectKey::new("", name)) else {
             lock(&self.heartbeats).forget(name);
             lock(&self.marked).remove(name);
@@ -208,6 +256,9 @@ impl NodeLifecycleController {
             }
         }
         self.shorten_lease(name).await?;
+        if is_up(&node) && silence < grace {
+            lock(&self.heartbeats).pass_check(name);
+        }
         Ok(match silence >= grace {
             true => Next::Done,
             false => Next::After(deadline - cx.env.now()),
@@ -363,11 +414,11 @@ impl NodeLifecycleController {
 
     /// Shortens a lease that is longer than the grace period. Its node then renews it more often.
     async fn shorten_lease(&self, node: &str) -> Result<()> {
-        let max_seconds = i32::try_from(self.grace.as_secs())
-            .unwrap_or(i32::MAX)
-            .max(1);
-        let seconds = |lease: &Lease| lease.spec.as_ref()?.lease_duration_seconds;
-        let Some(lease) = self.lease(node).filter(|l| seconds(l) > Some(max_seconds)) else {
+        let max_seconds = self.max_lease_seconds();
+        let Some(lease) = self
+            .lease(node)
+            .filter(|l| lease_seconds(l) > Some(max_seconds))
+        else {
             return Ok(());
         };
         let shorten = |lease: &mut Lease| {
@@ -414,6 +465,10 @@ impl NodeLifecycleController {
         }
         ignore_obsolete(written)
     }
+}
+
+fn lease_seconds(lease: &Lease) -> Option<i32> {
+    lease.spec.as_ref()?.lease_duration_seconds
 }
 
 fn is_up(node: &Node) -> bool {

@@ -10,6 +10,7 @@ use crate::{
     finalizers::ignore_obsolete,
     live::concurrently,
     pod_status::{is_terminal, node},
+    source_index::SourceIndex,
     sync::lock,
     time::now,
     writer::{DeleteOptions, Writer},
@@ -34,6 +35,8 @@ const QUARANTINE_TIME: Duration = Duration::from_secs(40);
 const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which terminal pods are counted.
 const GC_INTERVAL: Duration = Duration::from_secs(60);
+/// The only value in the index of terminal pods.
+const TERMINAL: &str = "terminal";
 
 /// A key in the work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,13 +50,14 @@ pub(crate) enum Key {
 /// The controller that force-deletes pods that no kubelet will remove.
 #[derive(Debug)]
 pub(crate) struct PodGcController {
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) nodes: Objects<Node>,
+    pods: Objects<Pod>,
+    terminal: SourceIndex<Pod>,
+    nodes: Objects<Node>,
     /// The number of terminal pods to keep. 0 keeps all.
-    pub(crate) terminated_threshold: usize,
-    pub(crate) writer: Writer,
+    terminated_threshold: usize,
+    writer: Writer,
     /// The time at which each node that a pod refers to was first found missing.
-    pub(crate) missing: Arc<Mutex<BTreeMap<String, MonotonicTime>>>,
+    missing: Arc<Mutex<BTreeMap<String, MonotonicTime>>>,
 }
 
 #[async_impl]
@@ -69,7 +73,7 @@ impl ControlLoop for PodGcController {
         s.once(Key::Over);
 
         // Before the nodes are cached, every pod would seem to be on a missing one.
-        let pods = self.pods.when(|old, new| node(old) != node(new));
+        let pods = self.terminal.clone();
         let changes = stream::once(self.nodes.ready()).flat_map(move |()| pods.subscribe());
         let nodes = self.nodes.clone();
         s.deltas(changes.boxed(), move |p: &Pod| {
@@ -101,8 +105,11 @@ impl ControlLoop for PodGcController {
         let at = now(&cx.env);
         let Key::Pod(key) = key else {
             lock(&self.missing).retain(|name, _| self.pods.count("node", name) > 0);
-            if self.terminated_threshold > 0 {
-                let out = excess_terminal_pods(self.pods.list(), self.terminated_threshold);
+            if self.terminated_threshold > 0
+                && self.terminal.count(TERMINAL) > self.terminated_threshold
+            {
+                let out =
+                    excess_terminal_pods(self.terminal.get(TERMINAL), self.terminated_threshold);
                 let deletions = Vec::from_iter(
                     out.iter()
                         .map(|p| self.force_delete(p, "too many pods have ended", None, at)),
@@ -156,6 +163,28 @@ impl ControlLoop for PodGcController {
 }
 
 impl PodGcController {
+    pub(crate) fn new(
+        pods: Objects<Pod>,
+        nodes: Objects<Node>,
+        terminated_threshold: usize,
+        writer: Writer,
+    ) -> Self {
+        // The index's subscription is also the loop's source of pods.
+        let changes =
+            pods.when(|old, new| node(old) != node(new) || is_terminal(old) != is_terminal(new));
+        let terminal = SourceIndex::new(changes, |pod: &Pod| {
+            Vec::from_iter(is_terminal(pod).then(|| TERMINAL.to_owned()))
+        });
+        Self {
+            pods,
+            terminal,
+            nodes,
+            terminated_threshold,
+            writer,
+            missing: Arc::default(),
+        }
+    }
+
     /// Marks a pod as failed, unless it is already terminal, and deletes it without a grace period.
     async fn force_delete(
         &self,
