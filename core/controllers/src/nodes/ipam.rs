@@ -52,15 +52,16 @@ fn pod_cidrs(node: &Node) -> Vec<IpNet> {
         .collect()
 }
 
-/// Returns the first subnet of `range` that overlaps nothing in `taken`.
-fn first_free_subnet(range: IpNet, prefix: u8, taken: &BTreeSet<IpNet>) -> Option<IpNet> {
-    let overlaps = |subnet: &IpNet| {
-        taken.contains(subnet)
-            || taken
-                .iter()
-                .any(|t| t.prefix_len() != prefix && (t.contains(subnet) || subnet.contains(t)))
-    };
-    range.subnets(prefix).ok()?.find(|subnet| !overlaps(subnet))
+/// Returns the first `count` subnets of `range` that overlap nothing in `taken`, or all there are.
+fn free_subnets(range: IpNet, prefix: u8, taken: &BTreeSet<IpNet>, count: usize) -> Vec<IpNet> {
+    let overlap = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
+    let is_odd = |t: &&IpNet| t.prefix_len() != prefix && overlap(t, &range);
+    let odd_sized = Vec::from_iter(taken.iter().filter(is_odd));
+
+    let is_free =
+        |subnet: &IpNet| !taken.contains(subnet) && !odd_sized.iter().any(|t| overlap(t, subnet));
+    let subnets = range.subnets(prefix).into_iter().flatten();
+    subnets.filter(is_free).take(count).collect()
 }
 
 #[async_impl]
@@ -107,22 +108,19 @@ impl ControlLoop for NodeIpamController {
             waiting.iter().any(|n| n.metadata.uid.as_ref() == Some(uid))
         });
 
+        let mut free = vec![];
+        for (range, prefix) in &self.ranges {
+            free.push(free_subnets(*range, *prefix, &taken, waiting.len()).into_iter());
+        }
+
         let mut newest = nodes.iter().map(|n| version_of(*n)).max().unwrap_or(0);
         let mut is_complete = true;
         let mut assigned = 0;
         let mut unserved = BTreeSet::new();
         for node in waiting {
             let uid = node.metadata.uid.clone().unwrap_or_default();
-            let search = || {
-                let ranges = self.ranges.iter();
-                ranges
-                    .map(|(r, p)| first_free_subnet(*r, *p, &taken))
-                    .collect()
-            };
-            // Once the ranges are exhausted, do not search again for the remaining nodes.
-            let exhausted = !unserved.is_empty();
             let unconfirmed = lock(&self.unconfirmed).get(&uid).cloned();
-            let subnets = unconfirmed.or_else(|| if exhausted { None } else { search() });
+            let subnets = unconfirmed.or_else(|| free.iter_mut().map(Iterator::next).collect());
             let Some(subnets) = subnets else {
                 if !lock(&self.reported).contains(&uid) {
                     let name = node.metadata.name.as_deref().unwrap_or("");
@@ -148,7 +146,6 @@ impl ControlLoop for NodeIpamController {
                 Err(e) => return Err(e),
             }
             lock(&self.unconfirmed).remove(&uid);
-            taken.extend(subnets);
             assigned += 1;
         }
         self.pacing.record_work(cx, key, nodes.len(), assigned);
@@ -179,13 +176,13 @@ mod tests {
         ]
         .into();
         assert_eq!(
-            first_free_subnet(net("10.42.0.0/16"), 24, &taken),
-            Some(net("10.42.2.0/24"))
+            free_subnets(net("10.42.0.0/16"), 24, &taken, 2),
+            [net("10.42.2.0/24"), net("10.42.4.0/24")]
         );
-        assert_eq!(first_free_subnet(net("10.42.0.0/23"), 24, &taken), None);
+        assert!(free_subnets(net("10.42.0.0/23"), 24, &taken, 1).is_empty());
         assert_eq!(
-            first_free_subnet(net("fd00::/48"), 64, &taken),
-            Some(net("fd00::/64"))
+            free_subnets(net("fd00::/48"), 64, &taken, 1),
+            [net("fd00::/64")]
         );
     }
 }
