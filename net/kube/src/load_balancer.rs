@@ -21,7 +21,14 @@ use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Parts, Recorder, key
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,11 +152,23 @@ impl ControlLoop for LoadBalancers {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
-        self.cluster.watch(sources, |service| {
+        // A plan reads all Services, so nodes cause none in a cluster without a load balancer.
+        let balancers = Arc::new(AtomicUsize::new(0));
+        let count = balancers.clone();
+        let services = self.cluster.services.subscribe();
+        let services = services.inspect(move |delta| count_balancers(&count, delta));
+        sources.deltas(services.boxed(), |service: &Service| {
+            Vec::from_iter(cluster::is_load_balancer(service).then_some(()))
+        });
+
+        let is_relevant = |service: &Service| {
             cluster::is_load_balancer(service)
                 || status::condition(service).is_some()
                 || cluster::node_ports(service).next().is_some()
-        });
+        };
+        self.cluster
+            .watch(sources, is_relevant, move || balancers.load(Relaxed) > 0);
+
         let (needs_pods, informers) = (self.needs_pods.clone(), self.informers.clone());
         let pods = async move {
             needs_pods.cancelled().await;
@@ -180,6 +199,21 @@ impl ControlLoop for LoadBalancers {
 
     fn on_error(&self, (): &(), _: &Error) -> Retry {
         Retry::After(RETRY_INTERVAL)
+    }
+}
+
+/// Applies a change of a Service to the `count` of those of type `LoadBalancer`.
+fn count_balancers(count: &AtomicUsize, delta: &Delta<Service>) {
+    let (old, new) = match delta {
+        Delta::Upsert { old, new } => (old.as_deref(), Some(&**new)),
+        Delta::Delete(old) => (Some(&**old), None),
+        _ => return,
+    };
+    if new.is_some_and(cluster::is_load_balancer) {
+        count.fetch_add(1, Relaxed);
+    }
+    if old.is_some_and(cluster::is_load_balancer) {
+        count.fetch_sub(1, Relaxed);
     }
 }
 

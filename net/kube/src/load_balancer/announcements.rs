@@ -111,7 +111,7 @@ impl ControlLoop for Announcements {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
-        self.cluster.watch(sources, is_pooled);
+        self.cluster.watch(sources, is_pooled, || true);
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {

@@ -36,8 +36,13 @@ impl Cluster {
     }
 
     /// Wakes a loop for `relevant` Services, for the endpoints that matter, and for changes of a
-    /// [`Host`].
-    pub(super) fn watch(&self, sources: &mut Sources<()>, relevant: fn(&Service) -> bool) {
+    /// [`Host`] while it `needs_hosts`.
+    pub(super) fn watch(
+        &self,
+        sources: &mut Sources<()>,
+        relevant: fn(&Service) -> bool,
+        needs_hosts: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
         let wake = |wanted: bool| Vec::from_iter(wanted.then_some(()));
         sources.watch(&*self.services, move |service| wake(relevant(service)));
         let services = self.services.clone();
@@ -56,7 +61,7 @@ impl Cluster {
                 _ => true,
             })
         });
-        sources.deltas(nodes.boxed(), |_| vec![()]);
+        sources.deltas(nodes.boxed(), move |_| wake(needs_hosts()));
     }
 
     /// Returns all nodes, ordered by name.
