@@ -129,10 +129,33 @@ impl ControlLoop for DeploymentController {
         };
         let old_pods = rollout::Limits::of(&d).recreate && sets.iter().filter(is_old).any(has_pods);
         let at = now(&cx.env);
+        let is_new = sets.is_empty() && self.is_new(key, &d);
+        let is_rollout = sets.iter().filter(is_old).any(|set| size(set) > 0);
         let plan = plan::plan(&d, sets, old_pods, owner, at);
+
+        let scales = plan.create.is_some() || !plan.change.is_empty();
+        // A stale Deployment must not change its sets, or replace one that was deleted with it.
+        if !is_new && (scales || !plan.remove.is_empty()) {
+            self.writer.confirm(&*d).await?;
+        }
+        if scales {
+            // The steps of a rollout wait their turn, which makes them larger and fewer.
+            self.pacing.set_settling(key, !is_rollout);
+        }
+
         let deferred = self.apply(cx, key, &d, &plan, at).await?;
+        let available = plan.status.available_replicas.unwrap_or(0);
+        let desired = spec.and_then(|s| s.replicas).unwrap_or(1);
+        if !scales && deferred.is_none() && available == desired {
+            self.pacing.set_settling(key, false);
+        }
+
         let deadline = plan.requeue_at.and_then(|t| until(t, at));
         Ok(requeue([deadline, deferred]))
+    }
+
+    fn priority(&self, key: &ObjectKey) -> i32 {
+        self.pacing.priority(key)
     }
 }
 
@@ -146,6 +169,14 @@ fn controller<P: Kind>(child: &impl Kind, parents: &Objects<P>) -> Option<Arc<P>
 }
 
 impl DeploymentController {
+    /// Returns whether `d` is unchanged since its creation, and has got no ReplicaSet or status.
+    fn is_new(&self, key: &ObjectKey, d: &Deployment) -> bool {
+        let observed = d.status.as_ref().and_then(|s| s.observed_generation);
+        d.metadata.generation == Some(1)
+            && observed.unwrap_or(0) == 0
+            && self.expectations.0.last(key).0 == 0
+    }
+
     /// Applies a plan. Returns the time for which the write of its status has to wait, if any.
     async fn apply(
         &self,
@@ -155,9 +186,6 @@ impl DeploymentController {
         plan: &Plan,
         at: jiff::Timestamp,
     ) -> Result<Option<Duration>> {
-        if plan.create.is_some() || !plan.change.is_empty() || !plan.remove.is_empty() {
-            self.writer.confirm(d).await?;
-        }
         if let Some(set) = &plan.create {
             match self
                 .writer

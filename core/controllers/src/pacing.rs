@@ -31,6 +31,9 @@ const QUIET_LOAD: Duration = Duration::from_secs(10);
 /// The longest time for which a busy controller holds back a write.
 pub(crate) const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
 
+/// The queue priority of a key that is settling. It passes the backlog of the largest cluster.
+const SETTLING_PRIORITY: i32 = 500;
+
 /// The recent work of one controller, by queue key.
 ///
 /// The retry of a failed reconcile is never delayed, because a requeue would reset its backoff.
@@ -51,6 +54,8 @@ struct Record {
     written_at: Option<MonotonicTime>,
     /// The time at which the next write was first held back because of the load.
     held_since: Option<MonotonicTime>,
+    /// Whether the controller has scaled the object, and its status has yet to report the result.
+    is_settling: bool,
 }
 
 impl<K> Default for Pacing<K> {
@@ -129,8 +134,41 @@ impl<K: Ord + Clone> Pacing<K> {
         *unloaded_at = latest.min(now.max(*unloaded_at) + LOAD_PER_WRITE);
     }
 
+    /// Records whether the status of `key` has yet to report the result of a scaling.
+    pub(crate) fn set_settling(&self, key: &K, is_settling: bool) {
+        let mut records = lock(&self.records);
+        if is_settling {
+            records.entry(key.clone()).or_default().is_settling = true;
+        } else if let Some(record) = records.get_mut(key) {
+            record.is_settling = false;
+        }
+    }
+
+    /// Returns the queue priority of `key`. Work that has begun is finished first, or each status
+    /// would wait for the whole backlog of objects that have yet to get their pods.
+    pub(crate) fn priority(&self, key: &K) -> i32 {
+        let is_settling = lock(&self.records).get(key).is_some_and(|r| r.is_settling);
+        if is_settling { SETTLING_PRIORITY } else { 0 }
+    }
+
     /// Drops the record of a key whose object was deleted.
     pub(crate) fn forget(&self, key: &K) {
         lock(&self.records).remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_has_priority_only_while_it_settles() {
+        let pacing = Pacing::<u32>::default();
+        pacing.set_settling(&1, true);
+        pacing.set_settling(&2, false);
+        assert!(pacing.priority(&1) > pacing.priority(&2));
+
+        pacing.set_settling(&1, false);
+        assert_eq!(pacing.priority(&1), pacing.priority(&2));
     }
 }

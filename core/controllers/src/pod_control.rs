@@ -417,6 +417,11 @@ impl PodControl {
         first_error
     }
 
+    /// Returns whether this controller has written a pod of the parent, or may have.
+    pub(crate) fn has_written(&self, key: &ObjectKey) -> bool {
+        self.expectations.last(key) != (0, false)
+    }
+
     /// Records that a pod of the parent was written at `version`, so that the next reconcile sees
     /// it.
     pub(crate) fn record_write(&self, key: &ObjectKey, version: u64) {

@@ -119,6 +119,20 @@ impl<K: Replicated> ReplicaSetController<K> {
         sets
     }
 
+    /// Returns whether another set of the same controller wants pods.
+    fn is_in_rollout(&self, set: &K) -> bool {
+        let is_other = |other: &Arc<K>| other.meta().uid != set.meta().uid && other.replicas() > 0;
+        self.siblings(set).iter().any(is_other)
+    }
+
+    /// Returns whether `set` is unchanged since its creation, and has never had a pod.
+    fn is_new(&self, key: &ObjectKey, set: &K) -> bool {
+        set.meta().generation == Some(1)
+            && set.progress().observed_generation.unwrap_or(0) == 0
+            && !self.pods.has_written(key)
+            && controller_ref::dependents(self.pods.cache(), set).is_empty()
+    }
+
     /// Creates or deletes pods until `active` are as many as the set wants, up to a limit.
     async fn scale(&self, cx: &Ctx, parent: &Parent<'_, K>, active: &[Arc<Pod>]) -> Result<()> {
         let Parent { key, object, .. } = parent;
@@ -197,8 +211,7 @@ impl<K: Replicated> ReplicaSetController<K> {
                 .filter(|_| !is_urgent)
         };
 
-        let is_other = |other: &Arc<K>| other.meta().uid != set.meta().uid && other.replicas() > 0;
-        if new.available != old.available && self.siblings(set).iter().any(is_other) {
+        if new.available != old.available && self.is_in_rollout(set) {
             // A rollout that counted on a lost pod would take too many others down.
             return paced(ROLLOUT_STATUS_INTERVAL).filter(|_| new.available > old.available);
         }
@@ -259,8 +272,15 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
         let mut result = Ok(());
         if set.meta().deletion_timestamp.is_none() && found != want && postponed.is_none() {
             self.pods.catch_up(&parent).await?;
-            self.writer.confirm(&*set).await?;
             active = self.pods.claim(&parent, is_active).await?;
+            // A stale set must not delete pods, or replace those that were deleted on purpose.
+            if !active.is_empty() || !self.is_new(key, &set) {
+                self.writer.confirm(&*set).await?;
+                active = self.pods.claim(&parent, is_active).await?;
+            }
+
+            // The steps of a rollout wait their turn, which makes them larger and fewer.
+            self.pacing.set_settling(key, !self.is_in_rollout(&set));
             result = self.scale(cx, &parent, &active).await;
 
             self.pods.wait_for_own_writes(&parent).await?;
@@ -283,10 +303,17 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
             at: api_time(at),
         });
         let deferred = self.report(cx, &parent, &counts, failure.as_ref()).await?;
+        if result.is_err() || (deferred.is_none() && counts.available == set.replicas()) {
+            self.pacing.set_settling(key, false);
+        }
         result?;
 
         let next_available = counts.next.and_then(|t| until(t, at));
         Ok(requeue([next_available, deferred, postponed]))
+    }
+
+    fn priority(&self, key: &ObjectKey) -> i32 {
+        self.pacing.priority(key)
     }
 }
 

@@ -419,3 +419,33 @@ async fn claims_that_are_deleted_together_share_lists_and_a_used_one_stays() {
     let lists = reads(&cluster, PODS);
     assert!(lists <= 20, "{lists} lists");
 }
+
+#[tokio::test(start_paused = true)]
+async fn lease_renewals_of_healthy_nodes_cause_no_reconcile() {
+    let w = TestCluster::start(20).await;
+    w.env.sleep(Duration::from_secs(15)).await;
+    let reconciles = || w.reconciles.lock().unwrap()["node-lifecycle-controller"];
+
+    // There are 200 renewals. What remains is 20 ticks, and a timer for each grace period.
+    let before = reconciles();
+    w.env.sleep(Duration::from_secs(100)).await;
+    let count = reconciles() - before;
+    assert!(count <= 120, "{count} reconciles");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_deployment_gets_its_pods_without_a_read_of_it_or_its_set() {
+    let cluster = start(&["deployment", "replicaset"]).await;
+    forget_requests(&cluster);
+    let deployment = workload("web", json!({ "replicas": 3 }));
+    cluster
+        .create(&format!("{APPS}/deployments"), deployment)
+        .await;
+    cluster.sleep(2).await;
+
+    assert_eq!(cluster.items(PODS).await.len(), 3);
+    cluster.faults(|faults| {
+        faults.reads.retain(|path| path.starts_with(APPS));
+        assert_eq!(faults.reads, [""; 0]);
+    });
+}
