@@ -4,6 +4,7 @@ use crate::{
     Result, ServiceDataplane, ServiceDelta, ServiceState, sync::lock,
 };
 use async_trait::async_trait;
+use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -15,7 +16,8 @@ use std::{
 #[derive(Debug)]
 pub struct Simulated {
     ipam: Arc<dyn Ipam>,
-    attached: Mutex<BTreeMap<AttachKey, Attachment>>,
+    /// The addresses of each interface.
+    attached: Mutex<BTreeMap<AttachKey, Vec<IpNet>>>,
 }
 
 impl Simulated {
@@ -51,12 +53,12 @@ impl NetworkPlugin for Simulated {
         let attachment = Attachment::new(request.key.clone(), lease.addresses)
             .with_gateways(lease.gateways)
             .with_routes(lease.routes);
-        lock(&self.attached).insert(request.key.clone(), attachment.clone());
+        lock(&self.attached).insert(request.key.clone(), attachment.addresses.clone());
         Ok(attachment)
     }
 
     async fn check(&self, attachment: &Attachment) -> Result<()> {
-        if lock(&self.attached).get(&attachment.key) == Some(attachment) {
+        if lock(&self.attached).get(&attachment.key) == Some(&attachment.addresses) {
             return Ok(());
         }
         let kind = ErrorKind::NotAttached("no such interface".into());

@@ -109,7 +109,11 @@ impl MemoryDisk {
         files: impl IntoIterator<Item = (PathBuf, Vec<u8>)>,
     ) {
         let path = path.as_ref();
-        let file = |(name, data)| (path.join(name), Some(File { start: 0, data }));
+        let file = |(name, data)| {
+            let mut path = path.join(name);
+            path.shrink_to_fit(); // joining doubles the capacity
+            (path, Some(File { start: 0, data }))
+        };
         let files: Vec<_> = files.into_iter().map(file).collect();
         let mut entries = lock(&self.entries);
         remove(&mut entries, path);

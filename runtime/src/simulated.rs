@@ -1,5 +1,6 @@
 //! An in-memory runtime for simulations and tests.
 
+mod configs;
 mod environment;
 mod exec;
 mod images;
@@ -15,8 +16,10 @@ pub use program::Program;
 
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, Exit, Feature,
-    HintBroadcaster, MemoryDisk, NetworkOwner, PodStatus, Resources, SandboxId, State, sync::lock,
+    HintBroadcaster, MemoryDisk, Mount, NetworkOwner, PodStatus, Resources, SandboxId, State,
+    sync::lock,
 };
+use configs::SharedConfig;
 use environment::Environment;
 use images::Images;
 use luthier_env::{Cancel, Env, MonotonicTime, WallTime};
@@ -82,13 +85,39 @@ struct Pods {
     next: u64,
     /// A counter of all changes. A pod's generation is its value at that pod's last change.
     changes: u64,
+    /// The statuses, without the labels and annotations of their sandboxes.
     pods: BTreeMap<String, PodStatus>,
-    sandboxes: BTreeMap<SandboxId, String>,
-    sandbox_resources: BTreeMap<SandboxId, Resources>,
+    /// Large values are boxed, because half of the room in a map's nodes is empty.
+    sandboxes: BTreeMap<SandboxId, Box<SimulatedSandbox>>,
     parent_resources: BTreeMap<String, Resources>,
-    /// The sandboxes of a runtime with a shell.
-    places: BTreeMap<SandboxId, Place>,
-    containers: BTreeMap<ContainerId, SimulatedContainer>,
+    containers: BTreeMap<ContainerId, Box<SimulatedContainer>>,
+}
+
+#[derive(Debug)]
+struct SimulatedSandbox {
+    pod: String,
+    resources: Resources,
+    /// These are lists, because the smallest map has room for eleven entries.
+    labels: Vec<(String, String)>,
+    annotations: Vec<(String, String)>,
+    /// The settings for its containers, in a runtime with a shell.
+    place: Option<Place>,
+}
+
+impl Pods {
+    /// Returns the complete status of one of `pods`.
+    fn view(&self, pod: &PodStatus) -> PodStatus {
+        let mut view = pod.clone();
+        for status in &mut view.sandboxes {
+            if let Some(sandbox) = self.sandboxes.get(&status.id) {
+                status.labels.extend(sandbox.labels.iter().cloned());
+                status
+                    .annotations
+                    .extend(sandbox.annotations.iter().cloned());
+            }
+        }
+        view
+    }
 }
 
 #[derive(Debug)]
@@ -99,8 +128,10 @@ struct SimulatedContainer {
     /// The time of the last change of program, and the CPU nanoseconds used until then.
     cpu_checkpoint: Option<(MonotonicTime, u64)>,
     stop_requested: Option<MonotonicTime>,
-    /// The configuration without its variables, which are in `environment`.
-    config: Arc<ContainerConfig>,
+    /// The configuration without the next three fields.
+    config: Arc<SharedConfig>,
+    pod_name: String,
+    mounts: Arc<[Mount]>,
     environment: Environment,
     /// The files and streams, in a runtime with a shell.
     process: Option<Arc<Process>>,
@@ -112,6 +143,15 @@ struct SimulatedContainer {
     ended: Cancel,
     /// Cancelled then too, and when the program is replaced.
     script: Cancel,
+}
+
+impl SimulatedContainer {
+    fn complete_config(&self) -> ContainerConfig {
+        ContainerConfig::clone(&self.config)
+            .with_pod_name(&self.pod_name)
+            .with_mounts(self.mounts.to_vec())
+            .with_env(Vec::from_iter(self.environment.variables().cloned()))
+    }
 }
 
 impl Drop for SimulatedContainer {

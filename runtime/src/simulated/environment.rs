@@ -1,6 +1,7 @@
 //! The environment variables of simulated containers, which are stored once where they are equal.
 
-use crate::{ContainerConfig, sync::lock};
+use super::configs::ConfigPool;
+use crate::sync::lock;
 use luthier_env::Rng;
 use std::{
     collections::BTreeSet,
@@ -19,9 +20,13 @@ type Run = Arc<[Variable]>;
 /// [share](super::Simulated::with_environment_pool).
 ///
 /// Kubernetes gives a container seven variables or more for each Service in its namespace, which is
-/// most of a simulated container's memory unless equal ones are shared.
+/// most of a simulated container's memory unless equal ones are shared. The pool also holds the
+/// rest of the configuration once for the replicas of a workload.
 #[derive(Clone, Default)]
-pub struct EnvironmentPool(Arc<Mutex<BTreeSet<Run>>>);
+pub struct EnvironmentPool {
+    runs: Arc<Mutex<BTreeSet<Run>>>,
+    pub(super) configs: ConfigPool,
+}
 
 /// The variables of one container.
 #[derive(Clone, Debug)]
@@ -43,7 +48,7 @@ impl EnvironmentPool {
     pub(super) fn store(&self, variables: &[Variable]) -> Environment {
         // A name decides where a run ends, so one more or another variable changes only its run.
         let ends_run = |(name, _): &Variable| Rng::new(0).fork(name).below(RUN_VARIABLES) == 0;
-        let mut known = lock(&self.0);
+        let mut known = lock(&self.runs);
         let runs = variables.split_inclusive(ends_run).map(|run| {
             known.get(run).cloned().unwrap_or_else(|| {
                 let run = Run::from(run);
@@ -51,9 +56,11 @@ impl EnvironmentPool {
                 run
             })
         });
+        let mut runs: Vec<_> = runs.collect();
+        runs.shrink_to_fit();
 
         Environment(Arc::new(Stored {
-            runs: runs.collect(),
+            runs,
             pool: self.clone(),
         }))
     }
@@ -61,7 +68,7 @@ impl EnvironmentPool {
 
 impl Drop for Stored {
     fn drop(&mut self) {
-        let mut known = lock(&self.pool.0);
+        let mut known = lock(&self.pool.runs);
         for run in self.runs.drain(..) {
             // The pool has the other reference.
             if Arc::strong_count(&run) == 2 {
@@ -77,49 +84,6 @@ impl Environment {
     }
 }
 
-/// Copies a configuration without its variables, which are most of it.
-pub(super) fn without_variables(config: &ContainerConfig) -> ContainerConfig {
-    ContainerConfig {
-        name: config.name.clone(),
-        image: config.image.clone(),
-        image_id: config.image_id.clone(),
-        attempt: config.attempt,
-        command: config.command.clone(),
-        args: config.args.clone(),
-        env: Vec::new(),
-        working_dir: config.working_dir.clone(),
-        mounts: config.mounts.clone(),
-        devices: config.devices.clone(),
-        stdin: config.stdin,
-        stdin_once: config.stdin_once,
-        tty: config.tty,
-        user: config.user.clone(),
-        add_capabilities: config.add_capabilities.clone(),
-        drop_capabilities: config.drop_capabilities.clone(),
-        privileged: config.privileged,
-        read_only_root: config.read_only_root,
-        no_new_privileges: config.no_new_privileges,
-        seccomp: config.seccomp.clone(),
-        app_armor: config.app_armor.clone(),
-        se_linux: config.se_linux.clone(),
-        unmasked_proc: config.unmasked_proc,
-        strict_groups: config.strict_groups,
-        pid_target: config.pid_target.clone(),
-        resources: config.resources.clone(),
-        log_path: config.log_path.clone(),
-        stop_signal: config.stop_signal.clone(),
-        labels: config.labels.clone(),
-        annotations: config.annotations.clone(),
-        pod_name: config.pod_name.clone(),
-        pod_namespace: config.pod_namespace.clone(),
-        pod_labels: config.pod_labels.clone(),
-        pod_annotations: config.pod_annotations.clone(),
-        runs_to_completion: config.runs_to_completion,
-        hook_commands: config.hook_commands.clone(),
-        extensions: config.extensions.clone(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,7 +96,7 @@ mod tests {
     }
 
     fn stored_variables(pool: &EnvironmentPool) -> usize {
-        lock(&pool.0).iter().map(|run| run.len()).sum()
+        lock(&pool.runs).iter().map(|run| run.len()).sum()
     }
 
     #[test]

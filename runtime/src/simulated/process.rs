@@ -2,12 +2,13 @@
 
 use super::{
     Program,
+    configs::SharedConfig,
     environment::Environment,
     shell::{Files, Gap, Purpose, Shell, Sink, Stdin, is_shell, program_name},
 };
 use crate::{
-    Command, ContainerConfig, ContainerId, MemoryDisk, Output, SandboxConfig, Session, sync::lock,
-    timestamp::format_timestamp,
+    Command, ContainerConfig, ContainerId, MemoryDisk, Mount, Output, SandboxConfig, Session,
+    sync::lock, timestamp::format_timestamp,
 };
 use luthier_env::Env;
 use std::{
@@ -45,7 +46,7 @@ impl Place {
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) env: Env,
-    pub(super) config: Arc<ContainerConfig>,
+    pub(super) config: Arc<SharedConfig>,
     pub(super) environment: Environment,
     pub(super) hostname: String,
     pub(super) files: Files,
@@ -64,7 +65,8 @@ impl Process {
         disk: &MemoryDisk,
         place: &Place,
         id: &ContainerId,
-        config: &Arc<ContainerConfig>,
+        config: &Arc<SharedConfig>,
+        mounts: &Arc<[Mount]>,
         environment: &Environment,
     ) -> Arc<Self> {
         let has_input = config.stdin || config.tty;
@@ -77,7 +79,7 @@ impl Process {
             config: config.clone(),
             environment: environment.clone(),
             hostname: place.hostname.clone(),
-            files: Files::new(disk.clone(), id, config.mounts.clone()),
+            files: Files::new(disk.clone(), id, mounts.clone()),
             input,
             stdin: Mutex::new(stdin),
             attached: Mutex::default(),

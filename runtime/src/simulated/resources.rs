@@ -25,7 +25,7 @@ impl Simulated {
 
     /// Returns a sandbox's limits after all updates.
     pub fn sandbox_resources(&self, id: &SandboxId) -> Option<Resources> {
-        self.inner.lock().sandbox_resources.get(id).cloned()
+        Some(self.inner.lock().sandboxes.get(id)?.resources.clone())
     }
 
     /// Returns the limits that [`update_parent`](crate::ContainerRuntime::update_parent) has set.

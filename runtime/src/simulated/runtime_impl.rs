@@ -1,9 +1,7 @@
 //! The [`ContainerRuntime`] implementation of [`Simulated`].
 
 use super::{
-    Inner, Simulated, SimulatedContainer,
-    environment::without_variables,
-    exited, killed, latency, not_found,
+    Inner, Simulated, SimulatedContainer, SimulatedSandbox, exited, killed, latency, not_found,
     process::{Place, Process},
 };
 use crate::{
@@ -16,7 +14,7 @@ use crate::{
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use luthier_env::Cancel;
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 #[async_trait]
 impl ContainerRuntime for Simulated {
@@ -55,19 +53,19 @@ impl ContainerRuntime for Simulated {
             SandboxStatus::new(id.clone(), config.attempt, network.clone(), self.env.wall());
         view.namespace.clone_from(&config.namespace);
         view.name.clone_from(&config.name);
-        view.labels.clone_from(&config.labels);
-        view.annotations.clone_from(&config.annotations);
         pod.sandboxes.reserve_exact(1); // most pods have one
         pod.sandboxes.push(view);
         pod.sandboxes.sort_by_key(|s| s.attempt);
         pods.changes += 1;
         pod.generation = pods.changes;
-        pods.sandboxes.insert(id.clone(), config.pod_uid.clone());
-        pods.sandbox_resources
-            .insert(id.clone(), config.resources.clone());
-        if self.disk.is_some() {
-            pods.places.insert(id.clone(), Place::of(config));
-        }
+        let sandbox = SimulatedSandbox {
+            pod: config.pod_uid.clone(),
+            resources: config.resources.clone(),
+            labels: to_list(&config.labels),
+            annotations: to_list(&config.annotations),
+            place: self.disk.is_some().then(|| Place::of(config)),
+        };
+        pods.sandboxes.insert(id.clone(), Box::new(sandbox));
         drop(guard);
         self.inner.hints.changed(&config.pod_uid);
         Ok(Sandbox { id, network })
@@ -77,7 +75,7 @@ impl ContainerRuntime for Simulated {
         let (uid, inside) = {
             let mut guard = self.inner.lock();
             let pods = &mut *guard;
-            let Some(uid) = pods.sandboxes.get(id).cloned() else {
+            let Some(uid) = pods.sandboxes.get(id).map(|s| s.pod.clone()) else {
                 return Ok(());
             };
             let Some(pod) = pods.pods.get_mut(&uid) else {
@@ -108,11 +106,9 @@ impl ContainerRuntime for Simulated {
         let uid = {
             let mut guard = self.inner.lock();
             let pods = &mut *guard;
-            let Some(uid) = pods.sandboxes.remove(id) else {
+            let Some(uid) = pods.sandboxes.remove(id).map(|s| s.pod) else {
                 return Ok(());
             };
-            pods.places.remove(id);
-            pods.sandbox_resources.remove(id);
             if let Some(pod) = pods.pods.get_mut(&uid) {
                 pod.sandboxes.retain(|s| s.id != *id);
                 pod.containers.retain(|c| {
@@ -142,11 +138,11 @@ impl ContainerRuntime for Simulated {
         checked.map_err(|kind| Error::new(kind, "create", &config.name))?;
         let mut guard = self.inner.lock();
         let pods = &mut *guard;
-        let uid = pods
+        let around = pods
             .sandboxes
             .get(sandbox)
-            .ok_or_else(|| not_found("create", &sandbox.0))?
-            .clone();
+            .ok_or_else(|| not_found("create", &sandbox.0))?;
+        let uid = around.pod.clone();
         let pod = pods
             .pods
             .get_mut(&uid)
@@ -199,11 +195,14 @@ impl ContainerRuntime for Simulated {
 
         let program = (self.programs)(&config);
         let environment = self.environments.store(&config.env);
-        let config = Arc::new(without_variables(&config));
+        let pod_name = config.pod_name.clone();
+        let mounts = Arc::from(config.mounts.as_slice());
+        let config = self.environments.configs.store(&config);
         let ended = Cancel::new();
-        let process = self.disk.as_ref().zip(pods.places.get(sandbox));
-        let process = process
-            .map(|(disk, place)| Process::new(&self.env, disk, place, &id, &config, &environment));
+        let process = self.disk.as_ref().zip(around.place.as_ref());
+        let process = process.map(|(disk, place)| {
+            Process::new(&self.env, disk, place, &id, &config, &mounts, &environment)
+        });
         let running = SimulatedContainer {
             pod: uid.clone(),
             program,
@@ -211,6 +210,8 @@ impl ContainerRuntime for Simulated {
             cpu_checkpoint: None,
             stop_requested: None,
             config,
+            pod_name,
+            mounts,
             environment,
             process,
             command_exit: None,
@@ -218,7 +219,7 @@ impl ContainerRuntime for Simulated {
             script: ended.child(),
             ended,
         };
-        pods.containers.insert(id.clone(), running);
+        pods.containers.insert(id.clone(), Box::new(running));
         drop(guard);
         self.inner.hints.changed(&uid);
         Ok(id)
@@ -322,16 +323,16 @@ impl ContainerRuntime for Simulated {
         let mut pods = self.inner.lock();
         let container = pods.containers.get_mut(id);
         let container = container.ok_or_else(|| not_found("update", &id.0))?;
-        Arc::make_mut(&mut container.config)
-            .resources
-            .merge(resources);
+        let mut config = ContainerConfig::clone(&container.config);
+        config.resources.merge(resources);
+        container.config = self.environments.configs.store(&config);
         Ok(())
     }
 
     async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
         self.check_limits("update", &id.0, resources)?;
         let mut pods = self.inner.lock();
-        let current = pods.sandbox_resources.get_mut(id);
+        let current = pods.sandboxes.get_mut(id).map(|s| &mut s.resources);
         current
             .ok_or_else(|| not_found("update", &id.0))?
             .merge(resources);
@@ -348,7 +349,7 @@ impl ContainerRuntime for Simulated {
 
     async fn view(&self, pod_uid: &str) -> Result<PodStatus> {
         let pods = self.inner.lock();
-        let known = pods.pods.get(pod_uid).cloned();
+        let known = pods.pods.get(pod_uid).map(|pod| pods.view(pod));
         Ok(known.unwrap_or_else(|| {
             let mut empty = PodStatus::new(pod_uid);
             empty.generation = pods.changes;
@@ -357,7 +358,8 @@ impl ContainerRuntime for Simulated {
     }
 
     async fn views(&self) -> Result<Vec<PodStatus>> {
-        Ok(self.inner.lock().pods.values().cloned().collect())
+        let pods = self.inner.lock();
+        Ok(pods.pods.values().map(|pod| pods.view(pod)).collect())
     }
 
     fn hints(&self) -> BoxStream<'static, Hint> {
@@ -456,7 +458,10 @@ impl Simulated {
     fn forward(&self, sandbox: &SandboxId, port: u16) -> Result<Session> {
         let inside: Vec<_> = {
             let pods = self.inner.lock();
-            let pod = pods.sandboxes.get(sandbox).and_then(|u| pods.pods.get(u));
+            let pod = pods
+                .sandboxes
+                .get(sandbox)
+                .and_then(|s| pods.pods.get(&s.pod));
             let pod = pod.ok_or_else(|| not_found("forward to", &sandbox.0))?;
             let inside = pod.containers.iter().filter(|c| c.sandbox == *sandbox);
             inside.map(|c| c.id.clone()).collect()
@@ -480,6 +485,12 @@ impl Simulated {
             .detach();
         Ok(session)
     }
+}
+
+fn to_list(map: &BTreeMap<String, String>) -> Vec<(String, String)> {
+    let mut list = Vec::with_capacity(map.len());
+    list.extend(map.iter().map(|(key, value)| (key.clone(), value.clone())));
+    list
 }
 
 impl Inner {

@@ -2,7 +2,6 @@
 
 use super::{Simulated, SimulatedContainer, exited, out_of_memory};
 use crate::{ContainerId, Exit};
-use std::sync::Arc;
 
 impl Simulated {
     /// Calls the function of [`with_programs`](Self::with_programs) again for each container that
@@ -14,12 +13,16 @@ impl Simulated {
             let pods = self.inner.lock();
             let live = pods.containers.iter();
             let live = live.filter(|(_, c)| !c.ended.is_cancelled());
-            live.map(|(id, c)| (id.clone(), c.config.clone(), c.environment.clone()))
-                .collect()
+            live.map(|(id, _)| id.clone()).collect()
         };
-        for (id, config, environment) in live {
-            let mut config = Arc::unwrap_or_clone(config);
-            config.env = environment.variables().cloned().collect();
+        for id in live {
+            let config = self
+                .inner
+                .lock()
+                .containers
+                .get(&id)
+                .map(|c| c.complete_config());
+            let Some(config) = config else { continue };
             let program = (self.programs)(&config);
             match self.inner.lock().containers.get_mut(&id) {
                 Some(c) if c.program != program => c.set_program(program, self.env.now()),
@@ -105,7 +108,14 @@ impl Simulated {
     /// Starts the command of a container that has a shell.
     pub(super) fn run_command(&self, id: &ContainerId) {
         let of = |c: &SimulatedContainer| Some((c.process.clone()?, c.ended.clone()));
-        let Some((process, ended)) = self.inner.lock().containers.get(id).and_then(of) else {
+        let Some((process, ended)) = self
+            .inner
+            .lock()
+            .containers
+            .get(id)
+            .map(Box::as_ref)
+            .and_then(of)
+        else {
             return;
         };
         if process.is_opaque() && process.input.is_none() && !process.config.runs_to_completion {
@@ -132,7 +142,14 @@ impl Simulated {
             let scripted = c.program.exit.is_some() || c.program.no_exit;
             c.command_exit.filter(|_| !scripted)
         };
-        let Some(code) = self.inner.lock().containers.get(id).and_then(due) else {
+        let Some(code) = self
+            .inner
+            .lock()
+            .containers
+            .get(id)
+            .map(Box::as_ref)
+            .and_then(due)
+        else {
             return;
         };
         let exit = |started, now| Exit::new(code, Some(started), now);

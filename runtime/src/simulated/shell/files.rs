@@ -4,7 +4,7 @@ use super::{Flow, Gap, Leave, Purpose, Shell, Sink};
 use crate::{ContainerId, MemoryDisk, Mount};
 use std::{
     path::{Component, Path, PathBuf},
-    sync::Once,
+    sync::{Arc, Once},
 };
 
 /// The directories that every image is taken to have.
@@ -16,14 +16,14 @@ pub(in crate::simulated) struct Files {
     /// The directory with the files that are in no mount.
     root: PathBuf,
     root_created: Once,
-    mounts: Vec<Mount>,
+    mounts: Arc<[Mount]>,
 }
 
 impl Files {
     pub(in crate::simulated) fn new(
         disk: MemoryDisk,
         id: &ContainerId,
-        mounts: Vec<Mount>,
+        mounts: Arc<[Mount]>,
     ) -> Self {
         Self {
             disk,
