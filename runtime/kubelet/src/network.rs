@@ -143,7 +143,7 @@ pub(crate) async fn attach(
     let attachment = call(networking.env, "attach", plugin.attach(&request)).await?;
     let addresses = ips(networking.addresses, &attachment);
     if let Some(entry) = lock(&network.entries).get_mut(&sandbox.id) {
-        (entry.attachment, entry.intact) = (Some(attachment), true);
+        (entry.attachment, entry.intact) = (Some(Box::new(attachment)), true);
     }
     Ok(addresses)
 }
@@ -164,7 +164,7 @@ pub(crate) async fn detach(
         .and_then(|entry| entry.attachment.clone());
     let key = key(&sandbox.id);
     tracing::debug!(sandbox = %sandbox.id, reason = "it is no longer used", "detaching from the network");
-    let detach = plugin.detach(&key, Some(&target), attachment.as_ref());
+    let detach = plugin.detach(&key, Some(&target), attachment.as_deref());
     call(env, "detach", detach).await?;
     lock(&network.entries).remove(&sandbox.id);
     Ok(())

@@ -4,6 +4,7 @@
 //! record, and starts slow operations as child tasks of the key. The end of a child task triggers
 //! the next sync. So a slow pod blocks no other, and a restarted agent resumes where it was.
 //! Changes that a child task causes itself wait briefly for its end, and need no sync of their own.
+//! A worker with nothing to do [rests](crate::agent::worker_state::Rest), without its pod.
 //!
 //! | child task | purpose |
 //! |---|---|
@@ -93,7 +94,11 @@ impl ControlLoop for PodWorkers {
 
     fn sources(&self, s: &mut Sources<String>) {
         let here = match self.source {
-            Source::Api => self.pods.subscribe_index("node", &self.agent.node.name),
+            Source::Api => {
+                let pods = self.agent.pods.clone();
+                let deltas = self.pods.subscribe_index("node", &self.agent.node.name);
+                deltas.inspect(move |delta| pods.receive(delta)).boxed()
+            }
             Source::Static => self.pods.subscribe(),
         };
         let agent = self.agent.clone();
@@ -168,6 +173,9 @@ impl ControlLoop for PodWorkers {
         let name = entry.key.as_ref().map(tracing::field::display);
         let span = tracing::info_span!("pod_sync", pod = name, %uid);
         let current = entry.key.and_then(|key| pods.current(&key, uid));
+        if !lock(&pod_sync.state).try_wake(current.as_ref()) {
+            return Ok(Next::Done); // the delta of the change wakes the worker and starts a sync
+        }
         let next = match current {
             // This agent has no static pods.
             Some(pod) if is_mirror(&pod) => {

@@ -24,6 +24,17 @@ pub(crate) fn is_terminal(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
+/// Returns the images of a pod's containers and volumes, or none if it is terminal.
+pub(crate) fn needed_images(pod: &Pod) -> Vec<String> {
+    if is_terminal(pod) {
+        return Vec::new();
+    }
+    let containers = pod_containers(pod);
+    let of_containers = containers.iter().filter_map(|c| c.container.image.clone());
+    let of_volumes = volumes(pod).filter_map(|v| v.image.as_ref()?.reference.clone());
+    of_containers.chain(of_volumes).collect()
+}
+
 pub(crate) const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 
 /// The annotation of a mirror pod. Its value is the static pod's UID.

@@ -34,7 +34,7 @@ type ResizeRank = (Reverse<i32>, bool, MonotonicTime);
 #[derive(Debug, Default)]
 pub(crate) struct ResourceTracker {
     /// The entries, by pod UID.
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, Box<Entry>>,
     /// The sum of all entries. A node that has room for it needs no scan.
     total: Units,
     /// By controller UID, the count of its rejected pods and the time of the last.
@@ -48,9 +48,16 @@ struct Entry {
     key: ObjectKey,
     /// Creation time in seconds, then resourceVersion.
     order: (i64, u64),
-    requests: Units,
+    /// A list, because the smallest map has room for eleven entries.
+    requests: Box<[(String, i128)]>,
     ports: Vec<HostPort>,
     state: AdmissionState,
+}
+
+impl Entry {
+    fn requests(&self) -> impl Iterator<Item = (&String, &i128)> {
+        self.requests.iter().map(|(name, units)| (name, units))
+    }
 }
 
 /// The admission state of a tracked pod.
@@ -92,15 +99,15 @@ impl ResourceTracker {
         let entry = Entry {
             key: key_of(pod),
             order: (created.map_or(0, |t| t.0.as_second()), version_of(pod)),
-            requests: requests(pod),
+            requests: requests(pod).into_iter().collect(),
             ports: host_ports(pod).into_iter().collect(),
             state: match was_admitted(pod) {
                 true => AdmissionState::Terminating,
                 false => AdmissionState::Undecided,
             },
         };
-        add(&mut self.total, &entry.requests, 1);
-        self.entries.insert(uid.to_owned(), entry);
+        add(&mut self.total, entry.requests(), 1);
+        self.entries.insert(uid.to_owned(), Box::new(entry));
     }
 
     pub(crate) fn set_state(&mut self, uid: &str, state: AdmissionState) {
@@ -111,16 +118,16 @@ impl ResourceTracker {
 
     pub(crate) fn set_requests(&mut self, uid: &str, requests: Units) {
         if let Some(entry) = self.entries.get_mut(uid) {
-            add(&mut self.total, &entry.requests, -1);
+            add(&mut self.total, entry.requests(), -1);
             add(&mut self.total, &requests, 1);
-            entry.requests = requests;
+            entry.requests = requests.into_iter().collect();
         }
     }
 
     pub(crate) fn release(&mut self, uid: &str) {
         self.withdraw_resize(uid);
         if let Some(entry) = self.entries.remove(uid) {
-            add(&mut self.total, &entry.requests, -1);
+            add(&mut self.total, entry.requests(), -1);
         }
     }
 
@@ -134,13 +141,14 @@ impl ResourceTracker {
     ) -> Fit {
         self.observe(pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        self.set_requests(uid, requests(pod));
+        let wanted = requests(pod);
+        self.set_requests(uid, wanted.clone());
         let Some(own) = self.entries.get(uid) else {
             return Fit::Later;
         };
         let mut others = self.total.clone();
-        add(&mut others, &own.requests, -1);
-        if !own.ports.is_empty() || shortage(&own.requests, &others, allocatable).is_some() {
+        add(&mut others, &wanted, -1);
+        if !own.ports.is_empty() || shortage(&wanted, &others, allocatable).is_some() {
             let (mut staying, mut all) = (Units::new(), Units::new());
             let mut port_frees_later = false;
             let mut holders = BTreeSet::new();
@@ -159,12 +167,12 @@ impl ResourceTracker {
                     Some(port) if stays => return Fit::No(port_in_use(port)),
                     taken => port_frees_later |= taken.is_some(),
                 }
-                add(&mut all, &other.requests, 1);
-                add(&mut staying, &other.requests, i128::from(stays));
+                add(&mut all, other.requests(), 1);
+                add(&mut staying, other.requests(), i128::from(stays));
                 holders.extend(stays.then(|| other_uid.clone()));
             }
-            if let Some(rejection) = shortage(&own.requests, &staying, allocatable) {
-                let missing = own.requests.iter().filter_map(|(name, requested)| {
+            if let Some(rejection) = shortage(&wanted, &staying, allocatable) {
+                let missing = wanted.iter().filter_map(|(name, requested)| {
                     let used = staying.get(name).unwrap_or(&0);
                     let excess = used + requested - capacity_of(name, allocatable)?;
                     (*requested > 0 && excess > 0).then(|| (name.clone(), excess))
@@ -175,7 +183,7 @@ impl ResourceTracker {
                     holders,
                 });
             }
-            if port_frees_later || shortage(&own.requests, &all, allocatable).is_some() {
+            if port_frees_later || shortage(&wanted, &all, allocatable).is_some() {
                 return Fit::Later;
             }
         }
@@ -195,10 +203,17 @@ impl ResourceTracker {
         now: MonotonicTime,
     ) -> Result<(), Rejection> {
         let (uid, requests, none) = (uid_of(pod), requests(pod), Units::new());
-        let held = |uid: &str| self.entries.get(uid).map_or(&none, |entry| &entry.requests);
+        let held = |uid: &str| -> Units {
+            let entry = self.entries.get(uid);
+            entry
+                .into_iter()
+                .flat_map(|entry| entry.requests.to_vec())
+                .collect()
+        };
         let growing = |uid: &str, requests: &Units| {
+            let held = held(uid);
             let mut growing = requests.clone();
-            growing.retain(|name, units| held(uid).get(name) < Some(units));
+            growing.retain(|name, units| held.get(name) < Some(units));
             growing
         };
         if let Some(short) = shortage(&growing(uid, &requests), &none, allocatable) {
@@ -210,7 +225,7 @@ impl ResourceTracker {
             .values()
             .filter(|e| e.state != AdmissionState::Undecided)
         {
-            add(&mut used, &entry.requests, 1);
+            add(&mut used, entry.requests(), 1);
         }
         let priority = pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0);
         let since = self.deferred.get(uid).map_or(now, |(rank, _)| rank.2);
@@ -226,7 +241,7 @@ impl ResourceTracker {
             .collect();
         ahead.sort_by_key(|(_, (rank, _))| *rank);
         for (other, (_, wanted)) in ahead {
-            let mut after = held(other).clone();
+            let mut after = held(other);
             add(&mut used, &after, -1);
             if shortage(&growing(other, wanted), &used, allocatable).is_none() {
                 after.extend(growing(other, wanted));
@@ -238,7 +253,7 @@ impl ResourceTracker {
             .get(uid)
             .is_some_and(|own| own.state != AdmissionState::Undecided)
         {
-            add(&mut used, held(uid), -1);
+            add(&mut used, &held(uid), -1);
         }
         if let Some(short) = shortage(&growing(uid, &requests), &used, allocatable) {
             self.deferred.insert(uid.to_owned(), (rank, requests));
@@ -305,7 +320,7 @@ pub(crate) fn is_extended(name: &str) -> bool {
     name.contains('/')
 }
 
-fn add(sum: &mut Units, units: &Units, factor: i128) {
+fn add<'a>(sum: &mut Units, units: impl IntoIterator<Item = (&'a String, &'a i128)>, factor: i128) {
     for (name, units) in units {
         match sum.get_mut(name) {
             Some(sum) => *sum += units * factor,

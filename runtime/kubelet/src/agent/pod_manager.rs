@@ -12,8 +12,8 @@ use crate::{
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
-use luthier_core::{Cache, MemoryCache};
-use luthier_kube::{ObjectKey, Objects};
+use luthier_core::{Cache, Delta, MemoryCache};
+use luthier_kube::{ObjectKey, Objects, version_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -108,12 +108,68 @@ impl PodManager {
 
     /// Returns the admitted pods that have not ended, with their allocated resources.
     pub(crate) fn active(&self) -> Vec<Arc<Pod>> {
-        let entries: Vec<_> = lock(&self.entries).values().cloned().collect();
-        let active = entries.iter().filter_map(|entry| {
+        let entries = lock(&self.entries).clone();
+        let active = entries.iter().filter_map(|(uid, entry)| {
             let state = lock(&entry.state);
-            state.pod.clone().filter(|_| state.is_active())
+            if !state.is_active() {
+                return None;
+            }
+            if state.rest.is_none() {
+                return state.pod.clone();
+            }
+            drop(state);
+            self.current(entry.key.as_ref()?, uid)
         });
         active.collect()
+    }
+
+    /// Returns the images that the workers' pods need, without reading the pods that rest. It may
+    /// lack those of a change that the cache has not delivered yet.
+    pub(crate) fn needed_images(&self) -> BTreeSet<String> {
+        let entries = lock(&self.entries).clone();
+        let mut images = BTreeSet::new();
+        for (uid, entry) in entries {
+            if let Some(rest) = &lock(&entry.state).rest {
+                images.extend(rest.images.iter().cloned());
+                continue;
+            }
+            let pod = entry.key.and_then(|key| self.current(&key, &uid));
+            images.extend(pod.iter().flat_map(|pod| spec::needed_images(pod)));
+        }
+        images
+    }
+
+    /// Returns the version of a pod that was synced last, with its allocated resources. Returns
+    /// `None` for the moment between a change of a resting pod and its delta.
+    pub(crate) fn last_synced(&self, uid: &str) -> Option<Arc<Pod>> {
+        let entry = lock(&self.entries).get(uid)?.clone();
+        let current = entry.key.and_then(|key| self.current(&key, uid));
+
+        let state = lock(&entry.state);
+        let unchanged = current.filter(|pod| state.rest.is_some() && state.is_delivered(pod));
+        unchanged.or_else(|| state.pod.clone())
+    }
+
+    /// Wakes the worker of an API pod that has changed, and records the version that is delivered.
+    pub(crate) fn receive(&self, delta: &Delta<Pod>) {
+        let (old, new) = match delta {
+            Delta::Upsert { old, new } => (old.as_ref(), Some(new)),
+            Delta::Delete(old) => (Some(old), None),
+            _ => return,
+        };
+
+        if let Some(old) = old
+            && let Some(state) = self.state(uid_of(old))
+        {
+            let mut state = lock(&state);
+            state.wake(old);
+            state.delivered = None;
+        }
+        if let Some(new) = new.filter(|new| !is_mirror(new)) {
+            let uid = uid_of(new).to_owned();
+            let state = lock(&self.entries).entry(uid).or_default().state.clone();
+            lock(&state).delivered = Some(version_of(&**new)).filter(|version| *version > 0);
+        }
     }
 
     /// Returns the CPU that the active Burstable pods request.

@@ -39,7 +39,7 @@ pub(crate) struct PodNetwork {
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) pod_uid: String,
-    pub(crate) attachment: Option<Attachment>,
+    pub(crate) attachment: Option<Box<Attachment>>,
     /// False until `attach` succeeds, and after `check` fails.
     pub(crate) intact: bool,
 }

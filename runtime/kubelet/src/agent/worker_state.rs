@@ -10,12 +10,16 @@ use crate::{
     },
     spec::{
         fetched::{Fetched, Token},
-        is_terminal,
+        is_terminal, needed_images,
         rejection::Rejection,
     },
 };
-use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
+use k8s_openapi::{
+    api::core::v1::{Node, Pod, PodStatus, ResourceClaim, ResourceRequirements},
+    apimachinery::pkg::api::resource::Quantity,
+};
 use luthier_env::{Check, Env, Impact, MonotonicTime};
+use luthier_kube::version_of;
 use luthier_runtime::{ContainerId, Resources};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,8 +35,11 @@ use tokio::sync::Notify;
 /// image back-offs and the probes' counts of consecutive results.
 #[derive(Debug, Default)]
 pub(crate) struct PodWorkerState {
-    /// The last version of the pod seen in the API.
+    /// The last version of the pod seen in the API, unless the worker rests.
     pub(crate) pod: Option<Arc<Pod>>,
+    /// The resourceVersion that the cache has delivered last, until it delivers a deletion.
+    pub(crate) delivered: Option<u64>,
+    pub(crate) rest: Option<Rest>,
     pub(crate) admission: Admission,
     /// The generation whose spec this agent admitted.
     pub(crate) admitted_generation: Option<i64>,
@@ -81,6 +88,17 @@ pub(crate) struct PodWorkerState {
     pub(crate) setup_back_off: Option<(MonotonicTime, Duration)>,
 }
 
+/// The state of a worker that has nothing to do and has let go of its pod, so that a shared cache
+/// can store it compactly.
+///
+/// A worker rests only at the version that was delivered last. So that version is either still in
+/// the cache, or arrives as the old state in the next delta, also if the pod is deleted.
+#[derive(Debug)]
+pub(crate) struct Rest {
+    /// The images that the pod needs.
+    pub(crate) images: Box<[String]>,
+}
+
 /// The milestones of a pod's end that other parts of the kubelet wait for.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Progress {
@@ -111,7 +129,8 @@ pub(crate) enum Cleanup {
 pub(crate) struct Refreshed {
     /// The resourceVersion of each mounted object that exists.
     pub(crate) versions: Vec<(Source, String)>,
-    /// The tokens, by the volume's name and the path in it.
+    /// The tokens, by the volume's name and the path in it. The text is empty if a simulated volume
+    /// has it.
     pub(crate) tokens: Vec<((String, String), Token)>,
     /// Whether the pod has changed since, in a field that a volume can show.
     pub(crate) is_outdated: bool,
@@ -133,6 +152,47 @@ impl PodWorkerState {
             && !self.pod.as_deref().is_some_and(is_terminal)
     }
 
+    /// Returns whether `pod` is the version that the cache has delivered last.
+    pub(crate) fn is_delivered(&self, pod: &Pod) -> bool {
+        self.delivered == Some(version_of(pod))
+    }
+
+    /// Lets go of `pod`, the version just synced, unless it is needed or could not be regained.
+    pub(crate) fn try_rest(&mut self, pod: &Arc<Pod>) {
+        let is_held = |held: &Option<Arc<Pod>>| held.as_ref().is_some_and(|p| Arc::ptr_eq(p, pod));
+        let is_steady = match self.progress {
+            Progress::Live => !is_terminal(pod) && self.probe_workers.is_empty(),
+            Progress::Ending | Progress::Ended => false,
+            Progress::Settled => true,
+        };
+        if is_steady
+            && self.is_delivered(pod)
+            && is_held(&self.pod)
+            && is_held(&self.resize.allocated)
+        {
+            let images = needed_images(pod).into();
+            self.rest = Some(Rest { images });
+            self.pod = None;
+            self.resize.allocated = None;
+        }
+    }
+
+    /// Ends a rest. `pod` must be the version at which it began.
+    pub(crate) fn wake(&mut self, pod: &Arc<Pod>) {
+        if self.rest.take().is_some() {
+            self.pod = Some(pod.clone());
+            self.resize.allocated = Some(pod.clone());
+        }
+    }
+
+    /// Ends a rest if `current` is the version at which it began. Returns false if it goes on.
+    pub(crate) fn try_wake(&mut self, current: Option<&Arc<Pod>>) -> bool {
+        if let Some(pod) = current.filter(|pod| self.is_delivered(pod)) {
+            self.wake(pod);
+        }
+        self.rest.is_none()
+    }
+
     /// Requests an update of the volumes, because the pod has changed.
     pub(crate) fn outdate_files(&mut self) {
         if let Some(refreshed) = &mut self.refreshed {
@@ -144,14 +204,23 @@ impl PodWorkerState {
     /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
     /// advisory health check `name`.
     pub(crate) fn record(&mut self, env: &Env, name: &'static str, failure: Option<&str>) {
+        let pod = self.pod.clone();
+        self.record_about(env, pod.as_deref(), name, failure);
+    }
+
+    /// Does the same as [`record`](Self::record), for an activity that goes on during a rest.
+    pub(crate) fn record_about(
+        &mut self,
+        env: &Env,
+        pod: Option<&Pod>,
+        name: &'static str,
+        failure: Option<&str>,
+    ) {
         let Some(cause) = failure else {
             return self.failing.remove(name).iter().for_each(Check::passed);
         };
         let check = self.failing.entry(name).or_insert_with(|| {
-            let subject = self
-                .pod
-                .as_deref()
-                .map(crate::lifecycle::actions::format_pod);
+            let subject = pod.map(crate::lifecycle::actions::format_pod);
             env.check(name, subject.unwrap_or_default(), Impact::Advisory)
         });
         check.failed(cause);
@@ -186,7 +255,7 @@ pub(crate) enum Admission {
     /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
     Placing(Option<Arc<Node>>),
     /// The pod fails at this time.
-    Rejected(Termination, MonotonicTime),
+    Rejected(Box<Termination>, MonotonicTime),
     Admitted,
 }
 
@@ -199,8 +268,8 @@ pub(crate) struct Resize {
     pub(crate) allocated: Option<Arc<Pod>>,
     /// Its CPU request if it is Burstable, else 0.
     pub(crate) burstable_millicores: i128,
-    /// The resources in force, by container name.
-    pub(crate) in_force: BTreeMap<String, Box<InForce>>,
+    /// The resources in force, for each container.
+    in_force: Vec<InForce>,
     pub(crate) sandbox: SandboxInForce,
     /// The generation whose resources are allocated but not yet in force.
     pub(crate) started: Option<i64>,
@@ -210,12 +279,59 @@ pub(crate) struct Resize {
     pub(crate) error: Option<(String, MonotonicTime)>,
 }
 
+impl Resize {
+    pub(crate) fn in_force(&self, container: &str) -> Option<&InForce> {
+        self.in_force.iter().find(|known| known.name == container)
+    }
+
+    pub(crate) fn set_in_force(&mut self, in_force: InForce) {
+        self.in_force.retain(|known| known.name != in_force.name);
+        self.in_force.reserve_exact(1); // most pods have one container
+        self.in_force.push(in_force);
+    }
+}
+
+/// [`Requirements`] with lists in place of maps, the smallest of which has room for eleven entries.
+#[derive(Debug, Default)]
+pub(crate) struct StoredRequirements(Option<Box<RequirementLists>>);
+
+#[derive(Debug)]
+struct RequirementLists {
+    claims: Option<Vec<ResourceClaim>>,
+    limits: Option<Box<[(String, Quantity)]>>,
+    requests: Option<Box<[(String, Quantity)]>>,
+}
+
+impl StoredRequirements {
+    pub(crate) fn new(requirements: &Requirements) -> Self {
+        Self(requirements.clone().map(|all| {
+            Box::new(RequirementLists {
+                claims: all.claims,
+                limits: all.limits.map(Box::from_iter),
+                requests: all.requests.map(Box::from_iter),
+            })
+        }))
+    }
+
+    pub(crate) fn get(&self) -> Requirements {
+        let lists = self.0.as_ref()?;
+        let to_map = |list: &[(String, Quantity)]| list.iter().cloned().collect();
+        Some(ResourceRequirements {
+            claims: lists.claims.clone(),
+            limits: lists.limits.as_deref().map(to_map),
+            requests: lists.requests.as_deref().map(to_map),
+        })
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct InForce {
+    /// The container's name.
+    pub(crate) name: String,
     pub(crate) attempt: u32,
-    pub(crate) requirements: Requirements,
+    pub(crate) requirements: StoredRequirements,
     /// The pod-level resources, whose limits apply where the container has none.
-    pub(crate) of_pod: Requirements,
+    pub(crate) of_pod: StoredRequirements,
     /// False if the values come from a status that an earlier agent wrote.
     pub(crate) is_certain: bool,
 }
@@ -223,6 +339,6 @@ pub(crate) struct InForce {
 #[derive(Debug, Default)]
 pub(crate) struct SandboxInForce {
     pub(crate) resources: Resources,
-    pub(crate) requirements: Requirements,
+    pub(crate) requirements: StoredRequirements,
     pub(crate) is_certain: bool,
 }

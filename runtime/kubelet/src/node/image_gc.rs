@@ -10,7 +10,7 @@ use crate::{
     },
     locks::lock,
     settings::options::KubeletOptions,
-    spec::{containers::pod_containers, is_terminal, volumes},
+    spec::needed_images,
 };
 use luthier_core::error_chain;
 use luthier_env::{Env, Impact};
@@ -98,7 +98,7 @@ async fn collect(
     let (policy, records) = (&collector.options.image_gc, &collector.node_state.images);
     let images = service.list().await?;
     let mut used = UsedImages::default();
-    used.extend(&*collector.runtime, &collector.pods, service)
+    used.extend(&*collector.runtime, collector.pods.needed_images(), service)
         .await?;
     let now = collector.env.now();
     let mut unused = Vec::new();
@@ -125,9 +125,10 @@ async fn collect(
         if may_stay && bytes == 0 {
             break;
         }
-        // A pod may have arrived during the previous removal.
-        used.extend(&*collector.runtime, &collector.pods, service)
-            .await?;
+        // A pod may have arrived during the previous removal, and be unknown to its worker.
+        let pods = collector.pods.all();
+        let names = pods.iter().flat_map(|pod| needed_images(pod)).collect();
+        used.extend(&*collector.runtime, names, service).await?;
         if used.contains(image) {
             continue;
         }
@@ -161,18 +162,9 @@ impl UsedImages {
     async fn extend(
         &mut self,
         runtime: &dyn ContainerRuntime,
-        pods: &PodManager,
+        mut names: BTreeSet<String>,
         service: &dyn ImageService,
     ) -> luthier_runtime::Result<()> {
-        let mut names = BTreeSet::new();
-        for pod in pods.all().iter().filter(|pod| !is_terminal(pod)) {
-            names.extend(
-                pod_containers(pod)
-                    .iter()
-                    .filter_map(|c| c.container.image.clone()),
-            );
-            names.extend(volumes(pod).filter_map(|v| v.image.as_ref()?.reference.clone()));
-        }
         for view in runtime.views().await? {
             for container in view.containers {
                 names.insert(container.image);

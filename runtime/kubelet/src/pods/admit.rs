@@ -44,7 +44,7 @@ pub(super) fn decide(
                 if now < at {
                     return Err(at - now);
                 }
-                lock(&pod_sync.state).termination.get_or_insert(verdict);
+                lock(&pod_sync.state).termination.get_or_insert(*verdict);
                 return Ok(());
             }
             Admission::New
@@ -95,7 +95,7 @@ fn reject(
     let now = env.now();
     let delay = lock(tracker).rejection_delay(pod, now);
     let verdict = Termination::new(reason, format!("Pod was rejected: {message}"));
-    Admission::Rejected(verdict, now + delay)
+    Admission::Rejected(Box::new(verdict), now + delay)
 }
 
 fn check_placement(

@@ -145,14 +145,15 @@ pub(super) fn subscribe(
 
 /// Keeps the pod's mounted files current for as long as it is polled.
 ///
-/// Nearly every pod has this task for all its life, so it holds no version of the pod, and its
-/// updates are boxed.
-pub(super) async fn follow(
-    pod_files: PodFiles<'_>,
+/// Nearly every pod has this task for all its life, so it holds neither a version of the pod nor
+/// the services, and its updates are boxed.
+pub(super) async fn follow<'a>(
+    pod_files: impl Fn() -> PodFiles<'a>,
+    uid: &str,
     state: &Mutex<PodWorkerState>,
     watches: &[Arc<Watch>],
 ) {
-    let env = pod_files.env;
+    let env = pod_files().env;
     let changed = lock(state).files_changed.clone();
     let mut due = env.now() + REFRESH_PERIOD;
     let mut was_current = false;
@@ -172,7 +173,7 @@ pub(super) async fn follow(
         }
 
         was_current = false;
-        let wait = Box::pin(update(pod_files, state)).await;
+        let wait = Box::pin(update(pod_files(), uid, state)).await;
         due = env.now() + wait;
         env.sleep(MIN_REFRESH_GAP).await;
     }
@@ -212,9 +213,9 @@ fn is_current(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> 
 }
 
 /// Updates the files of a running pod. Returns the time until they are checked again.
-async fn update(pod_files: PodFiles<'_>, state: &Mutex<PodWorkerState>) -> Duration {
-    let Some(pod) = lock(state).pod.clone() else {
-        return REFRESH_RETRY;
+async fn update(pod_files: PodFiles<'_>, uid: &str, state: &Mutex<PodWorkerState>) -> Duration {
+    let Some(pod) = pod_files.storage.pods.last_synced(uid) else {
+        return MIN_REFRESH_GAP;
     };
     let (wait, failure) = match refresh(pod_files, state, &pod, false).await {
         Ok(stale) => (REFRESH_PERIOD, stale),
@@ -224,7 +225,12 @@ async fn update(pod_files: PodFiles<'_>, state: &Mutex<PodWorkerState>) -> Durat
             (REFRESH_RETRY, Some(e))
         }
     };
-    lock(state).record(pod_files.env, "volume-refresh", failure.as_deref());
+    lock(state).record_about(
+        pod_files.env,
+        Some(&pod),
+        "volume-refresh",
+        failure.as_deref(),
+    );
     wait
 }
 
@@ -242,9 +248,20 @@ async fn refresh(
         }
         return Ok(None);
     }
+
+    // A token is a large part of a simulated pod's memory, so only its volume keeps the text.
+    let in_volume = |(volume, path): &(String, String)| {
+        volumes::simulated::read_file(pod_files.runtime.memory_disk()?, pod, volume, path)
+    };
     let tokens = lock(state).refreshed.as_ref().map(|r| r.tokens.clone());
+    let tokens = tokens.into_iter().flatten().filter_map(|(key, mut token)| {
+        if token.text.is_empty() {
+            token.text = in_volume(&key)?;
+        }
+        Some((key, token))
+    });
     let mut before = Fetched {
-        tokens: tokens.into_iter().flatten().collect(),
+        tokens: tokens.collect(),
         ..Fetched::default()
     };
 
@@ -266,13 +283,27 @@ async fn refresh(
     )
     .await?;
 
+    let mut versions = fetched.versions();
+    versions.shrink_to_fit();
+    let mut tokens = Vec::with_capacity(fetched.tokens.len());
+    for (key, mut token) in fetched.tokens {
+        if in_volume(&key).as_ref() == Some(&token.text) {
+            token.text = String::new();
+        }
+        tokens.push((key, token));
+    }
+
     let mut state = lock(state);
     state.refreshed = Some(Refreshed {
-        versions: fetched.versions(),
-        tokens: fetched.tokens.into_iter().collect(),
+        versions,
+        tokens,
         is_outdated: false,
     });
-    if (state.pod.as_ref()).is_none_or(|newest| !show_the_same(newest, pod)) {
+    let is_newest = match &state.pod {
+        Some(newest) => show_the_same(newest, pod),
+        None => state.is_delivered(pod),
+    };
+    if !is_newest {
         state.outdate_files();
     }
     if all {

@@ -106,7 +106,9 @@ impl PodSync<'_> {
         {
             return Next::After(wait);
         }
-        let (pod, deferred) = resize::allocate(&self, &pod, saved.as_ref(), self.is_ending(&pod));
+        let source = pod;
+        let (pod, deferred) =
+            resize::allocate(&self, &source, saved.as_ref(), self.is_ending(&source));
         let results = self.observe(&pod);
         let changes = resize::changes(&self, &pod);
         let termination = lock(&self.state).termination.clone();
@@ -135,11 +137,17 @@ impl PodSync<'_> {
             self.act(&pod, &step, changes),
             self.report(&pod, step),
         ];
-        delays
-            .into_iter()
-            .flatten()
-            .min()
-            .map_or(Next::Done, Next::After)
+        if let Some(delay) = delays.into_iter().flatten().min() {
+            return Next::After(delay);
+        }
+
+        let is_busy = ["work", "resize", "status"]
+            .iter()
+            .any(|task| self.cx.running(task));
+        if !is_busy && source.metadata.deletion_timestamp.is_none() {
+            lock(&self.state).try_rest(&source);
+        }
+        Next::Done
     }
 
     pub(super) fn input<'a>(&'a self, pod: &'a Pod, results: &'a PodSyncState) -> Input<'a> {
@@ -372,11 +380,12 @@ impl PodSync<'_> {
             && volumes(pod).any(is_projected);
         if started && has_files && !self.cx.running("refresh") {
             let subscriptions = files::subscribe(&self.agent.watches, &self.state, pod);
+            let uid = self.view.pod_uid.clone();
             self.spawn(
                 "refresh",
                 "volumes have files from the API",
                 |agent, state| async move {
-                    files::follow(agent.pod_files(), &state, &subscriptions).await;
+                    files::follow(|| agent.pod_files(), &uid, &state, &subscriptions).await;
                 },
             );
         }

@@ -16,7 +16,7 @@ use crate::{
         Agent, capacity,
         qos::{NodeLimits, Sizing},
         runtime_class::RuntimeHandlers,
-        worker_state::{InForce, Requirements, Resize, SandboxInForce},
+        worker_state::{InForce, Requirements, Resize, SandboxInForce, StoredRequirements},
     },
     containers::checkpoint,
     lifecycle::{
@@ -42,21 +42,20 @@ const RETRY_PERIOD: Duration = Duration::from_secs(5);
 impl Resize {
     /// Records that a container has the resources of this version of its pod.
     pub(super) fn record_container(&mut self, pod: &Pod, container: &Container, attempt: u32) {
-        let in_force = InForce {
+        self.set_in_force(InForce {
+            name: container.name.clone(),
             attempt,
-            requirements: container.resources.clone(),
-            of_pod: pod_requirements(pod).clone(),
+            requirements: StoredRequirements::new(&container.resources),
+            of_pod: StoredRequirements::new(pod_requirements(pod)),
             is_certain: true,
-        };
-        self.in_force
-            .insert(container.name.clone(), Box::new(in_force));
+        });
     }
 
     /// Records that the sandbox has the resources of this version of its pod.
     pub(super) fn record_sandbox(&mut self, sizing: Sizing<'_>, pod: &Pod) {
         self.sandbox = SandboxInForce {
             resources: actuate::resizable(NodeLimits::of(sizing, pod).pod(pod)),
-            requirements: pod_requirements(pod).clone(),
+            requirements: StoredRequirements::new(pod_requirements(pod)),
             is_certain: true,
         };
     }
@@ -231,10 +230,10 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, 
             .view
             .container(&status.name)
             .filter(|c| c.state.is_running());
-        let in_force = resize.in_force.get(&status.name);
+        let in_force = resize.in_force(&status.name);
         if let Some(in_force) = in_force.filter(|f| running.is_some_and(|c| c.attempt == f.attempt))
         {
-            status.resources.clone_from(&in_force.requirements);
+            status.resources = in_force.requirements.get();
         }
 
         // Clients take `resources` as the sign that the container exists. During a pending resize,
@@ -245,7 +244,7 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, 
     }
 
     if pod_sync.view.sandbox().is_some() {
-        status.resources.clone_from(&resize.sandbox.requirements);
+        status.resources = resize.sandbox.requirements.get();
     }
     if status.resources.is_none() {
         // The totals that were last reported stay in force until a resize is complete.

@@ -449,3 +449,23 @@ async fn ephemeral_container_does_not_run_again_after_a_reboot() {
             .is_none()
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn resting_pod_is_held_only_by_the_cache_and_stops_gracefully_when_it_vanishes() {
+    let node = test_node();
+    node.add(pod("a", one("stubborn")));
+    node.after(5.0).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    let cached = node.get("a").unwrap();
+    assert_eq!(std::sync::Arc::strong_count(&cached), 2);
+    assert_eq!(node.agent.pods.active().len(), 1);
+    assert!(node.agent.pods.needed_images().contains("stubborn"));
+    drop(cached);
+
+    // The event names the container from the spec, which only the delta has now.
+    node.delete("a", 0);
+    node.after(0.5).await;
+    assert!(node.events().last().unwrap().starts_with("Killing: "));
+    node.after(60.0).await;
+    assert!(node.runtime.views().await.unwrap().is_empty());
+}

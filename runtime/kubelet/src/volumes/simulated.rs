@@ -25,7 +25,7 @@ pub(crate) fn log_dir(uid: &str) -> PathBuf {
 
 /// Returns the path of a volume's content.
 pub(super) fn location(pod: &Pod, volume: &Volume, disk: &MemoryDisk) -> PathBuf {
-    let own = own_dir(pod, volume);
+    let own = own_dir(pod, &volume.name);
     match disk.read(&own) {
         Some(target) => String::from_utf8_lossy(&target).into_owned().into(),
         None => own,
@@ -34,9 +34,15 @@ pub(super) fn location(pod: &Pod, volume: &Volume, disk: &MemoryDisk) -> PathBuf
 
 /// Returns the volume's path in the pod's directory. A file there holds the path of a volume that
 /// outlives the pod, as a symlink would.
-fn own_dir(pod: &Pod, volume: &Volume) -> PathBuf {
+fn own_dir(pod: &Pod, volume: &str) -> PathBuf {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    pod_dir(uid).join("volumes").join(&volume.name)
+    pod_dir(uid).join("volumes").join(volume)
+}
+
+/// Returns the content of a file in a volume that has its files from the API.
+pub(crate) fn read_file(disk: &MemoryDisk, pod: &Pod, volume: &str, path: &str) -> Option<String> {
+    let data = disk.read(own_dir(pod, volume).join(path))?;
+    String::from_utf8(data).ok()
 }
 
 /// Does the work of [`prepare`](super::prepare) in memory.
@@ -49,7 +55,7 @@ pub(super) fn prepare(
 ) -> Result<Option<String>, String> {
     let (mut bytes, mut stale, mut errors) = (0, None, Vec::new());
     for volume in volumes(pod).filter(|volume| all || is_projected(volume)) {
-        let (name, at) = (&volume.name, own_dir(pod, volume));
+        let (name, at) = (&volume.name, own_dir(pod, &volume.name));
         let files = match fetched.failures.get(name) {
             Some(why) => Err(why.clone()),
             None => payload::files(pod, &with_optional_ca(volume), fetched, refs, &mut bytes),

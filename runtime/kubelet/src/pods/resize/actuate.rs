@@ -8,7 +8,7 @@ use crate::{
     agent::{
         qos::{NodeLimits, Sizing},
         runtime_calls,
-        worker_state::{InForce, PodWorkerState, Requirements},
+        worker_state::{InForce, PodWorkerState, Requirements, StoredRequirements},
     },
     containers::checkpoint,
     lifecycle::actions::{PodActions, api_status},
@@ -146,23 +146,29 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
             continue;
         };
         if resize
-            .in_force
-            .get(&c.name)
+            .in_force(&c.name)
             .is_none_or(|f| f.attempt != running.attempt)
         {
             // The status of an earlier attempt would restart the container a second time.
             let status = api_status(pod, &c.name)
                 .filter(|s| s.resources.is_some() && s.restart_count == running.attempt as i32);
             let adopted = InForce {
+                name: c.name.clone(),
                 attempt: running.attempt,
-                requirements: status.map_or(&c.resources, |s| &s.resources).clone(),
-                of_pod: resize.sandbox.requirements.clone(),
+                requirements: StoredRequirements::new(
+                    status.map_or(&c.resources, |s| &s.resources),
+                ),
+                of_pod: StoredRequirements::new(&resize.sandbox.requirements.get()),
                 is_certain: !may_be_resized(&pod_sync.agent.handlers, pod),
             };
-            resize.in_force.insert(c.name.clone(), Box::new(adopted));
+            resize.set_in_force(adopted);
         }
-        let in_force = &resize.in_force[&c.name];
-        let old = |name| effective(&in_force.requirements, &in_force.of_pod, name);
+        let Some(in_force) = resize.in_force(&c.name) else {
+            continue;
+        };
+        let requirements = in_force.requirements.get();
+        let of_pod = in_force.of_pod.get();
+        let old = |name| effective(&requirements, &of_pod, name);
         let new = |name| effective(&c.resources, pod_requirements(pod), name);
         let changed: Vec<_> = ["cpu", "memory"]
             .into_iter()
@@ -177,7 +183,7 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
                 container: c.clone(),
                 lowers_memory: new("memory").1 < old("memory").1,
             });
-        } else if in_force.requirements != c.resources {
+        } else if requirements != c.resources {
             resize.record_container(pod, c, running.attempt);
         }
     }
