@@ -161,6 +161,25 @@ async fn dependent_of_an_owner_that_no_watch_delivered_is_collected() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sweeps_follow_a_dependent_until_its_unwatched_owner_is_gone() {
+    let cluster = FaultyCluster::idle(0).await;
+    let owner = cluster.create(MAPS, named("owner")).await;
+    cluster
+        .create(SECRETS, owned("dependent", reference(&owner)))
+        .await;
+
+    // The cache of the owner's kind never fills, so its deletion causes no event and no retry.
+    cluster.faults(|f| f.failing = Some("/configmaps"));
+    cluster.run(Options::default().with_controllers(["garbage-collector-controller"]));
+    cluster.sleep(100).await;
+    assert!(cluster.has(SECRETS, "dependent").await);
+
+    cluster.delete(MAPS, "owner").await;
+    cluster.sleep(35).await;
+    assert!(!cluster.has(SECRETS, "dependent").await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn kind_that_cannot_be_listed_delays_orphaning_and_nothing_else() {
     let cluster = FaultyCluster::idle(0).await;
     cluster.faults(|f| f.failing = Some("/podtemplates"));
