@@ -5,9 +5,10 @@ use luthier_core::{Cache, MemoryCache, Packing};
 use luthier_env::Env;
 use serde::Serialize;
 
-/// The built-in indexes that take little memory. A cache that packs builds them while it is empty,
-/// because a later first use would decode all objects under its lock.
-const SMALL_INDEXES: [&str; 4] = ["namespace", "orphan", "node", "luthier/claim"];
+/// The built-in indexes that take little memory, and `owner`, which the garbage collector reads on
+/// every kind. A cache that packs builds them while it is empty, because a later first use would
+/// decode all objects under its lock.
+const EAGER_INDEXES: [&str; 5] = ["namespace", "owner", "orphan", "node", "luthier/claim"];
 
 /// The packing of the caches of `K`. Its users need not know that `K` can be serialized.
 pub(crate) struct JsonPacking<K> {
@@ -31,7 +32,7 @@ impl<K: CachedResource> JsonPacking<K> {
         env: &Env,
         cache: MemoryCache<ObjectKey, K>,
     ) -> MemoryCache<ObjectKey, K> {
-        for index in SMALL_INDEXES {
+        for index in EAGER_INDEXES {
             if cache.has_index(index) {
                 cache.count(index, ""); // its first use
             }
