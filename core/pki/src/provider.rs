@@ -23,7 +23,8 @@ type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = of_ring();
     // A client sends a key for the first group. rustls begins with P-384, which costs a server
-    // milliseconds for each connection; of these groups, Go prefers X25519 too.
+    // milliseconds for each connection; of these groups, Go prefers X25519 too. A server ignores
+    // this order: see `ServerTls::unverifying_config_for`.
     provider
         .kx_groups
         .sort_by_key(|group| group.name() != NamedGroup::X25519);

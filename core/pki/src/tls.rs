@@ -6,8 +6,9 @@ use crate::{
 };
 use luthier_env::Env;
 use rustls::{
-    ClientConfig, ServerConfig, SignatureScheme,
+    ClientConfig, NamedGroup, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, danger::ServerCertVerifier},
+    crypto::CryptoProvider,
     server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
     time_provider::TimeProvider,
@@ -161,7 +162,7 @@ pub fn server_config(
     authority_pem: &str,
 ) -> Result<Arc<ServerConfig>> {
     let roots = Roots::from_pem(authority_pem.as_bytes())?;
-    config_with_policy(env, identity, roots, ClientPolicy::Optional)
+    config_with_policy(env, identity, roots, ClientPolicy::Optional, provider())
 }
 
 /// The TLS settings of a server that authenticates its clients itself.
@@ -178,6 +179,8 @@ pub fn server_config(
 #[derive(Clone, Debug)]
 pub struct ServerTls {
     config: Arc<ServerConfig>,
+    /// The same settings, with X25519 as the only group for key exchange.
+    with_x25519: Option<Arc<ServerConfig>>,
     /// The CAs of clients, unless the handshake verifies them.
     clients: Option<Roots>,
 }
@@ -189,8 +192,17 @@ impl ServerTls {
     /// `Malformed` if `authority_pem` holds no certificate.
     pub fn new(env: &Env, identity: &ServerIdentity, authority_pem: &str) -> Result<Self> {
         let roots = Roots::from_pem(authority_pem.as_bytes())?;
+        let config_of = |crypto| {
+            config_with_policy(env, identity, roots.clone(), ClientPolicy::Deferred, crypto)
+        };
+        let mut only_x25519 = Arc::unwrap_or_clone(provider());
+        only_x25519
+            .kx_groups
+            .retain(|group| group.name() == NamedGroup::X25519);
+
         Ok(Self {
-            config: config_with_policy(env, identity, roots.clone(), ClientPolicy::Deferred)?,
+            config: config_of(provider())?,
+            with_x25519: Some(config_of(only_x25519.into())?),
             clients: Some(roots),
         })
     }
@@ -199,6 +211,22 @@ impl ServerTls {
     /// issuer. Never give it to a server that trusts the peer certificates of a connection.
     pub fn unverifying_config(&self) -> &Arc<ServerConfig> {
         &self.config
+    }
+
+    /// Returns a configuration like [`unverifying_config`](Self::unverifying_config), for a client
+    /// whose hello lists these groups for key exchange.
+    ///
+    /// If the client prefers X25519, it is used, as by kube-apiserver. rustls alone asks every
+    /// client that also knows P-384 for that, which costs a round trip and milliseconds of CPU.
+    pub fn unverifying_config_for(&self, offered: &[NamedGroup]) -> &Arc<ServerConfig> {
+        let supported = &self.config.crypto_provider().kx_groups;
+        let preferred = offered
+            .iter()
+            .find(|name| supported.iter().any(|group| group.name() == **name));
+        match (&self.with_x25519, preferred) {
+            (Some(config), Some(NamedGroup::X25519)) => config,
+            _ => &self.config,
+        }
     }
 
     /// Verifies the chain that a client has shown. An empty one passes: it claims nothing.
@@ -221,6 +249,7 @@ impl From<Arc<ServerConfig>> for ServerTls {
     fn from(config: Arc<ServerConfig>) -> Self {
         Self {
             config,
+            with_x25519: None,
             clients: None,
         }
     }
@@ -231,11 +260,12 @@ fn config_with_policy(
     identity: &ServerIdentity,
     roots: Roots,
     policy: ClientPolicy,
+    crypto: Arc<CryptoProvider>,
 ) -> Result<Arc<ServerConfig>> {
     let failed =
         |e: rustls::Error| Error::new(ErrorKind::Crypto, "configure", "server").with_source(e);
     let clients = Arc::new(ClientVerifier::new(roots, policy));
-    let mut preferences = Arc::unwrap_or_clone(provider());
+    let mut preferences = Arc::unwrap_or_clone(crypto);
     preferences
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -400,6 +430,28 @@ pub(crate) mod tests {
         let mut client = client_config(&env, ca.certificate_pem(), None).unwrap();
         client.client_auth_cert_resolver = Arc::new(mixed);
         assert!(handshake(client, tls.unverifying_config().clone()).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_prefers_x25519_is_limited_to_it() {
+        use NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1};
+
+        let env = Env::simulated(1);
+        let ca = CertificateAuthority::create(&env, "test").unwrap();
+        let own = ca.issue(&env, &CertificateTemplate::server("api", ["127.0.0.1"]));
+        let identity = ServerIdentity::new(&own.unwrap()).unwrap();
+        let tls = ServerTls::new(&env, &identity, ca.certificate_pem()).unwrap();
+
+        for offered in [&[secp384r1, X25519][..], &[secp256r1], &[]] {
+            let config = tls.unverifying_config_for(offered);
+            assert!(Arc::ptr_eq(config, tls.unverifying_config()));
+        }
+
+        let of_go = tls.unverifying_config_for(&[X25519MLKEM768, X25519, secp256r1, secp384r1]);
+        let groups = of_go.crypto_provider().kx_groups.iter();
+        assert_eq!(Vec::from_iter(groups.map(|group| group.name())), [X25519]);
+        let client = client_config(&env, ca.certificate_pem(), None).unwrap();
+        assert_eq!(handshake(client, of_go.clone()).unwrap(), None);
     }
 
     #[tokio::test(start_paused = true)]

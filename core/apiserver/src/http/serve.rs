@@ -19,7 +19,7 @@ use hyper_util::{
 };
 use luthier_env::{Cancel, Env, MonotonicTime};
 use luthier_pki::{CertificateError, ServerTls, Subject};
-use rustls::pki_types::CertificateDer;
+use rustls::{pki_types::CertificateDer, server::Acceptor};
 use std::{
     convert::Infallible,
     future::poll_fn,
@@ -31,9 +31,9 @@ use std::{
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 /// The time that a client has for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ pub(crate) async fn serve(
                 return converse(peer, Box::new(stream), mounts).await;
             };
             let env = peer.router.cx.env.clone();
-            let handshake = TlsAcceptor::from(tls.unverifying_config().clone()).accept(stream);
+            let handshake = Box::pin(shake_hands(&tls, stream));
             let Ok(Ok(stream)) = env.timeout(HANDSHAKE_TIMEOUT, handshake).await else {
                 return;
             };
@@ -178,6 +178,14 @@ pub(crate) async fn serve(
     drop((listener, alive));
     closing.cancel();
     let _ = env.timeout(DRAIN_TIMEOUT, ended.recv()).await;
+}
+
+/// Completes a TLS handshake, without verifying the client's certificate.
+async fn shake_hands(tls: &ServerTls, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
+    let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let groups = begun.client_hello().named_groups().unwrap_or_default();
+    let config = tls.unverifying_config_for(groups).clone();
+    begun.into_stream(config).await
 }
 
 /// Serves one connection. Its type is erased, so that hyper's server is compiled once.
