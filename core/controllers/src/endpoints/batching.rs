@@ -10,7 +10,7 @@ use crate::{
     pod_status::{is_ready, is_terminal, is_terminating, node, phase},
     sync::lock,
 };
-use futures::StreamExt;
+use futures::{StreamExt, future::ready};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_core::{Ctx, Delta, Sources};
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, key_of};
@@ -83,6 +83,8 @@ impl Batching {
 
         // Unlike a plain stream, deltas delay the loop until the pods are cached.
         let changes = pods.when(endpoint_changed).subscribe();
+        // The initial pods need no search: every Service is queued, and is read only after them.
+        let changes = changes.skip_while(|delta| ready(!matches!(delta, Delta::Synced)));
         sources.deltas(changes.map(to_keys).boxed(), Vec::clone);
     }
 
