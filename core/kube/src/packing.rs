@@ -1,14 +1,23 @@
 //! The packing of an informer's idle objects as JSON.
 
+use crate::selectors::{LABEL_INDEX, SELECTOR_INDEX};
 use crate::{ObjectKey, sink::CachedResource, trim};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Cache, MemoryCache, Packing};
 use luthier_env::Env;
 use serde::Serialize;
+use std::any::TypeId;
 
-/// The built-in indexes that take little memory, and `owner`, which the garbage collector reads on
-/// every kind. A cache that packs builds them while it is empty, because a later first use would
-/// decode all objects under its lock.
-const EAGER_INDEXES: [&str; 5] = ["namespace", "owner", "orphan", "node", "luthier/claim"];
+/// The built-in indexes that a cache which packs builds while it is empty, because a later first use
+/// would decode all objects under its lock.
+const EAGER_INDEXES: [&str; 6] = [
+    "namespace",
+    "owner",
+    "orphan",
+    "node",
+    "luthier/claim",
+    SELECTOR_INDEX,
+];
 
 /// The packing of the caches of `K`. Its users need not know that `K` can be serialized.
 pub(crate) struct JsonPacking<K> {
@@ -32,7 +41,9 @@ impl<K: CachedResource> JsonPacking<K> {
         env: &Env,
         cache: MemoryCache<ObjectKey, K>,
     ) -> MemoryCache<ObjectKey, K> {
-        for index in EAGER_INDEXES {
+        // The index of labels is large, and selectors seldom choose anything but pods.
+        let labels = (TypeId::of::<K>() == TypeId::of::<Pod>()).then_some(LABEL_INDEX);
+        for index in EAGER_INDEXES.into_iter().chain(labels) {
             if cache.has_index(index) {
                 cache.count(index, ""); // its first use
             }
