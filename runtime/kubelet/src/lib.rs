@@ -126,6 +126,7 @@
 //! | the delay of a new pod's first status while its setup runs | 1 s | it is reported as `ContainerCreating` |
 //! | the wait of a pod's sync for its teardown, or for the end of a status write that its cache shows | 200 ms | the sync goes ahead |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
+//! | status writes and deletions of pods in flight | 2 | the others wait their turn |
 //! | reviews in flight | 8 | a request waits 5 s, and then gets 429 |
 //! | the age of a pod's disk usage | 10 s | |
 //! | a container's expanded variables; its expanded arguments | 6 MiB each | `CreateContainerConfigError` |

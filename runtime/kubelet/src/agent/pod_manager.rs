@@ -19,7 +19,12 @@ use std::{
     fmt,
     sync::{Arc, Mutex},
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
+
+/// The number of status writes and deletions of pods that a node has in flight. Kubernetes' status
+/// manager sends one at a time (`pkg/kubelet/status/status_manager.go`). Without a limit, deleting
+/// a large namespace would queue a request for each pod in the API server, until they time out.
+const MAX_POD_WRITES_IN_FLIGHT: usize = 2;
 
 type Gate = Box<dyn Fn(&Pod) -> Result<(), Rejection> + Send + Sync>;
 
@@ -65,6 +70,8 @@ pub(crate) struct PodManager {
     pub(crate) requests_changed: Notify,
     /// Each pod that is being set up or torn down holds a clone.
     pub(crate) busy: Arc<()>,
+    /// Each status write and deletion in flight holds a permit.
+    pub(crate) writes: Semaphore,
 }
 
 impl fmt::Debug for PodManager {
@@ -95,6 +102,7 @@ impl PodManager {
             synced: Notify::new(),
             requests_changed: Notify::new(),
             busy: Arc::default(),
+            writes: Semaphore::new(MAX_POD_WRITES_IN_FLIGHT),
         }
     }
 

@@ -56,7 +56,7 @@ impl StatusSync {
 /// Writes the status if it differs from that in the API.
 ///
 /// At most one write per pod is in flight, and changes in the meantime go into the next. So the API
-/// gets the newest state, and writes never queue up.
+/// gets the newest state, and a pod's writes never queue up.
 ///
 /// Kubernetes replaces a container whose spec changed within one sync, and never reports the gap.
 /// So while the pod `is_replacing` one, even its readiness is batched.
@@ -122,7 +122,11 @@ pub(super) fn status(
         "status",
         "the status has changed",
         |agent, state| async move {
-            match write_status(agent.api(), &pod, &status).await {
+            let permit = agent.pods.writes.acquire().await;
+            let written = write_status(agent.api(), &pod, &status).await;
+            drop(permit);
+
+            match written {
                 Ok(version) => {
                     let sent = lock(&state).sent.as_ref().map(|sent| sent.0.clone());
                     let earlier = [pod.status.as_ref(), sent.as_ref()];
@@ -254,7 +258,11 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
         "delete",
         "nothing of the pod runs",
         |agent, state| async move {
-            match delete_now(agent.api(), &pod).await {
+            let permit = agent.pods.writes.acquire().await;
+            let deleted = delete_now(agent.api(), &pod).await;
+            drop(permit);
+
+            match deleted {
                 Ok(()) => agent.env.sleep(REPEAT_DELETE_DELAY).await,
                 // Another pod has the name, or the request lost a race with other writes.
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
