@@ -62,6 +62,11 @@ struct Log {
 /// The maximum length of the log. A cache that is further behind must be rebuilt.
 const MAX_LOG_ENTRIES: usize = 8192;
 
+/// The length of a smaller cluster's log. Entries keep deleted pods in memory, and the caches of
+/// few nodes are cheap to rebuild.
+const MIN_LOG_ENTRIES: usize = 512;
+const LOG_ENTRIES_PER_NODE: usize = 16;
+
 impl History {
     fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
@@ -72,10 +77,11 @@ impl History {
     }
 
     /// Records `change` applied to state `from`, and returns the number of the new state.
-    pub(super) fn add(&self, from: u64, change: Change) -> u64 {
+    fn add(&self, from: u64, change: Change, nodes: usize) -> u64 {
+        let limit = MAX_LOG_ENTRIES.min(MIN_LOG_ENTRIES + LOG_ENTRIES_PER_NODE * nodes);
         let mut log = self.log();
         log.steps.push_back((from, change));
-        if log.steps.len() > MAX_LOG_ENTRIES {
+        if log.steps.len() > limit {
             log.steps.pop_front();
         }
         log.latest += 1;
@@ -200,7 +206,7 @@ impl Snapshot {
     }
 
     pub(super) fn record_change(&mut self, change: Change) {
-        self.number = self.history.add(self.number, change);
+        self.number = self.history.add(self.number, change, self.slots());
     }
 }
 
@@ -238,6 +244,22 @@ mod tests {
         let mut names: Vec<_> = fork.pods(node).iter().map(|p| p.name.clone()).collect();
         names.sort();
         assert_eq!(names, ["a".into(), "c".into()]);
+    }
+
+    #[test]
+    fn small_cluster_soon_forgets_a_deleted_pod() {
+        let mut cluster = Snapshot::default();
+        let node = cluster.set_node(NodeInfo::new("n"));
+        let first = Arc::new(PodInfo::new("first"));
+        cluster.place(&first, node);
+        cluster.remove_pod(&first.uid, node);
+
+        for number in 0..MIN_LOG_ENTRIES {
+            let pod = Arc::new(PodInfo::new(format!("p{number}")));
+            cluster.place(&pod, node);
+            cluster.remove_pod(&pod.uid, node);
+        }
+        assert_eq!(Arc::strong_count(&first), 1);
     }
 
     #[test]
