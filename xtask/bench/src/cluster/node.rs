@@ -199,14 +199,20 @@ impl Node {
     /// Performs one action at a time, as the kubelet's status manager does.
     async fn act(&self, mut actions: UnboundedReceiver<(Action, Box<Object>)>) -> Outcome {
         let mut started_pods = 0;
+        // A pod keeps its address when it is reported again, after its node was NotReady.
+        let mut ip_offsets = BTreeMap::new();
         while let Some((action, pod)) = actions.recv().await {
             match action {
                 Action::Start => {
-                    self.start_pod(&pod, started_pods % POD_IPS_PER_NODE)
-                        .await?;
+                    let entry = ip_offsets.entry(pod.metadata.uid.clone());
+                    let ip_offset = *entry.or_insert(started_pods % POD_IPS_PER_NODE);
+                    self.start_pod(&pod, ip_offset).await?;
                     started_pods += 1;
                 }
-                Action::Remove => self.remove_pod(&pod).await?,
+                Action::Remove => {
+                    ip_offsets.remove(&pod.metadata.uid);
+                    self.remove_pod(&pod).await?;
+                }
             }
         }
         Ok(())
