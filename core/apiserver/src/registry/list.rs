@@ -142,6 +142,7 @@ impl Call {
             selection => selection?,
         };
         let next = objects.last().filter(|_| has_more).map(|last| {
+            let remaining = remaining.or_else(|| self.count_after(&source, last));
             let last = if self.namespace().is_empty() {
                 last.key()
             } else {
@@ -177,6 +178,15 @@ impl Call {
             next,
             remaining: remaining.filter(|_| has_more && options.selector.is_empty()),
         })
+    }
+
+    /// Counts the objects that follow `last`, unless they are many. A filtered page then has the
+    /// token of an unfiltered one that ends at the same object, as in Kubernetes.
+    fn count_after(&self, source: &Source, last: &Object) -> Option<u64> {
+        let start = format!("{}\0", last.key());
+        let following = source.cached.as_ref()?.after(self.namespace(), &start);
+        let count = following.take(MAX_KEYS_PER_READ).count();
+        (count < MAX_KEYS_PER_READ).then_some(count as u64)
     }
 
     async fn source(&self, options: &ListOptions) -> Result<Source> {
