@@ -4,7 +4,7 @@ mod skip;
 #[cfg(test)]
 mod tests;
 
-/// The fields by which an informer tells objects and their versions apart.
+/// The fields that identify an object and its version in an informer.
 const REQUIRED: [&str; 5] = [
     "metadata",
     "metadata.name",

@@ -55,7 +55,8 @@ pub(super) fn prepare(
 ) -> Result<Option<String>, String> {
     let (mut bytes, mut stale, mut errors) = (0, None, Vec::new());
     for volume in volumes(pod).filter(|volume| all || is_projected(volume)) {
-        let (name, at) = (&volume.name, own_dir(pod, &volume.name));
+        let name = &volume.name;
+        let at = own_dir(pod, name);
         let files = match fetched.failures.get(name) {
             Some(why) => Err(why.clone()),
             None => payload::files(pod, &with_optional_ca(volume), fetched, refs, &mut bytes),

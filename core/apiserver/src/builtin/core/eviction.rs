@@ -78,9 +78,10 @@ impl Handler for Evictor {
         pod.admit_deletion(&name, &found, &options).await?;
         // The budget was chosen for this pod, not for a successor with its name.
         options.uid = Some(found.text(found.root(), &["metadata", "uid"]).into_owned());
-        let budgets = match counts(&found) {
-            true => self.0.of(pod.namespace(), &found),
-            false => Vec::new(),
+        let budgets = if counts(&found) {
+            self.0.of(pod.namespace(), &found)
+        } else {
+            Vec::new()
         };
         match &budgets[..] {
             [] => {}
