@@ -88,7 +88,10 @@ impl Index {
     ) -> Option<Term> {
         let keys = |term| self.keys(term, namespace, start);
         let terms = labels.iter().map(Term::of);
-        let rarest = terms.min_by_key(|term| keys(*term).take(MAX_COUNTED_KEYS).count())?;
+        let rarest = match labels {
+            [only] => Term::of(only),
+            _ => terms.min_by_key(|term| keys(*term).take(MAX_COUNTED_KEYS).count())?,
+        };
         keys(Term::MANY_LABELS).next().is_none().then_some(rarest)
     }
 
