@@ -36,9 +36,10 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         })
         .add_authorizer(|asked: &Attributes<'_>| {
             let target = (&*asked.info.resource, &*asked.info.subresource);
-            match asked.user.name == "reviewer" && target == ("releases", "approval") {
-                true => Decision::Allow("reviewers approve releases".into()),
-                false => Decision::ABSTAIN,
+            if asked.user.name == "reviewer" && target == ("releases", "approval") {
+                Decision::Allow("reviewers approve releases".into())
+            } else {
+                Decision::ABSTAIN
             }
         })
         .build()

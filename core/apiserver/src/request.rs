@@ -274,12 +274,12 @@ impl Info {
         };
         let by_prefix = || parts().next() == Some("watch");
         let in_namespace = !self.namespace.is_empty();
-        let scope_fits = match kind.namespaced {
-            true => in_namespace || !by_prefix() || self.name.is_empty(),
-            false if kind.group.is_empty() && kind.plural == "namespaces" => {
-                parts().nth(2 + usize::from(by_prefix())) != Some("namespaces")
-            }
-            false => !in_namespace,
+        let scope_fits = if kind.namespaced {
+            in_namespace || !by_prefix() || self.name.is_empty()
+        } else if kind.group.is_empty() && kind.plural == "namespaces" {
+            parts().nth(2 + usize::from(by_prefix())) != Some("namespaces")
+        } else {
+            !in_namespace
         };
         scope_fits && (self.rest.is_empty() || self.subresource == "proxy")
     }

@@ -117,13 +117,14 @@ fn validate_status(object: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Error
 }
 
 fn service_cell(row: Row<'_>) -> String {
-    match row.has("spec.service") {
-        true => format!(
+    if row.has("spec.service") {
+        format!(
             "{}/{}",
             row.text("spec.service.namespace"),
             row.text("spec.service.name")
-        ),
-        false => "Local".into(),
+        )
+    } else {
+        "Local".into()
     }
 }
 

@@ -158,12 +158,10 @@ fn validate_addresses(list: &Field<'_>, family: &str, allows_loopback: bool, err
 
 fn qualified_domain(text: &str) -> name::Faults {
     let domain = text.strip_suffix('.').unwrap_or(text);
-    match name::is_subdomain(domain)
-        && domain.contains('.')
-        && domain.split('.').all(name::is_label)
-    {
-        true => name::Faults::new(),
-        false => vec!["must be a domain of two or more DNS labels".into()],
+    if name::is_subdomain(domain) && domain.contains('.') && domain.split('.').all(name::is_label) {
+        name::Faults::new()
+    } else {
+        vec!["must be a domain of two or more DNS labels".into()]
     }
 }
 

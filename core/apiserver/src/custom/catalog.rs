@@ -123,13 +123,14 @@ impl Definitions {
         let served = match previous.filter(|previous| !previous.served.is_empty()) {
             _ if !names::is_servable(&definition, reserved) => Vec::new(),
             Some(previous) if previous.has_spec_of(object, root) => {
-                match root.is_same(ACCEPTED, Json::root(&previous.summary), ACCEPTED) {
-                    true => previous.served.clone(),
-                    false => previous
+                if root.is_same(ACCEPTED, Json::root(&previous.summary), ACCEPTED) {
+                    previous.served.clone()
+                } else {
+                    previous
                         .served
                         .iter()
                         .map(|resource| named(Resource::clone(resource)))
-                        .collect(),
+                        .collect()
                 }
             }
             previous => {

@@ -170,9 +170,10 @@ impl Check {
         let mut keywords = schema.tree.fields(schema.at);
         let has_limits = keywords.any(|(keyword, _)| LIMITS.contains(&keyword));
         Self {
-            types: match schema.flag(INT_OR_STRING) {
-                true => "integer,string".into(),
-                false => schema.text("type").into(),
+            types: if schema.flag(INT_OR_STRING) {
+                "integer,string".into()
+            } else {
+                schema.text("type").into()
             },
             nullable: schema.flag("nullable"),
             required: schema.texts("required").into(),

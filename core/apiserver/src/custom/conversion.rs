@@ -234,8 +234,9 @@ fn accept(original: Json<'_>, converted: Json<'_>, desired: &str) -> Result<Tree
             object.graft(at, name, tree, map);
         }
     }
-    match errors.0.is_empty() {
-        true => Ok(object),
-        false => Err(aggregate(errors.0.iter().map(ToString::to_string))),
+    if errors.0.is_empty() {
+        Ok(object)
+    } else {
+        Err(aggregate(errors.0.iter().map(ToString::to_string)))
     }
 }

@@ -185,9 +185,10 @@ impl Rule {
                 Err(_) => {}
             }
         }
-        Ok(match self.message.is_empty() {
-            true => format!("failed rule: {}", self.source),
-            false => self.message.clone(),
+        Ok(if self.message.is_empty() {
+            format!("failed rule: {}", self.source)
+        } else {
+            self.message.clone()
         })
     }
 }

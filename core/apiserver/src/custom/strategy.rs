@@ -140,12 +140,12 @@ impl Version {
         warn: &mut dyn FnMut(String),
     ) -> Vec<FieldError> {
         let (root, path) = (Place::root(self.check(), new, old), Path::Root(""));
-        let mut errors = match is_status {
-            true => root
-                .field("status")
+        let mut errors = if is_status {
+            root.field("status")
                 .map(|status| check::values(status, "status"))
-                .unwrap_or_default(),
-            false => check::values(root, ""),
+                .unwrap_or_default()
+        } else {
+            check::values(root, "")
         };
         if let Some(paths) = kind.definition.as_ref().and_then(|own| own.scale.as_ref()) {
             errors.extend(scale::check(paths, is_status, new));

@@ -55,10 +55,11 @@ impl Catalog {
             kinds.insert(resource.kind.clone());
         }
         let of_group = entries.groups.entry(group.to_owned()).or_default();
-        match versions.is_empty() {
-            true => of_group.remove(plural),
-            false => of_group.insert(plural.to_owned(), versions),
-        };
+        if versions.is_empty() {
+            of_group.remove(plural);
+        } else {
+            of_group.insert(plural.to_owned(), versions);
+        }
         if of_group.is_empty() {
             entries.groups.remove(group);
         }

@@ -313,10 +313,11 @@ impl Resource {
         }
         for object in objects {
             object.set(object.root(), "apiVersion", &version);
-            match to.custom {
-                true => prune::coerce(to, object),
-                false => body::complete(to, object, Validation::Ignore, &mut |_| {})
-                    .map_err(Status::internal)?,
+            if to.custom {
+                prune::coerce(to, object);
+            } else {
+                body::complete(to, object, Validation::Ignore, &mut |_| {})
+                    .map_err(Status::internal)?;
             }
         }
         Ok(())

@@ -80,9 +80,10 @@ where
     B: kube::Resource<DynamicType = ()> + Serialize + DeserializeOwned + 'static,
 {
     Arc::new(ConvertEach(Box::new(move |to, object| {
-        match to.version == B::version(&()) {
-            true => write(&forward(read(object)?)),
-            false => write(&back(read(object)?)),
+        if to.version == B::version(&()) {
+            write(&forward(read(object)?))
+        } else {
+            write(&back(read(object)?))
         }
     })))
 }

@@ -52,13 +52,13 @@ pub(crate) fn client_with(
 fn connect(peer: Arc<Peer>, guard: Box<dyn Send>) -> kube::Client {
     let service = tower::service_fn(move |request: Request<kube::client::Body>| {
         let _guard = &guard;
-        match request.headers().contains_key(header::UPGRADE) {
-            true => upgraded(peer.clone(), request).boxed().left_future(),
-            false => peer
-                .clone()
+        if request.headers().contains_key(header::UPGRADE) {
+            upgraded(peer.clone(), request).boxed().left_future()
+        } else {
+            peer.clone()
                 .handle(request)
                 .map(|(response, _)| Ok(response))
-                .right_future(),
+                .right_future()
         }
     });
     kube::Client::new(service, "default")

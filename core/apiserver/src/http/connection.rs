@@ -91,13 +91,15 @@ impl Activity {
             let was_begun = std::mem::replace(&mut begun, self.begun.load(Relaxed));
             let was_sent = std::mem::replace(&mut slices, self.slices.load(Relaxed));
             let unsent_bytes = self.unsent_bytes.load(Relaxed);
-            idle = match begun == was_begun && self.open.load(Relaxed) == 0 {
-                true => idle + CHECK_INTERVAL,
-                false => Duration::ZERO,
+            idle = if begun == was_begun && self.open.load(Relaxed) == 0 {
+                idle + CHECK_INTERVAL
+            } else {
+                Duration::ZERO
             };
-            stalled = match slices == was_sent && unsent_bytes > 0 {
-                true => stalled + CHECK_INTERVAL,
-                false => Duration::ZERO,
+            stalled = if slices == was_sent && unsent_bytes > 0 {
+                stalled + CHECK_INTERVAL
+            } else {
+                Duration::ZERO
             };
             let is_in_the_way = unsent_bytes >= SLICE_BYTES / 4 && router.flow.is_congested();
             if stalled >= STALL_TIMEOUT || is_in_the_way && stalled >= CONGESTED_STALL_TIMEOUT {

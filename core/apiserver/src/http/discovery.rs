@@ -51,13 +51,10 @@ pub(super) fn root(router: &Router, request: &Request, is_core: bool) -> Result<
         let address = json!({"clientCIDR": "0.0.0.0/0", "serverAddress": request.header(header::HOST).unwrap_or("")});
         return document(
             request,
-            &match is_core {
-                true => {
-                    json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [address]})
-                }
-                false => {
-                    json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": Value::from_iter(groups.iter().map(group_entry))})
-                }
+            &if is_core {
+                json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [address]})
+            } else {
+                json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": Value::from_iter(groups.iter().map(group_entry))})
             },
         );
     };
@@ -70,9 +67,10 @@ pub(super) fn root(router: &Router, request: &Request, is_core: bool) -> Result<
     };
     let cached = cache().get(&(is_core, media_name)).cloned();
     // `/apis` lists every custom kind, so one scan costs less than a lookup for each.
-    let terminating = match is_core {
-        true => Vec::new(),
-        false => custom::terminating(&router.cx),
+    let terminating = if is_core {
+        Vec::new()
+    } else {
+        custom::terminating(&router.cx)
     };
     let rendered = match cached {
         Some(old)
@@ -85,9 +83,10 @@ pub(super) fn root(router: &Router, request: &Request, is_core: bool) -> Result<
         _ => Arc::new(Rendered::new(&kinds, groups, terminating, media)?),
     };
     cache().insert((is_core, media_name), rendered.clone());
-    let mut response = match request.headers.get(header::IF_NONE_MATCH) == Some(&rendered.tag) {
-        true => ApiResponse::new(304, "", Body::full("")),
-        false => ApiResponse::new(200, media_name, Body::full(rendered.body.clone())),
+    let mut response = if request.headers.get(header::IF_NONE_MATCH) == Some(&rendered.tag) {
+        ApiResponse::new(304, "", Body::full(""))
+    } else {
+        ApiResponse::new(200, media_name, Body::full(rendered.body.clone()))
     };
     response.headers = vec![
         (header::VARY, HeaderValue::from_static("Accept")),
@@ -210,9 +209,10 @@ fn verbs(kind: &Kind, is_terminating: bool) -> Value {
     if !kind.custom {
         return kind.verbs.iter().collect();
     }
-    let listed = match is_terminating {
-        true => "delete deletecollection get list watch",
-        false => "delete deletecollection get list patch create update watch",
+    let listed = if is_terminating {
+        "delete deletecollection get list watch"
+    } else {
+        "delete deletecollection get list patch create update watch"
     };
     listed
         .split(' ')
@@ -276,12 +276,12 @@ fn aggregated(kind: &Kind, terminating: &[(String, String)]) -> Value {
         |(plural, group): &(String, String)| *kind.plural == **plural && *kind.group == **group;
     let is_terminating = terminating.iter().any(is_own);
     // Kubernetes' own kinds leave group and version of their own kind empty.
-    let response = |group: &str, version: &str, name: &str| match (group, version)
-        == (&*kind.group, &*kind.version)
-        && !custom
-    {
-        true => json!({"group": "", "version": "", "kind": name}),
-        false => json!({"group": group, "version": version, "kind": name}),
+    let response = |group: &str, version: &str, name: &str| {
+        if (group, version) == (&*kind.group, &*kind.version) && !custom {
+            json!({"group": "", "version": "", "kind": name})
+        } else {
+            json!({"group": group, "version": version, "kind": name})
+        }
     };
     let mut out = json!({
         "resource": kind.plural, "responseKind": response(&kind.group, &kind.version, &kind.kind),

@@ -56,9 +56,10 @@ impl Exchange<'_> {
     pub(super) async fn run(&mut self, request: Request) -> Result<ApiResponse> {
         let (cx, router, info) = (self.cx, &*self.peer.router, &request.info);
         let backend = router.settings.aggregator.backend(cx, info);
-        let resource = match backend.is_none() && info.is_resource {
-            true => route::find(cx, info, &self.head.method),
-            false => Ok(None),
+        let resource = if backend.is_none() && info.is_resource {
+            route::find(cx, info, &self.head.method)
+        } else {
+            Ok(None)
         };
         let is_stream = match &resource {
             Ok(Some(resource)) => route::is_stream(resource, info),

@@ -228,9 +228,10 @@ impl Encoder {
 
     fn respond(&self, code: u16, bytes: Vec<u8>) -> ApiResponse {
         let media = self.format.media.name();
-        match bytes.len() > gzip::MIN_BYTES && gzip::is_accepted(&self.call.request.headers) {
-            true => gzip::response(code, media, Body::full(gzip::compress(&bytes))),
-            false => ApiResponse::new(code, media, Body::full(bytes)),
+        if bytes.len() > gzip::MIN_BYTES && gzip::is_accepted(&self.call.request.headers) {
+            gzip::response(code, media, Body::full(gzip::compress(&bytes)))
+        } else {
+            ApiResponse::new(code, media, Body::full(bytes))
         }
     }
 }

@@ -52,9 +52,10 @@ pub(super) fn find(cx: &Context, info: &Info, method: &Method) -> Result<Option<
         return missing(!kind.custom);
     }
     if is_unknown {
-        return Err(match kind.custom {
-            true => Status::not_found(&kind.group, &kind.plural, &info.name),
-            false => Status::no_such_resource(),
+        return Err(if kind.custom {
+            Status::not_found(&kind.group, &kind.plural, &info.name)
+        } else {
+            Status::no_such_resource()
         });
     }
     let verbs = kind
@@ -79,18 +80,20 @@ pub(super) fn find(cx: &Context, info: &Info, method: &Method) -> Result<Option<
     } else {
         Default::default()
     };
-    match is_allowed {
-        true if faults.is_empty() => Ok(Some(resource)),
-        true => Err(Status::bad_request(format!(
+    if is_allowed && faults.is_empty() {
+        Ok(Some(resource))
+    } else if is_allowed {
+        Err(Status::bad_request(format!(
             "Name parameter invalid: {:?}: {}",
             info.name,
             faults.join(";")
-        ))),
-        false if kind.custom && verbs.contains(&info.verb) && info.name.is_empty() => {
-            Err(Status::bad_request("name must be provided"))
-        }
-        false if kind.custom => Err(unsupported(kind, &info.verb)),
-        false => Err(Status::method_not_allowed()),
+        )))
+    } else if !kind.custom {
+        Err(Status::method_not_allowed())
+    } else if verbs.contains(&info.verb) && info.name.is_empty() {
+        Err(Status::bad_request("name must be provided"))
+    } else {
+        Err(unsupported(kind, &info.verb))
     }
 }
 

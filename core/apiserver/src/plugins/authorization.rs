@@ -185,9 +185,10 @@ impl Authorizer {
 
     /// Decides whether the user may make the request, and returns the reason too.
     pub fn decide(&self, who: &Identity, what: &Info) -> Decision {
-        let decision = match who.is_in(MASTERS) {
-            true => extend::Decision::Allow(String::new()),
-            false => self.evaluate(&Attributes::new(who, what)),
+        let decision = if who.is_in(MASTERS) {
+            extend::Decision::Allow(String::new())
+        } else {
+            self.evaluate(&Attributes::new(who, what))
         };
         Decision {
             allowed: decision.is_allowed(),
@@ -201,9 +202,10 @@ impl Authorizer {
     /// 403, with Kubernetes' message.
     pub fn check(&self, who: &Identity, what: &Info) -> Result<()> {
         let decision = self.decide(who, what);
-        match decision.allowed {
-            true => Ok(()),
-            false => Err(Attributes::new(who, what).forbidden(&decision.reason)),
+        if decision.allowed {
+            Ok(())
+        } else {
+            Err(Attributes::new(who, what).forbidden(&decision.reason))
         }
     }
 

@@ -119,9 +119,10 @@ impl Reader {
 
     /// Returns the only node whose report counts for a node or a pod.
     fn node_of<'a>(&self, subject: &'a Object) -> Cow<'a, str> {
-        match self.kind.namespaced {
-            true => subject.field("spec.nodeName"),
-            false => subject.name().into(),
+        if self.kind.namespaced {
+            subject.field("spec.nodeName")
+        } else {
+            subject.name().into()
         }
     }
 
@@ -131,11 +132,12 @@ impl Reader {
         subject: &Object,
         sample: &NodeSample,
     ) -> Result<Option<Tree>> {
-        let found = match self.kind.namespaced {
-            true => pod_metrics(subject, sample),
-            false => sample
+        let found = if self.kind.namespaced {
+            pod_metrics(subject, sample)
+        } else {
+            sample
                 .node()
-                .map(|u| with_interval(json!({"usage": quantities(u)}), u)),
+                .map(|u| with_interval(json!({"usage": quantities(u)}), u))
         };
         let Some(mut object) = found else {
             return Ok(None);

@@ -125,9 +125,10 @@ impl Call {
 
     /// Returns the request's namespace, which is empty for a cluster-scoped kind.
     pub(crate) fn namespace(&self) -> &str {
-        match self.kind.namespaced {
-            true => &self.request.info.namespace,
-            false => "",
+        if self.kind.namespaced {
+            &self.request.info.namespace
+        } else {
+            ""
         }
     }
 

@@ -36,9 +36,10 @@ pub(crate) fn decode(request: &Request, kind: &Kind, body: Bytes) -> Result<Tree
 /// # Errors
 /// 415 if it does not.
 pub(crate) fn check_patch(kind: &Kind, content_type: &str) -> Result<()> {
-    match content_type.starts_with("application/apply-patch+yaml") {
-        true => Ok(()),
-        false => Patch::new(kind, content_type).map(drop),
+    if content_type.starts_with("application/apply-patch+yaml") {
+        Ok(())
+    } else {
+        Patch::new(kind, content_type).map(drop)
     }
 }
 

@@ -140,9 +140,10 @@ impl Call {
             Some((stored, old)) if is_unchanged(new, old) => {
                 new.clone_from(old);
                 // Clients write an object back unchanged to migrate it to the storage version.
-                match self.is_migrated(stored) {
-                    true => Plan::Keep,
-                    false => self.plan_put(&name, new, Some(stored), claims).await?,
+                if self.is_migrated(stored) {
+                    Plan::Keep
+                } else {
+                    self.plan_put(&name, new, Some(stored), claims).await?
                 }
             }
             _ => self.plan_put(&name, new, stored, claims).await?,
@@ -289,9 +290,10 @@ impl Call {
         if old == Some(encoded.text()) {
             return Ok(Plan::Keep);
         }
-        match self.resource.is_storage_version() {
-            true => limits::check_encoded(new, encoded.text(), old)?,
-            false => limits::check_stored(encoded.text(), old)?,
+        if self.resource.is_storage_version() {
+            limits::check_encoded(new, encoded.text(), old)?;
+        } else {
+            limits::check_stored(encoded.text(), old)?;
         }
         Ok(Plan::Put(encoded, claims))
     }

@@ -135,9 +135,10 @@ impl Call {
     pub(super) async fn patch(&self, body: Bytes) -> Result<Reply> {
         self.check_patch_request(&self.kind)?;
         let creates = self.request.is_apply() && self.subresource().is_empty();
-        let unconverted = match self.patches_only_metadata(&body) {
-            true => Box::pin(self.without_conversion(self.name())).await?,
-            false => None,
+        let unconverted = if self.patches_only_metadata(&body) {
+            Box::pin(self.without_conversion(self.name())).await?
+        } else {
+            None
         };
         let call = unconverted.as_ref().unwrap_or(self);
         let written = call.write(&Patch { body, creates }).await;

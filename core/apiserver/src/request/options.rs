@@ -18,14 +18,15 @@ pub(crate) fn check_write_options(query: &Query, kind: &str) -> Result<()> {
 
 /// Runs [`check_write_options`] for a patch. Apply needs a manager, and only apply can be forced.
 pub(crate) fn check_patch_options(query: &Query, is_apply: bool) -> Result<()> {
-    let error = match is_apply {
-        true => query
+    let error = if is_apply {
+        query
             .some("fieldManager")
             .is_none()
-            .then(|| FieldError::required("fieldManager", "is required for apply patch")),
-        false => query
+            .then(|| FieldError::required("fieldManager", "is required for apply patch"))
+    } else {
+        query
             .get("force")
-            .map(|_| FieldError::forbidden("force", "may not be specified for non-apply patch")),
+            .map(|_| FieldError::forbidden("force", "may not be specified for non-apply patch"))
     };
     check(query, "PatchOptions", error.into_iter().collect())
 }
@@ -116,9 +117,10 @@ impl DeleteOptions {
 
     /// Reads the options from the body if there is one, and from the query otherwise.
     pub(crate) fn read(query: &Query, body: &Bytes) -> Result<Self> {
-        let tree = match body.is_empty() {
-            true => from_query(query)?,
-            false => from_body(body)?,
+        let tree = if body.is_empty() {
+            from_query(query)?
+        } else {
+            from_body(body)?
         };
         let root = tree.root();
         let number = |name| tree.get(root, name).and_then(|at| tree.i64(at));
@@ -195,11 +197,12 @@ fn from_query(query: &Query) -> Result<Tree> {
 }
 
 fn from_body(body: &Bytes) -> Result<Tree> {
-    let tree = match wire::is_protobuf(body) {
-        true => wire::protobuf::delete_options(body).map_err(Status::bad_request)?,
-        false => Tree::parse(body.clone()).map_err(|e| {
+    let tree = if wire::is_protobuf(body) {
+        wire::protobuf::delete_options(body).map_err(Status::bad_request)?
+    } else {
+        Tree::parse(body.clone()).map_err(|e| {
             Status::bad_request(format!("couldn't get version/kind; json parse error: {e}"))
-        })?,
+        })?
     };
     let kind = tree.field_str(tree.root(), "kind");
     if let Some(kind) = kind.filter(|k| !matches!(&**k, "" | "DeleteOptions")) {

@@ -73,9 +73,10 @@ pub struct Claims {
 impl Storage {
     /// Stores a change. After a success, the cache has the change.
     pub(crate) async fn commit(&self, commit: Commit<'_>) -> Result<Committed> {
-        match commit.claims.reserve.is_empty() {
-            true => self.commit_object(&commit, Revision(0)).await,
-            false => Box::pin(self.commit_reserving(&commit)).await,
+        if commit.claims.reserve.is_empty() {
+            self.commit_object(&commit, Revision(0)).await
+        } else {
+            Box::pin(self.commit_reserving(&commit)).await
         }
     }
 

@@ -270,9 +270,10 @@ impl<'a> Field<'a> {
 
     /// Returns the value as messages show it: an absent one as `null`.
     pub(crate) fn shown_or_null(&self) -> BadValue {
-        match self.exists() {
-            true => self.shown(),
-            false => BadValue::plain("null"),
+        if self.exists() {
+            self.shown()
+        } else {
+            BadValue::plain("null")
         }
     }
 }

@@ -61,9 +61,10 @@ pub(crate) fn validate(
         }
         errors.0
     };
-    match !has_new_prefix && run([1, 1, 1]).is_empty() {
-        true => Vec::new(),
-        false => run(passes(kind, subresource, old.is_some())),
+    if !has_new_prefix && run([1, 1, 1]).is_empty() {
+        Vec::new()
+    } else {
+        run(passes(kind, subresource, old.is_some()))
     }
 }
 
@@ -161,9 +162,10 @@ fn names(metadata: &Field<'_>, namespaced: bool, rule: fn(&str) -> Faults, error
         errors.faults(&prefix, prefix_faults(&prefix.text(), rule));
     }
     let name = metadata.get("name");
-    match name.is_empty() {
-        true => errors.required(&name, "name or generateName is required"),
-        false => errors.format(&name, rule),
+    if name.is_empty() {
+        errors.required(&name, "name or generateName is required");
+    } else {
+        errors.format(&name, rule);
     }
     let namespace = metadata.get("namespace");
     if namespaced {

@@ -10,10 +10,12 @@ const BAD_PATH: &str =
 pub(crate) fn prefixed_path(target: &Field<'_>, errors: &mut Errors) {
     let text = target.text();
     let Some((host, path)) = text.split_once('/') else {
-        return match text.is_empty() {
-            true => errors.required(target, ""),
-            false => errors.invalid(target, NO_PATH),
-        };
+        if text.is_empty() {
+            errors.required(target, "");
+        } else {
+            errors.invalid(target, NO_PATH);
+        }
+        return;
     };
     if host.is_empty() || path.is_empty() {
         return errors.invalid(target, NO_PATH);
@@ -27,9 +29,10 @@ pub(crate) fn prefixed_path(target: &Field<'_>, errors: &mut Errors) {
 
 /// Validates a required field that must be a valid path segment.
 pub(crate) fn segment(target: &Field<'_>, errors: &mut Errors) {
-    match target.is_empty() {
-        true => errors.required(target, ""),
-        false => errors.faults(target, name::path_segment(&target.text())),
+    if target.is_empty() {
+        errors.required(target, "");
+    } else {
+        errors.faults(target, name::path_segment(&target.text()));
     }
 }
 

@@ -15,9 +15,10 @@ pub(super) const FOOS_V2: &str = "/apis/example.com/v2/namespaces/default/foos";
 pub(super) const MERGE: &str = "application/merge-patch+json";
 
 pub(super) async fn attempt(api: &ApiServer, line: &str, body: &Value) -> Response<Bytes> {
-    let media = match line.starts_with("PATCH") {
-        true => MERGE,
-        false => "application/json",
+    let media = if line.starts_with("PATCH") {
+        MERGE
+    } else {
+        "application/json"
     };
     send(api, line, &[("content-type", media)], body.to_string()).await
 }

@@ -34,10 +34,12 @@ pub(super) async fn server() -> ApiServer {
 
 /// Sends JSON as `user`, as a merge patch for PATCH, and returns the code and the body.
 async fn ask(api: &ApiServer, user: &str, line: &str, body: &Value) -> (u16, Value) {
-    let media = match line.starts_with("PATCH") {
-        true if line.contains("fieldManager") => "application/apply-patch+yaml",
-        true => "application/merge-patch+json",
-        false => "application/json",
+    let media = if !line.starts_with("PATCH") {
+        "application/json"
+    } else if line.contains("fieldManager") {
+        "application/apply-patch+yaml"
+    } else {
+        "application/merge-patch+json"
     };
     let mut headers = vec![("content-type", media)];
     if user != ADMIN {

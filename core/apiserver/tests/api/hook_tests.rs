@@ -72,9 +72,10 @@ impl k8s_openapi::Metadata for Foo {
 async fn validating_hook_denies_every_kind_of_write() {
     let api = builder().admit::<ConfigMap>(|request| {
         request.warn("checked");
-        match request.object.data.iter().any(|d| d.contains_key("bad")) {
-            true => Err("no bad keys".into()),
-            false => Ok(()),
+        if request.object.data.iter().any(|d| d.contains_key("bad")) {
+            Err("no bad keys".into())
+        } else {
+            Ok(())
         }
     });
     let api = api.build().await.unwrap();

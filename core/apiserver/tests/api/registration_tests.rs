@@ -54,11 +54,12 @@ fn object(kind: &str, fields: &str) -> (String, Value) {
 
 /// Returns the field of the first cause, or `valid`.
 fn outcome(response: &Value) -> &str {
-    match response["kind"] == "Status" {
-        true => response["details"]["causes"][0]["field"]
+    if response["kind"] == "Status" {
+        response["details"]["causes"][0]["field"]
             .as_str()
-            .unwrap_or("failed"),
-        false => "valid",
+            .unwrap_or("failed")
+    } else {
+        "valid"
     }
 }
 

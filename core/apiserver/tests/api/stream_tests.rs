@@ -85,9 +85,10 @@ async fn application(env: &Env, secure: bool) -> u16 {
     let accept = async move {
         while let Ok((stream, _)) = listener.accept().await {
             let acceptor = tokio_rustls::TlsAcceptor::from(tls.clone());
-            match secure {
-                true => serve_echo(&tasks, Box::new(acceptor.accept(stream).await.unwrap())),
-                false => serve_echo(&tasks, Box::new(stream)),
+            if secure {
+                serve_echo(&tasks, Box::new(acceptor.accept(stream).await.unwrap()));
+            } else {
+                serve_echo(&tasks, Box::new(stream));
             }
         }
     };

@@ -58,9 +58,10 @@ pub(super) async fn get(api: &ApiServer, path: &str) -> Value {
 
 /// Sends JSON, as a merge patch for PATCH, and expects success.
 pub(super) async fn write(api: &ApiServer, line: &str, body: Value) -> Value {
-    let media = match line.starts_with("PATCH") {
-        true => "application/merge-patch+json",
-        false => "application/json",
+    let media = if line.starts_with("PATCH") {
+        "application/merge-patch+json"
+    } else {
+        "application/json"
     };
     let response = send(api, line, &[("content-type", media)], body.to_string()).await;
     assert!(response.status().is_success(), "{line}: {response:?}");

@@ -11,9 +11,10 @@ pub(crate) const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 pub(crate) fn review_versions(versions: &Field<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for version in versions.items() {
-        match seen.insert(version.text()) {
-            true => errors.format(&version, name::label_1035),
-            false => errors.invalid(&version, "duplicate version"),
+        if seen.insert(version.text()) {
+            errors.format(&version, name::label_1035);
+        } else {
+            errors.invalid(&version, "duplicate version");
         }
     }
     if seen.is_empty() {

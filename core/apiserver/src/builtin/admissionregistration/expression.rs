@@ -82,9 +82,10 @@ impl Compiler {
             Role::ApplyConfiguration => "Object",
             Role::JsonPatch => "list(JSONPatch)",
         };
-        match found == wanted {
-            true => Ok(program),
-            false => Err(format!("must evaluate to {wanted} but got {found}")),
+        if found == wanted {
+            Ok(program)
+        } else {
+            Err(format!("must evaluate to {wanted} but got {found}"))
         }
     }
 
@@ -120,9 +121,10 @@ impl Compiler {
                     // No expression can name this one. It keeps the positions of the others.
                     None => environment.with_variable("", Declaration::of(Type::Null)),
                 });
-        match self.has_patch_types || matches!(role, Role::ApplyConfiguration | Role::JsonPatch) {
-            true => environment.with_patch_types(),
-            false => environment,
+        if self.has_patch_types || matches!(role, Role::ApplyConfiguration | Role::JsonPatch) {
+            environment.with_patch_types()
+        } else {
+            environment
         }
     }
 

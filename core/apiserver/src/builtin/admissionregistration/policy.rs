@@ -211,16 +211,18 @@ fn audit_annotations(annotations: &Field<'_>, compiler: &Compiler, errors: &mut 
     for annotation in annotations.items() {
         let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
         let qualified = format!("{policy}/{}", key.text());
-        match policy.is_empty() {
-            true => errors.invalid(&key, "requires metadata.name be non-empty"),
-            false => errors.faults_of(&key, &qualified, name::qualified(&qualified)),
+        if policy.is_empty() {
+            errors.invalid(&key, "requires metadata.name be non-empty");
+        } else {
+            errors.faults_of(&key, &qualified, name::qualified(&qualified));
         }
-        match value.text().trim().len() > MAX_VALUE_EXPRESSION_BYTES {
-            true => errors.required(
+        if value.text().trim().len() > MAX_VALUE_EXPRESSION_BYTES {
+            errors.required(
                 &value,
                 &format!("must not exceed {MAX_VALUE_EXPRESSION_BYTES} bytes in length"),
-            ),
-            false => compiler.validate(&value, Role::Annotation, errors),
+            );
+        } else {
+            compiler.validate(&value, Role::Annotation, errors);
         }
         if !seen.insert(qualified) {
             errors.duplicate(&key);
@@ -233,12 +235,13 @@ fn is_blank(field: &Field<'_>) -> bool {
 }
 
 fn param_cell(row: Row<'_>) -> String {
-    match row.has("spec.paramKind") {
-        true => format!(
+    if row.has("spec.paramKind") {
+        format!(
             "{}/{}",
             row.text("spec.paramKind.apiVersion"),
             row.text("spec.paramKind.kind")
-        ),
-        false => "<unset>".to_owned(),
+        )
+    } else {
+        "<unset>".to_owned()
     }
 }

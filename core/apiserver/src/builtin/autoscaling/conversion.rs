@@ -302,9 +302,12 @@ fn renamed(value: Value, names: &[(&str, &str)], is_to_v2: bool) -> Value {
                 .into_iter()
                 .filter(|(_, value)| !(is_to_v2 && value.is_null()))
                 .map(|(name, value)| {
-                    let found = names.iter().find_map(|(a, b)| match is_to_v2 {
-                        true => a.eq_ignore_ascii_case(&name).then_some(*b),
-                        false => (*b == name).then_some(*a),
+                    let found = names.iter().find_map(|(a, b)| {
+                        if is_to_v2 {
+                            a.eq_ignore_ascii_case(&name).then_some(*b)
+                        } else {
+                            (*b == name).then_some(*a)
+                        }
                     });
                     let name = found.map_or(name, str::to_owned);
                     (name, renamed(value, names, is_to_v2))

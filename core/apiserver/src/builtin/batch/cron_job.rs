@@ -30,18 +30,22 @@ const COLUMNS: &[Column] = &[
         .like("batch.v1.CronJobSpec.schedule"),
     Column::string("Timezone", |row| row.or("spec.timeZone", "<none>"))
         .like("batch.v1.CronJobSpec.timeZone"),
-    Column::string("Suspend", |row| match row.flag("spec.suspend") {
-        true => "True".into(),
-        false => "False".into(),
+    Column::string("Suspend", |row| {
+        if row.flag("spec.suspend") {
+            "True".into()
+        } else {
+            "False".into()
+        }
     })
     .declared_as("boolean")
     .like("batch.v1.CronJobSpec.suspend"),
     Column::integer("Active", |row| row.count("status.active"))
         .like("batch.v1.CronJobStatus.active"),
     Column::string("Last Schedule", |row| {
-        match row.has("status.lastScheduleTime") {
-            true => row.age("status.lastScheduleTime"),
-            false => "<none>".into(),
+        if row.has("status.lastScheduleTime") {
+            row.age("status.lastScheduleTime")
+        } else {
+            "<none>".into()
         }
     })
     .like("batch.v1.CronJobStatus.lastScheduleTime"),

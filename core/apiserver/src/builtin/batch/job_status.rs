@@ -85,9 +85,10 @@ impl Change<'_> {
         let (uncounted, mut seen) = (new.get("uncountedTerminatedPods"), BTreeSet::new());
         let (succeeded, failed) = (uncounted.get("succeeded"), uncounted.get("failed"));
         for uid in succeeded.items().chain(failed.items()) {
-            match uid.is_empty() {
-                true => errors.invalid(&uid, "must be the UID of a pod"),
-                false => errors.unique(&uid, &mut seen),
+            if uid.is_empty() {
+                errors.invalid(&uid, "must be the UID of a pod");
+            } else {
+                errors.unique(&uid, &mut seen);
             }
         }
         if succeeded.len() + failed.len() > 0 && self.finalizes("uncountedTerminatedPods") {

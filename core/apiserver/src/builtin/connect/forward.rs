@@ -203,11 +203,12 @@ impl Connection<'_> {
                 .chain(&init)
                 .chain(&ephemeral)
                 .any(|c| c == wanted);
-            return match known {
-                true => Ok(wanted.to_owned()),
-                false => Err(Status::bad_request(format!(
+            return if known {
+                Ok(wanted.to_owned())
+            } else {
+                Err(Status::bad_request(format!(
                     "container {wanted} is not valid for pod {name}"
-                ))),
+                )))
             };
         }
         let notes = pod.path(&["metadata", "annotations"]);

@@ -64,9 +64,10 @@ fn check_metadata(pod: &Field<'_>, name: &str) -> Result<()> {
     let (metadata, mut errors) = (pod.get("metadata"), Errors::default());
     validation::metadata::labels(&metadata.get("labels"), &mut errors);
     validation::metadata::annotations(&metadata.get("annotations"), &mut errors);
-    match errors.0.is_empty() {
-        true => Ok(()),
-        false => Err(Status::invalid("", "Binding", name, errors.0)),
+    if errors.0.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid("", "Binding", name, errors.0))
     }
 }
 
@@ -89,9 +90,10 @@ fn validate(binding: &Field<'_>) -> Result<()> {
             ),
         ));
     }
-    match binding.peek("metadata.name").is_empty() {
-        true => Err(Status::bad_request("Name parameter required.")),
-        false => Ok(()),
+    if binding.peek("metadata.name").is_empty() {
+        Err(Status::bad_request("Name parameter required."))
+    } else {
+        Ok(())
     }
 }
 

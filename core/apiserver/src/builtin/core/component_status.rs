@@ -106,11 +106,10 @@ fn leadership(cx: &Context, name: &str) -> Value {
     let current = field("renewTime").parse().is_ok_and(|renewed: Timestamp| {
         renewed.as_nanosecond() + i128::from(seconds) * 1_000_000_000 > now
     });
-    match current && !field("holderIdentity").is_empty() {
-        true => json!({"status": "True", "message": "ok"}),
-        false => {
-            let error = format!("no instance holds the Lease kube-system/{name}");
-            json!({"status": "False", "error": error})
-        }
+    if current && !field("holderIdentity").is_empty() {
+        json!({"status": "True", "message": "ok"})
+    } else {
+        let error = format!("no instance holds the Lease kube-system/{name}");
+        json!({"status": "False", "error": error})
     }
 }

@@ -88,9 +88,10 @@ impl Converter for Groups {
         for object in objects {
             let root = object.root();
             for (newer, core) in RENAMED {
-                match to.group.is_empty() {
-                    true => object.rename(root, newer, core),
-                    false => object.rename(root, core, newer),
+                if to.group.is_empty() {
+                    object.rename(root, newer, core);
+                } else {
+                    object.rename(root, core, newer);
                 }
             }
         }
@@ -109,18 +110,20 @@ fn renamed(name: &str) -> &str {
 /// Validates an Event of either group; their field names differ. `strict` is for `events.k8s.io`.
 fn validate(new: &Field<'_>, old: Option<&Field<'_>>, strict: bool, errors: &mut Errors) {
     let metadata = new.get("metadata");
-    let (about, reporter, note) = match strict {
-        true => ("regarding", "reportingController", "note"),
-        false => ("involvedObject", "reportingComponent", "message"),
+    let (about, reporter, note) = if strict {
+        ("regarding", "reportingController", "note")
+    } else {
+        ("involvedObject", "reportingComponent", "message")
     };
     let object = new.get(about);
     let about = object.get("namespace");
     let about = about.called("involvedObject.namespace");
     let (theirs, ours) = (about.text(), metadata.get("namespace").text());
     let timed = new.get("eventTime").exists();
-    let fits = match theirs.is_empty() {
-        true => matches!(&*ours, "" | "default") || timed && ours == "kube-system",
-        false => timed || theirs == ours,
+    let fits = if theirs.is_empty() {
+        matches!(&*ours, "" | "default") || timed && ours == "kube-system"
+    } else {
+        timed || theirs == ours
     };
     if !fits {
         errors.invalid(&about, "does not match event.namespace");

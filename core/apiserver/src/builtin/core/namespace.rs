@@ -102,9 +102,10 @@ fn finalizer(item: &Field<'_>, errors: &mut Errors) {
 fn validate_status(new: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {
     let (metadata, status) = (new.get("metadata"), new.get("status"));
     let phase = status.get("phase").called("status.Phase");
-    let (wanted, is) = match metadata.get("deletionTimestamp").exists() {
-        false => ("Active", "empty"),
-        true => ("Terminating", "not empty"),
+    let (wanted, is) = if metadata.get("deletionTimestamp").exists() {
+        ("Terminating", "not empty")
+    } else {
+        ("Active", "empty")
     };
     if phase.text() != wanted {
         let detail = format!("may only be '{wanted}' if `deletionTimestamp` is {is}");

@@ -118,9 +118,10 @@ fn pod_cidrs(node: &Tree) -> Vec<String> {
     let all: Vec<String> = all
         .map(|at| node.str(at).unwrap_or_default().into_owned())
         .collect();
-    match first.is_empty() || all.first() == Some(&first) {
-        true => all,
-        false => vec![first],
+    if first.is_empty() || all.first() == Some(&first) {
+        all
+    } else {
+        vec![first]
     }
 }
 
@@ -171,9 +172,10 @@ fn status(row: Row<'_>) -> String {
         Some(ready) if ready.text("status") == "True" => "Ready",
         Some(_) => "NotReady",
     };
-    match row.flag("spec.unschedulable") {
-        true => format!("{ready},SchedulingDisabled"),
-        false => ready.into(),
+    if row.flag("spec.unschedulable") {
+        format!("{ready},SchedulingDisabled")
+    } else {
+        ready.into()
     }
 }
 

@@ -72,9 +72,10 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
 }
 
 pub(super) const PHASE: Column = Column::string("Status", |row| {
-    match row.has("metadata.deletionTimestamp") {
-        true => "Terminating".into(),
-        false => row.text("status.phase"),
+    if row.has("metadata.deletionTimestamp") {
+        "Terminating".into()
+    } else {
+        row.text("status.phase")
     }
 });
 pub(super) const CLASS: Column = Column::string("StorageClass", |row| {

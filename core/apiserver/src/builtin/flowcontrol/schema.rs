@@ -62,9 +62,10 @@ pub(super) fn validate(object: &Field<'_>, _: Option<&Field<'_>>, errors: &mut E
     }
     let level = spec.get("priorityLevelConfiguration");
     let level = level.get("name");
-    match level.is_empty() {
-        true => errors.required(&level, "must reference a priority level"),
-        false => errors.faults(&level, name::subdomain(&level.text())),
+    if level.is_empty() {
+        errors.required(&level, "must reference a priority level");
+    } else {
+        errors.faults(&level, name::subdomain(&level.text()));
     }
     for rule in spec.get("rules").items() {
         validate_rule(&rule, errors);
@@ -192,9 +193,10 @@ fn validate_subject(subject: &Field<'_>, errors: &mut Errors) {
             errors.faults(&called, name::subdomain(&called.text()));
         }
         if *kind == "ServiceAccount" {
-            match namespace.is_empty() {
-                true => errors.required(&namespace, "must specify namespace for service account"),
-                false => errors.faults(&namespace, name::label(&namespace.text())),
+            if namespace.is_empty() {
+                errors.required(&namespace, "must specify namespace for service account");
+            } else {
+                errors.faults(&namespace, name::label(&namespace.text()));
             }
         }
     }

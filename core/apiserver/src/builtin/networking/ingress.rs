@@ -86,9 +86,10 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
 }
 
 fn host_pattern(host: &str) -> name::Faults {
-    match host.contains('*') {
-        true => name::wildcard_subdomain(host),
-        false => name::subdomain(host),
+    if host.contains('*') {
+        name::wildcard_subdomain(host)
+    } else {
+        name::subdomain(host)
     }
 }
 

@@ -22,9 +22,10 @@ pub(super) fn resource(kind: Arc<Kind>) -> Resource {
 const COLUMNS: &[Column] = &[
     Column::NAME,
     Column::string("Policy", |row| {
-        match row.has("spec.schedulingPolicy.gang") {
-            true => "Gang".into(),
-            false => "Basic".into(),
+        if row.has("spec.schedulingPolicy.gang") {
+            "Gang".into()
+        } else {
+            "Basic".into()
         }
     })
     .about("The scheduling policy."),

@@ -30,9 +30,12 @@ const COLUMNS: &[Column] = &[
         .like("storage.v1.CSIDriverSpec.podInfoOnMount"),
     Column::boolean("StorageCapacity", |row| row.flag("spec.storageCapacity"))
         .like("storage.v1.CSIDriverSpec.storageCapacity"),
-    Column::string("TokenRequests", |row| match row.has("spec.tokenRequests") {
-        true => row.each("spec.tokenRequests", "audience").join(","),
-        false => "<unset>".into(),
+    Column::string("TokenRequests", |row| {
+        if row.has("spec.tokenRequests") {
+            row.each("spec.tokenRequests", "audience").join(",")
+        } else {
+            "<unset>".into()
+        }
     })
     .like("storage.v1.CSIDriverSpec.tokenRequests"),
     Column::boolean("RequiresRepublish", |row| {

@@ -191,8 +191,9 @@ impl<'a> Place<'a> {
 
 /// Returns the identity of an item in a list of type map, as a JSON object.
 pub(super) fn key_of(tree: &Tree, item: NodeId, keys: &[Name]) -> String {
-    match tree.is_null(item) {
-        true => "{}".to_owned(),
-        false => canonical_with(tree, item, &|name| keys.iter().any(|key| key == name)),
+    if tree.is_null(item) {
+        "{}".to_owned()
+    } else {
+        canonical_with(tree, item, &|name| keys.iter().any(|key| key == name))
     }
 }

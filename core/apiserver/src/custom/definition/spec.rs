@@ -184,9 +184,10 @@ fn conversion(conversion: &Field<'_>, old: Option<&Tree>, errors: &mut Errors) {
         }
         return;
     }
-    match client.exists() {
-        true => client_config(&client, errors),
-        false => errors.required(&client, "required when strategy is set to Webhook"),
+    if client.exists() {
+        client_config(&client, errors);
+    } else {
+        errors.required(&client, "required when strategy is set to Webhook");
     }
     // A new definition may have a placeholder, and is established once that is replaced.
     if old.is_some_and(|old| is_established(old) && bundle_fault(old).is_none())

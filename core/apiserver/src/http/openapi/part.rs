@@ -75,13 +75,10 @@ impl Dialect {
     fn frame(self, [paths, schemas]: [usize; 2]) -> [Vec<u8>; 3] {
         let security =
             json!({"BearerToken": {"type": "apiKey", "name": "authorization", "in": "header"}});
-        let rest = match self.is_v2() {
-            true => {
-                json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": "v1.36.0"}, "securityDefinitions": security})
-            }
-            false => {
-                json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": "unversioned"}})
-            }
+        let rest = if self.is_v2() {
+            json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": "v1.36.0"}, "securityDefinitions": security})
+        } else {
+            json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": "unversioned"}})
         };
         let (middle, end) = match self {
             Self::V2 => (r#"},"definitions":{"#, String::new()),

@@ -279,13 +279,14 @@ impl Chunks {
         let media = self.encoder.format.media.name();
         let is_compressed = gzip::is_accepted(&self.encoder.call.request.headers);
         let mut chunks = std::iter::once(first).chain(self);
-        match is_compressed {
-            true => gzip::response(200, media, gzip::stream(chunks)),
-            false => ApiResponse::new(
+        if is_compressed {
+            gzip::response(200, media, gzip::stream(chunks))
+        } else {
+            ApiResponse::new(
                 200,
                 media,
                 Body::pieces(move || chunks.next().map(Bytes::from)),
-            ),
+            )
         }
     }
 }

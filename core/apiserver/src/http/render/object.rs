@@ -123,9 +123,10 @@ impl Encoder {
         open("Table", self.meta_version, out);
         out.extend_from_slice(metadata);
         out.extend_from_slice(br#","columnDefinitions":"#);
-        match has_columns {
-            true => out.extend_from_slice(&self.printer().columns()),
-            false => out.extend_from_slice(b"null"),
+        if has_columns {
+            out.extend_from_slice(&self.printer().columns());
+        } else {
+            out.extend_from_slice(b"null");
         }
         out.extend_from_slice(br#","rows":"#);
     }
@@ -157,9 +158,10 @@ impl Encoder {
     pub(super) fn printer(&self) -> Cow<'_, Printer> {
         match self.call.resource.subresource(self.call.subresource()) {
             Some(Subresource::Projection(kind, _)) if kind.kind == "Scale" => {
-                Cow::Owned(match self.call.kind.custom {
-                    true => crate::custom::scale_printer(),
-                    false => Printer::scale(),
+                Cow::Owned(if self.call.kind.custom {
+                    crate::custom::scale_printer()
+                } else {
+                    Printer::scale()
                 })
             }
             Some(Subresource::Projection(..) | Subresource::Action(..)) => Cow::default(),

@@ -250,9 +250,12 @@ fn check_secrets(write: &Write<'_>, pod: &Tree, account: &Object) -> Result<()> 
     };
     let end = format!("is not allowed because service account {name} does not reference that");
     // Only what this write adds is checked: the account may have changed since the pod was created.
-    let added = |field: &str| match debugs == (field == "ephemeralContainers") {
-        true => items(spec, field),
-        false => Vec::new(),
+    let added = |field: &str| {
+        if debugs == (field == "ephemeralContainers") {
+            items(spec, field)
+        } else {
+            Vec::new()
+        }
     };
     for volume in added("volumes") {
         let secret = pod.text(volume, &["secret", "secretName"]);

@@ -88,14 +88,15 @@ async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
             errors.push(FieldError::forbidden("status.devices", detail));
         }
     }
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(Status::invalid(
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid(
             &write.kind.group,
             "ResourceClaim",
             write.name,
             errors,
-        )),
+        ))
     }
 }
 

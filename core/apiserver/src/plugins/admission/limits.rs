@@ -143,9 +143,10 @@ fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
             }
         }
     }
-    match wrong.is_empty() {
-        true => Ok(()),
-        false => Err(forbidden(write, Some(new), aggregate(wrong))),
+    if wrong.is_empty() {
+        Ok(())
+    } else {
+        Err(forbidden(write, Some(new), aggregate(wrong)))
     }
 }
 

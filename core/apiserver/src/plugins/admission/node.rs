@@ -127,11 +127,12 @@ async fn check(cx: &Context, write: &Write<'_>, new: Option<&Tree>, node: &str) 
                 let why = "can only access leases in the \"kube-node-lease\" system namespace";
                 return refuse(why.into());
             }
-            match name == node {
-                true => Ok(()),
-                false => refuse(
+            if name == node {
+                Ok(())
+            } else {
+                refuse(
                     "can only access node lease with the same name as the requesting node".into(),
-                ),
+                )
             }
         }
         ("storage.k8s.io", "csinodes", _) if name != node => {
@@ -143,11 +144,12 @@ async fn check(cx: &Context, write: &Write<'_>, new: Option<&Tree>, node: &str) 
                 Operation::Delete => (write.old, "delete"),
                 _ => return Ok(()),
             };
-            match tree.is_some_and(|t| t.text(t.root(), &["spec", "nodeName"]) == node) {
-                true => Ok(()),
-                false => refuse(format!(
+            if tree.is_some_and(|t| t.text(t.root(), &["spec", "nodeName"]) == node) {
+                Ok(())
+            } else {
+                refuse(format!(
                     "can only {what} ResourceSlice with the same NodeName as the requesting node"
-                )),
+                ))
             }
         }
         ("certificates.k8s.io", "certificatesigningrequests", "") if is_create(write) => {
@@ -320,9 +322,10 @@ fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
         return Ok(());
     }
     let taken = taken.join(", ");
-    refuse(match create {
-        true => format!("node {quoted} is not allowed to set the following labels: {taken}"),
-        false => format!("is not allowed to modify labels: {taken}"),
+    refuse(if create {
+        format!("node {quoted} is not allowed to set the following labels: {taken}")
+    } else {
+        format!("is not allowed to modify labels: {taken}")
     })
 }
 

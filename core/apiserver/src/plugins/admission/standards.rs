@@ -357,13 +357,13 @@ impl Pod<'_> {
     fn uses(&self, what: &str, quote: bool, of: impl Fn(NodeId) -> Vec<String>) -> Option<String> {
         let names = self.containers(|at| !of(at).is_empty());
         let all: BTreeSet<String> = self.containers.iter().flat_map(|c| of(*c)).collect();
-        let list = match quote {
-            true => quoted(&all),
-            false => all
-                .iter()
+        let list = if quote {
+            quoted(&all)
+        } else {
+            all.iter()
                 .map(String::as_str)
                 .collect::<Vec<_>>()
-                .join(", "),
+                .join(", ")
         };
         (!names.is_empty()).then(|| {
             format!(
@@ -400,9 +400,10 @@ impl Pod<'_> {
             hosts.filter(|h| !h.is_empty()).collect()
         };
         let what = "probe or lifecycle host";
-        match self.version >= 34 {
-            true => Some((what, self.uses(what, true, hosts)?)),
-            false => None,
+        if self.version >= 34 {
+            Some((what, self.uses(what, true, hosts)?))
+        } else {
+            None
         }
     }
 
@@ -416,16 +417,18 @@ impl Pod<'_> {
     }
 
     fn proc_mount(&self) -> Option<Violation> {
-        match self.has_own_users() {
-            true => None,
-            false => self.changed_proc(),
+        if self.has_own_users() {
+            None
+        } else {
+            self.changed_proc()
         }
     }
 
     fn strict_proc_mount(&self) -> Option<Violation> {
-        match self.version >= 35 {
-            true => self.changed_proc(),
-            false => None,
+        if self.version >= 35 {
+            self.changed_proc()
+        } else {
+            None
         }
     }
 

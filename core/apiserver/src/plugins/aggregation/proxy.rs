@@ -71,13 +71,13 @@ impl Aggregator {
         let target = self.target(cx, backend).map_err(unavailable)?;
         let sent = self.dialer.send(cx, &target, outgoing, is_repeatable);
         // Clients read the documents of all groups, so one backend that hangs would delay them all.
-        let response = match !request.info.is_resource && path.starts_with("/apis/") {
-            true => cx
-                .env
+        let response = if !request.info.is_resource && path.starts_with("/apis/") {
+            cx.env
                 .timeout(DOCUMENT_TIMEOUT, sent)
                 .await
-                .unwrap_or_else(|_| Err(format!("no response within {DOCUMENT_TIMEOUT:?}"))),
-            false => sent.await,
+                .unwrap_or_else(|_| Err(format!("no response within {DOCUMENT_TIMEOUT:?}")))
+        } else {
+            sent.await
         };
         let mut response = response.map_err(unavailable)?;
         // A client would follow a redirect with its credentials. OpenAPI redirects to its current hash.

@@ -157,15 +157,14 @@ impl Rule {
     }
 
     fn matches(&self, user: Option<&Identity>, info: &Info) -> bool {
-        let target = match self.selects_resources() {
-            true => {
-                info.is_resource
-                    && any(&self.namespaces, |namespace| *namespace == info.namespace)
-                    && any(&self.resources, |resources| resources.matches(info))
-            }
-            false => any(&self.paths, |path| {
+        let target = if self.selects_resources() {
+            info.is_resource
+                && any(&self.namespaces, |namespace| *namespace == info.namespace)
+                && any(&self.resources, |resources| resources.matches(info))
+        } else {
+            any(&self.paths, |path| {
                 !info.is_resource && path_covers(path, &info.path)
-            }),
+            })
         };
         target
             && any(&self.verbs, |verb| *verb == info.verb)

@@ -84,9 +84,10 @@ impl Authenticator for AnonymousPaths {
         _: &Context,
         credentials: &Credentials<'_>,
     ) -> crate::extend::Result<Option<Identity>> {
-        match credentials.token.is_some() || self.0.iter().any(|path| path == credentials.path) {
-            true => Ok(None),
-            false => Err(rejected("anonymous requests are not allowed for this path")),
+        if credentials.token.is_some() || self.0.iter().any(|path| path == credentials.path) {
+            Ok(None)
+        } else {
+            Err(rejected("anonymous requests are not allowed for this path"))
         }
     }
 }

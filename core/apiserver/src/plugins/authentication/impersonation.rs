@@ -97,9 +97,10 @@ fn go_value(who: &Identity) -> String {
         .iter()
         .map(|(key, values)| format!("{}:[]string{{{}}}", go_quote(key), list(values)))
         .collect();
-    let extra = match extra.is_empty() {
-        true => "map[string][]string(nil)".to_owned(),
-        false => format!("map[string][]string{{{}}}", extra.join(", ")),
+    let extra = if extra.is_empty() {
+        "map[string][]string(nil)".to_owned()
+    } else {
+        format!("map[string][]string{{{}}}", extra.join(", "))
     };
     let (name, uid) = (go_quote(&who.name), go_quote(&who.uid));
     format!("&user.DefaultInfo{{Name:{name}, UID:{uid}, Groups:{groups}, Extra:{extra}}}")

@@ -39,9 +39,10 @@ impl Admission for Escalation {
         new: Option<&mut Tree>,
         pass: &mut Reinvocation,
     ) -> Result<()> {
-        match pass.is_requested && !pass.is_repeat {
-            true => Ok(()),
-            false => self.validate(cx, review, new.as_deref()).await,
+        if pass.is_requested && !pass.is_repeat {
+            Ok(())
+        } else {
+            self.validate(cx, review, new.as_deref()).await
         }
     }
 

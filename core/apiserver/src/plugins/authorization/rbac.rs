@@ -186,9 +186,10 @@ impl Rbac {
                 Some(_) => {}
             }
         }
-        match missing.is_empty() {
-            true => Err(String::new()),
-            false => Err(format!("RBAC: {}", aggregate(missing))),
+        if missing.is_empty() {
+            Err(String::new())
+        } else {
+            Err(format!("RBAC: {}", aggregate(missing)))
         }
     }
 

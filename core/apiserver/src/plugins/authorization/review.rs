@@ -221,9 +221,10 @@ fn validate(kind: &str, tree: &Tree, spec: Option<NodeId>) -> Vec<FieldError> {
             .into_iter()
             .any(|(name, at)| !allowed(name) && !tree.is_null(at))
     {
-        let detail = match local {
-            true => "must be empty except for namespace",
-            false => "must be empty",
+        let detail = if local {
+            "must be empty except for namespace"
+        } else {
+            "must be empty"
         };
         let shown = BadValue::node(tree, metadata);
         errors.push(FieldError::invalid("metadata", shown, detail));

@@ -106,9 +106,10 @@ impl Rule {
             exact || below.is_some_and(|b| self.resources.contains(&b))
         };
         let path = |wanted: &String| self.paths.iter().any(|p| path_covers(p, wanted));
-        let names = match part.names.is_empty() {
-            true => self.names.is_empty(),
-            false => self.names.is_empty() || part.names.iter().all(|n| self.names.contains(n)),
+        let names = if part.names.is_empty() {
+            self.names.is_empty()
+        } else {
+            self.names.is_empty() || part.names.iter().all(|n| self.names.contains(n))
         };
         all(&self.verbs, "*", &part.verbs)
             && all(&self.groups, "*", &part.groups)

@@ -87,9 +87,10 @@ impl Config {
         let mut schemas = Vec::new();
         for (name, object) in objects(SCHEMAS, &defaults::SCHEMAS) {
             let spec = Field::root(&object).peek("spec");
-            let level = match MANDATORY.contains(&&*name) {
-                true => name.as_str().into(),
-                false => spec.peek("priorityLevelConfiguration.name").text(),
+            let level = if MANDATORY.contains(&&*name) {
+                name.as_str().into()
+            } else {
+                spec.peek("priorityLevelConfiguration.name").text()
             };
             let Some((level, _)) = levels.get(&*level) else {
                 continue;
@@ -166,9 +167,10 @@ fn shares(settings: Field<'_>, seats: usize, total_shares: usize) -> Shares {
         .saturating_mul(count(settings, "nominalConcurrencyShares"))
         .div_ceil(total_shares.max(1));
     let percent = |name| (nominal as f64 * count(settings, name) as f64 / 100.0).round() as usize;
-    let borrowable = match settings.get("borrowingLimitPercent").exists() {
-        true => percent("borrowingLimitPercent"),
-        false => seats,
+    let borrowable = if settings.get("borrowingLimitPercent").exists() {
+        percent("borrowingLimitPercent")
+    } else {
+        seats
     };
     Shares {
         nominal,

@@ -69,12 +69,12 @@ impl Rule {
             url == info.path || rest.is_some_and(|rest| rest.starts_with('/'))
         };
         self.subjects.iter().any(|subject| subject.matches(user))
-            && match info.is_resource {
-                true => self.resources.iter().any(|rule| rule.matches(info)),
-                false => self
-                    .paths
+            && if info.is_resource {
+                self.resources.iter().any(|rule| rule.matches(info))
+            } else {
+                self.paths
                     .iter()
-                    .any(|[verbs, urls]| verbs.has(&info.verb) && urls.any(covers)),
+                    .any(|[verbs, urls]| verbs.has(&info.verb) && urls.any(covers))
             }
     }
 }

@@ -118,9 +118,12 @@ impl Reading {
         let reported = number(&["cpu", "usageNanoCores"]).map(|rate| (rate, KUBELET_WINDOW));
         // A restart resets the counter.
         let previous = previous.filter(|p| p.started_at == reading.started_at);
-        let computed = previous.and_then(|p| match p.time == reading.time {
-            true => p.rate,
-            false => reading.rate_since(p.time, p.core_nanos?),
+        let computed = previous.and_then(|p| {
+            if p.time == reading.time {
+                p.rate
+            } else {
+                reading.rate_since(p.time, p.core_nanos?)
+            }
         });
         // Kubernetes' kubelet truncates times to seconds, which is a tenth of the usual window.
         let rate = match reading.time.subsec_nanosecond() {

@@ -209,8 +209,9 @@ fn address(cx: &Context, name: &str) -> Result<NodeAddress, &'static str> {
     let is_unreachable = conditions
         .flat_map(|all| node.items(all))
         .any(|at| node.text(at, &["type"]) == "Ready" && node.text(at, &["status"]) == "Unknown");
-    match is_unreachable {
-        true => Err("its kubelet has stopped posting its status"),
-        false => Ok(NodeAddress::of(&node)),
+    if is_unreachable {
+        Err("its kubelet has stopped posting its status")
+    } else {
+        Ok(NodeAddress::of(&node))
     }
 }

@@ -36,9 +36,10 @@ impl ListOptions {
             // A watch without a revision starts with the existing objects.
             (initial, matching) = (Some(true), "NotOlderThan");
         }
-        let errors = match watch {
-            true => check_watch(matching, next, initial),
-            false => check_list(matching, asked, next, initial),
+        let errors = if watch {
+            check_watch(matching, next, initial)
+        } else {
+            check_list(matching, asked, next, initial)
         };
         if !errors.is_empty() {
             return Err(Status::invalid("meta.k8s.io", "ListOptions", "", errors));
@@ -54,9 +55,12 @@ impl ListOptions {
         }
         let version = match asked {
             "" => None,
-            asked => Some(version(asked).map_err(|why| match watch {
-                true => Status::new(500, "", why),
-                false => Status::bad_request(format!("invalid resource version: {why}")),
+            asked => Some(version(asked).map_err(|why| {
+                if watch {
+                    Status::new(500, "", why)
+                } else {
+                    Status::bad_request(format!("invalid resource version: {why}"))
+                }
             })?),
         };
         Ok(Self {

@@ -325,9 +325,10 @@ impl Object {
                     .map_or("", unquoted)
             }
         };
-        match value.contains('\\') {
-            true => unescape(value.as_bytes()).into(),
-            false => value.into(),
+        if value.contains('\\') {
+            unescape(value.as_bytes()).into()
+        } else {
+            value.into()
         }
     }
 

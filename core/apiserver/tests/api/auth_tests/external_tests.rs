@@ -315,9 +315,10 @@ async fn invalid_or_unsupported_access_setting_fails_the_start() {
         ),
     ] {
         let file = file(&text.replace(from, to));
-        let access = match text == CONFIG {
-            true => Access::default().with_authentication_config(file.path()),
-            false => Access::default().with_authorization_webhook(ReviewWebhook::new(file.path())),
+        let access = if text == CONFIG {
+            Access::default().with_authentication_config(file.path())
+        } else {
+            Access::default().with_authorization_webhook(ReviewWebhook::new(file.path()))
         };
         let error = Peer::default().start(access).await.unwrap_err();
         assert!(error.contains(cause), "{to}: {error}");

@@ -105,9 +105,10 @@ async fn check_authorization(api: &ApiServer, sub: &Listed, path: &str) {
     let plural = sub.resource.split('/').next().unwrap();
     let streams = ["attach", "exec", "portforward"].contains(&&*sub.name);
     for (verb, method) in METHODS {
-        let needed = match streams && verb == "get" {
-            true => vec!["get", "create"],
-            false => vec![verb],
+        let needed = if streams && verb == "get" {
+            vec!["get", "create"]
+        } else {
+            vec![verb]
         };
         if !sub.verbs.as_array().unwrap().contains(&verb.into()) {
             continue;

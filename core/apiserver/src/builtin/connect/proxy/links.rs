@@ -58,11 +58,11 @@ impl Links<'_> {
             }
             None => url,
         };
-        match path.starts_with(self.prefix) {
-            true => authority.map(|_| path.to_owned()),
-            false => path
-                .starts_with('/')
-                .then(|| format!("{}{path}", self.prefix)),
+        if path.starts_with(self.prefix) {
+            authority.map(|_| path.to_owned())
+        } else {
+            path.starts_with('/')
+                .then(|| format!("{}{path}", self.prefix))
         }
     }
 

@@ -43,12 +43,13 @@ impl Connection<'_> {
                         .hosts
                         .iter()
                         .filter_map(|host| host.parse::<IpAddr>().ok());
-                    return match ips
+                    return if ips
                         .next()
                         .is_none_or(|ip| is_global(ip) || ip.is_loopback())
                     {
-                        true => Ok(Target::Agent(node)),
-                        false => Err(not_allowed()),
+                        Ok(Target::Agent(node))
+                    } else {
+                        Err(not_allowed())
                     };
                 };
                 let ip = node.hosts.iter().find_map(|host| host.parse().ok());

@@ -45,9 +45,10 @@ pub(super) fn update(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Erro
     };
     // A stored node may have only one of the two fields.
     let [is, was] = [new, old].map(|node| pod_cidrs(node.position().0));
-    let changes = match is.len() == was.len() {
-        true => is.iter().zip(&was).filter(|(is, was)| is != was).count(),
-        false => usize::from(!was.is_empty()),
+    let changes = if is.len() == was.len() {
+        is.iter().zip(&was).filter(|(is, was)| is != was).count()
+    } else {
+        usize::from(!was.is_empty())
     };
     (0..changes).for_each(|_| fixed("podCIDRs", "podCIDR"));
     let provider = before.get("providerID");

@@ -206,9 +206,10 @@ fn restart_policy(container: &Field<'_>, errors: &mut Errors) {
     for rule in rules.items() {
         errors.supported(&rule.get("action"), &["Restart", "RestartAllContainers"]);
         let codes = rule.get("exitCodes");
-        match codes.exists() {
-            true => errors.supported(&codes.get("operator"), &["In", "NotIn"]),
-            false => errors.required(&codes, ""),
+        if codes.exists() {
+            errors.supported(&codes.get("operator"), &["In", "NotIn"]);
+        } else {
+            errors.required(&codes, "");
         }
         errors.max_items(&codes.get("values"), MAX_EXIT_CODES);
     }

@@ -52,11 +52,11 @@ fn label_keys(term: &Field<'_>, errors: &mut Errors) {
     let [selector, matching, others] =
         ["labelSelector", "matchLabelKeys", "mismatchLabelKeys"].map(|field| term.get(field));
     for keys in [matching, others] {
-        match selector.exists() {
-            true => keys
-                .items()
-                .for_each(|key| errors.format(&key, name::qualified)),
-            false => errors.forbid(&keys, "requires a labelSelector"),
+        if selector.exists() {
+            keys.items()
+                .for_each(|key| errors.format(&key, name::qualified));
+        } else {
+            errors.forbid(&keys, "requires a labelSelector");
         }
     }
     if matching.is_empty() {

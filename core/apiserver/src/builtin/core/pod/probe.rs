@@ -37,12 +37,12 @@ pub(super) fn validate(container: &Field<'_>, spec: &Field<'_>, errors: &mut Err
             probe.get("successThreshold"),
         );
         errors.positive(&grace);
-        match kind == "readinessProbe" {
-            true if grace.exists() => {
-                errors.invalid(&grace, "a readiness probe terminates no container");
-            }
-            false if successes.int() != 1 => errors.invalid(&successes, "must be 1"),
-            _ => {}
+        let is_readiness = kind == "readinessProbe";
+        if is_readiness && grace.exists() {
+            errors.invalid(&grace, "a readiness probe terminates no container");
+        }
+        if !is_readiness && successes.int() != 1 {
+            errors.invalid(&successes, "must be 1");
         }
     }
 }

@@ -111,9 +111,10 @@ fn resource_claims(claims: &Field<'_>, metadata: Option<&Field<'_>>, errors: &mu
             continue;
         }
         let name = claim.get("name");
-        match name.is_empty() || names.insert(claim.peek("name").text()) {
-            true => errors.required_format(&name, name::label),
-            false => errors.duplicate(&name),
+        if name.is_empty() || names.insert(claim.peek("name").text()) {
+            errors.required_format(&name, name::label);
+        } else {
+            errors.duplicate(&name);
         }
         let (own, template) = (
             claim.get("resourceClaimName"),

@@ -123,15 +123,16 @@ fn tolerations(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
         ["key", "operator", "value", "effect"].map(|field| toleration.peek(field).text())
     }
     let kept = BTreeSet::from_iter(new.each().map(identity));
-    match old
+    if old
         .each()
         .all(|toleration| kept.contains(&identity(toleration)))
     {
-        true => errors.ratchet(new, Some(old), &placement::tolerations),
-        false => errors.forbidden(
+        errors.ratchet(new, Some(old), &placement::tolerations);
+    } else {
+        errors.forbidden(
             new,
             "of an existing toleration, only tolerationSeconds can change",
-        ),
+        );
     }
 }
 

@@ -224,9 +224,10 @@ fn ephemeral(volume: &Field<'_>, pod: &str, errors: &mut Errors) {
             _ => errors.forbid(&field, "a template has only labels and annotations"),
         }
     }
-    match template.exists() {
-        true => claim::validate_spec(&template.get("spec"), errors),
-        false => errors.required(&template, ""),
+    if template.exists() {
+        claim::validate_spec(&template.get("spec"), errors);
+    } else {
+        errors.required(&template, "");
     }
     if !pod.is_empty() && !name.is_empty() {
         for fault in name::subdomain(&format!("{pod}-{}", name.text())) {

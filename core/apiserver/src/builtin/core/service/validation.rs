@@ -119,9 +119,10 @@ fn external_name(spec: &Field<'_>, errors: &mut Errors) {
     let target = spec.get("externalName");
     let text = target.text();
     let text = text.strip_suffix('.').unwrap_or(&text);
-    match text.is_empty() {
-        true => errors.required(&target, ""),
-        false => errors.faults_of(&target, text, name::subdomain(text)),
+    if text.is_empty() {
+        errors.required(&target, "");
+    } else {
+        errors.faults_of(&target, text, name::subdomain(text));
     }
 }
 
@@ -254,9 +255,10 @@ pub(super) fn cluster_addresses(spec: &Field<'_>, old: Option<Field<'_>>, errors
             }
             continue;
         }
-        found.extend(match held.contains(&item.text()) {
-            true => item.text().parse().ok(),
-            false => address(&item, errors),
+        found.extend(if held.contains(&item.text()) {
+            item.text().parse().ok()
+        } else {
+            address(&item, errors)
         });
     }
     let good = errors.0.len() == before;

@@ -137,9 +137,10 @@ impl<'a> Subject<'a> {
         let (review, kind) = (self.review, self.kind());
         if review.operation != Operation::Connect {
             changed = body::read(kind, None, changed.bytes().into(), validation, &mut |_| {})?;
-            match self.is_whole() {
-                true => defined(cx, kind)?.set_defaults(&mut changed),
-                false => schema::fill(&kind.schema, kind.root, &mut changed),
+            if self.is_whole() {
+                defined(cx, kind)?.set_defaults(&mut changed);
+            } else {
+                schema::fill(&kind.schema, kind.root, &mut changed);
             }
         }
         let shown = self

@@ -70,12 +70,13 @@ static ALGORITHMS: [(&str, Algorithm); 9] = [
 
 pub(super) fn check_algorithm(name: &str) -> Result<()> {
     let names = ALGORITHMS.each_ref().map(|(name, _)| *name);
-    match names.contains(&name) {
-        true => Ok(()),
-        false => Err(format!(
+    if names.contains(&name) {
+        Ok(())
+    } else {
+        Err(format!(
             "the signing algorithm {name:?} is not one of {}",
             names.join(", ")
-        )),
+        ))
     }
 }
 

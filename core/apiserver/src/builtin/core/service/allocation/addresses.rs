@@ -56,9 +56,12 @@ pub(super) fn families(
         new.set(spec, "ipFamilyPolicy", &policy);
     }
     let policy = text(new, spec, "ipFamilyPolicy");
-    let refuse = |errors: Vec<FieldError>| match errors.is_empty() {
-        true => Ok(()),
-        false => Err(allocator.invalid(errors)),
+    let refuse = |errors: Vec<FieldError>| {
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(allocator.invalid(errors))
+        }
     };
     let mut malformed = Errors::default();
     cluster_addresses(
