@@ -58,12 +58,13 @@ const LABEL: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
 
 fn form(text: &str, expression: &str, examples: &[&str]) -> String {
     let examples: Vec<String> = examples.iter().map(|e| format!("'{e}', ")).collect();
-    match examples.is_empty() {
-        true => format!("{text} (regex used for validation is '{expression}')"),
-        false => format!(
+    if examples.is_empty() {
+        format!("{text} (regex used for validation is '{expression}')")
+    } else {
+        format!(
             "{text} (e.g. {}regex used for validation is '{expression}')",
             examples.join(" or ")
-        ),
+        )
     }
 }
 
@@ -298,9 +299,10 @@ pub fn port_name(text: &str) -> Faults {
 
 /// Validates a number in an inclusive range.
 pub fn between(number: i64, from: i64, to: i64) -> Faults {
-    match (from..=to).contains(&number) {
-        true => Faults::new(),
-        false => vec![format!("must be between {from} and {to}, inclusive")],
+    if (from..=to).contains(&number) {
+        Faults::new()
+    } else {
+        vec![format!("must be between {from} and {to}, inclusive")]
     }
 }
 

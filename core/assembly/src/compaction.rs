@@ -71,9 +71,10 @@ impl Round {
         let has_won = match store.txn(claim).await {
             Ok(done) => {
                 self.revision = done.revision;
-                self.version = match done.succeeded {
-                    true => self.version + 1,
-                    false => done.first_kv().map_or(0, |kv| kv.version),
+                self.version = if done.succeeded {
+                    self.version + 1
+                } else {
+                    done.first_kv().map_or(0, |kv| kv.version)
                 };
                 done.succeeded
             }

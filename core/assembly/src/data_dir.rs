@@ -269,12 +269,11 @@ fn in_use(path: &Path, pid: &str) -> Error {
         "" => "another process".to_owned(),
         pid => format!("process {pid}"),
     };
-    let remedy = match pid == std::process::id().to_string() {
-        true => {
-            "it is this process, so stop its other user, or give a control plane and a worker \
+    let remedy = if pid == std::process::id().to_string() {
+        "it is this process, so stop its other user, or give a control plane and a worker \
              clones of one `DataDir`"
-        }
-        false => "stop it, or choose another directory with `data_dir`",
+    } else {
+        "stop it, or choose another directory with `data_dir`"
     };
     Error::worded(Kind, |w| {
         let remedy = w.pick(
@@ -308,9 +307,10 @@ fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
 }
 
 fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
-    let remedy = match user.is_root() {
-        true => "",
-        false => ": set XDG_RUNTIME_DIR to a writable directory that you own",
+    let remedy = if user.is_root() {
+        ""
+    } else {
+        ": set XDG_RUNTIME_DIR to a writable directory that you own"
     };
     let dir = dir.display();
     Error::message(

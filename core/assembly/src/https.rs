@@ -278,9 +278,10 @@ impl ReservedPort {
 
     /// Returns the address to which clients on this machine connect.
     pub(crate) fn local_address(&self) -> SocketAddr {
-        match self.address.ip().is_unspecified() {
-            true => (Ipv4Addr::LOCALHOST, self.address.port()).into(),
-            false => self.address,
+        if self.address.ip().is_unspecified() {
+            (Ipv4Addr::LOCALHOST, self.address.port()).into()
+        } else {
+            self.address
         }
     }
 

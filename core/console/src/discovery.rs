@@ -116,18 +116,20 @@ impl Kind {
         let shared = pairs
             .take_while(|(a, b)| a.is_ascii() && a.eq_ignore_ascii_case(b))
             .count();
-        match shared + 1 < self.name.len() {
-            true => self.name.clone(),
-            false => format!("{}{}", &self.name[..shared], &self.plural[shared..]),
+        if shared + 1 < self.name.len() {
+            self.name.clone()
+        } else {
+            format!("{}{}", &self.name[..shared], &self.plural[shared..])
         }
     }
 
     /// Returns the API path of the objects in a namespace, or in all if it is empty.
     pub(crate) fn collection(&self, namespace: &str) -> String {
         let root = if self.group.is_empty() { "api" } else { "apis" };
-        let scope = match self.is_namespaced && !namespace.is_empty() {
-            true => format!("/namespaces/{}", encode(namespace)),
-            false => String::new(),
+        let scope = if self.is_namespaced && !namespace.is_empty() {
+            format!("/namespaces/{}", encode(namespace))
+        } else {
+            String::new()
         };
         format!("/{root}/{}{scope}/{}", self.api_version, self.plural)
     }

@@ -151,8 +151,9 @@ pub(crate) fn check_origin(request: &Parts) -> Result {
             .is_some_and(|o| o.1 == host(request)),
         (None, None) => true,
     };
-    match is_own {
-        true => Ok(()),
-        false => Err(Error::new(403, "the request comes from another site")),
+    if is_own {
+        Ok(())
+    } else {
+        Err(Error::new(403, "the request comes from another site"))
     }
 }

@@ -238,9 +238,10 @@ impl AutoscalerController {
         report.set(ABLE_TO_SCALE, true, reason, message);
         let (reason, message) = decision.limit.unwrap_or(behavior::WITHIN_RANGE);
         report.set(SCALING_LIMITED, decision.limit.is_some(), reason, message);
-        let reason = match decision.replicas > current {
-            true => format!("{metric} above target"),
-            false => "All metrics below target".to_owned(),
+        let reason = if decision.replicas > current {
+            format!("{metric} above target")
+        } else {
+            "All metrics below target".to_owned()
         };
         Some((decision.replicas, reason))
     }

@@ -121,9 +121,10 @@ impl Builder {
             versions.extend(all.map(|v| GroupVersion::gv(&group.name, &v.version)));
         }
         let requests = versions.iter().map(|at| async move {
-            match at.group.is_empty() {
-                true => client.list_core_api_resources(&at.version).await,
-                false => client.list_api_group_resources(&at.api_version()).await,
+            if at.group.is_empty() {
+                client.list_core_api_resources(&at.version).await
+            } else {
+                client.list_api_group_resources(&at.api_version()).await
             }
         });
         let requests = Vec::from_iter(requests);

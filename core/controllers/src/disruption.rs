@@ -140,9 +140,10 @@ impl DisruptionController {
         self.pacing.record_work(cx, key, pods.len(), 0);
 
         let at = now(&cx.env);
-        let scale = match needs_scale(&budget) {
-            true => self.scale(&budget, &pods).await,
-            false => Ok(i32::try_from(pods.len()).unwrap_or(i32::MAX)),
+        let scale = if needs_scale(&budget) {
+            self.scale(&budget, &pods).await
+        } else {
+            Ok(i32::try_from(pods.len()).unwrap_or(i32::MAX))
         };
         let (status, requeue_at) = match &scale {
             Ok(expected) => status(&budget, &pods, *expected, at),

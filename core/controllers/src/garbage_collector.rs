@@ -174,9 +174,10 @@ impl GarbageCollector {
             self.queue(vec![Key::Sweep]).await;
         }
         // Discovery lists a new kind a little after its definition has changed.
-        Ok(Next::After(match definitions_changed {
-            true => LAG_INTERVAL,
-            false => RESYNC_INTERVAL,
+        Ok(Next::After(if definitions_changed {
+            LAG_INTERVAL
+        } else {
+            RESYNC_INTERVAL
         }))
     }
 
@@ -233,9 +234,10 @@ impl GarbageCollector {
             Decision::Delete(policy) => self.delete(object, policy).await?,
         }
         // An owner that is deleted before its cache has it causes no event.
-        Ok(match owners.contains(&Owner::ExistsUncached) {
-            true => Next::After(LAG_INTERVAL),
-            false => Next::Done,
+        Ok(if owners.contains(&Owner::ExistsUncached) {
+            Next::After(LAG_INTERVAL)
+        } else {
+            Next::Done
         })
     }
 }

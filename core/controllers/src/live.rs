@@ -56,9 +56,10 @@ async fn list_pages<T: Clone + DeserializeOwned>(
     params.field_selector = (!fields.is_empty()).then(|| fields.to_owned());
     let mut kept = vec![];
     loop {
-        let request = match metadata_only {
-            true => requests.list_metadata(&params),
-            false => requests.list(&params),
+        let request = if metadata_only {
+            requests.list_metadata(&params)
+        } else {
+            requests.list(&params)
         };
         let request = request.map_err(kube::Error::BuildRequest)?;
         let page: ObjectList<T> = client.request(request).await?;

@@ -175,9 +175,10 @@ impl ControlLoop for StatefulSetController {
         let writes = plan.delete.len() + plan.create.len();
         self.pacing.record_work(cx, key, pods.len(), writes);
 
-        let new_pod = |new: NewPod| match new.updated {
-            true => pod(&set, &spec.template, new, &update, &parent),
-            false => {
+        let new_pod = |new: NewPod| {
+            if new.updated {
+                pod(&set, &spec.template, new, &update, &parent)
+            } else {
                 let template = old_template.as_ref().unwrap_or(&spec.template);
                 pod(&set, template, new, &current, &parent)
             }

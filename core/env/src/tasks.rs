@@ -251,12 +251,13 @@ impl Env {
         let abort = tokio::spawn(async move {
             let entry = entry; // deregisters the task however it ends
             let mut work = work; // dropped before the guard
-            let done = poll_fn(
-                |cx| match simulated && lock(&entry.tasks).suspend_if_frozen(cx) {
-                    true => Poll::Pending,
-                    false => work.as_mut().poll(cx),
-                },
-            );
+            let done = poll_fn(|cx| {
+                if simulated && lock(&entry.tasks).suspend_if_frozen(cx) {
+                    Poll::Pending
+                } else {
+                    work.as_mut().poll(cx)
+                }
+            });
             done.await;
         })
         .abort_handle();

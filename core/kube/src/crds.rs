@@ -53,9 +53,10 @@ pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> R
     // Polling needs no permission to watch, and starts again by itself after any failure.
     loop {
         let request = async {
-            let text = match is_applied {
-                true => target.get().await?,
-                false => target.apply(FIELD_MANAGER, definition).await?,
+            let text = if is_applied {
+                target.get().await?
+            } else {
+                target.apply(FIELD_MANAGER, definition).await?
             };
             serde_json::from_str(&text).map_err(kube::Error::SerdeError)
         };

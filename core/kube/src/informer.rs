@@ -411,9 +411,10 @@ impl Informers {
         let subject = name.trim_end_matches(['?', '&']);
         // Metadata is watched for every served kind, and one faulty CRD can break its own watch, so
         // the check is advisory.
-        let check = match name.starts_with(METADATA_PREFIX) {
-            true => env.check("metadata-watch", subject, Impact::Advisory),
-            false => env.check("watch", format!("watch {subject}"), Impact::Unhealthy),
+        let check = if name.starts_with(METADATA_PREFIX) {
+            env.check("metadata-watch", subject, Impact::Advisory)
+        } else {
+            env.check("watch", format!("watch {subject}"), Impact::Unhealthy)
         };
         let types = collection.types.clone();
         let lost = lost_version.clone();

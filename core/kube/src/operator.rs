@@ -302,9 +302,10 @@ impl Operator {
 
 /// Returns the value that all calls of the builder's `method` gave.
 fn only<'a, T: PartialEq>(values: &'a [T], method: &str) -> Result<Option<&'a T>, Error> {
-    match values.windows(2).all(|pair| pair[0] == pair[1]) {
-        true => Ok(values.first()),
-        false => Err(invalid(format!("{method} was given different values"))),
+    if values.windows(2).all(|pair| pair[0] == pair[1]) {
+        Ok(values.first())
+    } else {
+        Err(invalid(format!("{method} was given different values")))
     }
 }
 

@@ -264,13 +264,12 @@ pub(crate) fn complete_with(
     warn: &mut dyn FnMut(String),
     mut problems: Vec<String>,
 ) -> std::result::Result<(), String> {
-    let found = match kind.custom {
-        true => {
-            let numbers = tree.normalise_numbers();
-            numbers.map_err(|number| limits::out_of_range(&number))?;
-            crate::prune::decode(kind, tree)?
-        }
-        false => schema::decode(&kind.schema, kind.root, tree)?,
+    let found = if kind.custom {
+        let numbers = tree.normalise_numbers();
+        numbers.map_err(|number| limits::out_of_range(&number))?;
+        crate::prune::decode(kind, tree)?
+    } else {
+        schema::decode(&kind.schema, kind.root, tree)?
     };
     problems.extend(found);
     validation.judge(problems, warn)?;

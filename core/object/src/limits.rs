@@ -47,9 +47,10 @@ pub fn check_counts(kind: &Kind, new: &Tree, old: Option<&Tree>) -> Result<()> {
         let managers = tree.path(&["metadata", "managedFields"]);
         [values, longest_list, managers.map_or(0, |at| tree.len(at))]
     };
-    let max_items = match kind.custom {
-        true => MAX_VALUES,
-        false => MAX_LIST_ITEMS,
+    let max_items = if kind.custom {
+        MAX_VALUES
+    } else {
+        MAX_LIST_ITEMS
     };
     let limits = [
         ("JSON values", MAX_VALUES),
@@ -94,9 +95,10 @@ pub fn check_stored(text: &[u8], old: Option<&[u8]>) -> Result<()> {
 /// Runs [`check_stored`] on the text that was written from `tree`, which usually shows that there
 /// is no need to read it.
 pub fn check_encoded(tree: &Tree, text: &[u8], old: Option<&[u8]>) -> Result<()> {
-    match text.len() <= MAX_OBJECT_BYTES && tree.is_surely_decodable(text, MAX_OBJECT_DEPTH) {
-        true => Ok(()),
-        false => check_stored(text, old),
+    if text.len() <= MAX_OBJECT_BYTES && tree.is_surely_decodable(text, MAX_OBJECT_DEPTH) {
+        Ok(())
+    } else {
+        check_stored(text, old)
     }
 }
 

@@ -391,9 +391,10 @@ impl Tree {
     /// escapes.
     pub(crate) fn key_place(&self, at: NodeId) -> (u32, u32) {
         let n = self.node(at);
-        match n.key as usize >= self.text.len() {
-            true => (0, 0),
-            false => (n.key, n.key_len),
+        if n.key as usize >= self.text.len() {
+            (0, 0)
+        } else {
+            (n.key, n.key_len)
         }
     }
 

@@ -65,9 +65,10 @@ impl LinkError {
 
 impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.timed_out {
-            true => "connection timed out",
-            false => "connection reset by peer",
+        f.write_str(if self.timed_out {
+            "connection timed out"
+        } else {
+            "connection reset by peer"
         })
     }
 }

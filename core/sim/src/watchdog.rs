@@ -93,9 +93,10 @@ impl<'a> Watchdog<'a> {
             return Some(SAMPLE_INTERVAL);
         };
         let before = self.processor_time.replace(total).unwrap_or(total);
-        Some(match is_blocked {
-            true => SAMPLE_INTERVAL,
-            false => total.saturating_sub(before),
+        Some(if is_blocked {
+            SAMPLE_INTERVAL
+        } else {
+            total.saturating_sub(before)
         })
     }
 }

@@ -208,9 +208,10 @@ impl Builder {
             .plan()
             .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
         let env = env.node("test cluster", None);
-        let default_timeout = match env.is_simulated() {
-            true => VIRTUAL_TIMEOUT,
-            false => REAL_TIMEOUT,
+        let default_timeout = if env.is_simulated() {
+            VIRTUAL_TIMEOUT
+        } else {
+            REAL_TIMEOUT
         };
         let store = match &self.store {
             Some(create) => create(&env),

@@ -95,13 +95,15 @@ impl Host {
             let is_up = shared.state().boots.get(master).map(|b| b.api.is_some());
             is_up == Some(true) && shared.is_reachable(name, master)
         };
-        let can_start = match shared.is_master(name) {
-            true => !shared.is_isolated(name),
-            false => shared.plan.masters.iter().any(serves),
+        let can_start = if shared.is_master(name) {
+            !shared.is_isolated(name)
+        } else {
+            shared.plan.masters.iter().any(serves)
         };
-        match can_start {
-            true => self.cluster.started(name, started).await,
-            false => Ok(()),
+        if can_start {
+            self.cluster.started(name, started).await
+        } else {
+            Ok(())
         }
     }
 

@@ -44,9 +44,10 @@ impl Shared {
             "the cluster has no master, node, process or client named {name:?}; it has {}",
             [&self.plan.masters[..], &actors].concat().join(", ")
         );
-        match isolated {
-            true => self.network.isolate(name),
-            false => self.network.rejoin(name),
+        if isolated {
+            self.network.isolate(name);
+        } else {
+            self.network.rejoin(name);
         }
         let action = if isolated { "partitioned" } else { "healed" };
         self.note(format!("the test {action} {name}"));

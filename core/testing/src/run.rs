@@ -251,9 +251,10 @@ async fn supervise<T>(
             format!("a link of node {node:?} was changed, but no traffic uses that node")
         }),
     );
-    match untested.is_empty() {
-        true => Ok(result),
-        false => Err((FailureKind::Untested, untested.join("\n"))),
+    if untested.is_empty() {
+        Ok(result)
+    } else {
+        Err((FailureKind::Untested, untested.join("\n")))
     }
 }
 

@@ -47,9 +47,10 @@ impl TestCluster {
     /// # Errors
     /// Fails with the busiest objects and writers if the cluster keeps changing.
     pub async fn settle(&self) -> Result {
-        self.settle_for(match self.env().is_simulated() {
-            true => VIRTUAL_QUIET_TIME,
-            false => REAL_QUIET_TIME,
+        self.settle_for(if self.env().is_simulated() {
+            VIRTUAL_QUIET_TIME
+        } else {
+            REAL_QUIET_TIME
         })
         .await
     }

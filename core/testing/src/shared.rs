@@ -142,9 +142,10 @@ impl Shared {
     pub(super) fn new_env(&self, name: &str) -> Env {
         let mut state = self.state();
         let env = self.env.node(&format!("{name} {}", state.envs.len()), None);
-        match self.stopped.is_cancelled() {
-            true => env.kill(),
-            false => state.envs.push(env.clone()),
+        if self.stopped.is_cancelled() {
+            env.kill();
+        } else {
+            state.envs.push(env.clone());
         }
         env
     }

@@ -160,9 +160,10 @@ impl Transport {
     }
 
     fn reset(&self, master: &str) -> Error {
-        match self.shared.stopped.is_cancelled() {
-            true => STOPPED.into(),
-            false => format!("connection reset by peer: {master} was killed").into(),
+        if self.shared.stopped.is_cancelled() {
+            STOPPED.into()
+        } else {
+            format!("connection reset by peer: {master} was killed").into()
         }
     }
 }

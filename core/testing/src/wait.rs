@@ -282,9 +282,10 @@ impl TestCluster {
     }
 
     fn pauses(&self) -> impl Iterator<Item = Duration> + use<> {
-        let (first, longest) = match self.env().is_simulated() {
-            true => VIRTUAL_PAUSES,
-            false => REAL_PAUSES,
+        let (first, longest) = if self.env().is_simulated() {
+            VIRTUAL_PAUSES
+        } else {
+            REAL_PAUSES
         };
         std::iter::successors(Some(first), move |pause| Some(longest.min(*pause * 2)))
     }

@@ -102,9 +102,10 @@ fn check(manifest: &Manifest) -> Result<(), String> {
             .pointer(pointer)
             .is_some_and(|v| !v.is_null())
     };
-    let name = match has("/metadata/generateName") && !has("/metadata/name") {
-        true => "/metadata/generateName",
-        false => "/metadata/name",
+    let name = if has("/metadata/generateName") && !has("/metadata/name") {
+        "/metadata/generateName"
+    } else {
+        "/metadata/name"
     };
     for pointer in ["/apiVersion", "/kind", name] {
         let field = pointer[1..].replace('/', ".");

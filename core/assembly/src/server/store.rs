@@ -21,9 +21,10 @@ const REPLICATED_HISTORY_BYTES: u64 = 128 << 20;
 /// quarter of the quota and cannot raise the NOSPACE alarm by itself.
 pub(crate) fn limits(quota: Option<u64>, replicated: bool) -> Limits {
     let limits = crate::compaction::own_store_limits();
-    let history = match replicated {
-        true => REPLICATED_HISTORY_BYTES,
-        false => limits.history,
+    let history = if replicated {
+        REPLICATED_HISTORY_BYTES
+    } else {
+        limits.history
     };
     match quota {
         Some(bytes) => limits

@@ -123,9 +123,10 @@ impl Local {
         }
         let template = CertificateTemplate::kubelet_server(name, [name, "127.0.0.1"]);
         // The certificates of all local workers are kept with the control plane's keys.
-        let file = match self.data.is_some_and(|own| own.path() == data.path()) {
-            true => "kubelet-serving".to_owned(),
-            false => format!("kubelet-serving-{name}"),
+        let file = if self.data.is_some_and(|own| own.path() == data.path()) {
+            "kubelet-serving".to_owned()
+        } else {
+            format!("kubelet-serving-{name}")
         };
         let serving = self.pki.for_nodes();
         let serving = serving.and_then(|pki| pki.changing_identity(&file, template, &ips));

@@ -41,9 +41,10 @@ fn missing_for(runtime: &BuiltInRuntime) -> Option<String> {
         BuiltInRuntime::Cri(_) => ("cri", cfg!(feature = "cri")),
         BuiltInRuntime::Docker(_) => ("docker", cfg!(feature = "docker")),
     };
-    match is_built {
-        true => (!nix::unistd::geteuid().is_root()).then(|| "root".into()),
-        false => Some(format!("the feature `{feature}` of luthier")),
+    if is_built {
+        (!nix::unistd::geteuid().is_root()).then(|| "root".into())
+    } else {
+        Some(format!("the feature `{feature}` of luthier"))
     }
 }
 

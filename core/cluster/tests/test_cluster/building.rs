@@ -71,9 +71,12 @@ fn control_plane_settings_add_up_and_outlast_a_restart() {
     let builder = TestCluster::builder()
         .with_store(MemoryStore::new)
         .with_control_plane(|master| {
-            master.admit::<ConfigMap>(|request| match request.name == "bad" {
-                true => Err("that name is bad".into()),
-                false => Ok(()),
+            master.admit::<ConfigMap>(|request| {
+                if request.name == "bad" {
+                    Err("that name is bad".into())
+                } else {
+                    Ok(())
+                }
             })
         })
         .with_control_plane(luthier::Builder::without_scheduler)

@@ -16,14 +16,15 @@ use serde_json::{Map, json};
 
 /// Renders the actions that the user is permitted.
 pub(super) async fn buttons(object: &Object<'_>) -> Markup {
-    let scale = match object.permits("patch", "scale").await {
-        true => object
+    let scale = if object.permits("patch", "scale").await {
+        object
             .cx
             .api
             .get(&(object.api_path() + "/scale"))
             .await
-            .ok(),
-        false => None,
+            .ok()
+    } else {
+        None
     };
     let can_patch = object.permits("patch", "").await;
     let can_edit = object.permits("update", "").await;

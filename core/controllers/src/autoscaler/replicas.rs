@@ -141,9 +141,10 @@ impl Calculator<'_> {
     pub(super) fn for_shared_value(&self, value: i64, target: i64) -> (i32, i64) {
         let (value, target, replicas) =
             (value as f64, target as f64, f64::from(self.status_replicas));
-        let count = match self.tolerated.contains(&(value / (target * replicas))) {
-            true => self.status_replicas,
-            false => ceil(value / target),
+        let count = if self.tolerated.contains(&(value / (target * replicas))) {
+            self.status_replicas
+        } else {
+            ceil(value / target)
         };
         (count, (value / replicas.max(1.0)).ceil() as i64)
     }
@@ -163,12 +164,11 @@ impl Calculator<'_> {
             .as_ref()
             .map_or(Timestamp::MIN, |t| t.0);
         let is_unready = ready.status == "False";
-        match is_early(self.now, self.options.autoscaler_cpu_initialization_period) {
-            true => is_unready || since < changed_at,
+        if is_early(self.now, self.options.autoscaler_cpu_initialization_period) {
+            is_unready || since < changed_at
+        } else {
             // It has never been ready.
-            false => {
-                is_unready && is_early(changed_at, self.options.autoscaler_initial_readiness_delay)
-            }
+            is_unready && is_early(changed_at, self.options.autoscaler_initial_readiness_delay)
         }
     }
 }

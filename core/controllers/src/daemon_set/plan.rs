@@ -190,9 +190,10 @@ pub(crate) fn plan(
         }
         let has_both = !on_node.new.is_empty() && !on_node.old.is_empty();
         if has_both && !surges {
-            let redundant = match keep_order(on_node.new[0]) < keep_order(on_node.old[0]) {
-                true => &mut on_node.old,
-                false => &mut on_node.new,
+            let redundant = if keep_order(on_node.new[0]) < keep_order(on_node.old[0]) {
+                &mut on_node.old
+            } else {
+                &mut on_node.new
             };
             out.delete
                 .extend(redundant.pop().map(|p| condemn(p, "its node has another")));

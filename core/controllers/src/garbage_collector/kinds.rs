@@ -58,9 +58,10 @@ impl Kind {
     /// Returns the key at which an owner of this kind must be, or `None` for a namespaced owner of
     /// a cluster-scoped object, which is invalid.
     pub(super) fn locate(&self, dependent: &ObjectMeta, name: &str) -> Option<ObjectKey> {
-        match self.served.namespaced {
-            true => Some(ObjectKey::new(dependent.namespace.clone()?, name)),
-            false => Some(ObjectKey::new("", name)),
+        if self.served.namespaced {
+            Some(ObjectKey::new(dependent.namespace.clone()?, name))
+        } else {
+            Some(ObjectKey::new("", name))
         }
     }
 

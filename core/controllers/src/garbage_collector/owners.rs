@@ -86,9 +86,10 @@ impl GarbageCollector {
     ) -> Result<Owner> {
         let coordinates = Coordinates::of(dependent.meta(), reference);
         let seen_deleted = self.kinds.deleted.contains(&coordinates);
-        let if_unserved = match seen_deleted {
-            true => Owner::Gone,
-            false => Owner::Unknown,
+        let if_unserved = if seen_deleted {
+            Owner::Gone
+        } else {
+            Owner::Unknown
         };
         let Some(kind) = self.kinds.resolve(reference) else {
             return Ok(if_unserved);

@@ -25,9 +25,10 @@ const MAX_CONFLICT_RETRIES: usize = 4;
 impl GarbageCollector {
     pub(super) fn api(&self, served: &ServedKind, key: &ObjectKey) -> Api<DynamicObject> {
         let client = self.writer.client().clone();
-        match served.namespaced {
-            true => Api::namespaced_with(client, &key.namespace, &served.resource),
-            false => Api::all_with(client, &served.resource),
+        if served.namespaced {
+            Api::namespaced_with(client, &key.namespace, &served.resource)
+        } else {
+            Api::all_with(client, &served.resource)
         }
     }
 

@@ -275,9 +275,10 @@ impl Provisioner {
     }
 
     async fn unblock(&self, volume: &PersistentVolume) -> Result<()> {
-        match volume.finalizers().iter().any(|f| f == FINALIZER) {
-            true => release(&self.writer, volume, FINALIZER, |v| v.spec == volume.spec).await,
-            false => Ok(()),
+        if volume.finalizers().iter().any(|f| f == FINALIZER) {
+            release(&self.writer, volume, FINALIZER, |v| v.spec == volume.spec).await
+        } else {
+            Ok(())
         }
     }
 

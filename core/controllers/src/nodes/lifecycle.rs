@@ -287,9 +287,10 @@ impl NodeLifecycleController {
         if is_up(&node) && silence < grace {
             lock(&self.heartbeats).pass_check(name);
         }
-        Ok(match silence >= grace {
-            true => Next::Done,
-            false => Next::After(deadline - cx.env.now()),
+        Ok(if silence >= grace {
+            Next::Done
+        } else {
+            Next::After(deadline - cx.env.now())
         })
     }
 
@@ -383,9 +384,10 @@ impl NodeLifecycleController {
             .await
             .into_iter()
             .collect::<Result<()>>()?;
-        Ok(match nodes.iter().all(|node| is_up(node)) {
-            true => Next::Done,
-            false => Next::After(self.period()),
+        Ok(if nodes.iter().all(|node| is_up(node)) {
+            Next::Done
+        } else {
+            Next::After(self.period())
         })
     }
 

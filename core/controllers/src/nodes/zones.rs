@@ -55,9 +55,10 @@ impl ZoneCounts {
         let partial = ready > 0
             && unready >= MIN_DISRUPTED_NODES
             && unready * 100 >= size * MIN_DISRUPTED_PERCENT;
-        match partial {
-            false => (!self.is_all_down()).then_some(TAINT_INTERVAL),
-            true => (size > MAX_SMALL_ZONE_NODES).then_some(DISRUPTED_TAINT_INTERVAL),
+        if partial {
+            (size > MAX_SMALL_ZONE_NODES).then_some(DISRUPTED_TAINT_INTERVAL)
+        } else {
+            (!self.is_all_down()).then_some(TAINT_INTERVAL)
         }
     }
 }

@@ -61,9 +61,10 @@ fn covers(quota: &ResourceQuotaSpec, claim: &PersistentVolumeClaim) -> bool {
     let classes = Vec::from_iter(classes.into_iter().flatten().filter(|c| !c.is_empty()));
     scopes(quota).all(|(scope, term)| {
         scope == "VolumeAttributesClass"
-            && match classes.is_empty() {
-                true => selects(term, None),
-                false => classes.iter().any(|class| selects(term, Some(class))),
+            && if classes.is_empty() {
+                selects(term, None)
+            } else {
+                classes.iter().any(|class| selects(term, Some(class)))
             }
     })
 }

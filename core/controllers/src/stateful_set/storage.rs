@@ -134,9 +134,10 @@ pub(crate) fn retention(
     // A terminating set may be orphaning its claims, so it only removes references.
     let gains = wanted.is_some() && set.metadata.deletion_timestamp.is_some();
     if ours == wanted.as_slice() || gains {
-        return match foreign && (with_set || with_pod) {
-            true => Retention::Conflict,
-            false => Retention::UpToDate,
+        return if foreign && (with_set || with_pod) {
+            Retention::Conflict
+        } else {
+            Retention::UpToDate
         };
     }
     owners.extend(wanted);
@@ -221,9 +222,10 @@ mod tests {
             };
             let wanted = with(all.iter().flatten().find(|r| r.kind == owner));
             for before in all.iter().map(|r| with(r.as_ref())) {
-                let expected = match before == wanted {
-                    true => Retention::UpToDate,
-                    false => Retention::Update(wanted.clone()),
+                let expected = if before == wanted {
+                    Retention::UpToDate
+                } else {
+                    Retention::Update(wanted.clone())
                 };
                 assert_eq!(
                     retention(&set, &claim(&before), ordinal, Some(&pod)),

@@ -106,13 +106,14 @@ impl EphemeralVolumeController {
                     key_of(pod)
                 )
             };
-            return match is_owner(pod, &claim) {
-                true => Ok(()),
-                false => Err(Error::invalid(
+            return if is_owner(pod, &claim) {
+                Ok(())
+            } else {
+                Err(Error::invalid(
                     "provide a volume for",
                     subject(pod),
                     cause(),
-                )),
+                ))
             };
         }
         let given = template.metadata.clone().unwrap_or_default();

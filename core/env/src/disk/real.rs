@@ -58,9 +58,10 @@ impl RealDisk {
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        match self.writable {
-            true => Ok(()),
-            false => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        if self.writable {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::ReadOnlyFilesystem.into())
         }
     }
 }

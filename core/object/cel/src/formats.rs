@@ -101,9 +101,10 @@ fn is_host(scheme: &str, host: &str) -> bool {
             && is_match!(literal, r"^[^%\]]+(%25[^\[\] ]+)?\](:\d*)?$");
     }
     // Other schemes may list several hosts, as in `mongodb://a:1,b:2`.
-    let parts = match is_match!(scheme, "^[hH][tT][tT][pP][sS]?$") {
-        true => host.split_once(':'),
-        false => host.rsplit_once(':'),
+    let parts = if is_match!(scheme, "^[hH][tT][tT][pP][sS]?$") {
+        host.split_once(':')
+    } else {
+        host.rsplit_once(':')
     };
     let (name, port) = parts.unwrap_or((host, ""));
     port.bytes().all(|byte| byte.is_ascii_digit())

@@ -118,9 +118,10 @@ pub(super) fn service_account(tree: &mut Tree, spec: NodeId) {
         tree.text(spec, &["serviceAccount"]),
     );
     if name != alias {
-        let (field, value) = match name.is_empty() {
-            true => ("serviceAccountName", alias.into_owned()),
-            false => ("serviceAccount", name.into_owned()),
+        let (field, value) = if name.is_empty() {
+            ("serviceAccountName", alias.into_owned())
+        } else {
+            ("serviceAccount", name.into_owned())
         };
         tree.set(spec, field, &value);
     }

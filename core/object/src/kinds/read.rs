@@ -290,9 +290,12 @@ fn message_path(numbers: &str) -> u16 {
 
 /// Parses the values of an enumeration, in which `~` stands for a space.
 fn values(all: &'static str) -> Box<[Name]> {
-    let value = |value: &'static str| match value.contains('~') {
-        true => Name::Owned(value.replace('~', " ")),
-        false => Name::Borrowed(value),
+    let value = |value: &'static str| {
+        if value.contains('~') {
+            Name::Owned(value.replace('~', " "))
+        } else {
+            Name::Borrowed(value)
+        }
     };
     all.split('|').map(value).collect()
 }

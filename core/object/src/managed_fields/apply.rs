@@ -112,9 +112,10 @@ pub fn apply_across(
     }
     complete_changed(kind, old, &mut new, Validation::Ignore, &mut |_| {}).map_err(|why| {
         // Kubernetes returns 500 for a value of a wrong type, and has no limits here.
-        match why.contains(", limit") {
-            true => Status::bad_request(why),
-            false => Status::new(500, "", why),
+        if why.contains(", limit") {
+            Status::bad_request(why)
+        } else {
+            Status::new(500, "", why)
         }
     })?;
     Ok(new)

@@ -24,9 +24,10 @@ pub(super) fn check(kind: &Kind, subresource: &str, name: &str, object: &Tree) -
             walk.field(kind.root, name, value);
         }
     }
-    match walk.errors.is_empty() {
-        true => Ok(()),
-        false => Err(Status::invalid(&kind.group, &kind.kind, name, walk.errors)),
+    if walk.errors.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid(&kind.group, &kind.kind, name, walk.errors))
     }
 }
 

@@ -152,9 +152,12 @@ impl<'a> Set<'a> {
         while *bytes.get(at)? != b'}' {
             let plain_end = scan::plain_end(bytes, at + 2);
             let end = scan::string_end(bytes, plain_end);
-            let value = |written: &'a str| match end == plain_end {
-                true => Cow::Borrowed(written),
-                false => Cow::Owned(unescape(written.as_bytes())),
+            let value = |written: &'a str| {
+                if end == plain_end {
+                    Cow::Borrowed(written)
+                } else {
+                    Cow::Owned(unescape(written.as_bytes()))
+                }
             };
             let (name, (inner, after)) = (text.get(at + 2..end)?, Self::parse_at(text, end + 2)?);
             match name.as_bytes() {

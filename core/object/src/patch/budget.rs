@@ -17,11 +17,12 @@ impl Budget {
     /// Counts steps. Fails with 413 once there are too many.
     pub(super) fn spend(&self, steps: usize) -> Result<()> {
         self.0.set(self.0.get().saturating_add(steps));
-        match self.0.get() > MAX_STEPS {
-            true => Err(too_large(format!(
+        if self.0.get() > MAX_STEPS {
+            Err(too_large(format!(
                 "the patch takes too many steps to apply, limit is {MAX_STEPS}"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 }

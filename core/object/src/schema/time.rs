@@ -100,9 +100,10 @@ fn parse_normal(text: &str, micro: bool) -> Result<Option<String>, String> {
         Err(_) if text.starts_with("9999-12-3") => return Err(out_of_range()),
         Err(_) => return Err(format!("parsing time {text:?}: day out of range")),
     };
-    match normal.starts_with('-') {
-        true => Err(out_of_range()),
-        false => Ok(Some(normal)),
+    if normal.starts_with('-') {
+        Err(out_of_range())
+    } else {
+        Ok(Some(normal))
     }
 }
 

@@ -176,9 +176,10 @@ impl FieldError {
         supported: &[&str],
     ) -> Self {
         let all: Vec<String> = supported.iter().map(|s| go_quote(s)).collect();
-        let detail = match all.is_empty() {
-            true => String::new(),
-            false => format!("supported values: {}", all.join(", ")),
+        let detail = if all.is_empty() {
+            String::new()
+        } else {
+            format!("supported values: {}", all.join(", "))
         };
         let value = Some(value.into());
         Self::new(FieldErrorKind::NotSupported, field, value, detail)
@@ -229,8 +230,9 @@ impl fmt::Display for FieldError {
 }
 
 fn at_most(text: String, max_bytes: usize) -> String {
-    match text.len() > max_bytes {
-        true => abridged(&text, max_bytes).into_owned(),
-        false => text,
+    if text.len() > max_bytes {
+        abridged(&text, max_bytes).into_owned()
+    } else {
+        text
     }
 }

@@ -166,9 +166,10 @@ impl Parser<'_> {
             mode => mode == Mode::Entries,
         };
         let (count, added) = (nodes.len(), self.tree.added.len());
-        let end = match is_trusted {
-            true => scan::fields_v1_end(self.text, start),
-            false => self.container(start, depth + 1)?,
+        let end = if is_trusted {
+            scan::fields_v1_end(self.text, start)
+        } else {
+            self.container(start, depth + 1)?
         };
         self.tree.nodes.truncate(count);
         self.tree.added.truncate(added);

@@ -124,9 +124,10 @@ impl Tree {
         let is_same = (old.form, old.first) == (new.form, NONE)
             && (old.is_container()
                 || self.span(old.start, old.len) == self.span(new.start, new.len));
-        match is_same {
-            true => self.added.truncate(added),
-            false => self.set_value(at, new),
+        if is_same {
+            self.added.truncate(added);
+        } else {
+            self.set_value(at, new);
         }
     }
 
@@ -254,9 +255,10 @@ impl Tree {
         let (mut before, mut here) = (NONE, self.first(at));
         while let Some(child) = here {
             here = self.next(child);
-            match keep(self, child) {
-                true => before = child.0,
-                false => self.unlink_after(at, before, child),
+            if keep(self, child) {
+                before = child.0;
+            } else {
+                self.unlink_after(at, before, child);
             }
         }
     }

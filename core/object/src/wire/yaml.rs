@@ -159,9 +159,10 @@ pub fn read_bytes(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), String> {
 /// Replaces common parser errors with the messages that Kubernetes users are used to.
 fn known<'a>(info: &'a str, text: &str) -> &'a str {
     if info.starts_with("unclosed bracket") {
-        return match text.trim_end().ends_with(['[', ',', '{', ':']) {
-            true => "did not find expected node content",
-            false => "did not find expected ',' or ']'",
+        return if text.trim_end().ends_with(['[', ',', '{', ':']) {
+            "did not find expected node content"
+        } else {
+            "did not find expected ',' or ']'"
         };
     }
     if info.contains("tab") {

@@ -58,9 +58,12 @@ impl RemoteStore {
 
     async fn write<T>(&self, op: &'static str, work: impl Future<Output = Result<T>>) -> Result<T> {
         let result = self.network.call(&self.from, &self.to, work).await;
-        result.map_err(|cause| match cause.was_delivered() {
-            true => error(ErrorKind::Indeterminate, op, &self.to, cause),
-            false => error(ErrorKind::Unavailable, op, &self.to, cause),
+        result.map_err(|cause| {
+            if cause.was_delivered() {
+                error(ErrorKind::Indeterminate, op, &self.to, cause)
+            } else {
+                error(ErrorKind::Unavailable, op, &self.to, cause)
+            }
         })?
     }
 
@@ -101,9 +104,10 @@ impl Store for RemoteStore {
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
         let writes = txn.writes();
         let work = async { self.store.txn(txn).await };
-        match writes {
-            true => self.write("txn", work).await,
-            false => self.read("txn", work).await,
+        if writes {
+            self.write("txn", work).await
+        } else {
+            self.read("txn", work).await
         }
     }
 

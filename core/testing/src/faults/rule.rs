@@ -131,13 +131,14 @@ impl Selector {
                 self.plural, self.subresource
             ));
         }
-        match verbs.iter().any(|verb| fits(&self.verb, verb)) {
-            true => Ok(()),
-            false => Err(format!(
+        if verbs.iter().any(|verb| fits(&self.verb, verb)) {
+            Ok(())
+        } else {
+            Err(format!(
                 "{} has only the verbs {}",
                 self.text,
                 verbs.join(", ")
-            )),
+            ))
         }
     }
 

@@ -216,9 +216,10 @@ impl Traffic {
         self.lock().is_verified = true;
         let failure = self.lock().failure.clone().map(|(_, message)| message);
         let problems: Vec<_> = failure.into_iter().chain(self.unfired()).collect();
-        match problems.is_empty() {
-            true => Ok(()),
-            false => Err(problems.join("\n")),
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(problems.join("\n"))
         }
     }
 }

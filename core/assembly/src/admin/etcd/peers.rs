@@ -126,9 +126,10 @@ impl EtcdPeers {
         let transport = TcpTransport::bind(env, at, tls).await;
         let transport = transport.map_err(|e| failed(&e))?;
         let network = Network::new(transport.clone(), own).with_name(name);
-        let network = match self.joins {
-            true => network.with_join(all),
-            false => network.with_initial_cluster(all),
+        let network = if self.joins {
+            network.with_join(all)
+        } else {
+            network.with_initial_cluster(all)
         };
         Ok((network, transport))
     }

@@ -12,9 +12,10 @@ pub(super) async fn open(_: &Context) -> Result<Arc<dyn NetworkPlugin>> {
 
 /// Fails if another program has left attachments, which this one cannot delete.
 pub(super) async fn purge(_: &Env, data: &DataDir) -> Result<()> {
-    match data.join(CNI_DIRECTORY).exists() {
-        true => Err(unsupported("clean up after")),
-        false => Ok(()),
+    if data.join(CNI_DIRECTORY).exists() {
+        Err(unsupported("clean up after"))
+    } else {
+        Ok(())
     }
 }
 

@@ -23,9 +23,10 @@ pub(in crate::worker) fn check(settings: &Settings) -> Result<Attachment, Error>
     }
     let mut own = settings.own_runtimes();
     Ok(
-        match own.any(|own| own.capabilities().network == NetworkOwner::Agent) {
-            true => Attachment::Required,
-            false => attachment,
+        if own.any(|own| own.capabilities().network == NetworkOwner::Agent) {
+            Attachment::Required
+        } else {
+            attachment
         },
     )
 }

@@ -92,9 +92,10 @@ impl Class {
             _ => "gc",
         };
         let has_unassigned = matches!(&*name, "c" | "other" | "cn" | "unassigned");
-        let class = Self::table(&match has_unassigned {
-            true => format!(r"[\p{{gc={name}}}\P{{{UNICODE_VERSION}}}]"),
-            false => format!(r"[\p{{{property}={name}}}&&\p{{{UNICODE_VERSION}}}]"),
+        let class = Self::table(&if has_unassigned {
+            format!(r"[\p{{gc={name}}}\P{{{UNICODE_VERSION}}}]")
+        } else {
+            format!(r"[\p{{{property}={name}}}&&\p{{{UNICODE_VERSION}}}]")
         });
         // Go has no table of other cases for these.
         let folds = !has_unassigned && !matches!(&*name, "lc" | "casedletter" | "assigned");

@@ -82,9 +82,10 @@ impl Merge<'_> {
                 None => current.push(object.push_copy(at, patch, *item)),
             }
         }
-        match replaces {
-            true => Ok(()),
-            false => self.reorder(object, at, Some(key), &before, &plain),
+        if replaces {
+            Ok(())
+        } else {
+            self.reorder(object, at, Some(key), &before, &plain)
         }
     }
 

@@ -264,9 +264,10 @@ const WIRE_TYPE: &str = "proto: wrong wireType for a field";
 
 /// Converts a float. Go writes a whole one without a fraction.
 fn double(value: f64) -> Value<'static> {
-    match value.fract() == 0.0 && value.abs() < 2f64.powi(63) {
-        true => Value::Int(value as i64),
-        false => Value::Float(value),
+    if value.fract() == 0.0 && value.abs() < 2f64.powi(63) {
+        Value::Int(value as i64)
+    } else {
+        Value::Float(value)
     }
 }
 

@@ -45,9 +45,10 @@ fn level(
         }
         for (field, at) in run {
             let number = u32::from(field.number);
-            match is_wrapped(field) {
-                true => wrapped(schema, field.of, number, tree, *at, out),
-                false => value(schema, field.of, number, tree, *at, out),
+            if is_wrapped(field) {
+                wrapped(schema, field.of, number, tree, *at, out);
+            } else {
+                value(schema, field.of, number, tree, *at, out);
             }
         }
     }

@@ -128,9 +128,10 @@ impl Document {
     }
 
     fn check_depth(&self, more: usize, line: usize) -> Result<(), String> {
-        match self.open.len() + more > MAX_DEPTH {
-            true => Err(format!("yaml: line {line}: exceeded max depth")),
-            false => Ok(()),
+        if self.open.len() + more > MAX_DEPTH {
+            Err(format!("yaml: line {line}: exceeded max depth"))
+        } else {
+            Ok(())
         }
     }
 

@@ -53,9 +53,10 @@ fn value(tree: &Tree, at: NodeId, indent: usize, out: &mut String) {
                     out.push_str(&pad);
                 }
                 let key = inline(name);
-                match key.len() > MAX_SIMPLE_KEY_BYTES {
-                    true => out.extend(["? ", &key, "\n", &pad]),
-                    false => out.push_str(&key),
+                if key.len() > MAX_SIMPLE_KEY_BYTES {
+                    out.extend(["? ", &key, "\n", &pad]);
+                } else {
+                    out.push_str(&key);
                 }
                 out.push(':');
                 match tree.kind(child) {
@@ -128,9 +129,10 @@ fn is_special(c: char) -> bool {
 fn escape_special(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
-        match is_special(c) {
-            true => out += &format!("\\u{:04X}", u32::from(c)),
-            false => out.push(c),
+        if is_special(c) {
+            out += &format!("\\u{:04X}", u32::from(c));
+        } else {
+            out.push(c);
         }
     }
     out
@@ -165,14 +167,15 @@ fn inline(text: &str) -> String {
     }
     let has_indicator =
         text.starts_with(|c| "-?:,[]{}#&*!|>'\"%@` ".contains(c)) && !is_plain_dash(text);
-    match has_indicator
+    if has_indicator
         || text.starts_with("...")
         || text.ends_with([' ', ':'])
         || text.contains(": ")
         || text.contains(" #")
     {
-        true => format!("'{}'", text.replace('\'', "''")),
-        false => text.to_owned(),
+        format!("'{}'", text.replace('\'', "''"))
+    } else {
+        text.to_owned()
     }
 }
 

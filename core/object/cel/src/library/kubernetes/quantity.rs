@@ -84,9 +84,10 @@ pub(crate) fn parse(text: &str) -> Result<Quantity, String> {
         fraction.len() as i64,
         i64::from(exponent),
     );
-    let (scale, fits) = match suffix.ends_with('i') {
-        true => (0, fraction == 0 && whole + exponent <= 14),
-        false => (exponent - fraction, whole + fraction <= 18),
+    let (scale, fits) = if suffix.ends_with('i') {
+        (0, fraction == 0 && whole + exponent <= 14)
+    } else {
+        (exponent - fraction, whole + fraction <= 18)
     };
     let is_zero = digits.trim_matches(['0', '.']).is_empty();
     Ok(match parsed.checked_nano().or(is_zero.then_some(0)) {

@@ -130,9 +130,10 @@ fn escaped_path(path: &str) -> Option<String> {
     }
     let mut escaped = String::new();
     for byte in unescape(path)? {
-        match is_plain(byte) {
-            true => escaped.push(byte.into()),
-            false => escaped.push_str(&format!("%{byte:02X}")),
+        if is_plain(byte) {
+            escaped.push(byte.into());
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
         }
     }
     Some(escaped)

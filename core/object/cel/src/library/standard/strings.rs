@@ -105,10 +105,12 @@ fn search(text: &str, part: &str, from: i64, is_backward: bool, meter: &mut Mete
         return Ok(from);
     }
     let start = offset(text, from.min(text.chars().count() as i64))?;
-    let found = match is_backward {
-        _ if start == text.len() || part.len() > text.len() => None,
-        true => text[..text.floor_char_boundary(start + part.len())].rfind(part),
-        false => text[start..].find(part).map(|at| start + at),
+    let found = if start == text.len() || part.len() > text.len() {
+        None
+    } else if is_backward {
+        text[..text.floor_char_boundary(start + part.len())].rfind(part)
+    } else {
+        text[start..].find(part).map(|at| start + at)
     };
     Ok(found.map_or(-1, |at| text[..at].chars().count() as i64))
 }
