@@ -357,12 +357,13 @@ impl Capabilities {
         }
         let missing = features.into_iter().filter(|f| !self.supports(image, *f));
         let missing: Vec<_> = missing.map(|feature| feature.to_string()).collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(ErrorKind::Unsupported(format!(
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(ErrorKind::Unsupported(format!(
                 "{}: the runtime cannot enforce this for the image {image} on this node",
                 missing.join(", ")
-            ))),
+            )))
         }
     }
 

@@ -113,9 +113,10 @@ pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
     let mut dir = PathBuf::from(args.next().unwrap_or_default());
     let cgroups = Cgroup::find("");
     // Either fork comes first, because it leaves behind any thread that still uses a descriptor
-    let forked = match dir.ends_with(spawner::PLACEHOLDER_ID) && dir.pop() {
-        true => spawner::serve(&dir).map(|pod| dir = pod.unwrap_or_else(|| std::process::exit(0))),
-        false => os::daemonize(),
+    let forked = if dir.ends_with(spawner::PLACEHOLDER_ID) && dir.pop() {
+        spawner::serve(&dir).map(|pod| dir = pod.unwrap_or_else(|| std::process::exit(0)))
+    } else {
+        os::daemonize()
     };
     let code = match forked.and_then(|()| become_shim(&dir, cgroups, launchers)) {
         Ok(()) => 0,

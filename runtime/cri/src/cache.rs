@@ -98,10 +98,11 @@ impl Cache {
         let mut pods = lock(&self.pods);
         pods.generation += 1;
         pod.generation = pods.generation;
-        match pod.sandboxes.is_empty() && pod.containers.is_empty() {
-            true => pods.by_uid.remove(&uid),
-            false => pods.by_uid.insert(uid.clone(), Arc::new(pod)),
-        };
+        if pod.sandboxes.is_empty() && pod.containers.is_empty() {
+            pods.by_uid.remove(&uid);
+        } else {
+            pods.by_uid.insert(uid.clone(), Arc::new(pod));
+        }
         drop(pods);
         self.hints.changed(&uid);
     }

@@ -87,9 +87,10 @@ impl Daemon {
                     || self.config["systemdCgroup"] == true
             }
         };
-        match is_systemd {
-            true => CgroupDriver::Systemd,
-            false => CgroupDriver::Cgroupfs,
+        if is_systemd {
+            CgroupDriver::Systemd
+        } else {
+            CgroupDriver::Cgroupfs
         }
     }
 
@@ -240,9 +241,10 @@ impl Daemon {
     }
 
     fn handler_config(&self, name: &str) -> &Value {
-        let (section, all, default) = match self.is_containerd() {
-            true => (&self.config["containerd"], "runtimes", "defaultRuntimeName"),
-            false => (&self.config["crio"], "Runtimes", "DefaultRuntime"),
+        let (section, all, default) = if self.is_containerd() {
+            (&self.config["containerd"], "runtimes", "defaultRuntimeName")
+        } else {
+            (&self.config["crio"], "Runtimes", "DefaultRuntime")
         };
         let default = section[default].as_str().filter(|_| name.is_empty());
         &section[all][default.unwrap_or(name)]

@@ -167,9 +167,10 @@ impl Node {
             is_input_closed,
         } = ending;
         if matches!(request, StreamRequest::PortForward { .. }) {
-            return match status.is_empty() {
-                true => Ok(0),
-                false => Err(ErrorKind::Failed(String::from_utf8_lossy(&status).into())),
+            return if status.is_empty() {
+                Ok(0)
+            } else {
+                Err(ErrorKind::Failed(String::from_utf8_lossy(&status).into()))
             };
         }
         match (Outcome::from_json(&status), request) {

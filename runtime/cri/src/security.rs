@@ -29,9 +29,10 @@ pub(crate) fn of_sandbox(
     }));
     let namespaces = api::Namespaces {
         network: mode(host_network),
-        pid: match config.host_pid || config.share_pids {
-            true => mode(config.host_pid),
-            false => api::NAMESPACE_CONTAINER,
+        pid: if config.host_pid || config.share_pids {
+            mode(config.host_pid)
+        } else {
+            api::NAMESPACE_CONTAINER
         },
         ipc: mode(config.host_ipc),
         target: String::new(),

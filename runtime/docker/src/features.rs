@@ -51,9 +51,10 @@ impl Host {
         let last_capability = number("/proc/sys/kernel/cap_last_cap").unwrap_or(0);
         let privileged = api_minor >= OWN_CAPABILITIES_API_MINOR
             || grantable.names().count() as i32 > last_capability;
-        let min_oom_score_adj = match grantable.contains("SYS_RESOURCE") {
-            true => -1000,
-            false => number("/proc/self/oom_score_adj").unwrap_or(0),
+        let min_oom_score_adj = if grantable.contains("SYS_RESOURCE") {
+            -1000
+        } else {
+            number("/proc/self/oom_score_adj").unwrap_or(0)
         };
         let seccomp = security_option(info, "seccomp").is_some_and(|o| !o.ends_with("=unconfined"));
         // The daemon discards a limit that it does not report, and only warns

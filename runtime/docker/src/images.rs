@@ -127,9 +127,10 @@ impl Images {
 #[async_trait]
 impl ImageService for Images {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
-        match request.local_only {
-            true => self.verify_access(request).await,
-            false => self.pull_and_record(request).await,
+        if request.local_only {
+            self.verify_access(request).await
+        } else {
+            self.pull_and_record(request).await
         }
     }
 

@@ -91,9 +91,10 @@ impl Entry {
 
     /// Returns the network of a sandbox.
     pub(crate) fn network(&self) -> SandboxNetwork {
-        match self.sandbox().is_some_and(|s| s.host_network) {
-            true => SandboxNetwork::Host,
-            false => SandboxNetwork::AttachTo(self.progress().network_namespace),
+        if self.sandbox().is_some_and(|s| s.host_network) {
+            SandboxNetwork::Host
+        } else {
+            SandboxNetwork::AttachTo(self.progress().network_namespace)
         }
     }
 
@@ -171,10 +172,11 @@ impl Table {
     /// Advances a pod's generation.
     pub(crate) fn touch(&mut self, pod_uid: &str) {
         self.changes += 1;
-        match self.select(|e| e.record.pod_uid == pod_uid).is_empty() {
-            true => self.generations.remove(pod_uid),
-            false => self.generations.insert(pod_uid.to_owned(), self.changes),
-        };
+        if self.select(|e| e.record.pod_uid == pod_uid).is_empty() {
+            self.generations.remove(pod_uid);
+        } else {
+            self.generations.insert(pod_uid.to_owned(), self.changes);
+        }
     }
 
     pub(crate) fn select(&self, is: impl Fn(&Entry) -> bool) -> Vec<Arc<Entry>> {

@@ -145,9 +145,10 @@ pub(crate) async fn prepare(
     for (reason, note) in warnings {
         storage.events.about_pod(pod, true, reason, note);
     }
-    match errors.is_empty() {
-        true => Ok(stale),
-        false => Err(errors.join("; ")),
+    if errors.is_empty() {
+        Ok(stale)
+    } else {
+        Err(errors.join("; "))
     }
 }
 

@@ -269,9 +269,10 @@ impl NetworkPlugin for StatusOnlyPlugin {
 
     async fn status(&self) -> luthier_net::Result<()> {
         let off = luthier_net::ErrorKind::NotReady("switched off".into());
-        match self.0.load(SeqCst) {
-            true => Ok(()),
-            false => Err(luthier_net::Error::new(off, "status", "pods")),
+        if self.0.load(SeqCst) {
+            Ok(())
+        } else {
+            Err(luthier_net::Error::new(off, "status", "pods"))
         }
     }
 
@@ -472,9 +473,10 @@ impl Cluster {
         let service = tower::service_fn(move |request| {
             let (client, is_silent) = (client.clone(), silent.load(SeqCst));
             async move {
-                match is_silent {
-                    true => std::future::pending().await,
-                    false => client.send(request).await,
+                if is_silent {
+                    std::future::pending().await
+                } else {
+                    client.send(request).await
                 }
             }
         });

@@ -347,9 +347,10 @@ impl ContentStore {
 
 /// Returns the id, name or repo digest that records are searched for.
 fn key(image: &str) -> Result<String> {
-    match ImageReference::is_digest(image) {
-        true => Ok(image.into()),
-        false => Ok(Record::key(&image.parse()?)),
+    if ImageReference::is_digest(image) {
+        Ok(image.into())
+    } else {
+        Ok(Record::key(&image.parse()?))
     }
 }
 

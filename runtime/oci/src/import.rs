@@ -29,9 +29,10 @@ pub(crate) struct Imported {
 pub(crate) fn file(content: &ContentStore, path: &Path) -> ImageResult<Vec<Imported>> {
     let file =
         File::open(path).map_err(|e| ImageError::new(ImageFailure::NotFound, e.to_string()))?;
-    match file.metadata()?.is_file() && !is_compressed(Section::whole(&file))? {
-        true => images(content, file),
-        false => stream(content, file),
+    if file.metadata()?.is_file() && !is_compressed(Section::whole(&file))? {
+        images(content, file)
+    } else {
+        stream(content, file)
     }
 }
 
@@ -57,9 +58,10 @@ fn images(content: &ContentStore, plain: File) -> ImageResult<Vec<Imported>> {
             }
         }
     }
-    match imported.is_empty() {
-        true => Err(foreign.unwrap_or_else(|| ImageError::invalid("the archive has no image"))),
-        false => Ok(imported),
+    if imported.is_empty() {
+        Err(foreign.unwrap_or_else(|| ImageError::invalid("the archive has no image")))
+    } else {
+        Ok(imported)
     }
 }
 

@@ -109,9 +109,10 @@ impl Manifest {
             let why = format!("not a container image: its configuration is {kind:.100}");
             return Err(ImageError::invalid(why));
         }
-        match (self.layers.iter()).any(|l| l.media_type.ends_with("+encrypted")) {
-            true => Err(ImageError::invalid("encrypted layers are not supported")),
-            false => Ok(()),
+        if (self.layers.iter()).any(|l| l.media_type.ends_with("+encrypted")) {
+            Err(ImageError::invalid("encrypted layers are not supported"))
+        } else {
+            Ok(())
         }
     }
 }

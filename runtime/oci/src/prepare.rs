@@ -203,9 +203,10 @@ pub(crate) fn container(
         layers: names,
         own,
         pod: p.pod_dir.to_owned(),
-        hostname: match p.sandbox.host_network {
-            true => String::new(),
-            false => p.sandbox.hostname.clone(),
+        hostname: if p.sandbox.host_network {
+            String::new()
+        } else {
+            p.sandbox.hostname.clone()
         },
         host_ipc: p.sandbox.host_ipc,
         sysctls: sysctls(p).map_err(invalid)?,
@@ -312,16 +313,18 @@ fn check(p: &PrepareContext<'_>, identity: &Identity) -> std::result::Result<(),
 fn write_shared_files(p: &PrepareContext<'_>) -> io::Result<()> {
     let s = p.sandbox;
     let of_node = |path| fs::read_to_string(path).unwrap_or_default();
-    let hosts = match p.own_network {
-        true => "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".into(),
-        false => of_node("/etc/hosts"),
+    let hosts = if p.own_network {
+        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".into()
+    } else {
+        of_node("/etc/hosts")
     };
-    let (hosts, hostname) = match s.hostname.is_empty() || s.host_network {
-        true => (hosts, of_node("/etc/hostname")),
-        false => (
+    let (hosts, hostname) = if s.hostname.is_empty() || s.host_network {
+        (hosts, of_node("/etc/hostname"))
+    } else {
+        (
             format!("{}\n127.0.0.1\t{}\n", hosts.trim_end(), s.hostname),
             format!("{}\n", s.hostname),
-        ),
+        )
     };
     let resolv = match &s.dns {
         Some(dns) => dns.render(),
@@ -355,9 +358,10 @@ fn sysctls(p: &PrepareContext<'_>) -> std::result::Result<Vec<(String, String)>,
     let all = p.sandbox.sysctls.iter();
     all.map(|(name, value)| {
         let own = ipc.iter().any(|prefix| name.starts_with(prefix)) && !name.contains('/');
-        match own && !p.sandbox.host_ipc {
-            true => Ok((name.clone(), value.clone())),
-            false => Err(format!("the sysctl {name} would change the node")),
+        if own && !p.sandbox.host_ipc {
+            Ok((name.clone(), value.clone()))
+        } else {
+            Err(format!("the sysctl {name} would change the node"))
         }
     })
     .collect()

@@ -249,9 +249,10 @@ fn system_mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
         system("/dev/pts", "devpts", &terminals),
         system("/dev/mqueue", "mqueue", &plain),
         // Only the owner of the network namespace may mount a sysfs
-        match p.sandbox.user_namespace.is_some() && !p.own_network {
-            true => bind(Path::new("/sys"), Path::new("/sys"), &["rro"]),
-            false => system("/sys", "sysfs", &guarded),
+        if p.sandbox.user_namespace.is_some() && !p.own_network {
+            bind(Path::new("/sys"), Path::new("/sys"), &["rro"])
+        } else {
+            system("/sys", "sysfs", &guarded)
         },
     ];
     if inputs.hierarchies.is_empty() {

@@ -107,9 +107,10 @@ impl Cgroup {
 
     fn limit_swap(&self, bytes: u64) -> io::Result<()> {
         let (dir, _) = self.directory("memory")?;
-        match set_if_present(&dir, "memory.swap.max", bytes)? || bytes == 0 {
-            true => Ok(()),
-            false => Err(io::Error::other("it needs cgroup v2 with swap accounting")),
+        if set_if_present(&dir, "memory.swap.max", bytes)? || bytes == 0 {
+            Ok(())
+        } else {
+            Err(io::Error::other("it needs cgroup v2 with swap accounting"))
         }
     }
 
@@ -133,11 +134,12 @@ impl Cgroup {
         let limit = if v2 { "max" } else { "limit_in_bytes" };
         // With a limit on reservations, mmap fails. Without one, the first access gets SIGBUS.
         set_if_present(&dir, &format!("hugetlb.{size}.rsvd.{limit}"), bytes)?;
-        match set_if_present(&dir, &format!("hugetlb.{size}.{limit}"), bytes)? || bytes == 0 {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
+        if set_if_present(&dir, &format!("hugetlb.{size}.{limit}"), bytes)? || bytes == 0 {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!(
                 "this machine has no huge pages of {size}"
-            ))),
+            )))
         }
     }
 
@@ -174,9 +176,10 @@ pub(super) fn positive_or(limit: impl Into<i128>, unlimited: &str) -> String {
 
 /// Writes a file that not every kernel has, and returns whether it exists.
 fn set_if_present(dir: &Path, file: &str, value: impl ToString) -> io::Result<bool> {
-    match dir.join(file).exists() {
-        true => set(dir, file, value).map(|()| true),
-        false => Ok(false),
+    if dir.join(file).exists() {
+        set(dir, file, value).map(|()| true)
+    } else {
+        Ok(false)
     }
 }
 

@@ -90,9 +90,12 @@ fn properties(resources: &Resources, v2: bool) -> Vec<String> {
     let period = resources.cpu_period.unwrap_or(DEFAULT_PERIOD_MICROS).max(1);
     let shares = resources.cpu_shares.map(|shares| shares.clamp(2, 262_144));
     let all = [
-        shares.map(|shares| match v2 {
-            true => format!("CPUWeight={}", weight(shares)),
-            false => format!("CPUShares={shares}"),
+        shares.map(|shares| {
+            if v2 {
+                format!("CPUWeight={}", weight(shares))
+            } else {
+                format!("CPUShares={shares}")
+            }
         }),
         // systemd stores whole percents. Rounding down would put a pod below its containers.
         resources.cpu_quota.map(|quota| match u64::try_from(quota) {

@@ -46,9 +46,10 @@ impl ContainerBackend for HostPrograms {
         check_user(&c.user).map_err(|why| reject(ErrorKind::Unsupported(why)))?;
         let (capabilities, seccomp) =
             restrictions(c).map_err(|why| reject(ErrorKind::InvalidConfig(why)))?;
-        let entrypoint = match c.command.is_empty() {
-            true => vec![program.display().to_string()],
-            false => c.command.clone(),
+        let entrypoint = if c.command.is_empty() {
+            vec![program.display().to_string()]
+        } else {
+            c.command.clone()
         };
         let mut mounts = c.mounts.clone();
         if self.mounts {
@@ -57,9 +58,10 @@ impl ContainerBackend for HostPrograms {
         // Parents are mounted before the mounts nested in them
         mounts.sort_by_key(|m| m.container_path.components().count());
         let mut env = environment(p);
-        let own = match self.mounts {
-            true => fs::create_dir_all(p.dir.join("scratch")).map(|()| mounts),
-            false => expose(&mounts, &p.dir.join("mounts"), &mut env).map(|()| Vec::new()),
+        let own = if self.mounts {
+            fs::create_dir_all(p.dir.join("scratch")).map(|()| mounts)
+        } else {
+            expose(&mounts, &p.dir.join("mounts"), &mut env).map(|()| Vec::new())
         };
         let own = own.map_err(|e| Error::failed("mount for", &c.name, e))?;
         let own = own.into_iter().map(|m| HostMount {
@@ -71,9 +73,10 @@ impl ContainerBackend for HostPrograms {
         let spec = HostSpec {
             command: entrypoint.into_iter().chain(c.args.clone()).collect(),
             env,
-            cwd: match c.working_dir.is_empty() {
-                true => "/".into(),
-                false => c.working_dir.clone().into(),
+            cwd: if c.working_dir.is_empty() {
+                "/".into()
+            } else {
+                c.working_dir.clone().into()
             },
             uid: c.user.uid,
             // With a group given, the shim drops the agent's supplemental groups

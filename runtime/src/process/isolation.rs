@@ -41,9 +41,10 @@ pub(super) fn plan(
         if let Some(why) = fault {
             return Err(invalid(why));
         }
-        match names_attached_interface(&path) {
-            true => isolation.interface_sysctls.push((path, value.clone())),
-            false => isolation.sysctls.push((path, value.clone())),
+        if names_attached_interface(&path) {
+            isolation.interface_sysctls.push((path, value.clone()));
+        } else {
+            isolation.sysctls.push((path, value.clone()));
         }
     }
     let needed =

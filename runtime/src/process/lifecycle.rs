@@ -185,9 +185,10 @@ impl ProcessRuntime {
         let dir = entry.container_dir(&id);
         let fail = |e| Error::failed("create", &config.name, e);
         private_dir(&dir).map_err(fail)?;
-        let group = match entry.record.group.as_os_str().is_empty() {
-            true => PathBuf::new(),
-            false => entry.record.group.join(&id.0),
+        let group = if entry.record.group.as_os_str().is_empty() {
+            PathBuf::new()
+        } else {
+            entry.record.group.join(&id.0)
         };
         let preparing = PrepareContext {
             sandbox: &entry.config,
@@ -289,9 +290,10 @@ impl ProcessRuntime {
         group: PathBuf,
         prepared: PreparedContainer,
     ) -> Result<ContainerRecord> {
-        let signal = match config.stop_signal.is_empty() {
-            true => &prepared.stop_signal,
-            false => &config.stop_signal,
+        let signal = if config.stop_signal.is_empty() {
+            &prepared.stop_signal
+        } else {
+            &config.stop_signal
         };
         let signal = signal_number(signal).ok_or_else(|| {
             let kind = ErrorKind::InvalidConfig(format!("unknown signal {signal}"));

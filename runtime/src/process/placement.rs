@@ -257,9 +257,10 @@ pub(super) fn all_groups(run_dir: &Path) -> Vec<Cgroup> {
 
 /// Ends the scope of a run directory, if there is one.
 pub(super) fn remove_scope(run_dir: &Path) -> io::Result<()> {
-    match Cgroup::find("").is_some_and(|machine| can_delegate(&machine)) {
-        true => systemd::remove(&scope_name(run_dir)),
-        false => Ok(()),
+    if Cgroup::find("").is_some_and(|machine| can_delegate(&machine)) {
+        systemd::remove(&scope_name(run_dir))
+    } else {
+        Ok(())
     }
 }
 

@@ -35,9 +35,10 @@ impl ProcessRuntime {
 
     /// Rejects an update that this machine cannot enforce.
     fn check_update(&self, subject: &str, resources: &Resources) -> Result<()> {
-        let checked = match self.inner.capabilities.resize {
-            true => self.check_limits(resources),
-            false => Err(ErrorKind::Unsupported("limits without cgroups".into())),
+        let checked = if self.inner.capabilities.resize {
+            self.check_limits(resources)
+        } else {
+            Err(ErrorKind::Unsupported("limits without cgroups".into()))
         };
         checked.map_err(|kind| Error::new(kind, "update", subject))
     }

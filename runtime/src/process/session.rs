@@ -286,8 +286,9 @@ pub(super) fn reply_error(op: &'static str, subject: &str, reply: Reply) -> Erro
 
 /// Converts a failure to reach the shim to an error.
 pub(super) fn connection_error(op: &'static str, subject: &str, e: io::Error) -> Error {
-    match client::is_gone(&e) {
-        true => Error::new(ErrorKind::Unavailable, op, subject).with_source(e),
-        false => Error::failed(op, subject, e),
+    if client::is_gone(&e) {
+        Error::new(ErrorKind::Unavailable, op, subject).with_source(e)
+    } else {
+        Error::failed(op, subject, e)
     }
 }

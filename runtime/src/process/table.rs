@@ -57,9 +57,10 @@ impl Entry {
     }
 
     pub(super) fn network(&self) -> SandboxNetwork {
-        match self.record.own_network {
-            true => SandboxNetwork::AttachTo(netns::path(&self.dir)),
-            false => SandboxNetwork::Host,
+        if self.record.own_network {
+            SandboxNetwork::AttachTo(netns::path(&self.dir))
+        } else {
+            SandboxNetwork::Host
         }
     }
 

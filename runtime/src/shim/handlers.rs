@@ -287,9 +287,10 @@ fn launch_container(
         let terminal = started.terminal.as_ref();
         let terminal = terminal.ok_or("the launcher returned no terminal")?;
         os::set_nonblocking(terminal).map_err(text)?;
-        new.input = match new.launch.stdin {
-            true => Some(terminal.try_clone().map_err(text)?),
-            false => None,
+        new.input = if new.launch.stdin {
+            Some(terminal.try_clone().map_err(text)?)
+        } else {
+            None
         };
         new.outputs[0] = Some(terminal.try_clone().map_err(text)?);
         return Ok(started);

@@ -63,9 +63,10 @@ impl Launcher for Host {
 
     fn start(&mut self, context: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
         let spec = read(context)?;
-        let namespace = match spec.mounts.is_empty() {
-            true => MountNamespace::Host,
-            false => MountNamespace::New,
+        let namespace = if spec.mounts.is_empty() {
+            MountNamespace::Host
+        } else {
+            MountNamespace::New
         };
         run(context, &spec, &spec.command, namespace, io)
     }
@@ -78,14 +79,13 @@ impl Launcher for Host {
         io: Io,
     ) -> Result<StartedProcess, String> {
         let spec = read(context)?;
-        let namespace = match spec.mounts.is_empty() {
-            true => MountNamespace::Host,
-            false => {
-                let own = File::open(format!("/proc/{main}/ns/mnt"));
-                MountNamespace::Existing(
-                    own.map_err(|e| format!("open the container's mount namespace: {e}"))?,
-                )
-            }
+        let namespace = if spec.mounts.is_empty() {
+            MountNamespace::Host
+        } else {
+            let own = File::open(format!("/proc/{main}/ns/mnt"));
+            MountNamespace::Existing(
+                own.map_err(|e| format!("open the container's mount namespace: {e}"))?,
+            )
         };
         run(context, &spec, command, namespace, io)
     }
@@ -122,9 +122,10 @@ fn run(
         }
     };
     if let Some(uid) = spec.uid.filter(|_| nix::unistd::geteuid().is_root()) {
-        let given = match on_terminal {
-            true => fchown(&streams[0], Some(uid), None),
-            false => chown_pipes(&streams, uid),
+        let given = if on_terminal {
+            fchown(&streams[0], Some(uid), None)
+        } else {
+            chown_pipes(&streams, uid)
         };
         given.map_err(|e| format!("chown the standard streams to user {uid}: {e}"))?;
     }

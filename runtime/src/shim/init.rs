@@ -46,9 +46,10 @@ pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
     })?;
     let mut report = String::new();
     reader.read_to_string(&mut report)?;
-    match report == READY {
-        true => Ok(pid),
-        false => Err(io::Error::other(format!("init process: {report}"))),
+    if report == READY {
+        Ok(pid)
+    } else {
+        Err(io::Error::other(format!("init process: {report}")))
     }
 }
 

@@ -142,9 +142,10 @@ fn cover(directory: &Path, scratch: &Path) -> io::Result<()> {
             symlink(fs::read_link(&from)?, &to)?;
             continue;
         }
-        match kind.is_dir() {
-            true => fs::create_dir(&to)?,
-            false => drop(fs::File::create(&to)?),
+        if kind.is_dir() {
+            fs::create_dir(&to)?;
+        } else {
+            drop(fs::File::create(&to)?);
         }
         mount(
             Some(&from),

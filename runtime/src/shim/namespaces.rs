@@ -164,9 +164,10 @@ fn create_in_child(isolation: &Isolation, mut socket: &UnixStream) -> io::Result
         set_network_defaults(isolation)?;
     }
     set_sysctls(&isolation.sysctls)?;
-    let init = match isolation.pids {
-        true => Some(init::start(isolation.ids.map(|(_, count)| count))?),
-        false => None,
+    let init = if isolation.pids {
+        Some(init::start(isolation.ids.map(|(_, count)| count))?)
+    } else {
+        None
     };
     let open = |(_, name)| File::open(format!("/proc/self/ns/{name}")).map(OwnedFd::from);
     let fds: Vec<_> = wanted(isolation).map(open).collect::<io::Result<_>>()?;

@@ -24,9 +24,10 @@ pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
     become_user(spec)?;
     if sets_capabilities {
         // The exec recomputes both sets from the bounding set, so SYS_ADMIN does not outlast it
-        let admin = match needs_admin {
-            true => CapabilitySet::default().with("SYS_ADMIN").0,
-            false => 0,
+        let admin = if needs_admin {
+            CapabilitySet::default().with("SYS_ADMIN").0
+        } else {
+            0
         };
         let permitted = spec.capabilities.unwrap_or(ours).0 & ours.0 | admin;
         let effective = if geteuid().is_root() {

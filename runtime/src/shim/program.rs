@@ -60,11 +60,12 @@ impl ShimProgram {
     pub(crate) fn start(&self, dir: &Path, listener: OwnedFd) -> io::Result<()> {
         let status = self.command()?.arg(dir).stdin(listener).status()?;
         let name = self.path.display();
-        match status.success() {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
+        if status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!(
                 "the shim {name} ended with {status}"
-            ))),
+            )))
         }
     }
 

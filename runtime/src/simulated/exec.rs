@@ -96,9 +96,10 @@ impl Simulated {
                 stderr,
                 tty,
             });
-            let input = match stdin {
-                true => Stdin::from_session(peer.input, tty),
-                false => Stdin::default(),
+            let input = if stdin {
+                Stdin::from_session(peer.input, tty)
+            } else {
+                Stdin::default()
             };
             let streams = (input, stdout, stderr);
             let mut shell = Shell::new(process, Purpose::Exec, target.program, streams);

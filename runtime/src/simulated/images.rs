@@ -65,9 +65,10 @@ impl ImageService for Images {
         Ok(())
     }
     async fn mount(&self, image: &str, _: &Path) -> Result<()> {
-        match self.lock().contains(image) {
-            true => Ok(()),
-            false => Err(super::not_found("mount", image)),
+        if self.lock().contains(image) {
+            Ok(())
+        } else {
+            Err(super::not_found("mount", image))
         }
     }
     fn can_mount(&self) -> bool {

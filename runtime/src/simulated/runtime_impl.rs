@@ -389,9 +389,10 @@ impl ContainerRuntime for Simulated {
     }
 
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
-        match self.inner.lock().containers.contains_key(id) {
-            true => Ok(()),
-            false => Err(not_found("reopen the log of", &id.0)),
+        if self.inner.lock().containers.contains_key(id) {
+            Ok(())
+        } else {
+            Err(not_found("reopen the log of", &id.0))
         }
     }
 

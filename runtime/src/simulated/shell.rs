@@ -370,11 +370,15 @@ impl Shell {
             }
             Command::Group(script) => self.script(script).await,
             Command::Subshell(script) => self.subshell(script).await,
-            Command::If(condition, then, otherwise) => match self.holds(condition).await? {
-                true => self.script(then).await,
-                false if otherwise.is_empty() => Ok(0),
-                false => self.script(otherwise).await,
-            },
+            Command::If(condition, then, otherwise) => {
+                if self.holds(condition).await? {
+                    self.script(then).await
+                } else if otherwise.is_empty() {
+                    Ok(0)
+                } else {
+                    self.script(otherwise).await
+                }
+            }
             Command::For(name, words, body) => {
                 let mut code = 0;
                 for value in self.fields(words).await? {

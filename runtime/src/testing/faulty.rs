@@ -177,9 +177,10 @@ impl ContainerRuntime for FaultyRuntime {
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
-        match self.has_fault(Fault::SandboxRunsOn) {
-            true => Ok(()),
-            false => self.inner.stop_sandbox(id).await,
+        if self.has_fault(Fault::SandboxRunsOn) {
+            Ok(())
+        } else {
+            self.inner.stop_sandbox(id).await
         }
     }
     async fn remove_sandbox(&self, id: &SandboxId) -> Result<()> {
@@ -236,27 +237,31 @@ impl ContainerRuntime for FaultyRuntime {
         self.inner.remove(id).await
     }
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
-        match self.has_fault(Fault::IgnoresUpdates) {
-            true => Ok(()),
-            false => self.inner.update(id, resources).await,
+        if self.has_fault(Fault::IgnoresUpdates) {
+            Ok(())
+        } else {
+            self.inner.update(id, resources).await
         }
     }
     async fn update_sandbox(&self, id: &SandboxId, resources: &Resources) -> Result<()> {
-        match self.has_fault(Fault::IgnoresUpdates) {
-            true => Ok(()),
-            false => self.inner.update_sandbox(id, resources).await,
+        if self.has_fault(Fault::IgnoresUpdates) {
+            Ok(())
+        } else {
+            self.inner.update_sandbox(id, resources).await
         }
     }
     async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
-        match self.has_fault(Fault::IgnoresUpdates) {
-            true => Ok(()),
-            false => self.inner.update_parent(parent, resources).await,
+        if self.has_fault(Fault::IgnoresUpdates) {
+            Ok(())
+        } else {
+            self.inner.update_parent(parent, resources).await
         }
     }
     fn handler(&self, name: &str) -> Option<Handler<'_>> {
-        match self.has_fault(Fault::AnyHandler) {
-            true => self.inner.handler(""),
-            false => self.inner.handler(name),
+        if self.has_fault(Fault::AnyHandler) {
+            self.inner.handler("")
+        } else {
+            self.inner.handler(name)
         }
     }
     fn memory_disk(&self) -> Option<&MemoryDisk> {
@@ -284,17 +289,19 @@ impl ContainerRuntime for FaultyRuntime {
         Ok(view)
     }
     async fn views(&self) -> Result<Vec<PodStatus>> {
-        match self.has_fault(Fault::HidesPods) {
-            true => Ok(Vec::new()),
-            false => self.inner.views().await,
+        if self.has_fault(Fault::HidesPods) {
+            Ok(Vec::new())
+        } else {
+            self.inner.views().await
         }
     }
     fn hints(&self) -> BoxStream<'static, Hint> {
-        match self.has_fault(Fault::Silent) {
-            true => stream::once(async { Hint::Resync })
+        if self.has_fault(Fault::Silent) {
+            stream::once(async { Hint::Resync })
                 .chain(stream::pending())
-                .boxed(),
-            false => self.inner.hints(),
+                .boxed()
+        } else {
+            self.inner.hints()
         }
     }
     async fn exec_sync(
@@ -319,21 +326,24 @@ impl ContainerRuntime for FaultyRuntime {
         }
     }
     async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
-        match self.has_fault(Fault::OldLog) {
-            true => Ok(()),
-            false => self.inner.reopen_log(id).await,
+        if self.has_fault(Fault::OldLog) {
+            Ok(())
+        } else {
+            self.inner.reopen_log(id).await
         }
     }
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
-        match self.has_fault(Fault::NoStats) {
-            true => Ok(Vec::new()),
-            false => self.inner.stats(pod_uid).await,
+        if self.has_fault(Fault::NoStats) {
+            Ok(Vec::new())
+        } else {
+            self.inner.stats(pod_uid).await
         }
     }
     fn images(&self) -> Option<&dyn ImageService> {
-        match matches!(self.fault, Fault::AnyImage | Fault::MountsNothing) {
-            true => Some(self),
-            false => self.inner.images(),
+        if matches!(self.fault, Fault::AnyImage | Fault::MountsNothing) {
+            Some(self)
+        } else {
+            self.inner.images()
         }
     }
 }

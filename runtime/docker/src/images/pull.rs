@@ -76,13 +76,14 @@ impl Images {
         let absent = || failure(name, ImageFailure::NotFound, "it is not present");
         let image = self.status(name).await?.ok_or_else(absent)?;
         let (by, key) = (reference(name)?, self.credentials_hash(request));
-        match lock(&self.ledger).allows(&image, by.as_ref(), &key) {
-            true => Ok(image.id),
-            false => Err(failure(
+        if lock(&self.ledger).allows(&image, by.as_ref(), &key) {
+            Ok(image.id)
+        } else {
+            Err(failure(
                 name,
                 ImageFailure::Unauthorized,
                 "other credentials pulled it",
-            )),
+            ))
         }
     }
 

@@ -90,9 +90,10 @@ fn crash_at_any_byte_of_a_write_doubles_no_line_even_if_the_log_is_then_renamed(
             .unwrap()
             .set_len(42 + written)
             .unwrap();
-        match renames {
-            true => fs::rename(files.path("0.log"), files.path("old")).unwrap(),
-            false => fs::write(files.path("old"), "").unwrap(),
+        if renames {
+            fs::rename(files.path("0.log"), files.path("old")).unwrap();
+        } else {
+            fs::write(files.path("old"), "").unwrap();
         }
         files.write(3..4);
         files.open().copy_all().unwrap();

@@ -106,12 +106,13 @@ async fn app_armor_annotation_is_held_against_the_runtime() {
 #[tokio::test(start_paused = true)]
 async fn unprivileged_container_without_app_armor_profile_gets_the_runtimes_default() {
     let node = TestNode::new(1, |runtime| {
-        runtime.with_programs(
-            |c| match format!("{:?}", c.app_armor).to_lowercase() == c.image {
-                true => Program::new(),
-                false => Program::new().with_cannot_run("another profile"),
-            },
-        )
+        runtime.with_programs(|c| {
+            if format!("{:?}", c.app_armor).to_lowercase() == c.image {
+                Program::new()
+            } else {
+                Program::new().with_cannot_run("another profile")
+            }
+        })
     });
     for (name, expected, context) in [
         ("a", "runtimedefault", json!({})),

@@ -101,9 +101,10 @@ impl ResourceTracker {
             order: (created.map_or(0, |t| t.0.as_second()), version_of(pod)),
             requests: requests(pod).into_iter().collect(),
             ports: host_ports(pod).into_iter().collect(),
-            state: match was_admitted(pod) {
-                true => AdmissionState::Terminating,
-                false => AdmissionState::Undecided,
+            state: if was_admitted(pod) {
+                AdmissionState::Terminating
+            } else {
+                AdmissionState::Undecided
             },
         };
         add(&mut self.total, entry.requests(), 1);

@@ -45,12 +45,13 @@ impl NodeState {
     /// Rejects a new pod if the node is shutting down or under pressure.
     pub(crate) fn admit(&self, pod: &Pod) -> Result<(), Rejection> {
         admit(&self.pressure(), pod)?;
-        match self.is_shutting_down() {
-            false => Ok(()),
-            true => Err(Rejection {
+        if self.is_shutting_down() {
+            Err(Rejection {
                 reason: "NodeShutdown".to_owned(),
                 message: "Pod was rejected as the node is shutting down.".to_owned(),
-            }),
+            })
+        } else {
+            Ok(())
         }
     }
 

@@ -272,9 +272,10 @@ impl PodManager {
     }
 
     pub(crate) fn source(&self, uid: &str) -> Source {
-        match self.is_static_uid(uid) {
-            true => Source::Static,
-            false => Source::Api,
+        if self.is_static_uid(uid) {
+            Source::Static
+        } else {
+            Source::Api
         }
     }
 

@@ -113,12 +113,11 @@ impl<'a> NodeLimits<'a> {
             && self.supports(c, Feature::Swap)
             && qos_class(pod) == QosClass::Burstable
             && !is_critical(pod);
-        match swaps {
-            true => {
-                (u128::from(request) * u128::from(self.swap_bytes) / u128::from(self.memory_bytes))
-                    as u64
-            }
-            false => 0,
+        if swaps {
+            (u128::from(request) * u128::from(self.swap_bytes) / u128::from(self.memory_bytes))
+                as u64
+        } else {
+            0
         }
     }
 

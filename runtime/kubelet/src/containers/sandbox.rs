@@ -54,11 +54,10 @@ pub(crate) async fn config(
         QosClass::Guaranteed => format!("pod{uid}"),
         class => format!("{}/pod{uid}", class.name().to_ascii_lowercase()),
     };
-    let user_namespace = match is(pod, |s| s.host_users, false) {
-        true => Some(
-            id_ranges::allocate(sources.env, sources.directories, sources.id_ranges, &uid).await?,
-        ),
-        false => None,
+    let user_namespace = if is(pod, |s| s.host_users, false) {
+        Some(id_ranges::allocate(sources.env, sources.directories, sources.id_ranges, &uid).await?)
+    } else {
+        None
     };
     let privileged = pod_containers(pod).iter().any(|m| {
         let security = m.container.security_context.as_ref();
@@ -115,9 +114,10 @@ fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
 
 /// Returns the pod's hostname, which is empty if the pod uses the node's.
 fn hostname(dns: &ClusterDns, pod: &Pod) -> String {
-    match uses_host_network(pod) {
-        true => String::new(),
-        false => hosts::kernel_hostname(pod, &dns.domain),
+    if uses_host_network(pod) {
+        String::new()
+    } else {
+        hosts::kernel_hostname(pod, &dns.domain)
     }
 }
 

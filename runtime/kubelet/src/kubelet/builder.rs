@@ -116,9 +116,10 @@ impl Builder {
             .is_simulated()
             .then(|| Machine::simulated(4000, 16 << 30, 110));
         let simulated = env.is_simulated() || runtime.capabilities().simulated;
-        let resolv_conf = match simulated {
-            true => ResolvConf::Empty,
-            false => ResolvConf::System,
+        let resolv_conf = if simulated {
+            ResolvConf::Empty
+        } else {
+            ResolvConf::System
         };
         // A process may have thousands of simulated nodes.
         let metrics = if simulated {

@@ -178,9 +178,10 @@ impl Builder {
         let static_pods = StaticPods::start(&agent);
         let connect = async {
             runtime_health::refresh(&agent.runtime_monitor()).await;
-            let eviction = match !simulated || *agent.options != KubeletOptions::default() {
-                true => Some(EvictionManager::new(Arc::new(agent.eviction_context())).await),
-                false => None,
+            let eviction = if !simulated || *agent.options != KubeletOptions::default() {
+                Some(EvictionManager::new(Arc::new(agent.eviction_context())).await)
+            } else {
+                None
             };
             let registered = node_manager.register(takes_over).await?;
             agent.services.ready().await; // needed for Service variables

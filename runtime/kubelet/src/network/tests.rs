@@ -55,9 +55,10 @@ impl NetworkPlugin for Plugin {
 
     async fn status(&self) -> Result<()> {
         let waiting = ErrorKind::NotReady(self.state().cause.unwrap_or("no podCIDR").into());
-        match self.state().not_ready {
-            true => Err(Error::new(waiting, "status", "pods")),
-            false => Ok(()),
+        if self.state().not_ready {
+            Err(Error::new(waiting, "status", "pods"))
+        } else {
+            Ok(())
         }
     }
 
@@ -73,9 +74,10 @@ impl NetworkPlugin for Plugin {
 
     async fn check(&self, attachment: &Attachment) -> Result<()> {
         let gone = ErrorKind::NotAttached("no interface".into());
-        match self.state().attached.contains_key(&attachment.key) {
-            true => Ok(()),
-            false => Err(Error::new(gone, "check", "pods")),
+        if self.state().attached.contains_key(&attachment.key) {
+            Ok(())
+        } else {
+            Err(Error::new(gone, "check", "pods"))
         }
     }
 

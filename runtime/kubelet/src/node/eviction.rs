@@ -187,13 +187,14 @@ impl EvictionManager {
             .entry(threshold.signal.name())
             .or_default() += 1;
         self.evicted.insert(uid.to_owned());
-        let limit = match threshold.grace.is_zero() {
-            true => MIN_GRACE_PERIOD,
-            false => context
+        let limit = if threshold.grace.is_zero() {
+            MIN_GRACE_PERIOD
+        } else {
+            context
                 .options
                 .eviction
                 .max_pod_grace
-                .unwrap_or(Duration::MAX),
+                .unwrap_or(Duration::MAX)
         };
         let grace = pod_grace(pod).min(limit).max(MIN_GRACE_PERIOD);
         let terminate = |grace| {

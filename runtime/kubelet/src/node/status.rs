@@ -194,14 +194,15 @@ async fn conditions(context: &NodeContext, runtime: &RuntimeHealth) -> Vec<NodeC
             fault.message(),
         ));
     }
-    all.push(match errors.is_empty() {
-        true => condition(
+    all.push(if errors.is_empty() {
+        condition(
             "Ready",
             true,
             "KubeletReady",
             "kubelet is posting ready status",
-        ),
-        false => condition("Ready", false, "KubeletNotReady", &errors.join(", ")),
+        )
+    } else {
+        condition("Ready", false, "KubeletNotReady", &errors.join(", "))
     });
     all
 }

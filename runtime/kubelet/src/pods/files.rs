@@ -331,12 +331,13 @@ async fn environment(
     let has_checkpoint =
         history == RunHistory::SameContainer && pod_files.directories.root.is_some();
     let fetch = fetch::for_environment(pod_files.api, pod);
-    let fetched = match before.is_some() || has_checkpoint {
-        false => fetch.await?,
-        true => match pod_files.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
+    let fetched = if before.is_some() || has_checkpoint {
+        match pod_files.env.timeout(RESTART_FETCH_TIMEOUT, fetch).await {
             Ok(Ok(fetched)) => fetched,
             _ => return Ok(before),
-        },
+        }
+    } else {
+        fetch.await?
     };
     let fetched = Arc::new(fetched);
     lock(state).environment = Some(fetched.clone());

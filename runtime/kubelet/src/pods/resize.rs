@@ -88,9 +88,10 @@ pub(super) fn allocate(
         .zip(containers(&allocated))
         .all(|(a, b)| same(&a.resources, &b.resources))
         && same(pod_requirements(pod), pod_requirements(&allocated));
-    let pending = match is_same || stops {
-        true => None,
-        false => reserve(agent, pod, &allocated).err(),
+    let pending = if is_same || stops {
+        None
+    } else {
+        reserve(agent, pod, &allocated).err()
     };
     let is_deferred = pending.as_ref().is_some_and(|why| why.reason == "Deferred");
     if !is_deferred {

@@ -258,9 +258,10 @@ async fn create_sandbox(
         let is_needed =
             old.attempt + 1 == attempt || view.containers.iter().any(|c| c.sandbox == old.id);
         tracing::debug!(sandbox = %old.id, reason = "it is replaced", "stopping a sandbox");
-        let released = match is_needed {
-            true => agent.runtime.stop_sandbox(&old.id),
-            false => agent.runtime.remove_sandbox(&old.id),
+        let released = if is_needed {
+            agent.runtime.stop_sandbox(&old.id)
+        } else {
+            agent.runtime.remove_sandbox(&old.id)
         };
         runtime_calls::write(&agent.env, released)
             .await

@@ -41,9 +41,10 @@ async fn send_get(
     path: &str,
     headers: &[(&str, &str)],
 ) -> Response<Incoming> {
-    let peer = match authorized {
-        true => Peer::Trusted,
-        false => Peer::Anonymous,
+    let peer = if authorized {
+        Peer::Trusted
+    } else {
+        Peer::Anonymous
     };
     let (near, far) = tokio::io::duplex(64 << 10);
     let env = &node.agent.env;

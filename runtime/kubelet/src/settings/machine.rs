@@ -164,9 +164,10 @@ impl Machine {
             Ok(capacity.saturating_sub(withheld))
         };
         let memory = options.hard_threshold(Signal::Memory, self.memory);
-        let storage = match is_real {
-            true => options.hard_threshold(Signal::NodeFs, self.storage),
-            false => 0,
+        let storage = if is_real {
+            options.hard_threshold(Signal::NodeFs, self.storage)
+        } else {
+            0
         };
         if is_real {
             left("pid", procfs::pids().capacity, 0)?;

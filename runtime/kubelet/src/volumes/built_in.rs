@@ -298,9 +298,10 @@ impl Setup {
                     group,
                     size_bytes,
                 };
-                match self.may_mount && attributes.ensure_huge(at, page_bytes)? {
-                    true => Ok(None),
-                    false => Err(io::Error::other("mounting huge pages needs root")),
+                if self.may_mount && attributes.ensure_huge(at, page_bytes)? {
+                    Ok(None)
+                } else {
+                    Err(io::Error::other("mounting huge pages needs root"))
                 }
             }
             Plan::Memory { size_bytes } => {

@@ -274,9 +274,10 @@ impl MountPlan {
         let Some(path) = &wanted.sub_path else {
             return Ok(volume);
         };
-        let (base, path) = match wanted.projected {
-            true => atomic::resolve(&volume, path)?,
-            false => (volume, path.as_path()),
+        let (base, path) = if wanted.projected {
+            atomic::resolve(&volume, path)?
+        } else {
+            (volume, path.as_path())
         };
         let binds = self.directory.join(layout::SUB_PATHS);
         let binds = binds.join(&wanted.volume.name).join(&self.container);

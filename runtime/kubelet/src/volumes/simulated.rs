@@ -78,9 +78,10 @@ pub(super) fn prepare(
             Err(e) => errors.push(format!("volume {name:?}: {e}")),
         }
     }
-    match errors.is_empty() {
-        true => Ok(stale),
-        false => Err(errors.join("; ")),
+    if errors.is_empty() {
+        Ok(stale)
+    } else {
+        Err(errors.join("; "))
     }
 }
 

@@ -87,9 +87,10 @@ impl RuntimeWrapper for Daemon {
 
     async fn start(&self, id: &ContainerId) -> Result<()> {
         self.inner.start(id).await?;
-        match std::mem::take(&mut self.state().loses_start_response) {
-            true => Err(Error::new(ErrorKind::Unavailable, "start", &id.0)),
-            false => Ok(()),
+        if std::mem::take(&mut self.state().loses_start_response) {
+            Err(Error::new(ErrorKind::Unavailable, "start", &id.0))
+        } else {
+            Ok(())
         }
     }
 
@@ -107,9 +108,10 @@ impl RuntimeWrapper for Daemon {
         _: Duration,
     ) -> Result<ExecOutput> {
         self.state().commands.push(command.concat());
-        match self.state().hangs {
-            true => Err(Error::new(ErrorKind::Timeout, "exec in", &id.0)),
-            false => Ok(ExecOutput::default()),
+        if self.state().hangs {
+            Err(Error::new(ErrorKind::Timeout, "exec in", &id.0))
+        } else {
+            Ok(ExecOutput::default())
         }
     }
 }

@@ -64,9 +64,10 @@ async fn probes_and_hooks_open_no_socket_in_real_time() {
 async fn pod_waits_for_the_secret_that_it_mounts_or_references() {
     for shell in [false, true] {
         let c = Cluster::new().await;
-        let _kubelet = match shell {
-            true => shell_node(&c).await.1,
-            false => c.node("n1").start().await.unwrap(),
+        let _kubelet = if shell {
+            shell_node(&c).await.1
+        } else {
+            c.node("n1").start().await.unwrap()
         };
         let volume = |optional| {
             let secret = json!({"secretName": "s", "optional": optional});

@@ -79,9 +79,10 @@ impl ContentStore {
             #[expect(clippy::disallowed_methods, reason = "moves a directory")]
             fs::rename(new, &own)?;
         }
-        match overlay {
-            true => stack(&layers, own.join("root"), target),
-            false => bind_read_only(&own.join("root"), &target),
+        if overlay {
+            stack(&layers, own.join("root"), target)
+        } else {
+            bind_read_only(&own.join("root"), &target)
         }
     }
 

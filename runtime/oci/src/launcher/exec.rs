@@ -202,9 +202,10 @@ fn become_program(
     unistd::setsid().context("setsid")?;
     match streams {
         Streams::Pipes([stdin, stdout, stderr]) => {
-            let stdin = match is_pipe(&stdin) {
-                true => stdin,
-                false => empty_input().context("open /dev/null")?,
+            let stdin = if is_pipe(&stdin) {
+                stdin
+            } else {
+                empty_input().context("open /dev/null")?
             };
             unistd::dup2_stdin(stdin)
                 .and_then(|()| unistd::dup2_stdout(stdout))

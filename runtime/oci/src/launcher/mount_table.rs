@@ -47,9 +47,10 @@ pub(super) fn reduce_to<'a>(paths: impl IntoIterator<Item = &'a Path>) -> io::Re
     for (path, tree) in paths.iter().zip(trees) {
         let at = Path::new(NEW_ROOT).join(path.strip_prefix("/").unwrap_or(path));
         fs::create_dir_all(at.parent().unwrap_or(&at))?;
-        match tree.metadata()?.is_dir() {
-            true => fs::create_dir(&at)?,
-            false => drop(File::create(&at)?),
+        if tree.metadata()?.is_dir() {
+            fs::create_dir(&at)?;
+        } else {
+            drop(File::create(&at)?);
         }
         attach(&tree, &at)?;
     }

@@ -215,9 +215,12 @@ fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
 
 /// Returns the path of the program `name`.
 fn find(name: &str, env: &[String]) -> Result<PathBuf, String> {
-    let check = |path: &Path| match path.is_dir() {
-        true => Err(nix::Error::EISDIR),
-        false => eaccess(path, AccessFlags::X_OK),
+    let check = |path: &Path| {
+        if path.is_dir() {
+            Err(nix::Error::EISDIR)
+        } else {
+            eaccess(path, AccessFlags::X_OK)
+        }
     };
     if name.contains('/') {
         check(Path::new(name)).map_err(|e| format!("executable {name}: {}", e.desc()))?;

@@ -146,13 +146,12 @@ pub(super) fn mount_idmapped(
     };
     let stage = Path::new(STAGE);
     let (root, layers) = (stage.join("root"), stage.join("layers"));
-    let mut trees = vec![match bundle.layers.is_empty() {
-        true => {
-            let copy = bundle.own.join("root");
-            create_dir_in_root(&copy, &bundle.working_dir).context(working_dir(bundle))?;
-            (idmapped(&copy)?, root.clone())
-        }
-        false => (idmapped(&bundle.content.join("layers"))?, layers.clone()),
+    let mut trees = vec![if bundle.layers.is_empty() {
+        let copy = bundle.own.join("root");
+        create_dir_in_root(&copy, &bundle.working_dir).context(working_dir(bundle))?;
+        (idmapped(&copy)?, root.clone())
+    } else {
+        (idmapped(&bundle.content.join("layers"))?, layers.clone())
     }];
     for (i, mount) in spec.mounts_mut().iter_mut().flatten().enumerate() {
         // sysfs and cgroupfs cannot be idmapped, and stay the node's
@@ -167,9 +166,10 @@ pub(super) fn mount_idmapped(
         mount(tmpfs, stage, tmpfs, MsFlags::empty(), Some("mode=755"))?;
         for (tree, at) in trees {
             let tree = File::from(tree);
-            match tree.metadata()?.is_dir() {
-                true => fs::create_dir(&at)?,
-                false => drop(File::create(&at)?),
+            if tree.metadata()?.is_dir() {
+                fs::create_dir(&at)?;
+            } else {
+                drop(File::create(&at)?);
             }
             attach(&tree, &at)?;
         }

@@ -76,9 +76,10 @@ fn copy_to_stage(mount: &mut Mount, at: &Path) -> io::Result<PathBuf> {
     if bind_source(mount) != Some(at) {
         let tree = File::from(tree_of(mount)?);
         fs::create_dir_all(at.parent().unwrap_or(at))?;
-        match tree.metadata()?.is_dir() {
-            true => fs::create_dir(at)?,
-            false => drop(File::create_new(at)?),
+        if tree.metadata()?.is_dir() {
+            fs::create_dir(at)?;
+        } else {
+            drop(File::create_new(at)?);
         }
         attach(&tree, at)?;
         mount.set_source(Some(at.to_owned()));

@@ -232,9 +232,10 @@ impl Address {
     }
 
     fn new(tls: Option<bool>, authority: &str, path: &str) -> Self {
-        let authority = match canonical_host(authority) == "docker.io" {
-            true => DOCKER_HUB,
-            false => authority,
+        let authority = if canonical_host(authority) == "docker.io" {
+            DOCKER_HUB
+        } else {
+            authority
         };
         // As in k3s, any other path replaces /v2
         let path = match path.trim_end_matches('/') {

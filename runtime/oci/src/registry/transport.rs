@@ -79,9 +79,10 @@ pub(super) async fn send(
     let tcp = (connected.unwrap_or_else(|_| Err(late("connection"))))
         .map_err(|why| failed(why, url.port().is_none(), Transience::Unreachable))?;
     let stream: Box<dyn Stream> = if origin.tls {
-        let limit = match origin.is_loopback() {
-            true => limit.min(LOOPBACK_HANDSHAKE_TIMEOUT),
-            false => limit,
+        let limit = if origin.is_loopback() {
+            limit.min(LOOPBACK_HANDSHAKE_TIMEOUT)
+        } else {
+            limit
         };
         let secured = env.timeout(limit, secure(registries, &url, tcp)).await;
         let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
@@ -202,10 +203,10 @@ impl Response {
                         MIN_PROGRESS_BYTES.. => (0, Duration::ZERO),
                         bytes => (bytes, waited + (self.env.now() - began)),
                     };
-                    match data.is_empty() {
-                        true => continue,
-                        false => return Ok(Some(data)),
+                    if data.is_empty() {
+                        continue;
                     }
+                    return Ok(Some(data));
                 }
                 Ok(Some(Err(e))) => format!("the response was cut off: {}", causes(&e)),
                 Err(_) => format!(

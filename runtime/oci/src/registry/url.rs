@@ -54,9 +54,10 @@ pub(super) fn form(pairs: &[(&str, &str)]) -> String {
     for (key, value) in pairs {
         let _ = write!(text, "{}{key}=", if text.is_empty() { "" } else { "&" });
         for byte in value.bytes() {
-            match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                true => text.push(byte.into()),
-                false => drop(write!(text, "%{byte:02X}")),
+            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                text.push(byte.into());
+            } else {
+                drop(write!(text, "%{byte:02X}"));
             }
         }
     }

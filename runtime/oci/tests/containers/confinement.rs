@@ -52,9 +52,12 @@ pub(crate) async fn assert_output(
     text: &str,
     wanted: &str,
 ) {
-    let with = |text: &str| match config.image.starts_with("host:") {
-        true => config.clone().with_args(["-c".to_owned(), text.to_owned()]),
-        false => config.clone().with_args([text.to_owned()]),
+    let with = |text: &str| {
+        if config.image.starts_with("host:") {
+            config.clone().with_args(["-c".to_owned(), text.to_owned()])
+        } else {
+            config.clone().with_args([text.to_owned()])
+        }
     };
     assert_eq!(pod.output(with(text)).await, wanted, "{config:?}");
     let id = pod.start(with("exec sleep 1000")).await.unwrap();

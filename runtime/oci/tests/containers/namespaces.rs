@@ -213,9 +213,10 @@ async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_kil
             node.env.timeout(MINUTE, stopped).await.unwrap().unwrap();
         }
         assert!(has_mounts(&node));
-        match purged {
-            true => luthier_runtime_oci::purge(&node.env, &node.options()).await,
-            false => pod.runtime.remove_sandbox(&pod.sandbox.id).await,
+        if purged {
+            luthier_runtime_oci::purge(&node.env, &node.options()).await
+        } else {
+            pod.runtime.remove_sandbox(&pod.sandbox.id).await
         }
         .unwrap();
         assert!(!has_mounts(&node) && !netns(&pod).exists());
@@ -288,9 +289,10 @@ async fn root_of_a_user_namespace_is_unprivileged_and_owns_its_image_and_volumes
             touch /new /bin/x x /data/new /dev/shm/x /etc/hosts; touch /fixed/x 2>&1
             echo $(busybox stat -c %u:%g / /bin/busybox . /data/new /data/old)";
         let map = format!("0 {FIRST_HOST_ID} 65536");
-        let hostname = match host_network {
-            true => nix::unistd::gethostname().unwrap().into_string().unwrap(),
-            false => "pod-host".into(),
+        let hostname = if host_network {
+            nix::unistd::gethostname().unwrap().into_string().unwrap()
+        } else {
+            "pod-host".into()
         };
         let expected = format!(
             "{map} {map}\n{hostname}\ntouch: /fixed/x: Read-only file system\n0:0 0:0 0:0 0:0 33:34"

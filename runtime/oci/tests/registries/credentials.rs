@@ -142,13 +142,13 @@ async fn expired_token_is_renewed_during_a_pull() {
     let (image, issued) = (Image::of(&["content"]), AtomicUsize::new(0));
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
         let valid = usize::from(r.target.contains("/blobs/"));
-        match r.target.starts_with("/token") {
-            true => {
-                let token = issued.fetch_add(1, Ordering::Relaxed).to_string();
-                Reply::body(json!({ "token": token }).to_string())
-            }
-            false if r.authorization() == format!("Bearer {valid}") => Reply::Default,
-            false => Reply::challenge(r#"Bearer realm="http://127.0.0.1:5000/token""#),
+        if r.target.starts_with("/token") {
+            let token = issued.fetch_add(1, Ordering::Relaxed).to_string();
+            Reply::body(json!({ "token": token }).to_string())
+        } else if r.authorization() == format!("Bearer {valid}") {
+            Reply::Default
+        } else {
+            Reply::challenge(r#"Bearer realm="http://127.0.0.1:5000/token""#)
         }
     });
     mock.await.publish("1", &image);

@@ -110,9 +110,10 @@ async fn stalled_registry_does_not_delay_the_same_layer_from_another() {
     let image = Image::of(&["shared"]);
     let layer = image.layers[0].clone();
     let stalled = Mock::start(&node, "127.0.0.1:5000", move |r| {
-        match r.target.ends_with(&layer) {
-            true => Reply::Silence,
-            false => Reply::Default,
+        if r.target.ends_with(&layer) {
+            Reply::Silence
+        } else {
+            Reply::Default
         }
     });
     let stalled = stalled.await;

@@ -3,9 +3,10 @@
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::Write};
 
-pub(crate) const ARCHITECTURE: &str = match cfg!(target_arch = "aarch64") {
-    true => "arm64",
-    false => "amd64",
+pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") {
+    "arm64"
+} else {
+    "amd64"
 };
 pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub(crate) const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";

@@ -261,9 +261,10 @@ async fn concurrent_pulls_share_downloads_and_survive_the_first_ones_cancellatio
     let gate = Arc::new(Semaphore::new(0));
     let (base, held) = (a.layers[0].clone(), gate.clone());
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
-        match r.target.ends_with(&base) {
-            true => Reply::After(held.clone()),
-            false => Reply::Default,
+        if r.target.ends_with(&base) {
+            Reply::After(held.clone())
+        } else {
+            Reply::Default
         }
     });
     let mock = mock.await;

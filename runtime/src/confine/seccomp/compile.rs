@@ -83,9 +83,12 @@ fn ranges(policy: &Policy, abi: Abi) -> Result<Vec<(u32, Code)>, String> {
         bodies.insert(number, body(rules, policy.default, abi)?);
     }
     let newest = bodies.keys().copied().rfind(|n| *n < ARM_PRIVATE);
-    let unnamed = |number| match policy.default.denies() && newest.is_some_and(|n| number > n) {
-        true => returning(Action::ENOSYS),
-        false => returning(policy.default),
+    let unnamed = |number| {
+        if policy.default.denies() && newest.is_some_and(|n| number > n) {
+            returning(Action::ENOSYS)
+        } else {
+            returning(policy.default)
+        }
     };
     let mut ranges: Vec<(u32, Code)> = Vec::new();
     let mut extend_to = |last, body| match ranges.last_mut() {
@@ -120,9 +123,10 @@ fn bypasses(policy: &Policy, abi: Abi) -> impl Iterator<Item = u32> {
 fn body(mut rules: Vec<&Rule>, default: Action, abi: Abi) -> Result<Code, String> {
     rules.retain(|rule| !rule.conditions.is_empty() || rule.action != default);
     rules.sort_by_key(|rule| (rule.action.rank(), rule.conditions.is_empty()));
-    let width = match abi == abi.compat() {
-        true => SeccompCmpArgLen::Dword,
-        false => SeccompCmpArgLen::Qword,
+    let width = if abi == abi.compat() {
+        SeccompCmpArgLen::Dword
+    } else {
+        SeccompCmpArgLen::Qword
     };
     let mut code = Code::new();
     for rule in rules {

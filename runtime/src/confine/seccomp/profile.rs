@@ -111,9 +111,10 @@ impl Profile {
         let ours = maps.filter(|map| map.architecture == native.name());
         let mapped = ours.flat_map(|map| map.sub_architectures.iter().flatten());
         let mut listed = self.architectures.iter().flatten().chain(mapped);
-        match listed.any(|name| name == native.compat().name()) {
-            true => vec![native, native.compat()],
-            false => vec![native],
+        if listed.any(|name| name == native.compat().name()) {
+            vec![native, native.compat()]
+        } else {
+            vec![native]
         }
     }
 
@@ -138,9 +139,10 @@ impl Entry {
         let conditions = conditions.collect::<Result<Vec<_>, _>>()?;
         // As in runc, conditions are alternatives once two of them name the same argument
         let indexes: BTreeSet<_> = conditions.iter().map(|(index, ..)| *index).collect();
-        let alternatives = match indexes.len() == conditions.len() {
-            true => vec![conditions],
-            false => conditions.into_iter().map(|one| vec![one]).collect(),
+        let alternatives = if indexes.len() == conditions.len() {
+            vec![conditions]
+        } else {
+            conditions.into_iter().map(|one| vec![one]).collect()
         };
         for name in self.name.iter().chain(self.names.iter().flatten()) {
             let Some(syscall) = Syscall::named(name) else {

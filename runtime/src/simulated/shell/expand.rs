@@ -61,9 +61,10 @@ impl Shell {
             },
         };
         *bytes += text.len();
-        match *bytes > MAX_TEXT_BYTES {
-            true => self.abort("argument list too long").await,
-            false => Ok(text),
+        if *bytes > MAX_TEXT_BYTES {
+            self.abort("argument list too long").await
+        } else {
+            Ok(text)
         }
     }
 

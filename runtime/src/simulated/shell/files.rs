@@ -117,9 +117,10 @@ impl Shell {
     /// Returns the node's path at which `name` can be changed.
     fn writable(&self, name: &str) -> Result<PathBuf, &'static str> {
         let (path, mount) = self.process.files.resolve(&self.absolute(name));
-        match mount.map_or(self.process.config.read_only_root, |mount| mount.read_only) {
-            true => Err("Read-only file system"),
-            false => Ok(path),
+        if mount.map_or(self.process.config.read_only_root, |mount| mount.read_only) {
+            Err("Read-only file system")
+        } else {
+            Ok(path)
         }
     }
 
@@ -135,9 +136,10 @@ impl Shell {
             _ => {}
         }
         let (disk, path) = (&self.process.files.disk, self.writable(name)?);
-        match append {
-            true => disk.append(&path, &[]),
-            false => disk.write(&path, []),
+        if append {
+            disk.append(&path, &[]);
+        } else {
+            disk.write(&path, []);
         }
         Ok(Sink::File(disk.clone(), path))
     }

@@ -178,9 +178,10 @@ impl<'t> Parser<'t> {
     /// Parses at least one command, and the word that closes the list.
     fn body(&mut self, closer: &str) -> Parsed<Script> {
         let script = self.script()?;
-        match !script.is_empty() && (self.keyword(closer) || (closer == ")" && self.eat(closer))) {
-            true => Ok(script),
-            false => Err(self.unexpected()),
+        if !script.is_empty() && (self.keyword(closer) || (closer == ")" && self.eat(closer))) {
+            Ok(script)
+        } else {
+            Err(self.unexpected())
         }
     }
 
@@ -213,9 +214,10 @@ impl<'t> Parser<'t> {
         }
         self.eat(";");
         self.skip_lines();
-        match self.keyword("do") {
-            true => Ok(Command::For(name.to_owned(), words, self.body("done")?)),
-            false => Err(self.unexpected()),
+        if self.keyword("do") {
+            Ok(Command::For(name.to_owned(), words, self.body("done")?))
+        } else {
+            Err(self.unexpected())
         }
     }
 
@@ -237,35 +239,39 @@ impl<'t> Parser<'t> {
                 _ => words.push(self.word()?),
             }
         }
-        match assignments.is_empty() && words.is_empty() && redirects.is_empty() {
-            true => Err(self.unexpected()),
-            false => Ok(Command::Simple { assignments, words }),
+        if assignments.is_empty() && words.is_empty() && redirects.is_empty() {
+            Err(self.unexpected())
+        } else {
+            Ok(Command::Simple { assignments, words })
         }
     }
 
     fn redirect(&mut self) -> Parsed<Option<Redirect>> {
         let stderr = self.eat("2>");
         if !(stderr || self.eat("1>") || self.eat(">")) {
-            return match !self.rest.starts_with("<<") && self.eat("<") {
-                true => Ok(Some(Redirect::Input(self.operand()?))),
-                false => Ok(None),
+            return if !self.rest.starts_with("<<") && self.eat("<") {
+                Ok(Some(Redirect::Input(self.operand()?)))
+            } else {
+                Ok(None)
             };
         }
         let to_stderr = self.eat("&2");
-        Ok(Some(match to_stderr || self.eat("&1") {
-            true => Redirect::Duplicate { stderr, to_stderr },
-            false => Redirect::Output {
+        Ok(Some(if to_stderr || self.eat("&1") {
+            Redirect::Duplicate { stderr, to_stderr }
+        } else {
+            Redirect::Output {
                 stderr,
                 append: self.eat(">"),
                 file: self.operand()?,
-            },
+            }
         }))
     }
 
     fn operand(&mut self) -> Parsed<Word> {
-        match self.at_word() {
-            true => self.word(),
-            false => Err(self.unexpected()),
+        if self.at_word() {
+            self.word()
+        } else {
+            Err(self.unexpected())
         }
     }
 

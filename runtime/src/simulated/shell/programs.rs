@@ -44,12 +44,13 @@ impl Shell {
             let is_known = is_shell(name)
                 || OTHER_PROGRAMS.contains(&name)
                 || FILE_PROGRAMS.iter().any(|(known, _)| *known == name);
-            self.gap(match is_known {
-                true => format!(
+            self.gap(if is_known {
+                format!(
                     "the simulated shell does not support `{}`",
                     command.join(" ")
-                ),
-                false => format!("{path}: not found: the simulated shell has no such program"),
+                )
+            } else {
+                format!("{path}: not found: the simulated shell has no such program")
             })
             .await
         }

@@ -110,9 +110,12 @@ async fn from_disk(
     signal: Signal,
     disks: &FileSystems,
 ) -> Candidate {
-    let amount = |usage: Usage| match signal.is_in_bytes() {
-        true => usage.bytes,
-        false => usage.inodes,
+    let amount = |usage: Usage| {
+        if signal.is_in_bytes() {
+            usage.bytes
+        } else {
+            usage.inodes
+        }
     };
     let disk = match disk_usage(&context.env, &*context.runtime, &context.directories, &pod).await {
         Ok(disk) => disk,

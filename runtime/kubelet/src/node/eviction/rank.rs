@@ -47,9 +47,12 @@ impl Candidate {
     /// Returns the message for the pod's status and event.
     pub(super) fn message(&self, threshold: &Threshold, level: Level) -> String {
         let (signal, resource) = (threshold.signal, threshold.signal.resource());
-        let format = |amount: u64| match signal.is_in_bytes() {
-            true => format_bytes(amount),
-            false => amount.to_string(),
+        let format = |amount: u64| {
+            if signal.is_in_bytes() {
+                format_bytes(amount)
+            } else {
+                amount.to_string()
+            }
         };
         let mut message = format!(
             "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",

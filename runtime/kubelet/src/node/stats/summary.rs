@@ -41,9 +41,10 @@ pub(crate) async fn get(
         collector.env.sleep(MIN_RATE_WINDOW).await;
         snapshot = Snapshot::take(collector).await?;
     }
-    let disks = match only_cpu_and_memory {
-        true => None,
-        false => Some(FileSystems::measure(collector).await),
+    let disks = if only_cpu_and_memory {
+        None
+    } else {
+        Some(FileSystems::measure(collector).await)
     };
     let specs: BTreeMap<_, _> = collector
         .pods

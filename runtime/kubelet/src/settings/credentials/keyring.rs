@@ -33,9 +33,12 @@ impl Keyring {
         };
         let data = secret.data.as_ref().and_then(|data| data.get(key));
         let config = data.and_then(|data| serde_json::from_slice::<Map<_, _>>(&data.0).ok());
-        let entries = config.as_ref().and_then(|config| match nested {
-            true => field(config, "auths")?.as_object(),
-            false => Some(config),
+        let entries = config.as_ref().and_then(|config| {
+            if nested {
+                field(config, "auths")?.as_object()
+            } else {
+                Some(config)
+            }
         });
         self.add_entries(entries.ok_or_else(|| format!("{key} lists no registries"))?)
     }

@@ -29,9 +29,10 @@ impl ImageGcPolicy {
     pub(crate) fn bytes_to_free(&self, fs: &FsUsage) -> u64 {
         let share = |percent: u8| (u128::from(fs.capacity) * u128::from(percent) / 100) as u64;
         let used = fs.capacity.saturating_sub(fs.available);
-        match self.high_percent < 100 && used >= share(self.high_percent) {
-            true => used.saturating_sub(share(self.low_percent)),
-            false => 0,
+        if self.high_percent < 100 && used >= share(self.high_percent) {
+            used.saturating_sub(share(self.low_percent))
+        } else {
+            0
         }
     }
 }
@@ -60,9 +61,10 @@ impl ShutdownPolicy {
         if !self.by_priority.is_empty() {
             return self.by_priority.clone();
         }
-        let (regular, critical) = match self.is_set() {
-            true => (self.total.saturating_sub(self.critical), self.critical),
-            false => (Duration::from_secs(20), Duration::from_secs(10)),
+        let (regular, critical) = if self.is_set() {
+            (self.total.saturating_sub(self.critical), self.critical)
+        } else {
+            (Duration::from_secs(20), Duration::from_secs(10))
         };
         [(0, regular), (CRITICAL_PRIORITY, critical)].into()
     }

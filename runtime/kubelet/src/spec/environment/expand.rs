@@ -14,12 +14,13 @@ pub(crate) struct Budget(Cell<usize>);
 impl Budget {
     pub(super) fn spend(&self, bytes: usize) -> Result<(), ConfigError> {
         self.0.set(self.0.get().saturating_add(bytes));
-        match self.0.get() <= MAX_BYTES {
-            true => Ok(()),
-            false => Err(ConfigError(format!(
+        if self.0.get() <= MAX_BYTES {
+            Ok(())
+        } else {
+            Err(ConfigError(format!(
                 "the container's env, envFrom, command or args exceed {} MiB once expanded",
                 MAX_BYTES >> 20
-            ))),
+            )))
         }
     }
 
