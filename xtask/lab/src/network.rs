@@ -1,5 +1,7 @@
 //! Anonymous network namespaces. Each is destroyed with its last process and file descriptor.
 
+mod nat;
+
 use crate::{
     Outcome, find_program,
     machine::{Machine, path_of},
@@ -7,6 +9,7 @@ use crate::{
 };
 use nix::sched::{CloneFlags, setns, unshare};
 use std::{
+    collections::BTreeMap,
     fs::File,
     net::{Ipv4Addr, Ipv6Addr},
     path::{Path, PathBuf},
@@ -36,6 +39,11 @@ pub enum Topology {
     Routed,
     /// Hosts 0 and 1 share a link, and each other host has one of its own.
     Mixed,
+    /// As [`Routed`](Self::Routed), with each host but 0 behind a router that masquerades it and
+    /// lets no connection in. Host `n` then has an address in `192.168.n.0/24`, and no IPv6.
+    Nat,
+    /// As [`Nat`](Self::Nat), with the address 192.168.1.2 on each of those hosts.
+    NatWithEqualAddresses,
 }
 
 /// Hosts, numbered from 0, and a switch between them that has an address on every link.
@@ -45,6 +53,8 @@ pub enum Topology {
 pub struct Network {
     /// The hosts' namespaces, then the switch's.
     namespaces: Vec<Machine>,
+    /// The routers of the hosts behind NAT.
+    routers: BTreeMap<usize, Machine>,
     /// The directory with each host's own files, after [`Network::separate_mounts`].
     files: Option<PathBuf>,
     /// The last byte of each host's addresses, then of the switch's.
@@ -75,6 +85,7 @@ impl Network {
     fn create(hosts: usize, topology: Option<Topology>) -> Outcome<Self> {
         let mut network = Self {
             namespaces: vec![],
+            routers: BTreeMap::new(),
             files: None,
             numbers: (1..=u8::try_from(hosts + 1)?).collect(),
             topology,
@@ -104,7 +115,10 @@ impl Network {
 
     /// Returns a host's current IPv4 address.
     pub fn ipv4(&self, host: usize) -> Ipv4Addr {
-        addresses(self.link(host), self.numbers[host]).0
+        if self.is_behind_nat(host) {
+            return self.private_ipv4(host);
+        }
+        self.public_ipv4(host)
     }
 
     /// Returns a host's current IPv6 address, which it has after [`Network::enter_with`].
@@ -127,7 +141,8 @@ impl Network {
         self.namespaces.len() - 1
     }
 
-    /// Gives a host addresses on its link that no host has had, in place of its own.
+    /// Gives a host addresses on its link that no host has had, in place of its own. Behind NAT,
+    /// its router gets a new address too.
     ///
     /// # Errors
     /// Fails if `ip` does, or if the link has no address left.
@@ -135,6 +150,9 @@ impl Network {
         let next = self.numbers.iter().max().map(|last| last + 1);
         self.numbers[host] = next.filter(|&n| n < 200).ok_or("no address is left")?;
         self.ip(host, "address flush dev eth0 scope global")?;
+        if self.is_behind_nat(host) {
+            return self.configure_behind_nat(host);
+        }
         self.configure(host, "eth0", self.link(host))
     }
 
@@ -214,18 +232,27 @@ impl Network {
         match self.topology {
             _ if host == self.hosts() => 0,
             None | Some(Topology::Link) => 0,
-            Some(Topology::Routed) => host as u8,
+            Some(Topology::Routed | Topology::Nat | Topology::NatWithEqualAddresses) => host as u8,
             Some(Topology::Mixed) => host.saturating_sub(1) as u8,
         }
     }
 
     /// Connects a host to its link.
-    fn plug(&self, host: usize) -> Outcome {
-        let (switch, inside, link) = (self.hosts(), self.path(host), self.link(host));
-        let veth = format!("link add name port{host} type veth peer name eth0 netns {inside}");
+    fn plug(&mut self, host: usize) -> Outcome {
+        if self.is_behind_nat(host) {
+            return self.plug_behind_nat(host);
+        }
+        self.connect_to_switch(host, "eth0", &self.path(host))?;
+        self.configure(host, "eth0", self.link(host))
+    }
+
+    /// Creates `device` in the namespace at `path`, with its other end on a host's link.
+    fn connect_to_switch(&self, host: usize, device: &str, path: &str) -> Outcome {
+        let switch = self.hosts();
+        let link = self.link(host);
+        let veth = format!("link add name port{host} type veth peer name {device} netns {path}");
         self.ip(switch, &veth)?;
-        self.ip(switch, &format!("link set port{host} master eth{link} up"))?;
-        self.configure(host, "eth0", link)
+        self.ip(switch, &format!("link set port{host} master eth{link} up"))
     }
 
     /// Brings a device up with its addresses and, on a host, the default routes.
