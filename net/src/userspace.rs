@@ -315,9 +315,10 @@ impl ServiceDataplane for UserspaceProxy {
     /// Only opens the ports that were blocked: no other process can remove the listeners.
     async fn verify(&self) -> Result<()> {
         let mut inner = self.inner.lock().await;
-        match inner.blocked.is_empty() {
-            true => Ok(()),
-            false => self.sync_ports(&mut inner, "verify").await,
+        if inner.blocked.is_empty() {
+            Ok(())
+        } else {
+            self.sync_ports(&mut inner, "verify").await
         }
     }
 }

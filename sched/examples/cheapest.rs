@@ -56,9 +56,12 @@ impl Scheduler for Cheapest {
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
-        let verdict = |node| match fits(pod, cluster, node) {
-            true => Verdict::Fits(vec![("Cheapest", -i64::from(cost(cluster, node).0))]),
-            false => Verdict::refused("Cheapest", &INSUFFICIENT_RESOURCES),
+        let verdict = |node| {
+            if fits(pod, cluster, node) {
+                Verdict::Fits(vec![("Cheapest", -i64::from(cost(cluster, node).0))])
+            } else {
+                Verdict::refused("Cheapest", &INSUFFICIENT_RESOURCES)
+            }
         };
         Explanation::new(cluster.nodes().iter().map(|n| (n, verdict(n))).collect())
     }

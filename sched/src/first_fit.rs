@@ -55,9 +55,12 @@ impl Scheduler for FirstFit {
     }
 
     fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
-        let verdict = |node| match fits(pod, cluster, node) {
-            true => Verdict::Fits(vec![]),
-            false => Verdict::refused(NAME, &INSUFFICIENT_RESOURCES),
+        let verdict = |node| {
+            if fits(pod, cluster, node) {
+                Verdict::Fits(vec![])
+            } else {
+                Verdict::refused(NAME, &INSUFFICIENT_RESOURCES)
+            }
         };
         let nodes: &NodeSet = cluster.nodes();
         Explanation::new(nodes.iter().map(|n| (n, verdict(n))).collect())

@@ -186,9 +186,10 @@ impl Queue {
             }
             QueueState::Waiting => {
                 let change = Event::Changed { old };
-                match scheduler.may_help(&entry.pod, &entry.rejection, &change) {
-                    true => self.state_after_backoff(now, &uid),
-                    false => QueueState::Waiting,
+                if scheduler.may_help(&entry.pod, &entry.rejection, &change) {
+                    self.state_after_backoff(now, &uid)
+                } else {
+                    QueueState::Waiting
                 }
             }
             same => same,
@@ -260,9 +261,10 @@ impl Queue {
                 .skip((seen - self.dropped_events) as usize)
                 .any(helps)
             || (old != entry.pod && helps(&Event::Changed { old }));
-        let next = match requeue {
-            true => self.state_after_backoff(now, pod),
-            false => QueueState::Waiting,
+        let next = if requeue {
+            self.state_after_backoff(now, pod)
+        } else {
+            QueueState::Waiting
         };
         self.set_state(pod, next);
     }

@@ -163,9 +163,10 @@ fn drain(
             let possible = fork.select(s);
             s.any.is_some() && possible.len() == 1 && possible.contains(node)
         });
-        match pinned {
-            true => ended.push(pod),
-            false => unassigned.push(recreated(&pod)),
+        if pinned {
+            ended.push(pod);
+        } else {
+            unassigned.push(recreated(&pod));
         }
     }
     if let Some(info) = fork.info(node) {

@@ -17,9 +17,10 @@ pub(crate) const INSTALLED_DATA_DIR: &str = "/var/lib/luthier";
 pub(crate) fn listed_kubeconfigs() -> Option<Vec<PathBuf>> {
     let list = variable("KUBECONFIG")?;
     let existing = Vec::from_iter(env::split_paths(&list).filter(|path| path.exists()));
-    Some(match existing.is_empty() {
-        true => vec![list.into()],
-        false => existing,
+    Some(if existing.is_empty() {
+        vec![list.into()]
+    } else {
+        existing
     })
 }
 

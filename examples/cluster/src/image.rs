@@ -118,9 +118,10 @@ fn import(file: &Path, data_dir: &Path) -> Outcome {
         Images::create(data_dir)?.import_from(io::stdin().lock())?
     };
     images.iter().try_for_each(|image| {
-        let names = match image.tags.is_empty() {
-            true => "an image without a tag".into(),
-            false => image.tags.join(", "),
+        let names = if image.tags.is_empty() {
+            "an image without a tag".into()
+        } else {
+            image.tags.join(", ")
         };
         print(&format!("imported {names} ({})\n", image.id))
     })

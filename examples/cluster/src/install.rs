@@ -77,9 +77,10 @@ impl Service {
                 continue;
             }
             for value in given.get_raw(arg.get_id().as_str()).into_iter().flatten() {
-                let value = match has_value_name(arg, &["FILE", "DIR", "DIRS"]) {
-                    true => path::absolute(value)?.into_os_string(),
-                    false => value.to_owned(),
+                let value = if has_value_name(arg, &["FILE", "DIR", "DIRS"]) {
+                    path::absolute(value)?.into_os_string()
+                } else {
+                    value.to_owned()
                 };
                 let value = text(&value).context(format!("--{name}"))?;
                 match arg.get_env().filter(|_| arg.is_hide_env_values_set()) {

@@ -110,9 +110,10 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            match logging::is_structured() {
-                true => tracing::error!(target: logging::PROGRESS_TARGET, "{why}"),
-                false => output::remark(&format!("luthier: {why}")),
+            if logging::is_structured() {
+                tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
+            } else {
+                output::remark(&format!("luthier: {why}"));
             }
             ExitCode::FAILURE
         }

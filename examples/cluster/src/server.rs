@@ -84,18 +84,20 @@ pub(crate) fn listening_message(args: &Server, local: SocketAddr) -> String {
 pub(crate) fn bind_address(args: &Server) -> IpAddr {
     let has_ipv6 = args.node.node_ip.iter().any(IpAddr::is_ipv6)
         || args.service_cidr.iter().any(|range| range.contains(':'));
-    args.bind_address.unwrap_or(match has_ipv6 {
-        true => Ipv6Addr::UNSPECIFIED.into(),
-        false => Ipv4Addr::UNSPECIFIED.into(),
+    args.bind_address.unwrap_or(if has_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
     })
 }
 
 fn cluster_network(args: &Server) -> ClusterNetwork {
     let (pool, shared) = (args.load_balancer_pool.iter(), args.node.network.shared());
     let network = pool.fold(shared, ClusterNetwork::with_load_balancer_pool);
-    match args.disable.contains(&Component::Servicelb) {
-        true => network.without_load_balancers(),
-        false => network,
+    if args.disable.contains(&Component::Servicelb) {
+        network.without_load_balancers()
+    } else {
+        network
     }
 }
 

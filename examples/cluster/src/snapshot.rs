@@ -79,9 +79,10 @@ fn list(directory: &Path) -> Outcome {
 }
 
 fn summary(status: &StoreStatus) -> String {
-    let alarm = match status.no_space {
-        true => ", alarm NOSPACE",
-        false => "",
+    let alarm = if status.no_space {
+        ", alarm NOSPACE"
+    } else {
+        ""
     };
     format!(
         "revision {}, compacted to {}, {} keys, {} bytes{alarm}",

@@ -43,16 +43,18 @@ pub(crate) async fn run(args: Up) -> Outcome {
     announce(&format!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     ));
-    match worker.as_ref().is_some_and(Worker::has_pod_network) {
-        true => announce(SERVICE_EXAMPLE),
-        false => announce(HOST_EXAMPLE),
+    if worker.as_ref().is_some_and(Worker::has_pod_network) {
+        announce(SERVICE_EXAMPLE);
+    } else {
+        announce(HOST_EXAMPLE);
     }
     if !kubectl::is_installed() {
         announce(&format!("{}.\n", kubectl::MISSING));
     }
-    match args.keep {
-        true => announce("Ctrl-C stops the cluster; pods keep running."),
-        false => announce("Ctrl-C stops the cluster and its pods; the data directory is kept."),
+    if args.keep {
+        announce("Ctrl-C stops the cluster; pods keep running.");
+    } else {
+        announce("Ctrl-C stops the cluster and its pods; the data directory is kept.");
     }
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
     announce("\nstopping ...");

@@ -79,9 +79,12 @@ pub async fn serve(
         let plugin = open(&config).await?;
         command.run(env, &config, &*plugin).await
     };
-    let result = result.await.map_err(|failure: Failure| match is_status {
-        true => Code::Unavailable.because(failure.message),
-        false => failure,
+    let result = result.await.map_err(|failure: Failure| {
+        if is_status {
+            Code::Unavailable.because(failure.message)
+        } else {
+            failure
+        }
     });
     Response::new(config.version, result)
 }
@@ -142,9 +145,12 @@ impl Command {
         };
         let netns = invocation.required("CNI_NETNS");
         let netns = netns.map(|path| AttachTarget::Netns(path.into()));
-        let since = |version: Version| match config.version >= version {
-            true => Ok(()),
-            false => Err(Code::IncompatibleVersion.because(format!("{name} needs {version}"))),
+        let since = |version: Version| {
+            if config.version >= version {
+                Ok(())
+            } else {
+                Err(Code::IncompatibleVersion.because(format!("{name} needs {version}")))
+            }
         };
         match name {
             "ADD" => {

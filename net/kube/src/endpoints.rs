@@ -135,9 +135,10 @@ fn external_addresses(service: &Service, spec: &ServiceSpec) -> Vec<(IpAddr, Fro
 fn target(name: &str, spec: &ServiceSpec, kind: FrontendKind, all: &[Candidate]) -> Target {
     let mut target = Target::new(name, []).with_kind(kind);
     let external = kind != FrontendKind::ClusterIp;
-    let policy = match external {
-        true => &spec.external_traffic_policy,
-        false => &spec.internal_traffic_policy,
+    let policy = if external {
+        &spec.external_traffic_policy
+    } else {
+        &spec.internal_traffic_policy
     };
     target.endpoints = nearest(all).unwrap_or_else(|| usable(all.iter()));
     if policy.as_deref() == Some("Local") {

@@ -154,9 +154,10 @@ impl ControlLoop for Policies {
         if *key == PolicyKey::Condition {
             return self.condition.write(&cx.env).await;
         }
-        Ok(match self.enforcer.sync().await? {
-            true => Next::After(VERIFY_PERIOD),
-            false => Next::Done,
+        Ok(if self.enforcer.sync().await? {
+            Next::After(VERIFY_PERIOD)
+        } else {
+            Next::Done
         })
     }
 

@@ -23,9 +23,10 @@ impl NodeFilter for Cordon {
     }
 
     fn fits((tolerated, cordoned): &Self::View<'_>, node: NodeId) -> Result<(), ReasonId> {
-        match !tolerated && cordoned.contains(node) {
-            true => Err(ReasonId(0)),
-            false => Ok(()),
+        if !tolerated && cordoned.contains(node) {
+            Err(ReasonId(0))
+        } else {
+            Ok(())
         }
     }
 }

@@ -32,9 +32,10 @@ impl NodeFilter for NoSpot {
     }
 
     fn fits(cluster: &&Snapshot, node: NodeId) -> Result<(), ReasonId> {
-        match cluster.name(node).starts_with("spot-") {
-            true => Err(ReasonId(0)),
-            false => Ok(()),
+        if cluster.name(node).starts_with("spot-") {
+            Err(ReasonId(0))
+        } else {
+            Ok(())
         }
     }
 }

@@ -342,9 +342,10 @@ impl SchedulerCache {
 
     /// Clears the nomination of a pod that is about to be assumed on, or nominated for, `node`.
     fn clear_nomination_for(&mut self, now: MonotonicTime, pod: &Arc<PodInfo>, node: NodeId) {
-        match self.cluster.nomination(&pod.uid) == Some(node) {
-            true => self.cluster.nominate(pod, None),
-            false => self.clear_nomination(now, pod),
+        if self.cluster.nomination(&pod.uid) == Some(node) {
+            self.cluster.nominate(pod, None);
+        } else {
+            self.clear_nomination(now, pod);
         }
     }
 

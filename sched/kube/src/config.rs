@@ -194,13 +194,14 @@ impl Configuration {
             file.profiles.push(ProfileFile::default());
         }
         validation::validate(&file, &mut errors);
-        match errors.is_empty() {
-            true => Ok(Self {
+        if errors.is_empty() {
+            Ok(Self {
                 file,
                 factories: BTreeMap::new(),
                 proxies: Proxies::default(),
-            }),
-            false => Err(errors),
+            })
+        } else {
+            Err(errors)
         }
     }
 
@@ -234,9 +235,10 @@ impl Configuration {
                 )),
             }
         }
-        match errors.is_empty() {
-            true => Ok(all),
-            false => Err(errors),
+        if errors.is_empty() {
+            Ok(all)
+        } else {
+            Err(errors)
         }
     }
 
@@ -295,14 +297,15 @@ impl Configuration {
     /// scheduler does not compete with the cluster's own.
     pub fn lease(&self) -> Option<ObjectKey> {
         let election = self.file.leader_election.as_ref().unwrap_or(&Value::Null);
-        let name = match self
+        let name = if self
             .file
             .profiles
             .iter()
             .any(|p| p.name() == DEFAULT_SCHEDULER)
         {
-            true => "kube-scheduler",
-            false => self.file.profiles[0].name(),
+            "kube-scheduler"
+        } else {
+            self.file.profiles[0].name()
         };
         let namespace = election["resourceNamespace"]
             .as_str()

@@ -125,9 +125,12 @@ fn selection(
 }
 
 fn device(driver: &str, of: &api::Device) -> Device {
-    let qualified = |name: &str| match name.contains('/') {
-        true => Arc::from(name),
-        false => format!("{driver}/{name}").into(),
+    let qualified = |name: &str| {
+        if name.contains('/') {
+            Arc::from(name)
+        } else {
+            format!("{driver}/{name}").into()
+        }
     };
     let mut device = Device::new(&*of.name);
     k8s_openapi::k8s_if_1_36! { let node_resources = &of.node_allocatable_resource_mappings; }

@@ -229,9 +229,12 @@ impl Extender {
         cx: &CallContext<'_>,
         rooms: &[PreemptionCandidate],
     ) -> Result<Vec<PreemptionCandidate>, String> {
-        let victim = |pod: &Arc<PodInfo>| match self.file.node_cache_capable {
-            true => Some(json!({ "UID": *pod.uid.0 })),
-            false => cx.caches.pod(pod).map(|pod| to_value(&*pod)),
+        let victim = |pod: &Arc<PodInfo>| {
+            if self.file.node_cache_capable {
+                Some(json!({ "UID": *pod.uid.0 }))
+            } else {
+                cx.caches.pod(pod).map(|pod| to_value(&*pod))
+            }
         };
         let mut offered = Map::new();
         for candidate in rooms {
@@ -239,9 +242,10 @@ impl Extender {
             let victims = json!({ "Pods": pods, "NumPDBViolations": candidate.violations });
             offered.insert(cx.cluster.name(candidate.node).into(), victims);
         }
-        let args = match self.file.node_cache_capable {
-            true => json!({ "Pod": cx.pod, "NodeNameToMetaVictims": offered }),
-            false => json!({ "Pod": cx.pod, "NodeNameToVictims": offered }),
+        let args = if self.file.node_cache_capable {
+            json!({ "Pod": cx.pod, "NodeNameToMetaVictims": offered })
+        } else {
+            json!({ "Pod": cx.pod, "NodeNameToVictims": offered })
         };
         let result = self
             .connection

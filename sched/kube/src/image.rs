@@ -5,8 +5,9 @@ use std::sync::Arc;
 /// Adds `:latest` to an image name without a tag, because nodes report images with tags.
 pub(crate) fn tagged(image: &str) -> Arc<str> {
     let name = image.rsplit('/').next().unwrap_or(image);
-    match name.contains(':') {
-        true => image.into(),
-        false => format!("{image}:latest").into(),
+    if name.contains(':') {
+        image.into()
+    } else {
+        format!("{image}:latest").into()
     }
 }

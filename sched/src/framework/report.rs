@@ -40,9 +40,10 @@ impl Framework {
         });
         let preemption = self.preemption_message(pod, cluster, why);
         let after: Vec<_> = claims.into_iter().chain(preemption.as_deref()).collect();
-        match why.nodes() == 0 || after.is_empty() {
-            true => why.to_string(),
-            false => format!("{why} {}", after.join(", ")),
+        if why.nodes() == 0 || after.is_empty() {
+            why.to_string()
+        } else {
+            format!("{why} {}", after.join(", "))
         }
     }
 

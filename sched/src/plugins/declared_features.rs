@@ -27,9 +27,10 @@ impl FilterPlugin for NodeDeclaredFeatures {
     }
 
     fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> PreFilterResult {
-        match pod.features.is_empty() {
-            true => PreFilterResult::Skip,
-            false => PreFilterResult::Filter,
+        if pod.features.is_empty() {
+            PreFilterResult::Skip
+        } else {
+            PreFilterResult::Filter
         }
     }
 

@@ -192,9 +192,10 @@ impl ScorePlugin for PodTopologySpread {
         self.spread_counts.sync(cluster);
         // The system defaults score every node. Other constraints ignore nodes that lack a topology
         // key.
-        let required_labels = match !pod.spread.is_empty() || !self.system_defaulted {
-            true => topology_keys(applicable.clone()),
-            false => vec![],
+        let required_labels = if !pod.spread.is_empty() || !self.system_defaulted {
+            topology_keys(applicable.clone())
+        } else {
+            vec![]
         };
         let mut labelled = cluster.nodes().clone();
         for label in &required_labels {
@@ -214,19 +215,19 @@ impl ScorePlugin for PodTopologySpread {
             let (domains, pods_by_domain) =
                 (&*domain_counts.domains, &domain_counts.pods_by_domain[..]);
             let is_hostname = &*spread.topology == HOSTNAME;
-            let size = match is_hostname {
-                true => nodes.len() - self.ignored_nodes.len(),
-                false => {
-                    domains.count_among(nodes.iter().copied().filter(|n| labelled.contains(*n)))
-                }
+            let size = if is_hostname {
+                nodes.len() - self.ignored_nodes.len()
+            } else {
+                domains.count_among(nodes.iter().copied().filter(|n| labelled.contains(*n)))
             };
             let weight = ((size + 2) as f64).ln();
             let allowed = (spread.max_skew - 1) as f64;
             for (sum, node) in self.sums.iter_mut().zip(nodes) {
                 if let Some(domain) = domains.of(*node) {
-                    let count = match is_hostname {
-                        true => by_node[node.index()],
-                        false => pods_by_domain[domain],
+                    let count = if is_hostname {
+                        by_node[node.index()]
+                    } else {
+                        pods_by_domain[domain]
                     };
                     *sum += count as f64 * weight + allowed;
                 }

@@ -323,10 +323,11 @@ impl Snapshot {
         tracks_capacity: bool,
     ) {
         let all = &mut self.storage_mut().tracks_capacity;
-        match tracks_capacity {
-            true => all.insert(provisioner.into()),
-            false => all.remove(&provisioner.into()),
-        };
+        if tracks_capacity {
+            all.insert(provisioner.into());
+        } else {
+            all.remove(&provisioner.into());
+        }
     }
 
     /// Records a VolumeAttachment, under a name that the caller chooses.

@@ -17,9 +17,10 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Fails if the member is stopping. Long-running tasks call it between steps.
     pub(crate) fn check_cancelled(&self) -> io::Result<()> {
-        match self.shutdown.is_cancelled() {
-            true => Err(io::Error::other("the store was closed")),
-            false => Ok(()),
+        if self.shutdown.is_cancelled() {
+            Err(io::Error::other("the store was closed"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -39,11 +39,12 @@ pub(crate) fn is_new(disk: &dyn Disk) -> Result<bool> {
     if names.iter().any(|n| n == IDENTITY) {
         return Ok(false);
     }
-    match has_log(&names) {
-        true => Err(corrupt(
+    if has_log(&names) {
+        Err(corrupt(
             "the file `identity` is missing, but WAL segments exist",
-        )),
-        false => Ok(true),
+        ))
+    } else {
+        Ok(true)
     }
 }
 

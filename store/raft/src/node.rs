@@ -321,9 +321,12 @@ impl Node {
         self.ticks += 1;
         self.raft.tick();
         let since = self.ticks.saturating_sub(REQUEST_TIMEOUT_TICKS);
-        let late = |tried| match tried {
-            true => ErrorKind::Indeterminate,
-            false => ErrorKind::Unavailable,
+        let late = |tried| {
+            if tried {
+                ErrorKind::Indeterminate
+            } else {
+                ErrorKind::Unavailable
+            }
         };
         let proposals = self.proposals.expire(since).into_iter();
         out.failed

@@ -63,9 +63,10 @@ impl State {
             0 => enough,
             limit => limit.min(enough),
         };
-        let counted = match range.total || range.count_only {
-            true => self.count(&range.keys) / KEYS_COUNTED_PER_READ,
-            false => 0,
+        let counted = if range.total || range.count_only {
+            self.count(&range.keys) / KEYS_COUNTED_PER_READ
+        } else {
+            0
         };
         let found = self.versions.live().slices(&range.keys).flatten();
         found.take(returned).count().max(counted)

@@ -48,9 +48,10 @@ pub(crate) async fn open(client: &Client, method: &str, path: &str, body: String
         .uri(path)
         .header(header::CONTENT_TYPE, media);
     let response = client.send(request.body(body.into_bytes().into())?).await?;
-    match response.status().is_success() {
-        true => Ok(response.into_body()),
-        false => Err(format!("{method} {path}: {}", text(response.into_body()).await?).into()),
+    if response.status().is_success() {
+        Ok(response.into_body())
+    } else {
+        Err(format!("{method} {path}: {}", text(response.into_body()).await?).into())
     }
 }
 

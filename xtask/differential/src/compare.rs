@@ -49,14 +49,15 @@ pub(crate) fn compare(responses: &[Response; 2]) -> Vec<Difference> {
 fn contents([theirs, ours]: &[Response; 2]) -> Vec<Difference> {
     let mut found = Vec::new();
     if theirs.is_success() && theirs.code == ours.code {
-        match theirs.body["kind"] == "Table" {
-            true => values(
+        if theirs.body["kind"] == "Table" {
+            values(
                 "table",
                 &table(&theirs.body),
                 &table(&ours.body),
                 &mut found,
-            ),
-            false => values("", &theirs.body, &ours.body, &mut found),
+            );
+        } else {
+            values("", &theirs.body, &ours.body, &mut found);
         }
         // A difference in a field brings one in its ownership with it.
         found.sort_by_key(|difference| difference.signature.contains(" metadata."));

@@ -32,9 +32,10 @@ pub(crate) fn cel_effect(
     };
     match &*subject.name {
         "custom" if RULE_MESSAGES.into_iter().any(has) => Some("rejected by a validation rule"),
-        "policy" if has("ValidatingAdmissionPolicy") => Some(match response.is_success() {
-            true => "warned by a validating policy",
-            false => "rejected under a validating policy",
+        "policy" if has("ValidatingAdmissionPolicy") => Some(if response.is_success() {
+            "warned by a validating policy"
+        } else {
+            "rejected under a validating policy"
         }),
         "policy" if has("denied request") => Some("rejected by a mutating policy that failed"),
         "policy" if request.method == "POST" && MUTATED_FIELDS.into_iter().any(is_added) => {

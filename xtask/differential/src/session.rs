@@ -146,9 +146,10 @@ impl<'a> Session<'a> {
         if let (Step::Write(.., edit), []) = (&step, &*self.differences) {
             self.has_duplicate_keys = has_duplicate_keys(&edit.applied(&self.current));
         }
-        match self.differences.is_empty() {
-            true => self.case.steps.push(step),
-            false => self.uncompared.push(step),
+        if self.differences.is_empty() {
+            self.case.steps.push(step);
+        } else {
+            self.uncompared.push(step);
         }
         self.send(&request)
     }

@@ -337,12 +337,11 @@ fn runtime(env: Env) -> Simulated {
         let mut rng = lock(&rng);
         let stop_time = Duration::from_millis(rng.below(3_000));
         let program = Program::new().with_stop(Some((stop_time, 143)));
-        match config.image.as_str().contains("batch") {
-            true => {
-                let run_time = Duration::from_millis(rng.below(15_000));
-                program.with_exit(run_time, i32::from(rng.below(5) == 0))
-            }
-            false => program,
+        if config.image.as_str().contains("batch") {
+            let run_time = Duration::from_millis(rng.below(15_000));
+            program.with_exit(run_time, i32::from(rng.below(5) == 0))
+        } else {
+            program
         }
     })
 }

@@ -67,9 +67,12 @@ impl Faults {
         let is_partition = matches!(fault, Fault::Partition(_));
         let set = move |active: bool| {
             for (from, to) in [(&*client, API), (API, &*client)] {
-                network.set(from, to, |link| match is_partition {
-                    true => link.cut = active,
-                    false => link.loss = if active { 0.4 } else { 0.0 },
+                network.set(from, to, |link| {
+                    if is_partition {
+                        link.cut = active;
+                    } else {
+                        link.loss = if active { 0.4 } else { 0.0 };
+                    }
                 });
             }
         };

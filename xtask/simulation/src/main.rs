@@ -56,9 +56,10 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
         Some((first, end)) => number(first)?..number(end)?,
         None => number(text)?..number(text)? + 1,
     };
-    match seeds.is_empty() {
-        true => Err("the range is empty".to_owned()),
-        false => Ok(seeds),
+    if seeds.is_empty() {
+        Err("the range is empty".to_owned())
+    } else {
+        Ok(seeds)
     }
 }
 
@@ -73,9 +74,10 @@ fn main() -> ExitCode {
     let threads = threads.or_else(|| std::thread::available_parallelism().ok());
     let (total, failures) = sweep(seeds, threads.map_or(1, NonZeroUsize::get), settings);
     println!("{} failed; {total}", failures.len());
-    match failures.is_empty() {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    if failures.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
 }
 

@@ -104,9 +104,10 @@ fn render_command(root: &Command, name: &str, command: &Command) -> String {
     }
     let mut own = rows(command);
     own.retain(|row| !inherited.contains(row));
-    match own.is_empty() {
-        true => text,
-        false => text + TABLE_HEAD + &own.concat(),
+    if own.is_empty() {
+        text
+    } else {
+        text + TABLE_HEAD + &own.concat()
     }
 }
 

@@ -56,9 +56,10 @@ fn check_server(args: &Server) -> Outcome {
             "--disable-agent runs no pods here: remove it, or the flags of the kubelet and its runtimes",
         ),
     ])?;
-    match args.disable_agent {
-        true => Ok(()),
-        false => check_node(node),
+    if args.disable_agent {
+        Ok(())
+    } else {
+        check_node(node)
     }
 }
 

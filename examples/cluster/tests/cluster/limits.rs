@@ -20,13 +20,14 @@ struct Cap(PathBuf);
 impl Cap {
     fn new() -> Option<Self> {
         let name = format!("luthier-limits-{}", std::process::id());
-        let (root, limit, swap) = match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-            true => ("/sys/fs/cgroup", "memory.max", "memory.swap.max"),
-            false => (
+        let (root, limit, swap) = if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+            ("/sys/fs/cgroup", "memory.max", "memory.swap.max")
+        } else {
+            (
                 "/sys/fs/cgroup/memory",
                 "memory.limit_in_bytes",
                 "memory.swappiness",
-            ),
+            )
         };
         let cap = Self(Path::new(root).join(name));
         let made = fs::create_dir(&cap.0)

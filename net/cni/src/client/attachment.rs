@@ -311,9 +311,10 @@ impl Runtime {
     }
 
     fn variables(&self, record: &Record) -> Variables {
-        let path = match record.netns.exists(&self.boot) {
-            true => &record.netns.path,
-            false => Path::new(""),
+        let path = if record.netns.exists(&self.boot) {
+            &record.netns.path
+        } else {
+            Path::new("")
         };
         variables(&record.request.key, path, &record.args)
     }

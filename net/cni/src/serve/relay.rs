@@ -80,9 +80,10 @@ pub fn forward(invocation: &Invocation) -> Response {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
         );
         let why = format!("the agent at {} does not respond: {e}", socket.display());
-        let result = match is_down && invocation.optional("CNI_COMMAND") == "DEL" {
-            true => Ok(None),
-            false => Err(Code::TryAgain.because(why)),
+        let result = if is_down && invocation.optional("CNI_COMMAND") == "DEL" {
+            Ok(None)
+        } else {
+            Err(Code::TryAgain.because(why))
         };
         Response::new(config.version, result)
     })

@@ -33,9 +33,10 @@ pub(super) fn isolated(plugins: &Path, test: impl AsyncFnOnce(Node) + Send) {
 fn try_sh(script: &str) -> Result<String, String> {
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
     let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).unwrap()),
-        false => Err(String::from_utf8_lossy(&output.stderr).into()),
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into())
     }
 }
 

@@ -47,9 +47,10 @@ impl Program {
             .with_variable("CNI_IFNAME", "eth0");
         let response = serve(&Env::real(), &invocation, async |_| Ok(self.0.clone())).await;
         let output: Value = serde_json::from_str(&response.output).unwrap_or_default();
-        match response.success {
-            true => Ok(output),
-            false => Err(output["code"].as_u64().unwrap()),
+        if response.success {
+            Ok(output)
+        } else {
+            Err(output["code"].as_u64().unwrap())
         }
     }
 }

@@ -44,9 +44,10 @@ impl Zone {
     ///
     /// Addresses are rotated by `rotation`, because most clients use only the first.
     pub(crate) fn lookup(&self, name: &Name, kind: RecordType, rotation: usize) -> Option<Answer> {
-        let found = match self.0.origin.zone_of(name) {
-            true => self.find(name, kind),
-            false => self.find_pointers(reverse_address(name)?, kind)?,
+        let found = if self.0.origin.zone_of(name) {
+            self.find(name, kind)
+        } else {
+            self.find_pointers(reverse_address(name)?, kind)?
         };
         let mut answer = Answer {
             authoritative: true,
@@ -119,9 +120,10 @@ impl Zone {
                 entry.and_then(|entry| find_in_service(&entry, below, kind))
             }
         };
-        found.unwrap_or(match synced {
-            true => Found::NoName,
-            false => Found::NotSynced,
+        found.unwrap_or(if synced {
+            Found::NoName
+        } else {
+            Found::NotSynced
         })
     }
 
@@ -184,9 +186,12 @@ fn find_in_service(entry: &Entry, labels: &[&str], kind: RecordType) -> Option<F
         [name, protocol] => {
             let (name, protocol) = (name.strip_prefix('_')?, protocol.strip_prefix('_')?);
             let wanted = |p: &Port| !name.is_empty() && p.name == name && p.protocol == protocol;
-            has_port(entry, wanted).then(|| match asks(kind, RecordType::SRV) {
-                true => services(entry, wanted),
-                false => Found::data([]),
+            has_port(entry, wanted).then(|| {
+                if asks(kind, RecordType::SRV) {
+                    services(entry, wanted)
+                } else {
+                    Found::data([])
+                }
             })
         }
         _ => None,
@@ -194,9 +199,10 @@ fn find_in_service(entry: &Entry, labels: &[&str], kind: RecordType) -> Option<F
 }
 
 fn has_port(entry: &Entry, wanted: impl Fn(&Port) -> bool) -> bool {
-    match entry.is_headless() {
-        true => entry.endpoints.iter().flat_map(|e| &*e.ports).any(wanted),
-        false => entry.ports.iter().any(wanted),
+    if entry.is_headless() {
+        entry.endpoints.iter().flat_map(|e| &*e.ports).any(wanted)
+    } else {
+        entry.ports.iter().any(wanted)
     }
 }
 

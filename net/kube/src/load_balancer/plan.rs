@@ -211,20 +211,20 @@ impl Planner<'_> {
         let (mut addresses, mut missing) = (vec![], None);
         for family in &families {
             let requested = requested.filter(|address| IpFamily::of(*address) == *family);
-            let found = match self.pool.is_empty() {
-                true => self.on_nodes(service, *family, requested)?,
-                false => Vec::from_iter(self.in_pool(service, *family, requested)?),
+            let found = if self.pool.is_empty() {
+                self.on_nodes(service, *family, requested)?
+            } else {
+                Vec::from_iter(self.in_pool(service, *family, requested)?)
             };
             missing = missing.or(found.is_empty().then_some(*family));
             addresses.extend(found);
         }
         if addresses.is_empty() || (needs_all && missing.is_some()) {
             let family = family_name(missing.unwrap_or(IpFamily::V4));
-            let why = match self.pool.is_empty() {
-                true => {
-                    format!("no node that is ready and not excluded has an {family} address")
-                }
-                false => format!("the pool has no free {family} address; enlarge it"),
+            let why = if self.pool.is_empty() {
+                format!("no node that is ready and not excluded has an {family} address")
+            } else {
+                format!("the pool has no free {family} address; enlarge it")
             };
             return Err(("NoAddress", why));
         }
@@ -270,12 +270,13 @@ impl Planner<'_> {
             }
         }
         if let Some(address) = requested {
-            return match self.hosts.iter().any(|h| h.addresses.contains(&address)) {
-                true => Ok(vec![address]),
-                false => Err(unavailable(
+            return if self.hosts.iter().any(|h| h.addresses.contains(&address)) {
+                Ok(vec![address])
+            } else {
+                Err(unavailable(
                     address,
                     "is not a node's, and there is no pool",
-                )),
+                ))
             };
         }
         let hosts = self.hosts.iter().filter(|h| h.address(family).is_some());

@@ -100,9 +100,10 @@ fn range(text: &str) -> Result<(IpAddr, IpAddr), &'static str> {
     };
     let special = "0.0.0.0/8 127.0.0.0/8 169.254.0.0/16 224.0.0.0/3 ::/8 fe80::/10 ff00::/8";
     let mut special = special.split(' ').filter_map(|net| net.parse().ok());
-    match special.any(|net| pool.overlaps(net)) {
-        true => Err("it has loopback, link-local, multicast or reserved addresses"),
-        false => Ok((first, last)),
+    if special.any(|net| pool.overlaps(net)) {
+        Err("it has loopback, link-local, multicast or reserved addresses")
+    } else {
+        Ok((first, last))
     }
 }
 

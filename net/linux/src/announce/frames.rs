@@ -43,10 +43,13 @@ pub(super) fn respond(frame: &[u8], mac: Mac, owns: impl Fn(IpAddr) -> bool) -> 
                 && message[..2] == [SOLICITATION, 0]
                 && !source.is_multicast()
                 && checksum(source, destination, message) == 0;
-            (asks && owns(target.into())).then(|| match source.is_unspecified() {
-                // Duplicate address detection.
-                true => unsolicited(mac, target.into()),
-                false => advertisement((from, source), FLAG_SOLICITED, mac, target),
+            (asks && owns(target.into())).then(|| {
+                if source.is_unspecified() {
+                    // Duplicate address detection.
+                    unsolicited(mac, target.into())
+                } else {
+                    advertisement((from, source), FLAG_SOLICITED, mac, target)
+                }
             })
         }
         _ => None,

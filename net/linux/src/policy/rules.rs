@@ -286,9 +286,12 @@ fn port_matches(rules: &[&AllowRule]) -> (Vec<String>, usize) {
             touches
         });
         count += ranges.len();
-        let mut ports = Vec::from_iter(ranges.iter().map(|(first, last)| match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
+        let mut ports = Vec::from_iter(ranges.iter().map(|(first, last)| {
+            if first == last {
+                first.to_string()
+            } else {
+                format!("{first}-{last}")
+            }
         }));
         if ports.len() > FEW_RANGES {
             ports = vec![format!("{{ {} }}", ports.join(", "))];

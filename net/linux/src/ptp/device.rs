@@ -369,9 +369,10 @@ fn default_routes(netlink: &Netlink) -> io::Result<Vec<Route>> {
 
 /// Names an element of [`Device::services`].
 fn describe(range: &IpNet) -> String {
-    match range.prefix_len() == range.max_prefix_len() {
-        true => format!("the DNS address {}", range.addr()),
-        false => format!("the service range {range}"),
+    if range.prefix_len() == range.max_prefix_len() {
+        format!("the DNS address {}", range.addr())
+    } else {
+        format!("the service range {range}")
     }
 }
 

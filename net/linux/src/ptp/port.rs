@@ -234,9 +234,10 @@ impl Port {
     }
 
     fn gateway_mac(&self) -> [u8; 6] {
-        match self.mode.shares_link() {
-            true => self.id.device_mac(),
-            false => self.host_end().mac,
+        if self.mode.shares_link() {
+            self.id.device_mac()
+        } else {
+            self.host_end().mac
         }
     }
 

@@ -55,9 +55,10 @@ impl Rules {
     /// The `fib` rule holds even where `rp_filter` is loose for all interfaces.
     fn guard(&self) -> Vec<String> {
         let mut rules = vec!["type filter hook prerouting priority -300".to_owned()];
-        let forbidden = match self.ipv6 {
-            true => ["ip6 daddr ff00::/8", "ip6 saddr fe80::/10"],
-            false => ["ip daddr 127.0.0.0/8", "ip saddr 127.0.0.0/8"],
+        let forbidden = if self.ipv6 {
+            ["ip6 daddr ff00::/8", "ip6 saddr fe80::/10"]
+        } else {
+            ["ip daddr 127.0.0.0/8", "ip saddr 127.0.0.0/8"]
         };
         if let Some(pods) = self.pods() {
             let all = forbidden.into_iter().chain(["fib saddr . iif oif missing"]);
@@ -71,9 +72,10 @@ impl Rules {
         let Some(pods) = self.pods().filter(|_| self.mode.shares_link()) else {
             return vec![];
         };
-        let redirect = match self.ipv6 {
-            true => "icmpv6 type nd-redirect",
-            false => "icmp type redirect",
+        let redirect = if self.ipv6 {
+            "icmpv6 type nd-redirect"
+        } else {
+            "icmp type redirect"
         };
         vec![
             "type filter hook output priority 0".to_owned(),

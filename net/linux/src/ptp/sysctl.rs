@@ -26,9 +26,10 @@ pub(crate) fn write(name: &str, value: i32) -> io::Result<()> {
 
 /// Writes a value that differs: some writes have effects even if they change nothing.
 pub(crate) fn ensure(name: &str, value: i32) -> io::Result<()> {
-    match read(name)? == value {
-        true => Ok(()),
-        false => write(name, value),
+    if read(name)? == value {
+        Ok(())
+    } else {
+        write(name, value)
     }
 }
 

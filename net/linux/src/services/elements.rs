@@ -248,9 +248,10 @@ impl NodeAddresses {
     /// On a node with an address of its own, a loopback endpoint is another machine's, or a way
     /// for pods to reach what listens on the node's loopback.
     fn can_reach(&self, endpoint: IpAddr) -> bool {
-        match endpoint.is_loopback() {
-            true => endpoint.is_ipv4() && self.0.primary.iter().all(IpAddr::is_loopback),
-            false => !endpoint.is_unspecified(),
+        if endpoint.is_loopback() {
+            endpoint.is_ipv4() && self.0.primary.iter().all(IpAddr::is_loopback)
+        } else {
+            !endpoint.is_unspecified()
         }
     }
 }

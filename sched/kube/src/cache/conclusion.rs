@@ -41,9 +41,10 @@ impl SchedulerCache {
             gang_message = format!(
                 "PodGroup \"{name}\" needs room for {needed} pods, and there is room for {fitting}"
             );
-            let (ended, result) = match binds {
-                true => (AttemptResult::Scheduled, Ok(())),
-                false => (AttemptResult::Unschedulable, Err(gang_message.clone())),
+            let (ended, result) = if binds {
+                (AttemptResult::Scheduled, Ok(()))
+            } else {
+                (AttemptResult::Unschedulable, Err(gang_message.clone()))
             };
             let profile = self.scheduler.profile_name(&cycle.pods[0].pod.uid);
             self.profiles.metrics().gang_attempted(profile, ended);
@@ -190,9 +191,10 @@ impl SchedulerCache {
 
         let mut failure = SchedulingFailure::unschedulable(pod, text);
         failure.is_event_only = is_event_only;
-        match keep_nomination {
-            true => self.actions.push_back(Action::ReportFailure(failure)),
-            false => self.report_and_clear_nomination(now, failure),
+        if keep_nomination {
+            self.actions.push_back(Action::ReportFailure(failure));
+        } else {
+            self.report_and_clear_nomination(now, failure);
         }
     }
 

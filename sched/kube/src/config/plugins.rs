@@ -97,13 +97,13 @@ fn plugins_at(
     all: &[PluginRef],
     implements: impl Fn(&str) -> bool,
 ) -> Vec<String> {
-    let multi_point: Vec<_> = match own.disables("*") {
-        true => vec![],
-        false => all
-            .iter()
+    let multi_point: Vec<_> = if own.disables("*") {
+        vec![]
+    } else {
+        all.iter()
             .map(|p| &p.name)
             .filter(|name| implements(name) && !own.disabled.iter().any(|p| p.name == **name))
-            .collect(),
+            .collect()
     };
     let named: Vec<_> = own.enabled.iter().map(|p| &p.name).collect();
     let (first, last): (Vec<_>, Vec<_>) = named.iter().partition(|name| multi_point.contains(name));
@@ -196,9 +196,10 @@ pub(super) fn framework(
     let filters = &by_point["filter"];
     for (name, filters) in merge_pre_filters(&by_point["preFilter"], filters) {
         if let Some(plugin) = instances.get_mut(name).and_then(|p| p.filter.take()) {
-            framework = match filters {
-                true => framework.filter(plugin),
-                false => framework.filter(PreFilterOnly(plugin)),
+            framework = if filters {
+                framework.filter(plugin)
+            } else {
+                framework.filter(PreFilterOnly(plugin))
             };
         }
     }

@@ -50,10 +50,11 @@ impl<'a> Budgets<'a> {
     pub(super) fn set_down(&mut self, pod: &Pod, info: &PodInfo, is_down: bool) {
         let counts = is_ready(pod) && pod.metadata.deletion_timestamp.is_none();
         for budget in self.0.iter_mut().filter(|b| counts && b.selects(info)) {
-            match is_down {
-                true => budget.down.insert(info.uid.clone()),
-                false => budget.down.remove(&info.uid),
-            };
+            if is_down {
+                budget.down.insert(info.uid.clone());
+            } else {
+                budget.down.remove(&info.uid);
+            }
         }
     }
 }

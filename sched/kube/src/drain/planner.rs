@@ -124,9 +124,10 @@ impl<'a> Planner<'a> {
                 continue;
             }
             self.budgets.set_down(pod, &info, false);
-            self.entry(pod).outcome = match self.nodes.contains(&node) {
-                true => DrainOutcome::Returns(node),
-                false => DrainOutcome::Moves(node),
+            self.entry(pod).outcome = if self.nodes.contains(&node) {
+                DrainOutcome::Returns(node)
+            } else {
+                DrainOutcome::Moves(node)
             };
         }
         for (info, why) in result.pending {

@@ -200,9 +200,10 @@ impl QueueReplay {
             Err(rejection) => {
                 let mut plugins: Vec<_> = rejection.plugins().collect();
                 plugins.sort();
-                let got = match plugins.is_empty() {
-                    true => json!({ "result": "noNodes" }),
-                    false => json!({ "result": "unschedulable", "plugins": plugins }),
+                let got = if plugins.is_empty() {
+                    json!({ "result": "noNodes" })
+                } else {
+                    json!({ "result": "unschedulable", "plugins": plugins })
                 };
                 self.queue
                     .refused(self.now, &pod.uid, rejection, &self.framework);

@@ -405,9 +405,10 @@ async fn binding_counts_as_in_flight_only_after_its_volume_is_bound() {
         add_pod_with_claim(&cluster, &name).await;
     }
     cluster.schedule(&cluster.env, Profiles::default(), |path, call| {
-        match path.contains("/pods/p") && path.ends_with("/binding") {
-            true => pending().boxed(),
-            false => call,
+        if path.contains("/pods/p") && path.ends_with("/binding") {
+            pending().boxed()
+        } else {
+            call
         }
     });
     let is_placed = async |name| {

@@ -46,11 +46,12 @@ impl Claims {
             };
             let ephemeral = matches!(volume, PodVolume::OwnClaim(_));
             let Some(claim) = storage.claim(&pod.namespace, name) else {
-                return Err(match ephemeral {
-                    true => format!(
+                return Err(if ephemeral {
+                    format!(
                         "waiting for ephemeral volume controller to create the persistentvolumeclaim \"{name}\""
-                    ),
-                    false => not_found("persistentvolumeclaim", name),
+                    )
+                } else {
+                    not_found("persistentvolumeclaim", name)
                 });
             };
             if claim.lost {

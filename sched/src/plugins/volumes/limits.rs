@@ -108,9 +108,10 @@ impl FilterPlugin for NodeVolumeLimits {
     }
 
     fn prepare(&mut self, pod: &PodInfo, _: &Snapshot) -> PreFilterResult {
-        match pod.volumes.iter().any(|v| v.claim().is_some()) {
-            true => PreFilterResult::Filter,
-            false => PreFilterResult::Skip,
+        if pod.volumes.iter().any(|v| v.claim().is_some()) {
+            PreFilterResult::Filter
+        } else {
+            PreFilterResult::Skip
         }
     }
 

@@ -58,9 +58,10 @@ impl FilterPlugin for VolumeRestrictions {
                 return PreFilterResult::Refuse(not_found("persistentvolumeclaim", name));
             }
         }
-        match disks(pod).next().is_some() || is_in_use(pod, cluster) {
-            true => PreFilterResult::Filter,
-            false => PreFilterResult::Skip,
+        if disks(pod).next().is_some() || is_in_use(pod, cluster) {
+            PreFilterResult::Filter
+        } else {
+            PreFilterResult::Skip
         }
     }
 

@@ -81,9 +81,10 @@ impl FilterPlugin for VolumeZone {
                 None => return PreFilterResult::Refuse(not_found("persistentvolume", volume)),
             }
         }
-        match self.topologies.is_empty() {
-            true => PreFilterResult::Skip,
-            false => PreFilterResult::Filter,
+        if self.topologies.is_empty() {
+            PreFilterResult::Skip
+        } else {
+            PreFilterResult::Filter
         }
     }
 

@@ -21,9 +21,10 @@ use tower::Service;
 
 pub(crate) async fn serve(env: &Env, listener: TcpListener) -> BenchResult {
     let service = hyper::service::service_fn(|request: http::Request<_>| {
-        match request.uri().path().ends_with("/Watch") {
-            true => WatchServer::new(Constants).call(request),
-            false => KvServer::new(Constants).call(request),
+        if request.uri().path().ends_with("/Watch") {
+            WatchServer::new(Constants).call(request)
+        } else {
+            KvServer::new(Constants).call(request)
         }
     });
     loop {

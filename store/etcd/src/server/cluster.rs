@@ -65,22 +65,25 @@ impl ServerState {
 
     async fn members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let (cluster, own) = (self.cluster().await?, &self.options.member);
-        let to_proto = |m: MemberStatus| match m.address.is_empty() {
-            // A member that never had peers has no stored name or URLs.
-            true => Member {
-                id: m.id,
-                name: own.name.clone(),
-                peer_ur_ls: own.peer_urls.clone(),
-                client_ur_ls: own.client_urls.clone(),
-                is_learner: false,
-            },
-            false => Member {
-                id: m.id,
-                name: m.name,
-                peer_ur_ls: vec![format!("https://{}", m.address)],
-                client_ur_ls: m.client_urls,
-                is_learner: !m.votes,
-            },
+        let to_proto = |m: MemberStatus| {
+            if m.address.is_empty() {
+                // A member that never had peers has no stored name or URLs.
+                Member {
+                    id: m.id,
+                    name: own.name.clone(),
+                    peer_ur_ls: own.peer_urls.clone(),
+                    client_ur_ls: own.client_urls.clone(),
+                    is_learner: false,
+                }
+            } else {
+                Member {
+                    id: m.id,
+                    name: m.name,
+                    peer_ur_ls: vec![format!("https://{}", m.address)],
+                    client_ur_ls: m.client_urls,
+                    is_learner: !m.votes,
+                }
+            }
         };
         let members = cluster.members.into_iter().map(to_proto).collect();
         Ok((self.header(cluster.store.revision), members))

@@ -95,9 +95,10 @@ impl Reservation {
     /// Ties the reservation to `reply`, so that it is released when the transport drops the last
     /// byte.
     pub(crate) fn until_sent(self, reply: Vec<u8>) -> Bytes {
-        match self.is_counted() {
-            true => Bytes::from_owner(ReservedResponse(reply, self)),
-            false => reply.into(),
+        if self.is_counted() {
+            Bytes::from_owner(ReservedResponse(reply, self))
+        } else {
+            reply.into()
         }
     }
 }

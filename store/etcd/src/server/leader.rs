@@ -27,12 +27,13 @@ impl ServerState {
         if required && !self.has_leader().await {
             return Status::from(NO_LEADER).into_http();
         }
-        handle(request)
-            .await
-            .map(|body| match required && !body.is_end_stream() {
-                true => self.clone().until_leader_is_lost(body),
-                false => body,
-            })
+        handle(request).await.map(|body| {
+            if required && !body.is_end_stream() {
+                self.clone().until_leader_is_lost(body)
+            } else {
+                body
+            }
+        })
     }
 
     fn until_leader_is_lost(self: Arc<Self>, body: Body) -> Body {

@@ -39,9 +39,10 @@ impl ServerState {
     /// Handles `/health`. kubeadm's liveness probe adds `serializable=true&exclude=NOSPACE`.
     async fn health(&self, query: &str) -> Response<Body> {
         let has = |wanted| query.split('&').any(|parameter| parameter == wanted);
-        let status = match has("serializable=true") {
-            true => self.cluster().await.map(|local| local.store),
-            false => self.status().await,
+        let status = if has("serializable=true") {
+            self.cluster().await.map(|local| local.store)
+        } else {
+            self.status().await
         };
         let (code, reason) = match status {
             Ok(status) if !status.no_space || has("exclude=NOSPACE") => (StatusCode::OK, ""),

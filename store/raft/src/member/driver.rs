@@ -70,9 +70,10 @@ pub(super) struct CommitPace {
 
 impl CommitPace {
     pub(super) fn record(&mut self, now: MonotonicTime) {
-        self.streak = match now < self.last + FAST_COMMIT_INTERVAL {
-            true => (self.streak + 1).min(INLINE_COMMIT_THRESHOLD + INLINE_COMMIT_THRESHOLD / 2),
-            false => self.streak.saturating_sub(INLINE_COMMIT_THRESHOLD / 2),
+        self.streak = if now < self.last + FAST_COMMIT_INTERVAL {
+            (self.streak + 1).min(INLINE_COMMIT_THRESHOLD + INLINE_COMMIT_THRESHOLD / 2)
+        } else {
+            self.streak.saturating_sub(INLINE_COMMIT_THRESHOLD / 2)
         };
         self.last = now;
     }

@@ -128,9 +128,10 @@ struct NoSyncFile(Box<dyn DiskFile>);
 
 impl NoSyncDisk {
     fn file(name: &str, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
-        match name.starts_with("log-") {
-            true => Box::new(NoSyncFile(file)),
-            false => file,
+        if name.starts_with("log-") {
+            Box::new(NoSyncFile(file))
+        } else {
+            file
         }
     }
 }

@@ -60,9 +60,10 @@ fn check_item(
         return Err(format!("revision {missed} was skipped before {now}"));
     }
     if seen.events.is_empty() {
-        return match w.request.progress {
-            true => Ok(()),
-            false => Err("unrequested progress notification".to_owned()),
+        return if w.request.progress {
+            Ok(())
+        } else {
+            Err("unrequested progress notification".to_owned())
         };
     }
     let prev = |e: &Event| {

@@ -104,9 +104,10 @@ impl Connection {
             .body(body.into())?;
         self.0.ready().await?;
         let (head, body) = self.0.send_request(request).await?.into_parts();
-        match head.status.is_success() {
-            true => Ok(body),
-            false => Err(format!("{path}: {}", text(body).await?).into()),
+        if head.status.is_success() {
+            Ok(body)
+        } else {
+            Err(format!("{path}: {}", text(body).await?).into())
         }
     }
 }

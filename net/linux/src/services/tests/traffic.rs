@@ -256,9 +256,10 @@ async fn source_ranges_admit_their_clients_alone() {
         let target = target.with_source_ranges(ranges.iter().map(|r| r.parse().unwrap()));
         lab.set(frontend(Tcp, web), target).await;
         lab.plane().verify().await.unwrap();
-        match admitted {
-            true => assert_eq!(lab.tcp(OUTSIDE, web).await.0, server(PODS[0])),
-            false => assert!(lab.is_dropped(OUTSIDE, web).await, "{ranges:?}"),
+        if admitted {
+            assert_eq!(lab.tcp(OUTSIDE, web).await.0, server(PODS[0]));
+        } else {
+            assert!(lab.is_dropped(OUTSIDE, web).await, "{ranges:?}");
         }
     }
 }

@@ -78,9 +78,10 @@ impl WatchStream {
         if self.waiting == 0
             && let Some(at) = self.min_reported.take()
         {
-            match at < self.max_revision {
-                true => self.request_stream_progress(),
-                false => self.send(self.response(ALL_WATCHES, at)),
+            if at < self.max_revision {
+                self.request_stream_progress();
+            } else {
+                self.send(self.response(ALL_WATCHES, at));
             }
         }
     }

@@ -154,9 +154,10 @@ impl ClientView {
     fn learn(&mut self, key: usize, operation: &Operation) {
         if let Some((_, Response::Txn(t))) = &operation.ended {
             self.newest = self.newest.max(t.revision);
-            self.modified[key] = match t.succeeded {
-                true => t.revision,
-                false => t.first_kv().map(|kv| kv.modified).unwrap_or_default(),
+            self.modified[key] = if t.succeeded {
+                t.revision
+            } else {
+                t.first_kv().map(|kv| kv.modified).unwrap_or_default()
             };
         }
     }
