@@ -52,9 +52,9 @@ mod netlink;
 mod nfnetlink;
 mod nft;
 mod node_id;
+mod pod_network;
 mod policy;
 mod program;
-mod ptp;
 mod services;
 mod vxlan;
 
@@ -63,7 +63,7 @@ pub use firewall::{ClusterTraffic, FirewallReport, FirewallState, HostFirewall, 
 pub use host_gateway::HostGateway;
 pub use nft::Nft;
 pub use node_id::NodeId;
+pub use pod_network::{Mode, PodNetwork, PodNetworkOptions, Ptp, PtpOptions};
 pub use policy::NftPolicies;
-pub use ptp::{Mode, PodNetwork, PodNetworkOptions, Ptp, PtpOptions};
 pub use services::{NftServices, check_nftables};
 pub use vxlan::Vxlan;

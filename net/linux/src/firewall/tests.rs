@@ -3,8 +3,8 @@
 use super::{iptables, *};
 use crate::{
     Mode, PodNetwork, check_nftables,
+    pod_network::tests::lab::{Host, ip, isolated, net, node, options, ranges, sh},
     program::Program,
-    ptp::tests::lab::{Host, ip, isolated, net, node, options, ranges, sh},
 };
 use luthier_net::{HostPort, NetworkPlugin, NodeRoute, Protocol};
 use std::{

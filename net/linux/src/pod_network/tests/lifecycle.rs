@@ -328,7 +328,7 @@ fn kill_at_random_moments_neither_leaks_nor_duplicates_an_address() {
         let kept = ptp.attach(&steady.request("steady")).await.unwrap();
         drop(ptp);
         let paths = pods.each_ref().map(Host::path).join(",");
-        let name = "ptp::tests::lifecycle::kill_at_random_moments";
+        let name = "pod_network::tests::lifecycle::kill_at_random_moments";
         let mut random = env.rng("kill");
         for _ in 0..20 {
             let mut victim = Command::new(std::env::current_exe().unwrap())
