@@ -75,10 +75,10 @@ pub use crate::PluginActivity as Activity;
 pub(crate) mod devices {
     #[deprecated(since = "0.1.0", note = "renamed to `DeviceCount`")]
     #[doc(hidden)]
-    pub use crate::device::DeviceCount as Count;
+    pub use crate::device_types::DeviceCount as Count;
     #[deprecated(since = "0.1.0", note = "renamed to `NodeSelection`")]
     #[doc(hidden)]
-    pub use crate::device::NodeSelection as Reach;
+    pub use crate::device_types::NodeSelection as Reach;
 }
 
 pub(crate) mod plugins {
@@ -372,8 +372,8 @@ mod tests {
         assert_same::<crate::Provision, crate::ClaimBinding>();
         assert_same::<crate::Scalar<()>, crate::PerNodeFilter<()>>();
         assert_same::<crate::Activity, crate::PluginActivity>();
-        assert_same::<crate::devices::Reach, crate::device::NodeSelection>();
-        assert_same::<crate::devices::Count, crate::device::DeviceCount>();
+        assert_same::<crate::devices::Reach, crate::device_types::NodeSelection>();
+        assert_same::<crate::devices::Count, crate::device_types::DeviceCount>();
         assert_same::<crate::plugins::Strategy, crate::plugins::ScoringStrategy>();
         assert_same::<crate::testing::Clause, crate::testing::TestCase>();
         assert_same::<crate::testing::Outcome, crate::testing::TestResult>();

@@ -34,7 +34,7 @@
 
 #[allow(deprecated)]
 pub use crate::compat::devices::{Count, Reach};
-pub use crate::device::{
+pub use crate::device_types::{
     AllocatedDevice, Allocation, Attribute, BindingConditions, Capacity, CounterSets, Device,
     DeviceClaim, DeviceCount, DeviceId, DeviceRequest, DeviceSelector, DeviceSlice,
     ExtendedRequest, IMPLICIT_RESOURCE_PREFIX, MatchAttribute, NodeSelection, PodClaim, Quantities,

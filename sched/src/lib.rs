@@ -79,7 +79,7 @@ mod activity;
 mod affinity;
 mod budget;
 mod compat;
-mod device;
+mod device_types;
 pub mod devices;
 mod explanation;
 mod first_fit;

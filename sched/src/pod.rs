@@ -3,7 +3,7 @@
 use crate::{
     AffinityTerm, LabelMap, NodeSelector, PodSelector, PodVolume, PreferredNodeTerm, Resources,
     SpreadConstraint, Taint, Toleration, WeightedAffinityTerm,
-    device::{ExtendedRequest, PodClaim},
+    device_types::{ExtendedRequest, PodClaim},
     pod_uid::PodUid,
 };
 use luthier_env::WallTime;
@@ -91,7 +91,7 @@ pub struct PodInfo {
     pub volumes: Vec<PodVolume>,
     /// The ResourceClaims that the pod references.
     #[doc(alias = "resourceClaims")]
-    pub device_claims: Vec<crate::device::PodClaim>,
+    pub device_claims: Vec<crate::device_types::PodClaim>,
     /// The requests into which the pod's extended resources are divided where a device class
     /// provides them. A resource without an entry gets one request for its whole amount.
     pub extended_requests: Vec<ExtendedRequest>,

@@ -7,7 +7,7 @@ pub(crate) mod search;
 
 use crate::{
     ClaimRef, NodeSet, PodInfo, Reason, Rejection, Resolution, Snapshot,
-    device::{Allocation, DeviceClaim, PodClaim},
+    device_types::{Allocation, DeviceClaim, PodClaim},
     snapshot::devices::Devices,
 };
 

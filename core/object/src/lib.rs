@@ -48,8 +48,8 @@
 //! | `managedFields` | 1,000 entries |
 
 pub mod body;
-mod bounds;
 pub mod kinds;
+mod limit_values;
 #[doc(hidden)]
 pub mod limits;
 pub mod managed_fields;

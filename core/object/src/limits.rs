@@ -6,7 +6,7 @@ use crate::{
     tree::{Measure, Tree},
 };
 
-pub use crate::bounds::*;
+pub use crate::limit_values::*;
 
 /// The maximum number of attempts of one compare-and-swap loop. Each of many concurrent writers of
 /// one object may lose to all the others, so this is above the number of writes in flight.

@@ -14,7 +14,7 @@ mod field_error;
 
 pub use field_error::{BadValue, FieldError, FieldErrorKind};
 
-use crate::bounds::{MAX_CAUSES, abridged};
+use crate::limit_values::{MAX_CAUSES, abridged};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeSet, fmt};
 

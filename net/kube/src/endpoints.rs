@@ -3,7 +3,7 @@
 use crate::{
     health::HealthCheck,
     load_balancer::status::granted_ports,
-    service::{family_name, port_number, protocol},
+    service_fields::{family_name, port_number, protocol},
 };
 use ipnet::IpNet;
 use k8s_openapi::api::{

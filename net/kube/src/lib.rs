@@ -49,7 +49,7 @@ mod objects;
 mod occupied;
 mod policy;
 mod routed;
-mod service;
+mod service_fields;
 mod services;
 mod sync;
 mod tracker;

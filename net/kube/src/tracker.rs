@@ -3,7 +3,7 @@ use crate::{
     health::HealthCheck,
     occupied::{self, Occupant, Occupied},
     routed::Unrouted,
-    service::slice_key,
+    service_fields::slice_key,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::{

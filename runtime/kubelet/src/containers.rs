@@ -2,12 +2,12 @@
 //!
 //! `lifecycle` decides when each is due, and `pods` runs them.
 
-pub(crate) mod check;
 pub(crate) mod checkpoint;
 pub(crate) mod hooks;
 pub(crate) mod images;
 pub(crate) mod launch;
 pub(crate) mod logs;
+pub(crate) mod network_check;
 pub(crate) mod probe;
 pub(crate) mod sandbox;
 pub(crate) mod termination;

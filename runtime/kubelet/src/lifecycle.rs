@@ -24,7 +24,7 @@
 pub(crate) mod actions;
 pub(crate) mod history;
 mod planner;
-pub(crate) mod probes;
+pub(crate) mod probe_schedule;
 pub(crate) mod record;
 pub(crate) mod status;
 pub(crate) mod stops;
@@ -48,7 +48,7 @@ use history::History;
 use k8s_openapi::api::core::v1::{self as api, Pod};
 use luthier_env::WallTime;
 use luthier_runtime::{ContainerId, PodStatus};
-use probes::ProbeType;
+use probe_schedule::ProbeType;
 use record::{EndCause, Life, PodRecord, PostStart, Termination};
 use status::StatusContext;
 use std::time::Duration;
@@ -171,7 +171,7 @@ pub(crate) fn step(record: PodRecord, input: &Input<'_>) -> Step {
 
     history.hide_until_post_start();
     Step {
-        probes: probes::due(input.pod, &history),
+        probes: probe_schedule::due(input.pod, &history),
         status: status_of(&history, input, &actions),
         record: history.record,
         actions,

@@ -29,7 +29,7 @@ pub(crate) mod offline;
 mod parts;
 mod pod_sync;
 mod preemption;
-mod probing;
+mod probe_workers;
 mod qos_groups;
 mod report;
 mod resize;

@@ -1,8 +1,8 @@
 //! Facts that follow from a pod's object, and from the objects that it references.
 
+pub(crate) mod api_objects;
 pub(crate) mod containers;
 pub(crate) mod environment;
-pub(crate) mod fetched;
 pub(crate) mod quantity;
 pub(crate) mod rejection;
 pub(crate) mod resources;

@@ -53,7 +53,9 @@ use crate::{
         runtime_class::RuntimeHandlers,
     },
     locks::lock,
-    spec::{claim_name, environment::References, fetched::Fetched, is_projected, uid_of, volumes},
+    spec::{
+        api_objects::Fetched, claim_name, environment::References, is_projected, uid_of, volumes,
+    },
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, error_chain};

@@ -2,7 +2,7 @@ use super::normalize::up_to_100;
 use crate::{
     ClaimRef, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult, Reason,
     Rejection, Resolution, ScorePlugin, Snapshot,
-    device::{Allocation, DeviceClaim, PodClaim},
+    device_types::{Allocation, DeviceClaim, PodClaim},
     pod_claims::{
         Claims, MAX_ALTERNATIVES, NAME, NOT_AVAILABLE_ON_NODE,
         allocator::{Failure, Solution, allocate},

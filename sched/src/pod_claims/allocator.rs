@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     NodeId, NodeInfo, NodeSelector, NodeSet, NodeTerm, Operator, PodInfo, Requirement, Snapshot,
-    device::{
+    device_types::{
         AllocatedDevice, Allocation, Device, DeviceClaim, DeviceCount, DeviceSlice, NodeSelection,
         Subrequest,
     },

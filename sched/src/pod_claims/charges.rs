@@ -4,7 +4,7 @@
 //! `k8s.io/dynamic-resource-allocation/structured`.
 
 use crate::{
-    device::{Device, DeviceSlice, Quantities, Subrequest, each_counter},
+    device_types::{Device, DeviceSlice, Quantities, Subrequest, each_counter},
     snapshot::{devices::Devices, inventory::DevicePool},
 };
 use std::{collections::BTreeMap, ptr};

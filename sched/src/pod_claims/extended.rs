@@ -4,7 +4,7 @@
 
 use crate::{
     NodeSet, PodInfo, Snapshot,
-    device::{DeviceClaim, DeviceCount, DeviceRequest, Subrequest},
+    device_types::{DeviceClaim, DeviceCount, DeviceRequest, Subrequest},
 };
 use std::{collections::BTreeMap, sync::Arc};
 

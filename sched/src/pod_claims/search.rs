@@ -2,7 +2,7 @@
 //! order. It returns the first solution.
 
 use super::charges::{Account, Charge};
-use crate::device::{
+use crate::device_types::{
     Attribute, Device, DeviceClaim, DeviceCount, DeviceRequest, DeviceSlice, MatchAttribute,
     Subrequest,
 };

@@ -2,7 +2,7 @@
 //!
 //! Source: `k8s.io/dynamic-resource-allocation/deviceclass/extendedresourcecache`.
 
-use crate::device::{IMPLICIT_RESOURCE_PREFIX, Selectors};
+use crate::device_types::{IMPLICIT_RESOURCE_PREFIX, Selectors};
 use luthier_env::WallTime;
 use std::{
     cmp::Reverse,

@@ -3,7 +3,7 @@
 use super::{Change, Snapshot, classes::Classes, inventory::Inventory};
 use crate::{
     ClaimRef, NodeId, NodeInfo, PodInfo, PodUid,
-    device::{
+    device_types::{
         AllocatedDevice, Allocation, DeviceClaim, DeviceId, DeviceSlice, PodClaim, Quantities,
         Selectors,
     },

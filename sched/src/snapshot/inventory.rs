@@ -4,7 +4,7 @@
 
 use crate::{
     NodeInfo,
-    device::{CounterSets, Device, DeviceSelector, DeviceSlice, NodeSelection},
+    device_types::{CounterSets, Device, DeviceSelector, DeviceSlice, NodeSelection},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

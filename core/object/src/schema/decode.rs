@@ -8,7 +8,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use super::{Field, Schema, Shape, TypeId, normal_base64, quantity, time};
-use crate::bounds::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
+use crate::limit_values::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
 use crate::status::go_quote;
 use crate::tree::{Kind as Form, NodeId, Pass, Tree, Value, float_text};
 
@@ -322,8 +322,8 @@ impl<'a> Walk<'a> {
     /// of a ConfigMap, is not one of them.
     fn check_entries(&self, tree: &Tree, map: NodeId, value: TypeId) -> Result<(), String> {
         let limit = match self.schema.shape(value) {
-            Shape::Quantity { .. } => bounds::MAX_RESOURCES,
-            Shape::String if self.path.len() > 1 => bounds::MAX_MAP_ENTRIES,
+            Shape::Quantity { .. } => limit_values::MAX_RESOURCES,
+            Shape::String if self.path.len() > 1 => limit_values::MAX_MAP_ENTRIES,
             _ => return Ok(()),
         };
         let count = tree.len(map);
@@ -494,7 +494,7 @@ impl<'a> Walk<'a> {
             }
             text.push_str(name);
         }
-        bounds::abridged(&text, MAX_PATH_BYTES).into_owned()
+        limit_values::abridged(&text, MAX_PATH_BYTES).into_owned()
     }
 }
 

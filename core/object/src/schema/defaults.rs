@@ -1,7 +1,7 @@
 //! Defaulting: sets the fields that an object omits.
 
 use super::{Name, Schema, Shape, TypeId};
-use crate::bounds::MAX_OBJECT_BYTES;
+use crate::limit_values::MAX_OBJECT_BYTES;
 use crate::tree::{Kind as Form, NodeId, Pass, Tree};
 
 /// A defaulting rule, for built-in and custom kinds alike.

@@ -1,7 +1,7 @@
 //! Validation errors of single fields.
 
 use super::{MAX_MESSAGE_BYTES, go_quote};
-use crate::bounds::{MAX_PATH_BYTES, abridged};
+use crate::limit_values::{MAX_PATH_BYTES, abridged};
 use crate::tree::{NodeId, Tree};
 use std::fmt;
 

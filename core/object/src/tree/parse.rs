@@ -2,7 +2,7 @@
 
 use super::compact::{self, Mode};
 use super::{Form, Key, NONE, Node, NodeId, Source, Tree, hash, measure, scan, text};
-use crate::bounds::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
+use crate::limit_values::{MAX_PATH_BYTES, MAX_PROBLEMS, abridged};
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// The maximum nesting depth of arrays and objects.

@@ -1,6 +1,6 @@
 //! The facts about Services, EndpointSlices and Nodes that load balancing depends on.
 
-use crate::service::{family_name, port_number, protocol, slice_key};
+use crate::service_fields::{family_name, port_number, protocol, slice_key};
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
     core::v1::{Node, Pod, Service, ServicePort, ServiceSpec},

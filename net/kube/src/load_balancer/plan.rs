@@ -6,7 +6,7 @@ use super::{
     status::{self, Origin},
 };
 use crate::health::PROXY_HEALTH_PORT;
-use crate::service::family_name;
+use crate::service_fields::family_name;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_kube::{ObjectKey, Objects, key_of};
 use luthier_net::{IpFamily, Protocol};

@@ -1,7 +1,7 @@
 //! The status of a LoadBalancer Service, and the condition that marks it as ours.
 
 use super::{cluster, plan::Outcome};
-use crate::service::{port_number, protocol};
+use crate::service_fields::{port_number, protocol};
 use k8s_openapi::{
     api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, PortStatus, Service},
     apimachinery::pkg::apis::meta::v1::Condition,

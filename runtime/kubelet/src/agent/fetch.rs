@@ -4,10 +4,10 @@ use crate::{
     agent::{api::ApiServer, volume_plugin::VolumeSource, watches::Source},
     error::describe,
     spec::{
+        api_objects::{Fetched, Token},
         claim_name,
         containers::pod_containers,
         environment::{file_selectors, namespace},
-        fetched::{Fetched, Token},
         resources::containers,
         volumes,
     },

@@ -2,7 +2,7 @@
 //! (Kubernetes: pkg/kubelet/prober/worker.go).
 
 use super::timings::{self, DEFAULT_BOUNDS_SECONDS};
-use crate::lifecycle::probes::ProbeType;
+use crate::lifecycle::probe_schedule::ProbeType;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Histogram, MetricRecorder};
 use luthier_env::MonotonicTime;

@@ -2,7 +2,7 @@
 
 use crate::{
     agent::{directories::LockedDirectory, pod_manager::PodManager, records::RecordStore},
-    spec::{environment::References, fetched::Fetched},
+    spec::{api_objects::Fetched, environment::References},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Volume};

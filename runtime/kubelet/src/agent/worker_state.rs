@@ -4,12 +4,12 @@ use crate::{
     agent::{pod_timings::PodTimings, watches::Source},
     lifecycle::{
         actions::PodSyncState,
-        probes::{ProbeType, ProbeWorker},
+        probe_schedule::{ProbeType, ProbeWorker},
         record::Termination,
         stops::StopAction,
     },
     spec::{
-        fetched::{Fetched, Token},
+        api_objects::{Fetched, Token},
         is_terminal, needed_images,
         rejection::Rejection,
     },

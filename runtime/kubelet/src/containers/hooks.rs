@@ -2,7 +2,7 @@
 
 use crate::{
     agent::{events::Events, records::RecordStore},
-    containers::check::{self, CheckError, Dialer, Origin, Purpose, check_error, excerpt},
+    containers::network_check::{self, CheckError, Dialer, Origin, Purpose, check_error, excerpt},
     lifecycle::record::PostStart,
     spec::{
         containers::{PodContainer, pod_container},
@@ -132,9 +132,9 @@ async fn run(
         )));
     }
     if let Some(get) = &hook.http_get {
-        let port = check::port(&pod_container.container, &get.port)?;
+        let port = network_check::port(&pod_container.container, &get.port)?;
         let origin = Origin::of(hook_runner.dialer, pod).await?;
-        let response = check::http(&origin, get, port, Purpose::Hook, timeout).await?;
+        let response = network_check::http(&origin, get, port, Purpose::Hook, timeout).await?;
         if let Some(address) = response.fallback {
             let note = format!(
                 "request to HTTPS lifecycle hook {address} got HTTP response, \

@@ -2,8 +2,8 @@
 //! pkg/kubelet/prober).
 
 use crate::{
-    containers::check::{self, CheckError, Dialer, Origin, Purpose, excerpt},
-    lifecycle::probes::{ProbeType, seconds},
+    containers::network_check::{self, CheckError, Dialer, Origin, Purpose, excerpt},
+    lifecycle::probe_schedule::{ProbeType, seconds},
     spec::environment::{Budget, ConfigError},
 };
 use k8s_openapi::{
@@ -77,7 +77,7 @@ pub(crate) async fn run_once(
         };
     }
 
-    let port = match port_of(probe).map(|port| check::port(container, &port)) {
+    let port = match port_of(probe).map(|port| network_check::port(container, &port)) {
         Some(Ok(port)) => port,
         Some(Err(e)) => return Outcome::Invalid(e.0),
         None => return Outcome::Invalid("the probe has no handler".to_owned()),
@@ -121,13 +121,13 @@ async fn connect(
     timeout: Duration,
 ) -> Result<Outcome, CheckError> {
     if let Some(get) = &probe.http_get {
-        let response = check::http(origin, get, port, Purpose::Probe, timeout).await?;
+        let response = network_check::http(origin, get, port, Purpose::Probe, timeout).await?;
         return Ok(Outcome::of_response(response.status, &response.body));
     }
     if let Some(at) = &probe.tcp_socket {
-        check::tcp(origin, at.host.as_deref(), port, timeout).await?;
+        network_check::tcp(origin, at.host.as_deref(), port, timeout).await?;
     } else if let Some(at) = &probe.grpc {
-        check::grpc(origin, at, port, timeout).await?;
+        network_check::grpc(origin, at, port, timeout).await?;
     }
     Ok(Outcome::Success)
 }
@@ -150,7 +150,7 @@ fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigE
 mod tests {
     use super::*;
     use crate::lifecycle::actions::ProbeResults;
-    use crate::lifecycle::probes::ProbeWorker;
+    use crate::lifecycle::probe_schedule::ProbeWorker;
     use luthier_env::MonotonicTime;
     use serde_json::{from_value, json};
 

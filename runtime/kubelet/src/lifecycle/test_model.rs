@@ -4,7 +4,7 @@
 use super::{
     Input, Request, Step,
     actions::{ContainerToStart, PodSyncState},
-    probes::ProbeType,
+    probe_schedule::ProbeType,
     record::{Life, PodRecord, PostStart, Termination},
     stops::{MIN_KILL_DELAY, StopAction, StopStage},
     test_properties::{self as properties, Process, Violation},

@@ -2,7 +2,7 @@
 //! policies so as not to share a fault with the code under test.
 
 use super::{
-    Step, actions::api_status, probes::ProbeType, stops::StopStage, test_scenario::Program,
+    Step, actions::api_status, probe_schedule::ProbeType, stops::StopStage, test_scenario::Program,
 };
 use crate::{
     spec::{

@@ -14,8 +14,8 @@ use crate::{
     locks::lock,
     settings::addresses::NodeAddresses,
     spec::{
+        api_objects::Fetched,
         environment::{References, namespace},
-        fetched::Fetched,
         has_late_volume,
         quantity::ResourceList,
     },

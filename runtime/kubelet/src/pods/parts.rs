@@ -4,13 +4,13 @@ use crate::{
     admission::PodChecks,
     agent::{Agent, qos::Sizing},
     containers::{
-        check::Dialer, hooks::HookRunner, images::ImagePuller, launch::Launcher,
+        hooks::HookRunner, images::ImagePuller, launch::Launcher, network_check::Dialer,
         sandbox::SandboxSources,
     },
     network::{Networking, dns::Resolver},
     pods::{
         files::PodFiles,
-        probing::Prober,
+        probe_workers::Prober,
         static_pods::{ManifestContext, MirrorContext},
         storage::StorageMonitor,
     },

@@ -2,7 +2,7 @@
 //! (Kubernetes: `SyncPod`).
 
 use super::{
-    admit, devices, files, probing,
+    admit, devices, files, probe_workers,
     report::{self, StatusSync},
     resize, storage, work,
 };
@@ -231,7 +231,7 @@ impl PodSync<'_> {
         let life = &step.record.life;
         self.sync_stops(pod, &step.stops);
         self.sync_post_start(pod, step.post_start.as_ref());
-        probing::sync_probes(self, pod, &step.probes);
+        probe_workers::sync_probes(self, pod, &step.probes);
 
         match life {
             Life::Active => {

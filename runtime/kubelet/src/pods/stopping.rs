@@ -1,7 +1,7 @@
 //! The part of a sync that stops containers and pods (Kubernetes: `SyncTerminatingPod` and
 //! `SyncTerminatedPod`).
 
-use super::{pod_sync::PodSync, probing, report, storage, work};
+use super::{pod_sync::PodSync, probe_workers, report, storage, work};
 use crate::{
     agent::worker_state::{Cleanup, Progress},
     containers::{checkpoint, hooks, termination},
@@ -37,7 +37,7 @@ impl PodSync<'_> {
                 ..self.input(&pod, &results)
             });
             self.sync_stops(&pod, &step.stops);
-            probing::sync_probes(self, &pod, &[]);
+            probe_workers::sync_probes(self, &pod, &[]);
             self.terminate(known.as_ref(), &step.record.life);
             if !matches!(step.record.life, Life::Terminated(_)) {
                 return Some(step.actions.again.map_or(Next::Done, Next::After));

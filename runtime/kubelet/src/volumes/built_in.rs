@@ -11,7 +11,7 @@ use crate::{
     },
     locks::lock,
     spec::{
-        claim_name, environment::References, fetched::Fetched, is_volume_used, quantity::whole,
+        api_objects::Fetched, claim_name, environment::References, is_volume_used, quantity::whole,
     },
 };
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};

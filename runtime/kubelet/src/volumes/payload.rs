@@ -1,9 +1,9 @@
 //! Builds the files of ConfigMap, Secret, downward API and projected volumes.
 
 use crate::spec::{
+    api_objects::Fetched,
     containers::{ContainerRole, pod_container, pod_containers},
     environment::{References, field, resource},
-    fetched::Fetched,
 };
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use std::collections::BTreeMap;
@@ -251,7 +251,7 @@ fn missing(kind: &str, name: &str, optional: Option<bool>) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::fetched::Token;
+    use crate::spec::api_objects::Token;
     use luthier_env::WallTime;
     use serde_json::{Value, from_value, json};
     use std::sync::Arc;

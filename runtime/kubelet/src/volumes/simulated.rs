@@ -6,7 +6,7 @@
 use super::payload;
 use crate::{
     agent::{api::ApiServer, events::Events, fetch, local_node::LocalNode},
-    spec::{claim_name, environment::References, fetched::Fetched, is_projected, volumes},
+    spec::{api_objects::Fetched, claim_name, environment::References, is_projected, volumes},
 };
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use luthier_runtime::MemoryDisk;

@@ -3,7 +3,7 @@
 use crate::{
     agent::{api::ApiServer, fetch},
     settings::credentials::PodAccount,
-    spec::{environment::namespace, fetched::Token},
+    spec::{api_objects::Token, environment::namespace},
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};

@@ -6,7 +6,7 @@ use super::{
     keyring, program,
     provider_config::{self, CacheType, ProviderConfig, TokenAttributes},
 };
-use crate::{locks::lock, spec::fetched::Token};
+use crate::{locks::lock, spec::api_objects::Token};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::ServiceAccount;
 use luthier_env::{Env, MonotonicTime};

@@ -1,5 +1,5 @@
 use super::*;
-use crate::spec::fetched::Token;
+use crate::spec::api_objects::Token;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::ServiceAccount;
 use luthier_env::{WallTime, error_chain};

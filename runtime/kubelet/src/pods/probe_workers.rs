@@ -4,10 +4,10 @@ use super::pod_sync::PodSync;
 use crate::{
     agent::{events::Events, runtime_calls, worker_state::PodWorkerState},
     containers::{
-        check::Dialer,
+        network_check::Dialer,
         probe::{Outcome, run_once},
     },
-    lifecycle::probes::{ProbeType, ProbeWorker},
+    lifecycle::probe_schedule::{ProbeType, ProbeWorker},
     locks::lock,
     spec::containers::pod_container,
 };
