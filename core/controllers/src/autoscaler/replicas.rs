@@ -110,13 +110,14 @@ impl Calculator<'_> {
         }
         let ratio = target.level(&loads)?.ratio;
         let count = ceil(ratio * loads.len() as f64);
-        let replicas = match is_rising {
-            _ if self.tolerated.contains(&ratio) || is_rising != (ratio > 1.0) => {
-                self.spec_replicas
-            }
-            _ if loads.len() == measured => count,
-            true => count.max(self.spec_replicas),
-            false => count.min(self.spec_replicas),
+        let replicas = if self.tolerated.contains(&ratio) || is_rising != (ratio > 1.0) {
+            self.spec_replicas
+        } else if loads.len() == measured {
+            count
+        } else if is_rising {
+            count.max(self.spec_replicas)
+        } else {
+            count.min(self.spec_replicas)
         };
         Ok((replicas, level))
     }

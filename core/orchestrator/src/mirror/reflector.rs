@@ -169,10 +169,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
                 .await
             };
             let changes = luthier_env::select! {
-                            () = relists.any() => return Ok(()),
-                            changes = watch.next() => Some(changes.unwrap_or_else(|| {
-                                Err(Error::new(ErrorKind::Unavailable, "watch").with_source("the watch ended"))
-                            })?),
+                () = relists.any() => return Ok(()),
+                changes = watch.next() => Some(changes.unwrap_or_else(|| {
+                    Err(Error::new(ErrorKind::Unavailable, "watch").with_source("the watch ended"))
+                })?),
                 response = probe => {
                     if response?.revision < self.revision {
                         // The store was restored from a backup.
