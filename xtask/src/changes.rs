@@ -151,7 +151,7 @@ mod tests {
     fn file_belongs_to_the_innermost_crate() {
         assert_eq!(owners_of("net/dns/src/lib.rs"), ["net-dns"]);
         assert_eq!(owners_of("net/Cargo.toml"), ["net"]);
-        assert!(owners_of("docs/networking.md").is_empty());
+        assert!(owners_of("docs/features/networking.md").is_empty());
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(crate) fn read_all(directory: &Path, extension: &str) -> String {
 fn every_test_that_the_threat_model_cites_exists() {
     let folders = ["core", "examples", "net", "runtime", "sched", "store"];
     let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
-    let page = fs::read_to_string(root().join("docs/security.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/operate/security.md")).unwrap();
     let is_test_name = |span: &&str| span.matches('_').count() >= 2 && !span.contains(['/', ' ']);
     let cited: Vec<_> = page
         .split('`')
@@ -82,7 +82,7 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
         "store",
     ];
     let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
-    let page = fs::read_to_string(root().join("docs/annotations.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/annotations.md")).unwrap();
     let listed = own_keys(&page);
     let mut used = own_keys(&code);
 
@@ -96,7 +96,7 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
     });
     assert!(
         used.is_empty(),
-        "decide who may set {used:?} and what that can cause, and add it to docs/annotations.md"
+        "decide who may set {used:?} and what that can cause, and add it to docs/reference/annotations.md"
     );
 }
 

@@ -9,7 +9,7 @@
 //! | [`Converter`] | an object's form in another version | [`Resource::with_storage`] |
 //! | [`Handler`] | the response, where nothing is stored | [`Resource::computed`], [`Subresource::Action`] |
 //!
-//! The built-in kinds and plugins implement the same traits. `docs/guide/api-server.md` has an
+//! The built-in kinds and plugins implement the same traits. `docs/sdk/api-server.md` has an
 //! example, and the order in which a write passes them.
 
 mod access;

@@ -1,7 +1,7 @@
 //! A Kubernetes API server over any [`Store`](luthier_store::Store), in process or over HTTPS.
 //!
 //! An [`ApiServer`] implements the API of Kubernetes 1.36 for clients such as kubectl, helm,
-//! client-go and kube-rs. `docs/compatibility.md` lists the differences. Code in the same process
+//! client-go and kube-rs. `docs/reference/compatibility.md` lists the differences. Code in the same process
 //! gets a `kube::Client` that needs no socket, and passes the same authorization, admission and
 //! validation as remote clients.
 //!
@@ -92,7 +92,7 @@
 //! [`Builder::with_advertise_address`], a running server is among the Service's endpoints.
 //!
 //! # Bounds
-//! `docs/limits.md` has the whole list. Objects are stored as canonical JSON that serde_json,
+//! `docs/reference/limits.md` has the whole list. Objects are stored as canonical JSON that serde_json,
 //! k8s-openapi and Go can decode.
 //!
 //! | Subject | Limit | At the limit |

@@ -36,7 +36,7 @@
 //! The five traits are [`store::Store`], [`core::ControlLoop`], [`sched::Scheduler`],
 //! [`runtime::ContainerRuntime`] and [`net::NetworkPlugin`]. Each part is a crate of its own,
 //! re-exported here. [`kube`] is Luthier's operator kit; the `kube` crate that Luthier uses is
-//! [`kube_rs`], beside [`k8s_openapi`]. The guide is in `docs/guide` of the repository.
+//! [`kube_rs`], beside [`k8s_openapi`]. The guide is in `docs/sdk` of the repository.
 //!
 //! # Features
 //! Without any feature, the crate has only [`mod@env`], [`core`] and [`store`], and no Kubernetes
@@ -183,35 +183,35 @@ struct Readme;
 
 /// Runs the example of the page on health checks as a doctest.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/health.md")]
+#[doc = include_str!("../../../docs/operate/health.md")]
 struct HealthPage;
 
 /// Runs the examples of the guide to testing as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/testing.md")]
+#[doc = include_str!("../../../docs/sdk/testing.md")]
 struct TestingGuide;
 
 /// Runs the examples of the guide to faults as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/faults.md")]
+#[doc = include_str!("../../../docs/sdk/faults.md")]
 struct FaultsGuide;
 
 /// Runs the examples of the guide to controllers as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/controllers.md")]
+#[doc = include_str!("../../../docs/sdk/controllers.md")]
 struct ControllersGuide;
 
 /// Runs the examples of the guide to orchestrators as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/orchestrator.md")]
+#[doc = include_str!("../../../docs/sdk/orchestrator.md")]
 struct OrchestratorGuide;
 
 /// Runs the examples of the guide to the five traits as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/traits.md")]
+#[doc = include_str!("../../../docs/sdk/traits.md")]
 struct TraitsGuide;
 
 /// Runs the examples of the guide to embedding as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/embedding.md")]
+#[doc = include_str!("../../../docs/sdk/embedding.md")]
 struct EmbeddingGuide;

@@ -38,7 +38,7 @@
 //! # Bounds
 //!
 //! Time and memory are close to linear in the size of the input. A document that passes a bound is
-//! rejected with an error that names it. `docs/limits.md` has them all.
+//! rejected with an error that names it. `docs/reference/limits.md` has them all.
 //!
 //! | quantity | bound |
 //! |---|---|

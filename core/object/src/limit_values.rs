@@ -1,4 +1,4 @@
-//! The values of the limits. `docs/limits.md` lists them all.
+//! The values of the limits. `docs/reference/limits.md` lists them all.
 
 /// The largest request body, as in Kubernetes.
 pub const MAX_BODY_BYTES: usize = 3 << 20;

@@ -9,7 +9,7 @@
 //! | [`Client`] | creates, reads and deletes work |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
-//! `docs/guide/orchestrator.md` has a program, and `examples/fleet` runs real containers.
+//! `docs/sdk/orchestrator.md` has a program, and `examples/fleet` runs real containers.
 //!
 //! # Guarantees
 //! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.

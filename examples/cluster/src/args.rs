@@ -1,6 +1,6 @@
 //! Command-line definitions. Flags that k3s also has keep its names and meanings.
 //!
-//! The doc comments here are the help texts and the source of `docs/cli.md`.
+//! The doc comments here are the help texts and the source of `docs/reference/cli.md`.
 
 pub(crate) mod access;
 #[cfg(test)]

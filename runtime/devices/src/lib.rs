@@ -7,7 +7,7 @@
 //! | [`PodResources`] | pod resources, `v1` | `pod-resources/kubelet.sock` |
 //!
 //! The first two are [`DeviceManager`](luthier_kubelet::DeviceManager)s. A `luthier::Worker` has all
-//! three. `docs/devices.md` describes their behaviour.
+//! three. `docs/features/devices.md` describes their behaviour.
 //!
 //! ```no_run
 //! use luthier_devices::{DevicePlugins, DraDrivers, PodResources};

@@ -58,12 +58,12 @@
 //! A new pod is checked against a table of all pod fields, the runtime's capabilities, the allowed
 //! [sysctls](Builder::allowed_unsafe_sysctls), the Node's labels and taints, and the remaining
 //! capacity. A rejected pod fails with Kubernetes' reason and a message that names the field.
-//! `docs/pod-fields.md` has the table, and the rules for resize and storage limits.
+//! `docs/reference/pod-fields.md` has the table, and the rules for resize and storage limits.
 //!
 //! # Node resources
 //! The agent evicts pods under memory, disk and PID pressure, removes unused images, and terminates
 //! pods before a [shutdown](Kubelet::shut_down_node), as its [`KubeletOptions`] say. Its server has
-//! `/stats/summary` and the metrics of `docs/metrics.md`. `docs/node-pressure.md` has the rules.
+//! `/stats/summary` and the metrics of `docs/operate/metrics.md`. `docs/features/node-pressure.md` has the rules.
 //!
 //! # Devices
 //! A [`DeviceManager`] adds extended resources to the Node and devices to containers.
@@ -71,7 +71,7 @@
 //!
 //! # Registry credentials
 //! With every runtime, a pull tries the pod's `imagePullSecrets`, then the node's
-//! [`ImageCredentials`], and last no credentials. `docs/images.md` has the rules.
+//! [`ImageCredentials`], and last no credentials. `docs/features/images.md` has the rules.
 //!
 //! # Health
 //! The checks `registration`, `heartbeat` and `node-status` of the agent's
@@ -100,7 +100,7 @@
 //! - An agent that was killed at any point resumes from the runtime's state: nothing is started
 //!   twice, restart counts and back-offs continue, and ready pods stay ready.
 //! - With a root directory, a reboot runs no container more often than its policy allows, and its
-//!   logs stay readable. `docs/pod-lifecycle.md` has the rules.
+//!   logs stay readable. `docs/features/pod-lifecycle.md` has the rules.
 //! - A pod's phase becomes terminal only when none of its containers runs.
 //! - A container is neither probed nor reported as running before its postStart hook has succeeded.
 //! - The agent deletes a pod from the API only after all its containers have exited.

@@ -64,7 +64,7 @@
 //! - If the quorum is lost, any remaining directory, even a removed member's, can be [recovered as
 //!   a single-member cluster](RaftStore::recover).
 //!
-//! `docs/store.md` in the repository covers sizing, backups and disaster recovery.
+//! `docs/operate/store.md` in the repository covers sizing, backups and disaster recovery.
 //!
 //! # Design
 //!

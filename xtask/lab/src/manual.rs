@@ -84,10 +84,16 @@ pub fn invocations(prefix: &str) -> Vec<Invocation> {
 /// Returns the path in the repository of every page, sorted.
 pub fn pages() -> Vec<String> {
     let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
-    for folder in ["docs", "docs/guide"] {
-        for entry in fs::read_dir(root().join(folder)).expect("the folder should exist") {
-            let name = entry.expect("the folder should be readable").file_name();
-            pages.push(format!("{folder}/{}", name.display()));
+    let mut folders = vec!["docs".to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(root().join(&folder)).expect("the folder should exist") {
+            let entry = entry.expect("the folder should be readable");
+            let path = format!("{folder}/{}", entry.file_name().display());
+            if entry.path().is_dir() {
+                folders.push(path);
+            } else {
+                pages.push(path);
+            }
         }
     }
     pages.retain(|page| page.ends_with(".md"));

@@ -40,7 +40,7 @@ impl Builder {
 /// The external sources of identities and permissions, and the audit log, for
 /// [`Builder::with_access`].
 ///
-/// The files are those of kube-apiserver: see `docs/authentication.md` and `docs/audit.md`.
+/// The files are those of kube-apiserver: see `docs/features/authentication.md` and `docs/features/audit.md`.
 /// [`Builder::build`] reads them, and fails on a field that is invalid or not supported.
 #[derive(Clone, Debug, Default)]
 #[must_use]

@@ -1,4 +1,4 @@
-//! Audit: a log of requests, as Events of `audit.k8s.io/v1`. `docs/audit.md` describes it.
+//! Audit: a log of requests, as Events of `audit.k8s.io/v1`. `docs/features/audit.md` describes it.
 
 mod log;
 mod policy;

@@ -1,4 +1,4 @@
-//! The limits of `docs/limits.md` that one request or the watch log can reach.
+//! The limits of `docs/reference/limits.md` that one request or the watch log can reach.
 
 use super::test_fixture::*;
 use luthier_apiserver::cache::Scope;

@@ -224,7 +224,7 @@ impl Builder {
     /// The paths are bind mounts, which stay while the node has pods, until
     /// [`shutdown`](Worker::shutdown) or [`purge`](Worker::purge). If they are not free, the node
     /// takes none, and has the condition `StandardPathsUnavailable`. It has no effect on a node
-    /// without root, or without containers. `docs/node-paths.md` has the rules.
+    /// without root, or without containers. `docs/reference/node-paths.md` has the rules.
     pub fn with_standard_paths(mut self) -> Self {
         self.settings.wants_standard_paths = true;
         self

@@ -280,7 +280,7 @@ async fn three_masters_share_state_and_one_restarts_as_the_same_member() {
 
 #[test]
 fn guide_shows_the_example_that_is_tested() {
-    let page = include_str!("../../../../docs/guide/embedding.md");
+    let page = include_str!("../../../../docs/sdk/embedding.md");
     assert!(page.contains(include_str!("../../examples/real-cluster.rs")));
 }
 

@@ -1,7 +1,7 @@
 //! The Common Expression Language with Kubernetes' libraries, type checks and cost limits.
 //!
 //! The `cel` crate parses an expression. This crate checks its types, estimates its cost, and
-//! evaluates it over the trees of `luthier_object` without copying them. `docs/cel.md` lists the
+//! evaluates it over the trees of `luthier_object` without copying them. `docs/reference/cel.md` lists the
 //! libraries and the limits.
 //!
 //! ```

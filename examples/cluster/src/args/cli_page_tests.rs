@@ -1,4 +1,4 @@
-//! Generates `docs/cli.md` from the clap definitions and checks that the page is up to date.
+//! Generates `docs/reference/cli.md` from the clap definitions and checks that the page is up to date.
 
 use crate::{cli::Cli, logging::DEFAULT_LOG_FILTER};
 use clap::{Arg, Command, CommandFactory, builder::StyledStr};
@@ -10,14 +10,14 @@ const TABLE_HEAD: &str = "\n| Argument | Default | Variable | Description |\n|--
 
 #[test]
 fn cli_page_matches_the_flags() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
     let page = render_page();
     if env::var_os("LUTHIER_UPDATE_DOCS").is_some_and(|value| value == "1") {
         fs::write(&path, &page).unwrap();
     }
     assert!(
         fs::read_to_string(&path).unwrap() == page,
-        "docs/cli.md is out of date: run `{UPDATE_COMMAND}`"
+        "docs/reference/cli.md is out of date: run `{UPDATE_COMMAND}`"
     );
 }
 
@@ -35,7 +35,7 @@ fn render_page() -> String {
 Without a command, `luthier` runs `luthier up` with the given flags. For every command, `-h` shows the
 usual flags with examples, and `--help` shows all. `luthier --version` prints the version.
 A `TIME` is a duration such as `500ms`, `90s`, `1h30m` or
-`7d`; a number without a unit is in seconds. [Operations](operations.md) describes `config.yaml`, and
+`7d`; a number without a unit is in seconds. [Operations](../operate/operations.md) describes `config.yaml`, and
 where a command looks for a cluster if `./luthier-data` does not exist.
 
 | Command | Description |
@@ -62,7 +62,7 @@ flag of their own:
 | `XDG_RUNTIME_DIR` | Where a non-root user's sockets are kept, under `luthier`. If it is unset, \
 they are in `luthier-UID` under `TMPDIR` or `/tmp`. Root uses `/run/luthier` |
 
-[Images](images.md) describes the variables for registry proxies, credentials and CA certificates.
+[Images](../features/images.md) describes the variables for registry proxies, credentials and CA certificates.
 "
     );
     let common = rows(&root);

@@ -123,7 +123,7 @@ pub(super) async fn health(start: &Start<'_>) -> Findings {
             }
             "store-space" => "free some disk space, or raise --quota-backend-bytes",
             _ => {
-                "remove that cause. docs/health.md describes the check, and the log has its history"
+                "remove that cause. docs/operate/health.md describes the check, and the log has its history"
             }
         };
         Problem::new(format!("the check {name} fails: {cause}"), remedy)

@@ -67,7 +67,7 @@ pub(super) async fn firewall(start: &Start<'_>) -> Findings {
 fn with_own_remedy(message: &str) -> Problem {
     match message.rsplit_once("; ") {
         Some((cause, remedy)) => Problem::new(cause, remedy),
-        None => Problem::new(message, "see docs/firewalls.md"),
+        None => Problem::new(message, "see docs/operate/firewalls.md"),
     }
 }
 

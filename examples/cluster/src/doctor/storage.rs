@@ -127,7 +127,10 @@ pub(super) fn store(start: &Start<'_>) -> Findings {
     let message = error.command_line_message();
     Ok(vec![match message.split_once(". To recover, ") {
         Some((cause, remedy)) => Problem::new(cause, remedy),
-        None => Problem::new(message, "see \"Disaster recovery\" in docs/store.md"),
+        None => Problem::new(
+            message,
+            "see \"Disaster recovery\" in docs/operate/store.md",
+        ),
     }])
 }
 
@@ -151,7 +154,7 @@ pub(super) fn certificates(start: &Start<'_>) -> Findings {
     let mut problems = Vec::new();
     for one in all {
         let renewal = match one.file.as_str() {
-            AUTHORITY_FILE => "replace the CA, as docs/certificates.md describes",
+            AUTHORITY_FILE => "replace the CA, as docs/operate/certificates.md describes",
             file if file == of_node && start.is_agent => {
                 "run `kubectl delete node` for this node, and start it with a new token"
             }

@@ -1,7 +1,7 @@
 //! The table of all pod fields and this node's support for each.
 //!
 //! Admission walks each pod along this table and refuses a field that has no row.
-//! `docs/pod-fields.md` is generated from it.
+//! `docs/reference/pod-fields.md` is generated from it.
 
 use self::{Support::*, When::*};
 use crate::spec::security::APP_ARMOR_ANNOTATION;

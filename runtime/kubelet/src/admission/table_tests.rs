@@ -8,7 +8,10 @@ use k8s_openapi::{api::core::v1::PodSpec, schemars::SchemaGenerator};
 use serde_json::{Map, Value};
 use std::{collections::BTreeSet, fmt::Write, fs};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/pod-fields.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/reference/pod-fields.md"
+);
 const MARKER: &str = "<!-- Generated from runtime/kubelet/src/admission/table.rs. -->\n";
 
 /// Returns the name and the fields of the object type that a field has, or is a list of.
@@ -99,6 +102,6 @@ fn page_of_pod_fields_shows_the_table() {
     }
     assert!(
         shown == render(),
-        "docs/pod-fields.md is out of date: run this test with UPDATE_DOCS=1"
+        "docs/reference/pod-fields.md is out of date: run this test with UPDATE_DOCS=1"
     );
 }

@@ -1,5 +1,5 @@
 //! One tenant and one client without credentials send the largest and costliest input of each
-//! route to the leader of three servers. Memory must stay within the bound of `docs/limits.md`,
+//! route to the leader of three servers. Memory must stay within the bound of `docs/reference/limits.md`,
 //! other requests must stay fast, and no leader may change.
 
 mod fixture;

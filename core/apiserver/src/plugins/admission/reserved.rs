@@ -2,7 +2,7 @@
 //!
 //! Roles are written for Kubernetes, where the right to patch Nodes reaches no volume and the right
 //! to write ConfigMaps reaches no etcd member. So each of these also needs a right that matches its
-//! effect. `docs/annotations.md` lists them.
+//! effect. `docs/reference/annotations.md` lists them.
 
 use super::{forbidden, is_own};
 use crate::{

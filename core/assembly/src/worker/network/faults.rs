@@ -101,7 +101,7 @@ pub(super) fn add(
 /// Returns the reason of the firewall's condition, and the end of its message.
 fn remedy(has_no_rules: bool, wording: Wording) -> (&'static str, String) {
     let option = wording.pick("`without_firewall_rules`", "--disable-firewall-rules");
-    let by_hand = "accept the traffic that docs/firewalls.md lists";
+    let by_hand = "accept the traffic that docs/operate/firewalls.md lists";
     if has_no_rules {
         (
             "RulesDisabled",

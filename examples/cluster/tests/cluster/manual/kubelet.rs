@@ -1,4 +1,4 @@
-//! Kubernetes' kubelet, joined by the recipe in `docs/kubelet.md`.
+//! Kubernetes' kubelet, joined by the recipe in `docs/operate/kubelet.md`.
 
 use crate::{
     testbed::Testbed,

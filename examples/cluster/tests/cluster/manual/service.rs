@@ -1,4 +1,4 @@
-//! A server as `docs/operations.md` installs and configures it.
+//! A server as `docs/operate/operations.md` installs and configures it.
 
 use super::machines::Machines;
 use luthier_lab::manual::block;
