@@ -1,9 +1,12 @@
-//! Announces load balancer addresses with ARP and NDP.
+//! Announces the addresses of load balancers and servers with ARP and NDP.
 
+mod floating;
 mod frames;
 mod responder;
 #[cfg(test)]
 mod tests;
+
+pub use floating::FloatingAddress;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -65,6 +68,15 @@ impl LinkAnnouncer {
         *own.unwrap_or_else(PoisonError::into_inner) = addresses.into_iter().collect();
     }
 
+    /// Makes the next call of `announce` broadcast each address once more.
+    async fn repeat(&self) {
+        self.responders
+            .lock()
+            .await
+            .values()
+            .for_each(Responder::repeat);
+    }
+
     fn is_node_link(&self, link: &Link) -> bool {
         let own = self.node_addresses.read();
         let own = own.unwrap_or_else(PoisonError::into_inner);
@@ -118,7 +130,7 @@ impl Announcer for LinkAnnouncer {
                 }
             };
             if let Err(error) = responder.and_then(|responder| responder.set(on_link)) {
-                let subject = format!("load balancer addresses on {}", link.name);
+                let subject = format!("addresses on {}", link.name);
                 result = Err(Error::io("announce", subject, error));
             }
         }
@@ -132,6 +144,7 @@ struct Link {
     name: String,
     index: u32,
     mac: frames::Mac,
+    has_carrier: bool,
     /// The address that binds a packet socket to it.
     socket_address: LinkAddr,
     /// Its addresses with their prefix lengths.
@@ -155,6 +168,7 @@ fn links() -> Result<Vec<Link>> {
                 name: name.to_owned(),
                 index: link.ifindex() as u32,
                 mac,
+                has_carrier: entry.flags.contains(InterfaceFlags::IFF_RUNNING),
                 socket_address: *link,
                 subnets: vec![],
             });

@@ -9,6 +9,7 @@
 //! - [`NftServices`] is a [`ServiceDataplane`](luthier_net::ServiceDataplane) made of flat maps in
 //!   one nftables table.
 //! - [`LinkAnnouncer`] answers ARP and NDP for the addresses of load balancers.
+//! - [`FloatingAddress`] is an address that one of several machines holds at a time.
 //! - [`HostFirewall`] lets the cluster's traffic through Docker's rules, ufw, firewalld and other
 //!   firewalls. [`find_firewalls`] and [`check_nftables`] examine a machine and change nothing.
 //!
@@ -58,7 +59,7 @@ mod program;
 mod services;
 mod vxlan;
 
-pub use announce::LinkAnnouncer;
+pub use announce::{FloatingAddress, LinkAnnouncer};
 pub use firewall::{ClusterTraffic, FirewallReport, FirewallState, HostFirewall, find_firewalls};
 pub use host_gateway::HostGateway;
 pub use nft::Nft;

@@ -18,7 +18,7 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage as Request,
-    address::{AddressAttribute, AddressFlags, AddressMessage},
+    address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo},
     link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkMessage},
     neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState},
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
@@ -220,6 +220,24 @@ impl Netlink {
         message.attributes.push(AddressAttribute::Flags(flags));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         let added = self.change(Request::NewAddress(message), flags, &[Errno::EEXIST]);
+        added.map_err(during(format!("add address {address}")))
+    }
+
+    /// Adds or renews an address that the kernel removes after `seconds`. It is deprecated from the
+    /// start, so that no outgoing connection chooses it as its source.
+    pub(crate) fn lease_address(&self, index: u32, address: IpNet, seconds: u32) -> io::Result<()> {
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_valid = seconds;
+
+        let mut message = address_message(index, address);
+        message
+            .attributes
+            .push(AddressAttribute::CacheInfo(lifetime));
+        let flags = AddressFlags::Noprefixroute;
+        message.attributes.push(AddressAttribute::Flags(flags));
+
+        let flags = NLM_F_CREATE | NLM_F_REPLACE;
+        let added = self.change(Request::NewAddress(message), flags, &[]);
         added.map_err(during(format!("add address {address}")))
     }
 

@@ -91,6 +91,13 @@ impl Responder {
         result
     }
 
+    /// Makes one more unsolicited frame due for each address.
+    pub(super) fn repeat(&self) {
+        for due in self.shared.addresses().values_mut() {
+            *due = (*due).max(1);
+        }
+    }
+
     fn join(&mut self, group: Ipv6Addr) -> io::Result<()> {
         if self.groups.contains_key(&group) {
             return Ok(());
