@@ -7,12 +7,31 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 ///
 /// `server` is a URL such as `https://127.0.0.1:6443`.
 pub fn kubeconfig(name: &str, server: &str, authority_pem: &str, user: &Credentials) -> String {
-    let user = format!(
-        "    client-certificate-data: {}\n    client-key-data: {}\n",
-        STANDARD.encode(&user.chain_pem),
-        STANDARD.encode(&user.key_pem)
-    );
-    render(name, server, authority_pem, &user)
+    render(
+        name,
+        &[(name, server)],
+        authority_pem,
+        &certificate_user(user),
+    )
+}
+
+/// Renders a kubeconfig like [`kubeconfig`] for the address that several servers share. Its second
+/// context, [`local_context`] of `name`, leads to the one server at `local`.
+pub fn kubeconfig_with_local_context(
+    name: &str,
+    shared: &str,
+    local: &str,
+    authority_pem: &str,
+    user: &Credentials,
+) -> String {
+    let local_name = local_context(name);
+    let servers = [(name, shared), (local_name.as_str(), local)];
+    render(name, &servers, authority_pem, &certificate_user(user))
+}
+
+/// Returns the name of the context that [`kubeconfig_with_local_context`] adds to `name`.
+pub fn local_context(name: &str) -> String {
+    format!("{name}-local")
 }
 
 /// Renders a kubeconfig like [`kubeconfig`], for a user with a bearer token.
@@ -23,17 +42,37 @@ pub fn kubeconfig(name: &str, server: &str, authority_pem: &str, user: &Credenti
 /// ```
 pub fn kubeconfig_with_token(name: &str, server: &str, authority_pem: &str, token: &str) -> String {
     let user = format!("    token: {}\n", quoted(token));
-    render(name, server, authority_pem, &user)
+    render(name, &[(name, server)], authority_pem, &user)
 }
 
-fn render(name: &str, server: &str, authority_pem: &str, user: &str) -> String {
-    let (name, server) = (quoted(name), quoted(server));
-    let authority = STANDARD.encode(authority_pem);
+fn certificate_user(user: &Credentials) -> String {
     format!(
-        "apiVersion: v1\nkind: Config\ncurrent-context: {name}\n\
-         clusters:\n- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {authority}\n\
-         users:\n- name: {name}\n  user:\n{user}\
-         contexts:\n- name: {name}\n  context:\n    cluster: {name}\n    user: {name}\n"
+        "    client-certificate-data: {}\n    client-key-data: {}\n",
+        STANDARD.encode(&user.chain_pem),
+        STANDARD.encode(&user.key_pem)
+    )
+}
+
+/// Renders a cluster and a context for each pair of a name and a URL, all with the user `name`.
+fn render(name: &str, servers: &[(&str, &str)], authority_pem: &str, user: &str) -> String {
+    let name = quoted(name);
+    let authority = STANDARD.encode(authority_pem);
+
+    let mut clusters = String::new();
+    let mut contexts = String::new();
+    for (cluster, server) in servers {
+        let cluster = quoted(cluster);
+        let server = quoted(server);
+        clusters += &format!(
+            "- name: {cluster}\n  cluster:\n    server: {server}\n    certificate-authority-data: {authority}\n"
+        );
+        contexts +=
+            &format!("- name: {cluster}\n  context:\n    cluster: {cluster}\n    user: {name}\n");
+    }
+
+    format!(
+        "apiVersion: v1\nkind: Config\ncurrent-context: {name}\nclusters:\n{clusters}\
+         users:\n- name: {name}\n  user:\n{user}contexts:\n{contexts}"
     )
 }
 

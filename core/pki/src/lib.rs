@@ -77,7 +77,9 @@ pub use credentials::Credentials;
 pub use directory::PkiDir;
 pub use error::{Error, ErrorKind, Result};
 pub use join::{JoinToken, PinnedAuthority};
-pub use kubeconfig::{kubeconfig, kubeconfig_with_token};
+pub use kubeconfig::{
+    kubeconfig, kubeconfig_with_local_context, kubeconfig_with_token, local_context,
+};
 pub use provider::provider;
 pub use rejection::{CertificateError, explain_tls_error};
 pub use request::SigningRequest;
