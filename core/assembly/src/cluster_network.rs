@@ -8,7 +8,10 @@
 use crate::{Error, ErrorKind, error::Wording};
 use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 pub(crate) const DNS: &str = "cluster-dns";
 const OVERLAY: &str = "flannel-backend";
@@ -16,12 +19,13 @@ const NO_PROXY: &str = "disable-kube-proxy";
 const NO_POLICY: &str = "disable-network-policy";
 const NO_LOAD_BALANCERS: &str = "disable-servicelb";
 const POOL: &str = "load-balancer-pool";
+const VIRTUAL_IP: &str = "virtual-ip";
 
 /// Offset of the cluster DNS address in the Service range, as in k3s.
 const DNS_INDEX: u32 = 10;
 
 /// Each setting's key in the record, its method and its flag.
-const SETTINGS: [(&str, &str, &str); 6] = [
+const SETTINGS: [(&str, &str, &str); 7] = [
     (DNS, "with_dns", "--cluster-dns"),
     (OVERLAY, "with_overlay", "--flannel-backend"),
     (NO_PROXY, "without_service_proxy", "--disable-kube-proxy"),
@@ -36,6 +40,7 @@ const SETTINGS: [(&str, &str, &str); 6] = [
         "--disable servicelb",
     ),
     (POOL, "with_load_balancer_pool", "--load-balancer-pool"),
+    (VIRTUAL_IP, "with_virtual_ip", "--virtual-ip"),
 ];
 
 /// The transport of pod traffic between nodes.
@@ -89,6 +94,7 @@ pub struct ClusterNetwork {
     pub(crate) no_policy: bool,
     pub(crate) no_load_balancers: bool,
     pool: Vec<String>,
+    pub(crate) virtual_ip: Option<IpAddr>,
 }
 
 impl ClusterNetwork {
@@ -132,6 +138,20 @@ impl ClusterNetwork {
         self
     }
 
+    /// Gives the servers one address: an unused one on their link, which a server with a quorum
+    /// holds and announces. Their certificates, kubeconfigs and invitations then name it.
+    ///
+    /// All servers need the same port, root, and the feature `net-linux`. The store needs leases.
+    pub fn with_virtual_ip(mut self, address: impl Into<IpAddr>) -> Self {
+        self.virtual_ip = Some(address.into());
+        self
+    }
+
+    /// Returns the address that a server at `own` shares with the others, if there is one.
+    pub(crate) fn shared_address(&self, own: SocketAddr) -> Option<SocketAddr> {
+        self.virtual_ip.map(|ip| SocketAddr::new(ip, own.port()))
+    }
+
     /// Returns the keys under which the settings are recorded.
     pub(crate) fn keys() -> impl Iterator<Item = &'static str> {
         SETTINGS.iter().map(|(key, ..)| *key)
@@ -151,6 +171,7 @@ impl ClusterNetwork {
     pub(crate) fn values(&self) -> BTreeMap<String, String> {
         let flag = |is_set: bool| if is_set { "true" } else { "" }.to_owned();
         let dns = Vec::from_iter(self.dns.iter().map(IpAddr::to_string));
+        let virtual_ip = self.virtual_ip.map(|ip| ip.to_string());
         let values = [
             (DNS, dns.join(",")),
             (OVERLAY, self.overlay.map_or("", OverlayKind::name).into()),
@@ -158,6 +179,7 @@ impl ClusterNetwork {
             (NO_POLICY, flag(self.no_policy)),
             (NO_LOAD_BALANCERS, flag(self.no_load_balancers)),
             (POOL, self.pool.join(",")),
+            (VIRTUAL_IP, virtual_ip.unwrap_or_default()),
         ];
         let given = values.into_iter().filter(|(_, value)| !value.is_empty());
         given.map(|(key, value)| (key.to_owned(), value)).collect()
@@ -167,21 +189,24 @@ impl ClusterNetwork {
     pub(crate) fn from_values(values: &BTreeMap<String, String>) -> Result<Self, Error> {
         let list = |key| values.get(key).into_iter().flat_map(|all| all.split(','));
         let flag = |key| values.get(key).is_some_and(|value| value == "true");
-        let address = |text: &str| {
-            text.parse()
-                .map_err(|_| invalid(DNS, text, "an IP address"))
+        let address = |key: &str, text: &str| {
+            let parsed = text.parse::<IpAddr>();
+            parsed.map_err(|_| invalid(key, text, "an IP address"))
         };
+        let dns = list(DNS).map(|text| address(DNS, text));
+        let virtual_ip = values.get(VIRTUAL_IP).map(|ip| address(VIRTUAL_IP, ip));
         let overlay = |text: &String| {
             let kind = OverlayKind::ALL.into_iter().find(|k| k.name() == text);
             kind.ok_or_else(|| invalid(OVERLAY, text, "auto, vxlan, host-gw or none"))
         };
         let network = Self {
-            dns: list(DNS).map(address).collect::<Result<_, _>>()?,
+            dns: dns.collect::<Result<_, _>>()?,
             overlay: values.get(OVERLAY).map(overlay).transpose()?,
             no_proxy: flag(NO_PROXY),
             no_policy: flag(NO_POLICY),
             no_load_balancers: flag(NO_LOAD_BALANCERS),
             pool: list(POOL).map(str::to_owned).collect(),
+            virtual_ip: virtual_ip.transpose()?,
         };
         network.check().map(|()| network)
     }
@@ -212,11 +237,38 @@ impl ClusterNetwork {
                 format!("{pool} conflicts with {off}: remove one of them")
             }));
         }
-        Ok(())
+        self.check_virtual_ip()
     }
 
-    /// Rejects a pool that has addresses of pods or Services.
+    fn check_virtual_ip(&self) -> Result<(), Error> {
+        let Some(ip) = self.virtual_ip else {
+            return Ok(());
+        };
+
+        let is_of_no_link = match ip {
+            IpAddr::V4(ip) => ip.is_broadcast() || ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+        };
+        let expected =
+            if is_of_no_link || ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
+                "a unicast address of the servers' link"
+            } else if self.pool()?.contains(ip) {
+                "an address outside the pool of load balancers"
+            } else {
+                return Ok(());
+            };
+        Err(invalid(VIRTUAL_IP, &ip.to_string(), expected))
+    }
+
+    /// Rejects a pool or a virtual IP that has addresses of pods or Services.
     pub(crate) fn check_ranges(&self, pods: &[IpNet], services: &[IpNet]) -> Result<(), Error> {
+        if let Some(ip) = self.virtual_ip
+            && let Some(range) = pods.iter().chain(services).find(|r| r.contains(&ip))
+        {
+            let expected = format!("an address outside the cluster's range {range}");
+            return Err(invalid(VIRTUAL_IP, &ip.to_string(), &expected));
+        }
+
         let pool = self.pool()?;
         if let Some(range) = pods.iter().chain(services).find(|r| pool.overlaps(**r)) {
             let expected = format!("addresses outside the cluster's range {range}");

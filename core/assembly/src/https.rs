@@ -177,14 +177,23 @@ impl Pki {
             .map_err(certificate_error)
     }
 
-    /// Returns a kubeconfig with full permissions for the API at `server`.
-    pub(crate) fn admin_kubeconfig(&self, server: SocketAddr) -> Result<String, Error> {
+    /// Returns a kubeconfig with full permissions for the API at `own`. With the servers' `shared`
+    /// address, that is the current context, and `own` is a second one.
+    pub(crate) fn admin_kubeconfig(
+        &self,
+        own: SocketAddr,
+        shared: Option<SocketAddr>,
+    ) -> Result<String, Error> {
         let admin = self.admin()?;
-        let (url, authority) = (
-            format!("https://{server}"),
-            self.authority.certificate_pem(),
-        );
-        Ok(pki::kubeconfig("luthier", &url, authority, &admin))
+        let authority = self.authority.certificate_pem();
+        let own = format!("https://{own}");
+
+        Ok(match shared.map(|shared| format!("https://{shared}")) {
+            Some(shared) => {
+                pki::kubeconfig_with_local_context("luthier", &shared, &own, authority, &admin)
+            }
+            None => pki::kubeconfig("luthier", &own, authority, &admin),
+        })
     }
 }
 
@@ -258,12 +267,28 @@ pub(crate) struct ReservedPort {
 impl ReservedPort {
     /// Reserves `address`. Port 0 picks a free port.
     pub(crate) fn bind(address: SocketAddr) -> Result<Self, Error> {
+        Self::bind_after(address, |_| Ok(()))
+    }
+
+    /// Reserves an address that the machine has only at times.
+    #[cfg(all(feature = "server", feature = "net-linux"))]
+    pub(crate) fn bind_floating(address: SocketAddr) -> Result<Self, Error> {
+        use nix::sys::socket::{setsockopt, sockopt::IpFreebind};
+
+        Self::bind_after(address, |socket| Ok(setsockopt(socket, IpFreebind, &true)?))
+    }
+
+    fn bind_after(
+        address: SocketAddr,
+        prepare: fn(&TcpSocket) -> io::Result<()>,
+    ) -> Result<Self, Error> {
         let bind = || {
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
                 SocketAddr::V6(_) => TcpSocket::new_v6()?,
             };
             socket.set_reuseaddr(true)?;
+            prepare(&socket)?;
             socket.bind(address)?;
             let address = socket.local_addr()?;
             Ok(Self { socket, address })

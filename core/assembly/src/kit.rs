@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 pub fn ephemeral_credentials(env: &Env, address: SocketAddr) -> Result<(ServerTls, String), Error> {
     let pki = Pki::ephemeral(env)?;
     let tls = pki.serving([address.ip().to_string()], None)?;
-    Ok((tls, pki.admin_kubeconfig(address)?))
+    Ok((tls, pki.admin_kubeconfig(address, None)?))
 }
 
 /// Creates the store that a control plane without a data directory would create.

@@ -39,6 +39,10 @@ macro_rules! debug {
     ($($event:tt)+) => { tracing::debug!(target: log_target!(), $($event)+) };
 }
 
+macro_rules! info {
+    ($($event:tt)+) => { tracing::info!(target: log_target!(), $($event)+) };
+}
+
 macro_rules! warn {
     ($($event:tt)+) => { tracing::warn!(target: log_target!(), $($event)+) };
 }

@@ -40,6 +40,7 @@
 //! server passes to [`join`](crate::Builder::join) and [`with_token`](crate::Builder::with_token).
 //! Servers that share an external etcd, or a store of your own, instead need a copy of the first
 //! one's `pki` directory. Every server serves the API; the loops run on an elected one.
+//! [`with_virtual_ip`](crate::ClusterNetwork::with_virtual_ip) gives them one address.
 
 pub(crate) mod address;
 pub(crate) mod bindings;
@@ -65,6 +66,8 @@ pub(crate) mod snapshots;
 pub(crate) mod socket;
 pub(crate) mod store;
 pub(crate) mod upkeep;
+#[cfg_attr(not(feature = "net-linux"), path = "server/virtual_ip/unavailable.rs")]
+pub(crate) mod virtual_ip;
 
 pub use datastore::Datastore;
 pub use etcd::ExternalEtcd;

@@ -63,6 +63,10 @@ pub(crate) struct Server {
     /// address, otherwise the node's IP]
     #[arg(long, value_name = "IP")]
     pub(crate) advertise_address: Option<IpAddr>,
+    /// One address for all servers: an unused one on their link, which a healthy server holds.
+    /// Kubeconfigs and join commands name it. Saved in the cluster
+    #[arg(long, value_name = "IP")]
+    pub(crate) virtual_ip: Option<IpAddr>,
     /// HTTPS port of the API server; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub(crate) https_listen_port: u16,
@@ -468,7 +472,7 @@ pub(crate) enum Setting {
     /// Storage backend; no data is copied
     Datastore,
     /// All of --flannel-backend, --cluster-dns, --disable-kube-proxy, --disable-network-policy,
-    /// --disable servicelb and --load-balancer-pool; those not given return to their defaults
+    /// --disable servicelb, --load-balancer-pool and --virtual-ip; those not given return to their defaults
     Network,
     /// A store that was replaced by an older copy; nodes accept it, and stop the pods that it lacks
     History,

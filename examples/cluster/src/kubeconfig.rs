@@ -3,7 +3,7 @@
 use crate::{Context, Outcome, discovery};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
-use luthier::{DataDir, env::Env};
+use luthier::{DataDir, env::Env, pki::local_context};
 use nix::{
     errno::Errno,
     unistd::{AccessFlags, access},
@@ -110,7 +110,18 @@ impl Kubeconfig {
     }
 
     pub(crate) fn config(&self) -> Outcome<Config> {
-        Config::try_from(self.read()?).context(self.path_list())
+        let mut file = self.read()?;
+
+        // A command on a server must work while no server holds their shared address.
+        let local = file.current_context.as_deref().map(local_context);
+        let has_local = file
+            .contexts
+            .iter()
+            .any(|c| Some(&c.name) == local.as_ref());
+        if has_local && self.local_data_dir().is_some() {
+            file.current_context = local;
+        }
+        Config::try_from(file).context(self.path_list())
     }
 
     pub(crate) fn client(&self, env: &Env) -> Outcome<Client> {

@@ -93,7 +93,11 @@ pub(crate) fn bind_address(args: &Server) -> IpAddr {
 
 fn cluster_network(args: &Server) -> ClusterNetwork {
     let (pool, shared) = (args.load_balancer_pool.iter(), args.node.network.shared());
-    let network = pool.fold(shared, ClusterNetwork::with_load_balancer_pool);
+    let mut network = pool.fold(shared, ClusterNetwork::with_load_balancer_pool);
+    if let Some(ip) = args.virtual_ip {
+        network = network.with_virtual_ip(ip);
+    }
+
     if args.disable.contains(&Component::Servicelb) {
         network.without_load_balancers()
     } else {

@@ -14,10 +14,11 @@ impl ControlPlane {
     }
 
     /// Returns the URL at which other machines reach the API, or `None` without
-    /// [`listen`](crate::Builder::listen). It changes with the machine's address, and names
-    /// loopback while the machine has no other.
+    /// [`listen`](crate::Builder::listen). It names the [virtual
+    /// IP](crate::ClusterNetwork::with_virtual_ip) if there is one. Otherwise it changes with the
+    /// machine's address, and names loopback while the machine has no other.
     pub fn url(&self) -> Option<String> {
-        Some(format!("https://{}", self.served()?.advertised()?))
+        Some(format!("https://{}", self.served()?.for_joining()?))
     }
 
     /// Returns the text of a kubeconfig with full permissions, for clients on this machine, or

@@ -21,6 +21,7 @@ use crate::{
         settings::{self, Request, Setting, Settings, publish},
         store,
         upkeep::Upkeep,
+        virtual_ip,
     },
 };
 use luthier_apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer};
@@ -57,6 +58,9 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     #[cfg(feature = "controllers")]
     if let Some(controllers) = &builder.components.controllers.given {
         request.adopt(controllers)?;
+    }
+    if let Some(ip) = options.network.as_ref().and_then(|given| given.virtual_ip) {
+        virtual_ip::check(&builder.env, ip, options.listen)?;
     }
     let requested = Choice::requested(&options, builder.store.is_some())?;
     let data = options.data.take().map(DataDirSource::open).transpose()?;
@@ -178,10 +182,14 @@ impl Starting {
                 )
             }));
         }
+        let shared = address.and_then(|own| state.settings.network.shared_address(own));
         let https = match port {
             Some(port) => {
                 let identity = state.pki.api_identity(self.names(&state), &[own_ip])?;
-                Some((port.listen()?, identity))
+                let further = shared.map(|shared| virtual_ip::listener(port.address(), shared));
+                let mut listeners = vec![port.listen()?];
+                listeners.extend(further.transpose()?.flatten());
+                Some((listeners, identity))
             }
             None => None,
         };
@@ -198,7 +206,7 @@ impl Starting {
                 .check_position(&state.guard, cluster.admin())
                 .await?;
         }
-        self.record(&cluster, &state, advertised).await?;
+        self.record(&cluster, &state, shared.or(advertised)).await?;
         let (raft, stop) = (self.resources.raft.get(), &self.resources.serving);
         if let (Some(port), Some(raft), Some(data)) = (state.peer_port.take(), raft, &self.data) {
             let account = super::components::account("luthier-member-list");
@@ -211,20 +219,27 @@ impl Starting {
             .await;
         }
         let mut certificate = None;
-        if let Some((listener, identity)) = https {
+        if let Some((listeners, identity)) = https {
             let proxies = cluster.api().proxy_authority_pem();
             let tls = state.pki.serving_as(&identity, proxies)?;
             certificate = Some(identity);
-            let (api, stop) = (cluster.api().clone(), stop.clone());
+            let api = cluster.api();
             let mounts = vec![
                 #[cfg(feature = "console")]
-                crate::console_mount::mount(&self.env, &api, profiles, stop.clone()),
+                crate::console_mount::mount(&self.env, api, profiles, stop.clone()),
             ];
-            let serving = async move { api.serve_https(listener, tls, mounts, stop).await };
-            self.resources.listener = Some(self.env.spawn("https", serving));
+            for listener in listeners {
+                let serving = api.serve_https(listener, tls.clone(), mounts.clone(), stop.clone());
+                let task = self.env.spawn("https", serving);
+                self.resources.draining.push(task);
+            }
+        }
+        if let Some(ip) = shared.map(|shared| shared.ip()) {
+            let store = state.store.clone();
+            virtual_ip::start(&self.env, ip, &self.name, store, &mut self.resources).await?;
         }
         let written = address
-            .map(|at| self.write_kubeconfigs(&state.pki, at))
+            .map(|at| self.write_kubeconfigs(&state.pki, at, shared))
             .transpose()?;
         let kubeconfig = written.as_ref().map(|all| all.text.clone());
         let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
@@ -380,7 +395,8 @@ impl Starting {
         let ips = services.iter().map(|range| settings::first_address(*range));
         let ips = ips
             .chain(self.options.bound_ip())
-            .chain(self.options.advertise);
+            .chain(self.options.advertise)
+            .chain(state.settings.network.virtual_ip);
         let mut names = vec![
             self.name.clone(),
             format!("kubernetes.default.svc.{domain}"),
@@ -535,12 +551,18 @@ impl Starting {
     }
 
     /// Writes the kubeconfig to the data directory and to each given file.
-    fn write_kubeconfigs(&self, pki: &Pki, address: SocketAddr) -> Result<Kubeconfigs, Error> {
+    fn write_kubeconfigs(
+        &self,
+        pki: &Pki,
+        address: SocketAddr,
+        shared: Option<SocketAddr>,
+    ) -> Result<Kubeconfigs, Error> {
         let own = self.data.as_ref().map(|data| data.join("kubeconfig"));
         let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
         let all = Kubeconfigs {
             address,
-            text: pki.admin_kubeconfig(address)?,
+            shared,
+            text: pki.admin_kubeconfig(address, shared)?,
             files: own
                 .iter()
                 .chain(&self.options.kubeconfigs)

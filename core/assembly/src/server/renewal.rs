@@ -22,6 +22,8 @@ const AUTHORITY_WARNING_NANOS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 /// The administrator's kubeconfig, and the files that hold it.
 pub(crate) struct Kubeconfigs {
     pub(crate) address: SocketAddr,
+    /// The address of all servers, if they share one.
+    pub(crate) shared: Option<SocketAddr>,
     pub(crate) text: String,
     pub(crate) files: Vec<PathBuf>,
     pub(crate) mode: Option<u32>,
@@ -145,7 +147,8 @@ impl Renewal {
             let pki = Pki::on_disk(&self.env, self.keys.clone());
             // Read first: the certificate may fall due between the two calls.
             let validity = pki.admin()?.validity().map_err(certificate_error)?;
-            kubeconfigs.update(pki.admin_kubeconfig(kubeconfigs.address)?)?;
+            let text = pki.admin_kubeconfig(kubeconfigs.address, kubeconfigs.shared)?;
+            kubeconfigs.update(text)?;
             self.admin = Some(validity);
         }
         Ok(())

@@ -51,11 +51,17 @@ impl Served {
         Some(SocketAddr::new(ip, self.address?.port()))
     }
 
+    /// Returns the address that joining machines are given: that of all servers, if they share one.
+    pub(crate) fn for_joining(&self) -> Option<SocketAddr> {
+        let own = self.advertised()?;
+        Some(self.settings.network.shared_address(own).unwrap_or(own))
+    }
+
     /// Drains the requests in flight, stops the API server, and closes the store.
     pub(crate) async fn stop(mut self, api: &ApiServer) {
         self.resources.serving.cancel();
-        if let Some(listener) = self.resources.listener.take() {
-            let _ = listener.await;
+        for task in self.resources.draining.drain(..) {
+            let _ = task.await;
         }
         api.stop();
         self.guard.save();
@@ -68,7 +74,8 @@ impl Served {
 pub(crate) struct Resources {
     /// Ends the listener and the other tasks that use the store.
     pub(crate) serving: Cancel,
-    pub(crate) listener: Option<Task<()>>,
+    /// The tasks that need the API or the store to finish after that, such as the listeners.
+    pub(crate) draining: Vec<Task<()>>,
     pub(crate) raft: Arc<OnceLock<Arc<RaftStore>>>,
     pub(crate) transport: TransportSlot,
     closing: Cancel,
@@ -95,7 +102,7 @@ impl Resources {
         };
         Self {
             serving: closing.child(),
-            listener: None,
+            draining: Vec::new(),
             raft,
             transport,
             closing,
@@ -118,10 +125,7 @@ impl Resources {
 
     pub(crate) async fn close(mut self) {
         self.closing.cancel();
-        for task in [self.listener.take(), self.owner.take()]
-            .into_iter()
-            .flatten()
-        {
+        for task in self.draining.drain(..).chain(self.owner.take()) {
             let _ = task.await;
         }
     }

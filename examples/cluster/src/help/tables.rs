@@ -80,6 +80,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
         ],
         further: &[
             "advertise-address",
+            "virtual-ip",
             "write-kubeconfig-",
             "max-requests-inflight",
         ],

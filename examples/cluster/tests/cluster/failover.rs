@@ -1,6 +1,7 @@
 //! The loss of each server in turn, as agents and a scheduler outside the servers see it.
 
 pub(crate) mod hosts;
+mod virtual_ip;
 
 use hosts::{Hosts, daemon_set};
 use luthier_lab::{Daemon, find_program, output};
