@@ -2,7 +2,7 @@
 
 use crate::{Runner, ShutdownReport};
 use async_trait::async_trait;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, CancelOnDrop, Env};
 use std::fmt::Debug;
 
 /// One term of leadership. Writes carry it as a fencing token, so that a store can reject those of
@@ -98,13 +98,4 @@ pub async fn lead(
         }
     }
     report
-}
-
-/// A guard that stops an elector from renewing a term whose loops no longer run.
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
 }

@@ -74,7 +74,6 @@ mod queue;
 mod queue_metrics;
 mod runner;
 mod sources;
-mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 

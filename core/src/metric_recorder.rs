@@ -1,6 +1,7 @@
 //! Counters and histograms that the parts of one component record as events happen.
 
-use crate::{Histogram, MetricSet, sync::lock};
+use crate::{Histogram, MetricSet};
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
     fmt,

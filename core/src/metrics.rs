@@ -4,8 +4,8 @@ use crate::{
     MetricSet,
     observer::{ReconcileEvent, ReconcileOutcome},
     queue_metrics::QueueMetrics,
-    sync::lock,
 };
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
     fmt::{self, Display},

@@ -1,7 +1,7 @@
 //! The `workqueue_*` metrics of client-go, which dashboards for controllers expect.
 
-use crate::{Histogram, MetricSet, queue::QueueCounts, sync::lock};
-use luthier_env::{Clock, MonotonicTime};
+use crate::{Histogram, MetricSet, queue::QueueCounts};
+use luthier_env::{Clock, MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},

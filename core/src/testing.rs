@@ -63,12 +63,13 @@
 //! # });
 //! ```
 
-use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources, sync::lock};
+use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{
     Cancel, Env,
     contract::{Report, Status},
+    lock,
 };
 use std::{
     collections::BTreeMap,

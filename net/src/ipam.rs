@@ -1,6 +1,7 @@
-use crate::{AttachKey, Error, ErrorKind, Result, Route, sync::lock};
+use crate::{AttachKey, Error, ErrorKind, Result, Route};
 use async_trait::async_trait;
 use ipnet::IpNet;
+use luthier_env::lock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Mutex};
 

@@ -55,7 +55,6 @@ mod overlay;
 mod policy;
 mod service;
 mod simulated;
-mod sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(feature = "userspace")]

@@ -1,6 +1,7 @@
-use crate::{Result, sync::lock};
+use crate::Result;
 use async_trait::async_trait;
 use ipnet::IpNet;
+use luthier_env::lock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Mutex};
 

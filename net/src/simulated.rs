@@ -1,10 +1,11 @@
 use crate::{
     AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error,
     ErrorKind, Frontend, Ipam, NetworkPlugin, PolicyDataplane, PolicyDelta, PolicyState, Protocol,
-    Result, ServiceDataplane, ServiceDelta, ServiceState, sync::lock,
+    Result, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
 use ipnet::IpNet;
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},

@@ -1,10 +1,11 @@
 //! Delivery of pod change hints to subscribers.
 
-use crate::{Hint, sync::lock};
+use crate::Hint;
 use futures::{
     StreamExt,
     stream::{BoxStream, poll_fn},
 };
+use luthier_env::lock;
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, Weak},

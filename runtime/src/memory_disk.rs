@@ -1,6 +1,6 @@
 //! [`MemoryDisk`], the file system of a simulated node.
 
-use crate::sync::lock;
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

@@ -3,7 +3,7 @@
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, Error, ErrorKind, ExecOutput,
     Handler, Hint, ImageService, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result,
-    RuntimeStatus, Sandbox, SandboxConfig, SandboxId, Session, StreamRequest, sync::lock,
+    RuntimeStatus, Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{
@@ -11,7 +11,7 @@ use futures::{
     future::join_all,
     stream::{BoxStream, select_all},
 };
-use luthier_env::error_chain;
+use luthier_env::{error_chain, lock};
 use std::{
     collections::BTreeMap,
     net::{SocketAddr, TcpStream},

@@ -17,12 +17,11 @@ pub use program::Program;
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerStatus, Error, ErrorKind, Exit, Feature,
     HintBroadcaster, MemoryDisk, Mount, NetworkOwner, PodStatus, Resources, SandboxId, State,
-    sync::lock,
 };
 use configs::SharedConfig;
 use environment::Environment;
 use images::Images;
-use luthier_env::{Cancel, Env, MonotonicTime, WallTime};
+use luthier_env::{Cancel, Env, MonotonicTime, WallTime, lock};
 use process::{Place, Process};
 use std::{
     collections::BTreeMap,

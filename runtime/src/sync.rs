@@ -1,15 +1,11 @@
-//! Locks that runtimes and the kubelet share.
+//! Locks by key, which runtimes and the kubelet share.
 
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-
-/// Locks a mutex, whether or not it is poisoned.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// One asynchronous lock for each key. A lock takes memory only while it is held or awaited.
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use crate::{
     request::Identity,
 };
 use futures::{FutureExt, future::BoxFuture};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, CancelOnDrop, Env};
 use luthier_pki::ServerTls;
 use luthier_store::Store;
 use std::{
@@ -67,15 +67,6 @@ struct Handle {
     /// Ends with the handle, because in-process clients need no advertised address.
     advertising: CancelOnDrop,
     advertiser: Option<Arc<Advertiser>>,
-}
-
-#[derive(Debug)]
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
 }
 
 impl ApiServer {

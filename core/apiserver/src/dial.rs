@@ -27,7 +27,7 @@ use nodes::{NodeDialer, NodeStream};
 use pool::{Pool, Route};
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 use target::Chooser;
@@ -382,8 +382,4 @@ pub(crate) async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<By
         all.extend_from_slice(&data);
     }
     Ok(all.into())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

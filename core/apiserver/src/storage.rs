@@ -28,7 +28,7 @@ use luthier_store::{ErrorKind, KeyRange, KeyValue, RangeRequest, Revision, Store
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -234,8 +234,4 @@ impl fmt::Debug for Storage {
 /// Compares two texts, which are usually the same memory.
 fn is_same(a: &[u8], b: &[u8]) -> bool {
     std::ptr::eq(a, b) || a == b
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,7 +6,7 @@ use crate::{
     discovery::Kinds,
     error::Result,
     request::{Params, url},
-    session::{Session, lock},
+    session::Session,
     usage::History,
     view,
     visitor::on_behalf_of,
@@ -15,6 +15,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use http::request::Parts;
 use http_body_util::BodyExt;
 use k8s_openapi::jiff::Timestamp;
+use luthier_env::lock;
 use luthier_sched_kube::Profiles;
 use maud::Markup;
 use serde_json::Value;

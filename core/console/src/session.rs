@@ -1,11 +1,11 @@
 //! Sessions, and the bounded tables that find them by a secret.
 
 use crate::{api::Api, error::Result, terminal::Input};
-use luthier_env::{Cancel, Env, MonotonicTime};
+use luthier_env::{Cancel, Env, MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -141,8 +141,4 @@ pub(crate) fn digest(text: &str) -> String {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,10 +3,10 @@
 use crate::{
     api::{Api, Fields},
     error::Result,
-    session::{Session, lock},
+    session::Session,
 };
 use luthier_apimachinery::quantity;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use maud::{Markup, html};
 use serde_json::Value;
 use std::{

@@ -14,7 +14,6 @@ use crate::{
     discovery::{self, ServedKind, group_of},
     error::{Error, Result},
     options::Options,
-    sync::lock,
     time::{api_time, now},
     writer::{Writer, post_params},
 };
@@ -32,7 +31,7 @@ use kube::{
     discovery::ApiResource,
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{Env, MonotonicTime, error_chain};
+use luthier_env::{Env, MonotonicTime, error_chain, lock};
 use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder};
 use luthier_macros::async_impl;
 use proposal::Evaluator;

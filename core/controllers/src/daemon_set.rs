@@ -15,7 +15,6 @@ use crate::{
     pod_status::{self, phase, replica_changed},
     progress::STATUS_INTERVAL,
     stateful_set::REVISION,
-    sync::lock,
     template,
     time::{add_seconds, now, requeue, until},
     writer::{Writer, subject},
@@ -28,7 +27,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::HashMap;
+use luthier_env::{HashMap, lock};
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, key_of, owned_by,
 };

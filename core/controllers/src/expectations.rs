@@ -6,8 +6,7 @@
 //! resourceVersion that it wrote for each key, and its next reconcile waits until the cache has
 //! observed that version. Pods that it deleted count as gone at once.
 
-use crate::sync::lock;
-use luthier_env::HashMap;
+use luthier_env::{HashMap, lock};
 use std::{
     collections::BTreeSet,
     hash::Hash,

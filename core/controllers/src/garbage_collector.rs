@@ -16,7 +16,6 @@ mod writes;
 use crate::{
     discovery,
     error::{Error, Result},
-    sync::lock,
     writer::Writer,
 };
 use decision::{
@@ -29,6 +28,7 @@ use futures::{
 };
 use kinds::{Kinds, Object, has_same_gc_fields};
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_env::lock;
 use luthier_kube::{Informers, ObjectKey, Recorder};
 use luthier_macros::async_impl;
 use owners::{Coordinates, Lookups};

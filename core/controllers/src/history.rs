@@ -6,7 +6,6 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     pod_control::Parent,
-    sync::lock,
     template::hash,
     writer::{DeleteOptions, Kind, Writer},
 };
@@ -18,6 +17,7 @@ use k8s_openapi::{
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
 use kube::ResourceExt;
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, Selects, VersionedField, version_of};
 use serde_json::{Value, json};
 use std::{

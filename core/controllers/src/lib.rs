@@ -101,7 +101,6 @@ mod service_account;
 mod service_cidrs;
 mod source_index;
 mod stateful_set;
-mod sync;
 mod template;
 mod time;
 mod token_cleaner;

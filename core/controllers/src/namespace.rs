@@ -12,7 +12,6 @@ use crate::{
     error::{Error, Result},
     finalizers::ignore_obsolete,
     job::TRACKING_FINALIZER,
-    sync::lock,
     time::{api_time, now},
     writer::Writer,
 };
@@ -23,7 +22,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{KubeSources, ObjectKey, Objects, ObjectsExt};
 use luthier_macros::async_impl;
 use std::{

@@ -8,9 +8,9 @@
 //! A controller that writes many objects is busy. It then holds back the states that it expects to
 //! replace soon, most of which are never written.
 
-use crate::{sync::lock, time::debounce};
+use crate::time::debounce;
 use luthier_core::Ctx;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::ObjectKey;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 

@@ -1,9 +1,9 @@
 //! An index that one controller keeps over a shared cache.
 
-use crate::sync::lock;
 use futures::{StreamExt, stream::BoxStream};
 use kube::Resource;
 use luthier_core::Delta;
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -41,3 +41,13 @@ impl Cancel {
         self.0.clone().cancelled_owned()
     }
 }
+
+/// A guard that cancels its token when it is dropped.
+#[derive(Debug, Default)]
+pub struct CancelOnDrop(pub Cancel);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}

@@ -62,6 +62,10 @@ pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Task, TaskError};
 pub use text::decode_text;
 
+// Shared by Luthier's crates, and no part of the public API.
+#[doc(hidden)]
+pub use {cancel::CancelOnDrop, sync::lock, text::hex};
+
 #[doc(hidden)]
 pub use tokio as __tokio;
 

@@ -1,4 +1,4 @@
-//! The encodings in which editors save text files.
+//! Conversions between bytes and text.
 
 use std::io;
 
@@ -23,9 +23,20 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, expected))
 }
 
+/// Returns two lowercase hexadecimal digits for each byte.
+pub fn hex(bytes: impl AsRef<[u8]>) -> String {
+    let digits = bytes.as_ref().iter().map(|byte| format!("{byte:02x}"));
+    digits.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hex_keeps_leading_zeros() {
+        assert_eq!(hex([0, 0x0a, 0xff]), "000aff");
+    }
 
     #[test]
     fn marked_text_is_decoded_and_other_encodings_are_rejected() {

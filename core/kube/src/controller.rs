@@ -3,7 +3,6 @@
 use crate::{
     KubeSources, ObjectKey, Objects, Parts, Writer, controller_of,
     error::BoxError,
-    informer::lock,
     kind::{KnownKind, has_cluster_scope, types_of},
     sources::owner_key,
     version_of,
@@ -12,6 +11,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use kube::Resource;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
     fmt,

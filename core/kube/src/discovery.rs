@@ -1,11 +1,12 @@
 //! The resources of the kinds that a writer learns only at run time.
 
-use crate::{informer::lock, requests::invalid};
+use crate::requests::invalid;
 use kube::{
     Client, Error,
     core::{GroupVersionKind, TypeMeta},
     discovery::{ApiResource, Scope, pinned_kind},
 };
+use luthier_env::lock;
 use std::{collections::BTreeMap, sync::Mutex};
 
 /// The resource that serves a kind.

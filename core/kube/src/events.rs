@@ -5,9 +5,7 @@ mod spam;
 mod tests;
 
 use crate::{
-    ApiError,
-    informer::lock,
-    key_of,
+    ApiError, key_of,
     reflector::{describe, with_timeout},
     time,
 };
@@ -17,7 +15,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     core::{Request, request},
 };
-use luthier_env::{Env, Impact, MonotonicTime, Task};
+use luthier_env::{Env, Impact, MonotonicTime, Task, lock};
 use spam::SpamFilter;
 use std::{
     collections::BTreeMap,

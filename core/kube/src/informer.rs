@@ -12,14 +12,14 @@ use crate::{
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache, Packing};
-use luthier_env::{Check, Env, Impact, Task};
+use luthier_env::{Check, Env, Impact, Task, lock};
 use serde::Serialize;
 use std::{
     any::{Any, TypeId},
     collections::BTreeMap,
     fmt::Debug,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -440,10 +440,6 @@ impl Informers {
         watches.push(Arc::downgrade(&watch));
         watch
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn metadata_name(resource: &ApiResource) -> String {

@@ -1,10 +1,10 @@
 //! `/metrics` and the health endpoints of a process that runs control loops.
 
-use crate::{Informers, informer::lock};
+use crate::Informers;
 use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use luthier_core::MetricSet;
-use luthier_env::{Env, Task};
+use luthier_env::{Env, Task, lock};
 use std::{
     fmt,
     future::ready,

@@ -2,12 +2,12 @@
 
 use crate::{
     Error, ErrorKind, Informers, LeaseElector, Monitoring, ObjectKey, Writer, crds, fenced,
-    informer::lock, monitoring::unsynced,
+    monitoring::unsynced,
 };
 use kube::{Client, CustomResourceExt};
 use luthier_apimachinery::name::{is_label, is_subdomain};
 use luthier_core::{ControlLoop, Metrics, Options, Runner, ShutdownReport, lead};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use serde_json::Value;
 use std::{
     fmt,

@@ -1,10 +1,10 @@
 //! Leader election over a store's leases.
 
-use super::{CancelOnDrop, fencing::is_current, session::Session, within};
+use super::{fencing::is_current, session::Session, within};
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_core::{Elector, Leadership};
-use luthier_env::{Check, Env, Impact, error_chain};
+use luthier_env::{CancelOnDrop, Check, Env, Impact, error_chain};
 use luthier_store::{
     Compare, Delete, Error, ErrorKind, KeyRange, LeaseId, Put, RangeRequest, Result, Revision,
     Store, StoreExt, Txn, WatchRequest,

@@ -1,7 +1,7 @@
 //! A key that lives as long as its host.
 
-use super::{CancelOnDrop, encode, lock, session::Session, within};
-use luthier_env::{Cancel, Check, Env, Impact, Task, error_chain};
+use super::{encode, session::Session, within};
+use luthier_env::{Cancel, CancelOnDrop, Check, Env, Impact, Task, error_chain, lock};
 use luthier_store::{Compare, Error, ErrorKind, LeaseId, Put, Result, Store, StoreExt, Txn};
 use serde::Serialize;
 use std::{

@@ -50,26 +50,9 @@ pub use leased_key::LeasedKey;
 pub use mirror::{Mirror, MirrorBuilder, Record};
 pub use scheduling::{Host, SchedulingLoop, Workload};
 
-use luthier_env::{Cancel, Env};
+use luthier_env::Env;
 use luthier_store::{Error, ErrorKind, Result};
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
-
-/// A token that is cancelled when this value is dropped.
-#[derive(Debug, Default)]
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use std::time::Duration;
 
 /// Encodes the value of `key` as JSON.
 fn encode(key: &str, value: &impl serde::Serialize) -> Result<Vec<u8>> {

@@ -2,10 +2,10 @@
 
 mod reflector;
 
-use super::{CancelOnDrop, FencedStore, encode};
+use super::{FencedStore, encode};
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
-use luthier_env::Env;
+use luthier_env::{CancelOnDrop, Env};
 use luthier_store::{Compare, Delete, KeyValue, Put, Result, Revision, Store, Txn};
 use reflector::{Reflector, Relists};
 use serde::{Serialize, de::DeserializeOwned};

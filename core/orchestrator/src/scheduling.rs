@@ -2,11 +2,11 @@
 
 mod planner;
 
-use super::{Mirror, Record, lock};
+use super::{Mirror, Record};
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::{Check, Env, Impact, error_chain};
+use luthier_env::{Check, Env, Impact, error_chain, lock};
 use luthier_sched::{NodeInfo, PodInfo, Scheduler};
 use luthier_store::{
     Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,

@@ -3,7 +3,7 @@
 //! Locks are taken in this order: the cache, a slot, the [`Candidates`].
 
 use super::packed::{Codec, Object, Packed};
-use crate::sync::lock;
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, Weak},

@@ -5,7 +5,8 @@ use super::{
     slot::{Candidates, Slots},
     table::hash_of,
 };
-use crate::{Key, sync::lock};
+use crate::Key;
+use luthier_env::lock;
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, VecDeque, btree_map::Entry},

@@ -11,8 +11,9 @@ use super::{
     subscriber::{HashedKey, Notification, Subscriber},
     table::{Table, hash_of},
 };
-use crate::{Key, sync::lock};
+use crate::Key;
 use futures::{Stream, future::BoxFuture};
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,

@@ -1,8 +1,8 @@
 //! The tasks that a reconcile leaves running for its key.
 
-use crate::{Ctx, sync::lock};
+use crate::Ctx;
 use futures::{FutureExt, future::BoxFuture};
-use luthier_env::Task;
+use luthier_env::{Task, lock};
 use std::{
     collections::BTreeMap,
     panic::AssertUnwindSafe,

@@ -12,9 +12,9 @@ use super::{
     Builder, Failure, FailureKind, Result, TestCluster,
     process::{Moment, Outcome, Write},
     run::{History, Plan, Transcript, add_history, or_panic, with_replay},
-    shared::lock,
 };
 use end_state::EndState;
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Debug},

@@ -10,10 +10,10 @@ pub(super) use exchange::{BoxError, Origin};
 pub(super) use trace::{Trace, TracedRequest, resource_of};
 pub(super) use traffic::Traffic;
 
-use super::{Request, Result, TestCluster, report::failure, shared::lock};
+use super::{Request, Result, TestCluster, report::failure};
 use kube::Client;
 use luthier_apiserver::{ApiServer, extend::Kind, server::Server};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use rule::{Effect, Rule, Selector};
 use std::{
     fmt,

@@ -1,7 +1,8 @@
 //! Scripts for the containers of simulated nodes, chosen by image.
 
-use super::{TestCluster, shared::lock};
+use super::TestCluster;
 use async_trait::async_trait;
+use luthier_env::lock;
 use luthier_runtime::{ExecOutput, ImageService, ImageWrapper, Program};
 use std::{
     fmt,

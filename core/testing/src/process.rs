@@ -19,13 +19,13 @@ pub(super) use log::Log;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(super) use mocks::Mock;
 
-use super::{TestCluster, shared::lock};
+use super::TestCluster;
 use futures::FutureExt;
 use instance::Supervisor;
 use kube::Client;
 use ledger::OnExit;
 use luthier_apiserver::Identity;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     fmt::{self, Display},
     sync::Arc,

@@ -9,9 +9,10 @@ pub(super) use replay::{Transcript, with_replay};
 
 use super::{
     Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described,
-    requests::latest_distinct, shared::lock,
+    requests::latest_distinct,
 };
 use futures::FutureExt;
+use luthier_env::lock;
 use luthier_sim::{Network, Sim, Simulation};
 use rerun::Call;
 use std::{

@@ -1,13 +1,8 @@
 //! Waiting until the cluster stops changing.
 
-use super::{
-    Result, TestCluster,
-    report::failure,
-    shared::{Shared, lock},
-    transport::STOPPED,
-};
+use super::{Result, TestCluster, report::failure, shared::Shared, transport::STOPPED};
 use futures::StreamExt;
-use luthier_env::select;
+use luthier_env::{lock, select};
 use luthier_store::{Event, KeyRange, WatchRequest};
 use serde_json::Value;
 use std::{

@@ -2,14 +2,14 @@
 
 use super::{Result, builder::Plan, process::Log, run::Transcript, settle::Tally};
 use luthier_apiserver::{ApiServer, LocalServices};
-use luthier_env::{Cancel, Env, Task, WallTime};
+use luthier_env::{Cancel, Env, Task, WallTime, lock};
 use luthier_pki::TokenKey;
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, Weak},
 };
 
 /// The network name of the store.
@@ -220,8 +220,4 @@ impl Shared {
         envs.iter().for_each(Env::kill);
         self.env.kill();
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 use super::{
     Error,
     links::{is_cut, until_cut_is},
-    shared::{Shared, lock},
+    shared::Shared,
 };
 use futures::{Stream, StreamExt, stream};
 use http::{Method, Request, Response};
@@ -11,7 +11,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kube::{Client, client::Body};
 use luthier_apiserver::Identity;
-use luthier_env::{Cancel, select};
+use luthier_env::{Cancel, lock, select};
 use std::{
     pin::Pin,
     sync::{Arc, Mutex},

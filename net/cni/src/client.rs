@@ -19,7 +19,7 @@ use chain::{Chain, Versions};
 use config::ConfigList;
 use exec::{Executor, Variables};
 use ipnet::IpNet;
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
     NetworkPlugin, NodeRanges, Result,
@@ -29,7 +29,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 use tokio::sync::{Mutex as AsyncMutex, RwLock};
@@ -385,8 +385,4 @@ impl Runtime {
 
 fn aborted(op: &'static str, why: &impl ToString) -> Error {
     Error::new(ErrorKind::Failed(why.to_string()), op, "CNI network")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,5 @@
 //! The conditions by which a Node reports the faults of its network.
 
-use crate::sync::lock;
 use futures::stream;
 use k8s_openapi::{
     api::core::v1::Node,
@@ -11,7 +10,7 @@ use kube::{
     api::{Patch, PatchParams},
 };
 use luthier_core::{ControlLoop, Ctx, Key, Next, Sources};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::{Informers, ObjectKey, Objects, time};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind};

@@ -4,10 +4,10 @@ mod customization;
 
 pub use customization::DnsCustomization;
 
-use crate::sync::lock;
 use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_env::lock;
 use luthier_kube::{Informers, ObjectKey, Objects, key_of};
 use luthier_macros::async_impl;
 use luthier_net_dns::{self as dns, Endpoint, Port, Zone};

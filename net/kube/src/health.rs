@@ -6,10 +6,9 @@
 mod listeners;
 mod state;
 
-use crate::sync::lock;
 use k8s_openapi::api::core::v1::Node;
 use listeners::Listeners;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::{ObjectKey, Objects};
 use state::{Proxy, State};
 use std::{

@@ -51,7 +51,6 @@ mod policy;
 mod routed;
 mod service_fields;
 mod services;
-mod sync;
 mod tracker;
 
 #[allow(deprecated)]

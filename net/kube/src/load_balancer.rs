@@ -11,13 +11,12 @@ mod tests;
 pub use announcements::Announcements;
 pub use pool::AddressPool;
 
-use crate::sync::lock;
 use cluster::Cluster;
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, MemoryCache, Next, Retry, Sources};
-use luthier_env::Cancel;
+use luthier_env::{Cancel, lock};
 use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Parts, Recorder, key_of, version_of};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, Protocol};

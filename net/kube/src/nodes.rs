@@ -4,7 +4,6 @@ use crate::{
     objects::{DEFAULT_SERVICE_CIDR, route, service_ranges},
     occupied,
     routed::{RoutedRanges, SharedRanges},
-    sync::lock,
 };
 use futures::{
     FutureExt, StreamExt,
@@ -20,6 +19,7 @@ use kube::{
     api::{Patch, PatchParams},
 };
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
+use luthier_env::lock;
 use luthier_kube::{Informers, Objects};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRanges, NodeRoute, Overlay};

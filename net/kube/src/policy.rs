@@ -11,11 +11,10 @@ mod unenforced;
 pub use unenforced::UnenforcedPolicies;
 
 use crate::conditions::NodeConditions;
-use crate::sync::lock;
 use enforcer::Enforcer;
 use futures::stream;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::Informers;
 use luthier_macros::async_impl;
 use luthier_net::{Error, NetworkPlugin, PolicyDataplane, Wrapped};

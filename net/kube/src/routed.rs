@@ -1,13 +1,11 @@
 //! The service ranges that a node routes, which decide the ClusterIPs that it serves.
 
-use crate::{
-    objects::{DEFAULT_SERVICE_CIDR, service_ranges},
-    sync::lock,
-};
+use crate::objects::{DEFAULT_SERVICE_CIDR, service_ranges};
 use futures::{Stream, stream};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::Delta;
+use luthier_env::lock;
 use luthier_kube::{Objects, key_of};
 use std::{
     collections::BTreeMap,

@@ -8,7 +8,6 @@ use crate::{
     objects::route,
     occupied::Occupied,
     routed::{RoutedRanges, Unrouted},
-    sync::lock,
     tracker::ChangeTracker,
 };
 use addresses::Follower;
@@ -19,7 +18,7 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{Informers, Objects};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane};

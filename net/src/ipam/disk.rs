@@ -1,8 +1,8 @@
 use super::{AddressRequest, Ipam, Lease, Pools, allocate_error};
-use crate::{AttachKey, Error, ErrorKind, Result, sync::lock};
+use crate::{AttachKey, Error, ErrorKind, Result};
 use async_trait::async_trait;
 use ipnet::IpNet;
-use luthier_env::{Disk, DiskLock, Env};
+use luthier_env::{Disk, DiskLock, Env, lock};
 use std::{
     collections::BTreeSet,
     io,

@@ -1,6 +1,6 @@
-use crate::{Service, sync::lock};
+use crate::Service;
 use ipnet::IpNet;
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},

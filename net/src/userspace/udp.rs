@@ -1,6 +1,5 @@
 use super::Balancer;
-use crate::sync::lock;
-use luthier_env::{Env, MonotonicTime, Task};
+use luthier_env::{Env, MonotonicTime, Task, lock};
 use std::{
     collections::BTreeMap,
     io,

@@ -1,9 +1,7 @@
 //! The last known state of each pod.
 
-use crate::{
-    api::record::{ContainerRecord, SandboxRecord},
-    sync::lock,
-};
+use crate::api::record::{ContainerRecord, SandboxRecord};
+use luthier_env::lock;
 use luthier_runtime::{ContainerStatus, HintBroadcaster, PodStatus, SandboxStatus};
 use std::{
     collections::BTreeMap,

@@ -1,11 +1,11 @@
 //! gRPC over the daemon's socket, on one connection that is opened again when it breaks.
 
-use crate::{api::containerd::NAMESPACE, sync::lock};
+use crate::api::containerd::NAMESPACE;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Uri, uri::PathAndQuery};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, error_chain, lock};
 use luthier_runtime::{Error, ErrorKind, MAX_EXEC_OUTPUT_BYTES, Result};
 use prost::Message;
 use std::{

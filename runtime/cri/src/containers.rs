@@ -5,9 +5,9 @@ use crate::{
     cache::{Container, Sandbox},
     client::{found, seconds},
     node::Node,
-    sync::{blocking, lock},
+    sync::blocking,
 };
-use luthier_env::{MonotonicTime, error_chain};
+use luthier_env::{MonotonicTime, error_chain, lock};
 use luthier_runtime::{
     ContainerConfig, ContainerId, Error, ErrorKind, ImageFailure, Resources, Result, State,
     cgroup::CgroupDriver,

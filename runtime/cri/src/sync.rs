@@ -1,14 +1,7 @@
-//! Locks.
+//! Work that blocks.
 
 use luthier_env::Env;
-use std::{
-    io,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use std::io;
 
 pub(crate) async fn blocking<T: Send + 'static>(
     env: &Env,

@@ -3,9 +3,8 @@
 use crate::{
     api::{self, containerd},
     node::Node,
-    sync::lock,
 };
-use luthier_env::error_chain;
+use luthier_env::{error_chain, lock};
 use luthier_runtime::{ContainerId, Result};
 use std::{sync::Arc, time::Duration};
 

@@ -12,10 +12,10 @@ use crate::{
     host::Host,
     node, registration,
     spec::Spec,
-    state::lock,
 };
 use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use kube::Api;
+use luthier_env::lock;
 use luthier_plugins::Code;
 use std::time::Duration;
 

@@ -6,7 +6,6 @@ use crate::{
     api::{Map, NodeInfo},
     error::{Error, Result},
     host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
-    state::lock,
 };
 use futures::StreamExt;
 use k8s_openapi::{
@@ -20,7 +19,7 @@ use kube::{
     Api, ResourceExt,
     api::{Patch, PatchParams, PostParams},
 };
-use luthier_env::{Impact, select};
+use luthier_env::{Impact, lock, select};
 use luthier_kube::{ObjectKey, Objects};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,11 +8,10 @@ use crate::{
     host::Host,
     node,
     spec::check_driver_name,
-    state::lock,
 };
 use futures::{StreamExt, future::join_all};
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
-use luthier_env::select;
+use luthier_env::{lock, select};
 use luthier_plugins::Plugin;
 use std::{collections::BTreeMap, time::Duration};
 

@@ -5,18 +5,13 @@ use crate::{
     spec::{Spec, VolumeId},
 };
 use k8s_openapi::api::authentication::v1::TokenRequestStatus;
-use luthier_env::{MonotonicTime, WallTime};
+use luthier_env::{MonotonicTime, WallTime, lock};
 use luthier_kubelet::VolumeStats;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
-
-/// Locks a mutex, ignoring poison: no critical section here leaves its data half-changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The volumes that a pod uses or waits for, or that may still be staged.
 #[derive(Default)]

@@ -14,12 +14,11 @@ use crate::{
     host::{Host, uid_of},
     listener,
     state_file::StateFile,
-    sync::CancelOnDrop,
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use luthier_core::MetricRecorder;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, CancelOnDrop, Env};
 use luthier_kubelet::{ContainerDevices, DeviceCapacity, DeviceError, DeviceHost, DeviceManager};
 use luthier_plugins::{HandlerError, Plugin, PluginHandler, Server};
 use luthier_runtime::KeyedLocks;

@@ -15,14 +15,13 @@ use crate::{
     error::Error,
     host::{Host, uid_of},
     state_file::StateFile,
-    sync::{CancelOnDrop, lock},
 };
 use async_trait::async_trait;
 use claims::{Claims, container_claims};
 use drivers::Drivers;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceStatus};
 use luthier_core::MetricRecorder;
-use luthier_env::{Cancel, Env, select};
+use luthier_env::{Cancel, CancelOnDrop, Env, lock, select};
 use luthier_kubelet::{ContainerDevices, DeviceError, DeviceHost, DeviceManager};
 use luthier_plugins::{HandlerError, Plugin, PluginHandler};
 use luthier_runtime::KeyedLocks;

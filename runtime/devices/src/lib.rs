@@ -74,7 +74,6 @@ mod host;
 mod listener;
 mod pod_resources;
 mod state_file;
-mod sync;
 #[cfg(test)]
 mod test_host;
 

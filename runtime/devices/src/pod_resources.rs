@@ -8,11 +8,10 @@ use crate::{
     device_plugins::{DevicePlugins, ListedDevice},
     dra::{Claim, DraDrivers},
     listener,
-    sync::lock,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::CounterFamily;
-use luthier_env::{Cancel, MonotonicTime};
+use luthier_env::{Cancel, MonotonicTime, lock};
 use luthier_kubelet::{ContainerRole, DeviceHost, pod_containers};
 use luthier_plugins::{Code, RpcError, Server, messages};
 use std::{

@@ -2,8 +2,8 @@
 //!
 //! The file has a line with [`MAGIC`] and the format's version, and then the state as JSON.
 
-use crate::{error::Error, sync::lock};
-use luthier_env::{Env, replace_file};
+use crate::error::Error;
+use luthier_env::{Env, lock, replace_file};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fs, io,

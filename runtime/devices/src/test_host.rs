@@ -1,8 +1,7 @@
 //! A kubelet for the tests of the managers.
 
-use crate::sync::lock;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_kubelet::{ContainerDevices, DeviceError, DeviceHost, DeviceManager, pod_container};
 use luthier_plugins::{Server, bind};
 use serde_json::{Value, from_value, json};

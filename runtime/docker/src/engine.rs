@@ -7,10 +7,10 @@ use crate::{
     images::Images,
     logs::LogCopier,
     record::{self, FORMAT, Installation, Progress},
-    state::{Entry, Table, lock},
+    state::{Entry, Table},
 };
 use bollard::models::SystemInfoCgroupDriverEnum;
-use luthier_env::{Cancel, Env, Task, replace_file, select};
+use luthier_env::{Cancel, Env, Task, lock, replace_file, select};
 use luthier_runtime::{
     Error, ErrorKind, HintBroadcaster, ImageReference, Result,
     cgroup::{Cgroup, CgroupDriver, PodCgroups},

@@ -7,7 +7,6 @@ mod volumes;
 use crate::{
     DockerOptions,
     client::{Client, if_found},
-    state::lock,
 };
 use async_trait::async_trait;
 use bollard::{
@@ -15,7 +14,7 @@ use bollard::{
     query_parameters::{ListContainersOptions, ListImagesOptions, RemoveImageOptions},
 };
 use ledger::Ledger;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{
     Error, ErrorKind, FsUsage, Image, ImageReference, ImageService, KeyedLocks, PullRequest, Result,
 };

@@ -6,10 +6,10 @@ use crate::{
     client::{POLL_INTERVAL, REQUEST_TIMEOUT, unavailable},
     engine::Engine,
     record::{Cause, KILLED_EXIT_CODE, Progress},
-    state::{Entry, lock},
+    state::Entry,
 };
 use futures::{FutureExt, future::try_join_all};
-use luthier_env::{error_chain, select};
+use luthier_env::{error_chain, lock, select};
 use luthier_runtime::{Error, ErrorKind, Resources, Result, cgroup::Cgroup};
 use nix::{
     sys::signal::{Signal, kill},

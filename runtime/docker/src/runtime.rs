@@ -6,11 +6,11 @@ use crate::{
     firewall,
     logs::LogCopier,
     spec,
-    state::{Entry, lock},
+    state::Entry,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
     ExecOutput, Handler, Hint, ImageService, PodAccounting, PodMeter, PodStats, PodStatus,

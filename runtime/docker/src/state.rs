@@ -5,7 +5,7 @@ use crate::{
     record::{self, ContainerRecord, Progress, Record, Role, SandboxRecord},
 };
 use futures::future::{BoxFuture, Shared};
-use luthier_env::{Cancel, MonotonicTime, WallTime};
+use luthier_env::{Cancel, MonotonicTime, WallTime, lock};
 use luthier_runtime::{
     ContainerId, ContainerStatus, PodStatus, Result, SandboxId, SandboxNetwork, SandboxStatus,
 };
@@ -13,12 +13,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A Docker container of this runtime: a sandbox, or a container of a pod.
 #[derive(Debug)]

@@ -6,14 +6,14 @@ use crate::{
     firewall,
     logs::LogCopier,
     record::{Cause, NAME_LABEL, OWNER_LABEL, Progress},
-    state::{Entry, lock},
+    state::Entry,
 };
 use bollard::{
     models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as Listed},
     query_parameters::{EventsOptions, ListContainersOptions},
 };
 use futures::TryStreamExt;
-use luthier_env::{Impact, error_chain, select};
+use luthier_env::{Impact, error_chain, lock, select};
 use luthier_runtime::{ErrorKind, Result};
 use std::{
     collections::BTreeMap, convert::Infallible, fs, path::PathBuf, sync::Arc, time::Duration,

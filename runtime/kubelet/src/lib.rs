@@ -178,7 +178,6 @@ mod containers;
 mod error;
 mod kubelet;
 mod lifecycle;
-mod locks;
 mod network;
 mod node;
 mod pods;

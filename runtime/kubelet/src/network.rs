@@ -19,12 +19,11 @@ use crate::{
         runtime_calls,
         runtime_class::RuntimeHandlers,
     },
-    locks::lock,
     settings::addresses::NodeAddresses,
     spec::{environment::namespace, host_ports},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, NetworkPlugin};
 use luthier_runtime::{ContainerRuntime, SandboxId, SandboxNetwork, SandboxStatus};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};

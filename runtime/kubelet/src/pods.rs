@@ -55,12 +55,12 @@ use crate::{
         timings, worker_state::PodWorkerState,
     },
     lifecycle::record::EndCause,
-    locks::lock,
     spec::{is_mirror, is_terminal, uid_of},
 };
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
+use luthier_env::lock;
 use luthier_kube::{Objects, key_of};
 use luthier_macros::async_impl;
 use luthier_runtime::{Error, Hint};

@@ -52,13 +52,12 @@ use crate::{
         directories::Directories, events::Events, pod_manager::PodManager, records::RecordStore,
         runtime_class::RuntimeHandlers,
     },
-    locks::lock,
     spec::{
         api_objects::Fetched, claim_name, environment::References, is_projected, uid_of, volumes,
     },
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, error_chain, lock};
 use luthier_runtime::ContainerRuntime;
 use nix::unistd::geteuid;
 use std::{

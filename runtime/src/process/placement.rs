@@ -13,8 +13,8 @@ use crate::{
     cgroup::{Cgroup, relative_path, systemd},
     marker,
     shim::{ShimProgram, Spawner},
-    sync::lock,
 };
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,

@@ -1,6 +1,7 @@
 //! The configurations of simulated containers, which the replicas of a workload share.
 
-use crate::{ContainerConfig, sync::lock};
+use crate::ContainerConfig;
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
     fmt,

@@ -1,8 +1,7 @@
 //! The environment variables of simulated containers, which are stored once where they are equal.
 
 use super::configs::ConfigPool;
-use crate::sync::lock;
-use luthier_env::Rng;
+use luthier_env::{Rng, lock};
 use std::{
     collections::BTreeSet,
     fmt,

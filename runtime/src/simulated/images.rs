@@ -1,11 +1,9 @@
 //! The image service of the simulated runtime.
 
 use super::latency;
-use crate::{
-    Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest, Result, sync::lock,
-};
+use crate::{Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService, PullRequest, Result};
 use async_trait::async_trait;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     collections::BTreeSet,
     fmt,

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{
     Command, ContainerConfig, ContainerId, MemoryDisk, Mount, Output, SandboxConfig, Session,
-    sync::lock, timestamp::format_timestamp,
+    timestamp::format_timestamp,
 };
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     path::PathBuf,
     sync::{

@@ -1,7 +1,8 @@
 //! Combines several profiles into one scheduler, and contains their panics.
 
-use crate::{Profiles, sync::lock};
+use crate::Profiles;
 use luthier_cel::allowance;
+use luthier_env::lock;
 use luthier_sched::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, PluginActivity, PodInfo, PodUid,
     Rejection, Scheduler, Snapshot, Ticket,

@@ -77,7 +77,6 @@ mod resource_slice;
 mod scheduling;
 mod selector;
 mod storage;
-mod sync;
 mod volume_binding;
 mod workloads;
 

@@ -4,13 +4,12 @@ use crate::{
     dispatcher::Progress,
     informer_caches::InformerCaches,
     pod_info,
-    sync::lock,
 };
 use executor::Executor;
 use futures::stream;
 use kube::Client;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::Informers;
 use luthier_macros::async_impl;
 use luthier_sched::PodUid;

@@ -66,7 +66,6 @@ mod server;
 pub mod snapshot;
 mod status;
 mod streams;
-mod sync;
 mod tls;
 mod wire;
 

@@ -4,12 +4,13 @@
 //! awaits, less than handing it to another thread and back. Polling the streams together with the
 //! connection also lets their output share one write.
 
-use crate::{cork::Corked, sync::lock};
+use crate::cork::Corked;
 use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
     task::AtomicWaker,
 };
+use luthier_env::lock;
 use std::{
     pin::Pin,
     sync::{

@@ -1,6 +1,6 @@
 //! Assembles the layers, and starts their tasks.
 
-use super::{ApiServer, Builder, CancelOnDrop, Handle, Server, extending};
+use super::{ApiServer, Builder, Handle, Server, extending};
 use crate::{
     builtin::{
         self,
@@ -22,7 +22,7 @@ use crate::{
     storage::Storage,
 };
 use futures::{FutureExt, future::BoxFuture};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, CancelOnDrop, Env};
 use std::{
     fmt::Display,
     mem::take,

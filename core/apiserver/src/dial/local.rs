@@ -1,13 +1,13 @@
 //! Webhooks and aggregated APIs that run in the server's own process.
 
-use super::{Target, lock, target::Chooser};
+use super::{Target, target::Chooser};
 use crate::response::{Incoming, erase};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use kube::client::Body;
-use luthier_env::error_chain;
+use luthier_env::{error_chain, lock};
 use std::{
     collections::BTreeMap,
     fmt,

@@ -1,7 +1,7 @@
 //! Open connections that later requests can use.
 
-use super::{exchange::Sender, lock, target::Chooser, tls};
-use luthier_env::MonotonicTime;
+use super::{exchange::Sender, target::Chooser, tls};
+use luthier_env::{MonotonicTime, lock};
 use luthier_outbound::Proxy;
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 

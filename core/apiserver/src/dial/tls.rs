@@ -1,7 +1,7 @@
 //! TLS for outgoing connections.
 
-use super::{lock, nodes::NodeStream};
-use luthier_env::{Env, error_chain};
+use super::nodes::NodeStream;
+use luthier_env::{Env, error_chain, lock};
 use luthier_pki::{Credentials, Roots, Trust, client_config_with, explain_tls_error};
 use rustls::{ClientConfig, client::Resumption, pki_types::ServerName};
 use std::{

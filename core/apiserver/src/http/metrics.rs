@@ -9,7 +9,6 @@ use super::Router;
 use crate::extend::Context;
 use luthier_core::MetricSet;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// A source of metrics, displayed in the Prometheus text format.
 pub(crate) trait MetricsSource: fmt::Display + fmt::Debug + Send + Sync {}
@@ -68,8 +67,4 @@ fn split(resource: &str) -> (&str, &str) {
 fn is_served(cx: &Context, resource: &str) -> bool {
     let ((group, plural), kinds) = (split(resource), cx.kinds());
     resource.is_empty() || kinds.versions(group, plural).next().is_some()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -22,7 +22,7 @@ use config::{Config, Schema};
 use http::{HeaderMap, HeaderName};
 use luthier_env::{Env, MonotonicTime};
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
+    Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -163,10 +163,6 @@ fn width(cx: &Context, view: &View, Request { info, query, .. }: &Request) -> us
     let sample = all.scan(&scope, "").take(4);
     let object_bytes = sample.map(|object| object.stored().len()).max();
     1 + count.min(limit.unwrap_or(usize::MAX)) * object_bytes.unwrap_or(0) / LIST_BYTES_PER_SEAT
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

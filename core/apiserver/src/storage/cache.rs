@@ -28,9 +28,9 @@ pub(crate) use object::Encoded;
 pub use object::{Object, encode};
 pub use view::{Collection, View};
 
-use super::lock;
 use draft::Spare;
 use log::{Log, Unpacked};
+use luthier_env::lock;
 use quiet::Quiet;
 use std::{
     collections::BTreeMap,

@@ -3,9 +3,9 @@
 mod fence;
 mod reservation;
 
-use super::{Encoded, Object, Storage, is_same, lock, store_failed, store_key};
+use super::{Encoded, Object, Storage, is_same, store_failed, store_key};
 use bytes::Bytes;
-use luthier_env::HashMap;
+use luthier_env::{HashMap, lock};
 use luthier_object::{
     limits::Attempts,
     status::{Result, Status},

@@ -1,7 +1,8 @@
 //! The metrics of the store, and of the server's requests to it.
 
-use super::{Storage, lock};
+use super::Storage;
 use luthier_core::{Histogram, MetricSet};
+use luthier_env::lock;
 use luthier_store::{ClusterStatus, StoreStatus};
 use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
 

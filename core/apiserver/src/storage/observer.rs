@@ -1,6 +1,7 @@
 //! State that other layers derive from stored objects.
 
-use super::{Object, View, lock};
+use super::{Object, View};
+use luthier_env::lock;
 use std::{
     fmt,
     sync::{Arc, Mutex},

@@ -8,11 +8,11 @@ use crate::{
     error::{Error, Result},
     request::url,
     response::{self, Response},
-    session::lock,
     stream::Output,
     terminal::{Input, Size, Terminal},
 };
 use futures::{SinkExt, StreamExt};
+use luthier_env::lock;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use std::{sync::Mutex, time::Duration};

@@ -5,9 +5,9 @@
 //! deleting the Node frees the name.
 
 use super::{has_condition, parse_csr, rules::NODE_CLIENT};
-use crate::sync::lock;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use kube::ResourceExt;
+use luthier_env::lock;
 use luthier_kube::Objects;
 use std::{
     collections::{BTreeMap, BTreeSet},

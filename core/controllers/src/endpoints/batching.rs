@@ -8,11 +8,11 @@ use super::backends::{self, addresses, has_managed_endpoints};
 use crate::{
     pacing::Pacing,
     pod_status::{is_ready, is_terminal, is_terminating, node, phase},
-    sync::lock,
 };
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_core::{Ctx, Delta, Sources};
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, key_of};
 use std::{
     collections::BTreeMap,

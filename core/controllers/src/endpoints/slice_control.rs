@@ -4,13 +4,13 @@ use super::{MANAGED_BY, SERVICE, packing::SliceChanges};
 use crate::{
     error::Result,
     expectations::Expectations,
-    sync::lock,
     writer::{DeleteOptions, Writer},
 };
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Resource, ResourceExt};
 use luthier_core::{Delta, Next, Sources};
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, version_of};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -16,11 +16,10 @@ use crate::{
     discovery::{self, ServedKind},
     error::{Error, Result},
     live::{self, concurrently},
-    sync::lock,
 };
 use kube::core::PartialObjectMeta;
 use luthier_core::{Ctx, Next};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},

@@ -7,13 +7,10 @@ use super::{
     owners::Coordinates,
     recent::RecentSet,
 };
-use crate::{
-    discovery::{DiscoveryResult, ServedKind, group_of},
-    sync::lock,
-};
+use crate::discovery::{DiscoveryResult, ServedKind, group_of};
 use futures::FutureExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use luthier_env::{Cancel, HashSet, MonotonicTime};
+use luthier_env::{Cancel, HashSet, MonotonicTime, lock};
 use luthier_kube::{Informers, ObjectKey};
 use std::{
     collections::{BTreeMap, BTreeSet},

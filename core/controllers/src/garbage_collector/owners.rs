@@ -5,13 +5,11 @@ use super::{
     decision::{Owner, is_deleting_dependents},
     kinds::{Kind, Object},
 };
-use crate::{
-    error::{Error, Result},
-    sync::lock,
-};
+use crate::error::{Error, Result};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::core::PartialObjectMeta;
 use luthier_core::Ctx;
+use luthier_env::lock;
 use luthier_kube::ObjectKey;
 use std::{
     collections::BTreeMap,

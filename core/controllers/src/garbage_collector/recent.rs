@@ -1,6 +1,6 @@
 //! A bounded set that forgets its oldest entries.
 
-use crate::sync::lock;
+use luthier_env::lock;
 use std::{collections::BTreeSet, sync::Mutex};
 
 const MAX_GENERATION_ENTRIES: usize = 2048;

@@ -6,11 +6,11 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    sync::lock,
     writer::Writer,
 };
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::lock;
 use luthier_kube::{Informers, ObjectKey, Objects};
 use luthier_macros::async_impl;
 use std::{

@@ -1,13 +1,13 @@
 //! The deletion of a namespace's objects, in pages and in steps of bounded time.
 
-use crate::{discovery::ServedKind, live::concurrently, sync::lock};
+use crate::{discovery::ServedKind, live::concurrently};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ListMeta};
 use kube::{
     Api, Client, ResourceExt,
     api::{DeleteParams, DynamicObject, ListParams},
     core::Request,
 };
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{ApiError, Objects};
 use serde::Deserialize;
 use std::{collections::BTreeMap, sync::Mutex};

@@ -5,7 +5,6 @@ use super::taints::taints_of;
 use crate::{
     error::{Error, Result},
     pod_status::{is_active, node},
-    sync::lock,
     time::{api_time, now},
     writer::{DeleteOptions, Writer},
 };
@@ -13,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{HashMap, MonotonicTime};
+use luthier_env::{HashMap, MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, Recorder, key_of, rules::tolerates};
 use luthier_macros::async_impl;
 use std::{sync::Mutex, time::Duration};

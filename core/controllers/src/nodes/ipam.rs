@@ -4,12 +4,12 @@ use crate::{
     error::{Error, Result},
     live,
     pacing::Pacing,
-    sync::lock,
     writer::Writer,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::lock;
 use luthier_kube::{Objects, ObjectsExt, Recorder, version_of};
 use luthier_macros::async_impl;
 use std::{

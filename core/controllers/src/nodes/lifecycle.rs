@@ -12,7 +12,6 @@ use crate::{
     finalizers::ignore_obsolete,
     live::concurrently,
     pod_status::{self, is_ready},
-    sync::lock,
     time::{api_time, now},
     writer::Writer,
 };
@@ -27,7 +26,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
 use luthier_macros::async_impl;
 use std::{

@@ -11,7 +11,6 @@ use crate::{
     live::concurrently,
     pod_status::{is_terminal, node},
     source_index::SourceIndex,
-    sync::lock,
     time::now,
     writer::{DeleteOptions, Writer},
 };
@@ -20,7 +19,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, key_of};
 use luthier_macros::async_impl;
 use std::{

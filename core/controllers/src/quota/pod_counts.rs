@@ -1,8 +1,7 @@
 //! The quotas whose periodic recount can leave out the pods.
 
 use super::RESYNC_INTERVAL;
-use crate::sync::lock;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::ObjectKey;
 use std::{
     collections::BTreeMap,

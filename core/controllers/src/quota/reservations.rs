@@ -3,9 +3,8 @@
 //! Admission adds an object's usage to the quota before it stores the object. A recount in between
 //! would undo that, and let further objects in over the limit.
 
-use crate::sync::lock;
 use k8s_openapi::api::core::v1::ResourceQuota;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{ObjectKey, key_of, version_of};
 use std::{
     collections::BTreeMap,

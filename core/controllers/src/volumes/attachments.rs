@@ -17,7 +17,6 @@ use crate::{
     error::{Error, Result},
     pod_status,
     source_index::SourceIndex,
-    sync::lock,
     writer::Writer,
 };
 use departed::Departed;
@@ -30,7 +29,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
 use luthier_macros::async_impl;
 use plan::{MAX_UNMOUNT_WAIT, Placement, Step};

@@ -5,10 +5,10 @@
 //! `pkg/controller/volume/pvcprotection/pvc_protection_controller.go`.
 
 use super::ephemeral::{claim_key, is_owner};
-use crate::{error::Result, live, pod_status::node, sync::lock};
+use crate::{error::Result, live, pod_status::node};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::{Client, ResourceExt};
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 

@@ -6,8 +6,7 @@ use super::{
     machine::{Machine, Socket},
     protocol::{Greeting, MAX_RESPONSE_BYTES, Request, Response, VERSION, receive, send},
 };
-use crate::lock;
-use luthier_env::{Impact, error_chain};
+use luthier_env::{Impact, error_chain, lock};
 use luthier_pki::{Credentials, JoinToken, ServerIdentity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;

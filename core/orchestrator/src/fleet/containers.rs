@@ -4,8 +4,8 @@ use super::{
     driver::{Driver, DriverError},
     work::State,
 };
-use crate::lock;
 use async_trait::async_trait;
+use luthier_env::lock;
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, Protocol};
 use luthier_runtime::{
     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, PortMapping, PullRequest,

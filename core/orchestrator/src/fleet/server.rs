@@ -16,13 +16,13 @@ use super::{
     status::Entry,
     work::Spec,
 };
-use crate::{CancelOnDrop, Mirror, SchedulingLoop, StoreElector};
+use crate::{Mirror, SchedulingLoop, StoreElector};
 use agents::Agents;
 use api::Api;
 use cleanup::Cleanup;
 use listener::Gate;
 use luthier_core::{Leadership, Options, Runner, lead};
-use luthier_env::{Cancel, Env, Task};
+use luthier_env::{Cancel, CancelOnDrop, Env, Task};
 use luthier_sched::{Scheduler, plugins};
 use luthier_store::Limits;
 use luthier_store_raft::{Network, RaftStore, Tls};

@@ -1,10 +1,9 @@
 //! Machines in the simulator.
 
 use super::machine::{Listener, Machine, Platform, Socket};
-use crate::lock;
 use async_trait::async_trait;
 use futures::StreamExt;
-use luthier_env::{Disk, Env, MemoryDisk, Rng};
+use luthier_env::{Disk, Env, MemoryDisk, Rng, lock};
 use luthier_sim::Sim;
 use luthier_store_raft::{Inbox, Peer, PeerMessage, Tls, Transport};
 use std::{

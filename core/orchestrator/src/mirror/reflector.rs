@@ -1,10 +1,10 @@
 //! The task that fills a mirror: it lists a prefix, watches it, and starts again after a failure.
 
 use super::Record;
-use crate::{lock, within};
+use crate::within;
 use futures::StreamExt;
 use luthier_core::{Cache, MemoryCache};
-use luthier_env::{Cancel, Check, Env, Impact, error_chain};
+use luthier_env::{Cancel, Check, Env, Impact, error_chain, lock};
 use luthier_store::{
     Error, ErrorKind, EventKind, KeyRange, KeyValue, RangeRequest, RangeResponse, Result, Revision,
     Store, WatchRequest,

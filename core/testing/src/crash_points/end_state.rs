@@ -1,8 +1,9 @@
 //! The objects of a cluster, without what may differ between two correct runs.
 
 use super::masks::Masks;
-use crate::{Result, TestCluster, shared::lock};
+use crate::{Result, TestCluster};
 use k8s_openapi::ByteString;
+use luthier_env::lock;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -13,12 +13,11 @@ use crate::{
     cluster::WeakCluster,
     faults::{Traffic, resource_of},
     requests::{Call, path_of},
-    shared::lock,
 };
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use kube::{Client, client::Body};
 use luthier_apiserver::request::Info;
-use luthier_env::Cancel;
+use luthier_env::{Cancel, lock};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

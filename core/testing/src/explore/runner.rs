@@ -13,9 +13,9 @@ use crate::{
     process::{Log, Moment, Outcome, Write},
     requests::latest_distinct,
     run::{Plan, Transcript, with_replay},
-    shared::lock,
 };
 use futures::future::LocalBoxFuture;
+use luthier_env::lock;
 use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},

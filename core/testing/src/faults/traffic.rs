@@ -4,9 +4,9 @@ use super::{
     Trace,
     rule::{Actor, Effect, Rule},
 };
-use crate::{CrashPoint, FailureKind, Request, process::Ledger, shared::lock};
+use crate::{CrashPoint, FailureKind, Request, process::Ledger};
 use luthier_apiserver::request::Info;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, Mutex, MutexGuard},

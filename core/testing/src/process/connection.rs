@@ -9,7 +9,6 @@ use super::Instance;
 use crate::{
     faults::{BoxError, Origin},
     requests::Call,
-    shared::lock,
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -17,7 +16,7 @@ use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kube::{Client, client::Body};
-use luthier_env::{MonotonicTime, Rng};
+use luthier_env::{MonotonicTime, Rng, lock};
 use std::{
     collections::BTreeMap, future::pending, panic::resume_unwind, sync::Arc, task::Poll,
     time::Duration,

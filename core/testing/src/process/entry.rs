@@ -1,10 +1,11 @@
 //! A program that runs from its own `main`, in a process of the operating system.
 
 use super::{Instance, Process, instance::Supervisor, server};
-use crate::{FailureKind, TestCluster, shared::lock};
+use crate::{FailureKind, TestCluster};
 use futures::FutureExt;
 use kube::Client;
 use luthier_apiserver::Identity;
+use luthier_env::lock;
 use luthier_sim::interposition::{Host, Main, Socket, is_interposed};
 use serde_json::json;
 use std::{

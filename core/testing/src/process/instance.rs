@@ -9,13 +9,13 @@ use crate::{
     cluster::WeakCluster,
     faults::Traffic,
     requests::Call,
-    shared::{RESERVED_NAMES, Shared, lock},
+    shared::{RESERVED_NAMES, Shared},
 };
 use futures::{FutureExt, future::BoxFuture};
 use http::StatusCode;
 use kube::Client;
 use luthier_apiserver::Identity;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, CancelOnDrop, Env, lock};
 use serde_json::Value;
 use std::{
     future::pending,
@@ -259,13 +259,5 @@ impl PendingWrite<'_> {
             (_, Some(version), Some(before)) if !self.is_delete => version > before,
             _ => true,
         }
-    }
-}
-
-struct CancelOnDrop(Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
     }
 }

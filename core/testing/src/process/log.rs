@@ -1,7 +1,7 @@
 //! The output of the processes of one cluster.
 
-use crate::{TestCluster, shared::lock};
-use luthier_env::Env;
+use crate::TestCluster;
+use luthier_env::{Env, lock};
 use std::{
     cell::RefCell,
     collections::VecDeque,

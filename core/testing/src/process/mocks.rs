@@ -7,7 +7,6 @@ use super::{Instance, entry::API_HOST};
 use crate::{
     Faults, Selection, TestCluster,
     faults::{BoxError, Origin},
-    shared::lock,
     transport::STOPPED,
 };
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response, uri::Authority};
 use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use kube::{Client, client::Body};
+use luthier_env::lock;
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     sync::{Arc, Mutex},

@@ -1,7 +1,8 @@
 //! Assertions that a process has stopped writing.
 
 use super::{Outcome, Process, Write, ledger::NO_REQUEST};
-use crate::{Request, Result, TestCluster, report::failure, shared::lock};
+use crate::{Request, Result, TestCluster, report::failure};
+use luthier_env::lock;
 use std::{collections::BTreeMap, time::Duration};
 
 /// An assertion ends early once it has this many writes to report.

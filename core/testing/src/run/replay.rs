@@ -1,10 +1,8 @@
 //! The second run of a seed that has failed, which shows whether the seed determines the run.
 
 use super::{Failure, FailureKind, failure::Ending};
-use crate::{
-    TestCluster,
-    shared::{Shared, lock},
-};
+use crate::{TestCluster, shared::Shared};
+use luthier_env::lock;
 use serde::{Deserialize, Serialize};
 use std::{
     hash::{DefaultHasher, Hash, Hasher},

@@ -6,14 +6,13 @@ use super::{
     pods::{PodFacts, pod_facts},
     saved::{Sandboxes, Saved},
 };
-use crate::sync::lock;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::{
     core::v1::{Namespace, Pod},
     networking::v1::NetworkPolicy,
 };
 use luthier_core::Delta;
-use luthier_env::{Env, MonotonicTime, Task};
+use luthier_env::{Env, MonotonicTime, Task, lock};
 use luthier_kube::{Informers, ObjectKey, Objects, key_of};
 use luthier_net::{Error, ErrorKind, PolicyDataplane, PolicyState, Result};
 use std::{

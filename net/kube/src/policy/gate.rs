@@ -4,10 +4,10 @@ use super::{
     enforcer::{Enforcer, not_ready},
     pods::Sandbox,
 };
-use crate::sync::lock;
 use futures::StreamExt;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, api::ListParams};
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, key_of, version_of};
 use luthier_macros::async_impl;
 use luthier_net::{

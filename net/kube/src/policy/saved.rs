@@ -1,9 +1,8 @@
 //! The file that carries the sandboxes over a restart.
 
 use super::pods::{Labels, Sandbox};
-use crate::sync::lock;
 use k8s_openapi::serde_json;
-use luthier_env::{Env, replace_file};
+use luthier_env::{Env, lock, replace_file};
 use luthier_kube::ObjectKey;
 use luthier_net::{AttachKey, Error, ErrorKind, Protocol, Result};
 use std::{

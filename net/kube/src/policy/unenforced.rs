@@ -1,10 +1,10 @@
 //! Reports that a node does not enforce NetworkPolicies.
 
 use super::PolicyKey;
-use crate::{conditions::NodeConditions, sync::lock};
+use crate::conditions::NodeConditions;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::{Informers, ObjectKey, Objects, Recorder, key_of};
 use luthier_macros::async_impl;
 use luthier_net::Error;

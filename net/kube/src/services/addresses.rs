@@ -3,10 +3,10 @@
 //! The rules are those of kube-proxy's `--nodeport-addresses`, in
 //! `pkg/proxy/util/nodeport_addresses.go` of Kubernetes.
 
-use crate::{nodes::split, sync::lock};
+use crate::nodes::split;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::Objects;
 use luthier_net::{Error, ErrorKind, NodeAddresses, NodeRoute};
 use std::{

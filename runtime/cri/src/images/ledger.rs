@@ -1,12 +1,9 @@
 //! The record of this node's pulls. Only the images that it has added may be collected, and one that
 //! was pulled with credentials is not available to a pod without them.
 
-use crate::{
-    CriOptions, api,
-    sync::{blocking, lock},
-};
+use crate::{CriOptions, api, sync::blocking};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use luthier_env::{Env, replace_file};
+use luthier_env::{Env, lock, replace_file};
 use luthier_runtime::{Error, Result};
 use prost::Message;
 use ring::hmac;

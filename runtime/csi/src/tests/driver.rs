@@ -1,13 +1,10 @@
 //! A driver in the test's process, which records its calls and fails them on request.
 
-use crate::{
-    api::{
-        self, Capabilities, Capability, Choice, ExpandRequest, NodeInfo, PathRequest,
-        PublishRequest, StageRequest, Stats, Topology, Usage,
-    },
-    state::lock,
+use crate::api::{
+    self, Capabilities, Capability, Choice, ExpandRequest, NodeInfo, PathRequest, PublishRequest,
+    StageRequest, Stats, Topology, Usage,
 };
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_plugins::{Code, RpcError, Server, bind};
 use prost::Message;
 use std::{

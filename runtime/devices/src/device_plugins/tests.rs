@@ -1,14 +1,11 @@
 //! The manager against a device plugin in this process.
 
 use super::{DevicePlugins, api, session::GRACE_PERIOD, state::Stage};
-use crate::{
-    sync::lock,
-    test_host::{TIMEOUT, TestHost, devices_of, pod, serve, skip, until},
-};
+use crate::test_host::{TIMEOUT, TestHost, devices_of, pod, serve, skip, until};
 use futures::stream;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MetricRecorder;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_kubelet::{DeviceCapacity, DeviceManager, pod_containers};
 use luthier_plugins::{Client, Code, RpcError, Server};
 use serde_json::{Value, from_value, json};

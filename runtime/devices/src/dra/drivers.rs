@@ -3,9 +3,8 @@
 //! Source: Kubernetes' `pkg/kubelet/cm/dra/plugin/dra_plugin_manager.go`.
 
 use super::{Manager, api, health::Reports};
-use crate::sync::lock;
 use luthier_apimachinery::name;
-use luthier_env::{Cancel, select};
+use luthier_env::{Cancel, lock, select};
 use luthier_plugins::{Client, HandlerError, Instances, Plugin};
 use std::{
     collections::BTreeMap,

@@ -7,9 +7,8 @@ use super::{
     claims::{Claims, container_claims},
     drivers::{Drivers, Instance},
 };
-use crate::sync::lock;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
-use luthier_env::{MonotonicTime, select};
+use luthier_env::{MonotonicTime, lock, select};
 use luthier_plugins::{Code, RpcError};
 use std::{collections::BTreeMap, time::Duration};
 

@@ -5,13 +5,12 @@
 //! when the kubelet starts. Here their drivers get the usual time to register.
 
 use super::Manager;
-use crate::sync::lock;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::{
     Api,
     api::{DeleteParams, ListParams},
 };
-use luthier_env::{Cancel, error_chain, select};
+use luthier_env::{Cancel, error_chain, lock, select};
 use luthier_kube::ApiError;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,15 +1,12 @@
 //! The manager against a DRA driver in this process, and an API that has only claims.
 
 use super::{DraDrivers, api, slices::WIPE_DELAY};
-use crate::{
-    sync::lock,
-    test_host::{TestHost, devices_of, pod, serve, skip, until},
-};
+use crate::test_host::{TestHost, devices_of, pod, serve, skip, until};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::client::Body;
 use luthier_core::MetricRecorder;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_kubelet::{DeviceManager, pod_containers};
 use luthier_plugins::{Plugin, PluginHandler, Server};
 use serde_json::{Value, json};

@@ -1,11 +1,12 @@
 //! Pulls: credentials, progress and failures.
 
 use super::{Images, lookup_name, reference};
-use crate::{client::convert, state::lock};
+use crate::client::convert;
 use bollard::{
     auth::DockerCredentials, errors::Error as DockerError, query_parameters::CreateImageOptions,
 };
 use futures::StreamExt;
+use luthier_env::lock;
 use luthier_runtime::{
     Auth, Error, ErrorKind, ImageFailure, ImageReference, ImageService, Progress, PullRequest,
     Result,

@@ -2,12 +2,10 @@
 //! container that never starts. That works with every storage driver.
 
 use super::Images;
-use crate::{
-    record::{NAME_LABEL, OWNER_LABEL},
-    state::lock,
-};
+use crate::record::{NAME_LABEL, OWNER_LABEL};
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
 use futures::{StreamExt, TryStreamExt};
+use luthier_env::lock;
 use luthier_runtime::{Error, ErrorKind, ImageFailure, ImageService, Result};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::{

@@ -10,10 +10,10 @@ use crate::{
         self, ContainerRecord, NAME_LABEL, OWNER_LABEL, Progress, Record, Role, SandboxRecord,
     },
     spec,
-    state::{Entry, lock},
+    state::Entry,
 };
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
-use luthier_env::error_chain;
+use luthier_env::{error_chain, lock};
 use luthier_runtime::{ContainerConfig, Error, ErrorKind, ImageFailure, Result, SandboxConfig};
 use std::{
     fs::{self, Permissions},

@@ -1,11 +1,9 @@
 //! The counts of events since the agent started, under the names of pkg/kubelet/metrics/metrics.go.
 
-use crate::{
-    locks::lock,
-    spec::{containers::ContainerRole, is},
-};
+use crate::spec::{containers::ContainerRole, is};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodStatus};
 use luthier_core::MetricSet;
+use luthier_env::lock;
 use std::{collections::BTreeMap, sync::Mutex};
 
 // The values of the label `container_type`.

@@ -1,9 +1,9 @@
 //! The layout of the root directory, and the locks of the directories in it.
 
-use crate::{locks::KeyedLocks, spec::environment::namespace};
+use crate::spec::environment::namespace;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
-use luthier_runtime::ContainerRuntime;
+use luthier_runtime::{ContainerRuntime, KeyedLocks};
 use std::{
     io,
     path::{Path, PathBuf},

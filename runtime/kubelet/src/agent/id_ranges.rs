@@ -3,8 +3,8 @@
 //! A pod's range is recorded in `pods/<uid>/userns` before its sandbox exists, and is removed with
 //! that directory.
 
-use crate::{agent::directories::Directories, locks::lock};
-use luthier_env::Env;
+use crate::agent::directories::Directories;
+use luthier_env::{Env, lock};
 use luthier_runtime::IdRange;
 use std::{
     collections::{BTreeMap, BTreeSet},

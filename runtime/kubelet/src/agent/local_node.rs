@@ -1,7 +1,7 @@
 //! The agent's own Node.
 
-use crate::locks::lock;
 use k8s_openapi::api::core::v1::Node;
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects};
 use std::sync::{Arc, Mutex};
 

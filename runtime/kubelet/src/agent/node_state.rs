@@ -2,13 +2,12 @@
 
 use super::counters::Counters;
 use crate::{
-    locks::lock,
     settings::thresholds::Pressure,
     spec::{is_critical, rejection::Rejection},
 };
 use k8s_openapi::api::core::v1::{ContainerImage, Pod, Taint};
 use luthier_core::MetricRecorder;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::rules::{QosClass, qos_class, tolerates};
 use luthier_runtime::RuntimeStatus;
 use std::{

@@ -7,12 +7,12 @@ use crate::{
         worker_state::{PodWorkerState, Progress},
     },
     lifecycle::record::Termination,
-    locks::lock,
     spec::{self, is_mirror, rejection::Rejection, uid_of},
 };
 use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Cache, Delta, MemoryCache};
+use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, version_of};
 use std::{
     collections::{BTreeMap, BTreeSet},

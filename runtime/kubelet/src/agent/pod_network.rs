@@ -1,9 +1,8 @@
 //! The network plugin and the sandboxes that it has attached.
 
-use crate::locks::{KeyedLocks, lock};
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, error_chain, lock};
 use luthier_net::{Attachment, NetworkPlugin};
-use luthier_runtime::SandboxId;
+use luthier_runtime::{KeyedLocks, SandboxId};
 use std::{
     collections::BTreeMap,
     sync::{

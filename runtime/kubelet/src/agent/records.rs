@@ -5,11 +5,10 @@
 
 use crate::{
     lifecycle::record::{EndCause, Life, PodRecord},
-    locks::lock,
     spec::{is_static_uid, uid_of},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Env, replace_file, replace_file_unsynced};
+use luthier_env::{Env, lock, replace_file, replace_file_unsynced};
 use std::{
     collections::BTreeMap,
     fs, io,

@@ -3,9 +3,10 @@
 //! It is read once from the pod's RuntimeClass and stored in the sandbox. So a pod keeps its
 //! handler across restarts of the agent, and after the class was deleted or replaced.
 
-use crate::{agent::api::ApiServer, locks::lock, spec::uid_of};
+use crate::{agent::api::ApiServer, spec::uid_of};
 use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};
 use kube::Api;
+use luthier_env::lock;
 use luthier_runtime::{Capabilities, ContainerRuntime, Handler, PodStatus};
 use std::{
     collections::BTreeMap,

@@ -5,7 +5,6 @@
 //! periodically while the watch is down. The watch has the only timer for that, so a pod whose files
 //! are current sleeps until a token is due.
 
-use crate::locks::lock;
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -14,7 +13,7 @@ use kube::{
     core::PartialObjectMeta,
     discovery::ApiResource,
 };
-use luthier_env::{Check, Env, Impact, Task};
+use luthier_env::{Check, Env, Impact, Task, lock};
 use std::{
     collections::BTreeMap,
     fmt,

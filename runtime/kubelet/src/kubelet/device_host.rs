@@ -5,10 +5,10 @@ use crate::{
         Agent, device_manager::DeviceHost, local_node::LocalNode, node_state::NodeState,
         pod_manager::PodManager, worker_state::Progress,
     },
-    locks::lock,
     spec::is_terminal,
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
+use luthier_env::lock;
 use std::{
     fmt,
     sync::{Arc, Weak},

@@ -10,7 +10,6 @@ use crate::{
     },
     containers::logs,
     error::{Error, ErrorKind, Result},
-    locks::lock,
     network,
     node::{NodeManager, eviction::EvictionManager, image_gc, runtime_health, shutdown::logind},
     pods::{PodWorkers, StaticPods, maintain_qos_groups, offline},
@@ -25,7 +24,7 @@ use crate::{
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_core::{Options, Runner};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_kube::{Informers, Recorder};
 use std::{fs, path::Path, sync::Arc, time::Duration};
 

@@ -18,7 +18,6 @@ use crate::{
         pod_manager::PodManager,
     },
     lifecycle::{record::Termination, stops::pod_grace},
-    locks::lock,
     node::{
         image_gc::{self, ImageCollector},
         stats::{FileSystems, StatsCollector},
@@ -33,7 +32,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::error_chain;
-use luthier_env::{Env, Impact};
+use luthier_env::{Env, Impact, lock};
 use luthier_runtime::ContainerRuntime;
 use rank::Candidate;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

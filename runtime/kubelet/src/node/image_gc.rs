@@ -8,12 +8,11 @@ use crate::{
         pod_manager::PodManager,
         runtime_calls,
     },
-    locks::lock,
     settings::options::KubeletOptions,
     spec::needed_images,
 };
 use luthier_core::error_chain;
-use luthier_env::{Env, Impact};
+use luthier_env::{Env, Impact, lock};
 use luthier_runtime::{ContainerRuntime, ErrorKind, FsUsage, Image, ImageService};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

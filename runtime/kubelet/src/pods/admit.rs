@@ -9,12 +9,11 @@ use crate::{
         worker_state::Admission,
     },
     lifecycle::{actions::PodActions, record::Termination},
-    locks::lock,
     spec::{is_critical, rejection::Rejection},
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,

@@ -1,11 +1,10 @@
 //! The pod workers with a device manager, in virtual time.
 
 use super::tests::{one, pod, test_node};
-use crate::{
-    ContainerDevices, DeviceError, DeviceManager, locks::lock, spec::uid_of, test_node::TestNode,
-};
+use crate::{ContainerDevices, DeviceError, DeviceManager, spec::uid_of, test_node::TestNode};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use luthier_env::lock;
 use luthier_runtime::{ContainerConfig, ContainerRuntime, Mount};
 use std::{
     collections::BTreeSet,

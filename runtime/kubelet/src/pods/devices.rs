@@ -5,10 +5,10 @@ use crate::{
     agent::{
         Agent, device_manager::DeviceError, devices::DeviceManagers, worker_state::PodWorkerState,
     },
-    locks::lock,
     spec::{containers::pod_container, is_terminal, rejection::Rejection, uid_of},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use luthier_env::lock;
 use std::sync::Mutex;
 
 /// Prepares the devices of a pod that needs a sandbox. Returns false if the pod was rejected.

@@ -11,7 +11,6 @@ use crate::{
         watches::{Source, VolumeWatches, Watch},
         worker_state::{PodWorkerState, Refreshed},
     },
-    locks::lock,
     settings::addresses::NodeAddresses,
     spec::{
         api_objects::Fetched,
@@ -22,7 +21,7 @@ use crate::{
     volumes::{self, Storage},
 };
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Service};
-use luthier_env::{Env, WallTime};
+use luthier_env::{Env, WallTime, lock};
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
 use std::{

@@ -21,14 +21,13 @@ use crate::{
         record::Life,
         status::{StatusContext, with_recursive_read_only},
     },
-    locks::lock,
     network,
     spec::{self, containers::pod_container, is_projected, is_terminal, volumes},
     volumes::in_use,
 };
 use k8s_openapi::api::core::v1::{self as api, Pod};
 use luthier_core::{Ctx, Next};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_runtime::{ContainerId, Feature, PodStatus};
 use std::{
     net::IpAddr,

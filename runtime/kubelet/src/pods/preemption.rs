@@ -7,10 +7,10 @@ use crate::{
         pod_manager::PodManager,
     },
     lifecycle::record::Termination,
-    locks::lock,
     spec::{is_critical, rejection::Rejection, uid_of},
 };
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::lock;
 use luthier_kube::rules::{QosClass, qos_class};
 use std::sync::{Arc, Mutex};
 

@@ -8,11 +8,10 @@ use crate::{
         probe::{Outcome, run_once},
     },
     lifecycle::probe_schedule::{ProbeType, ProbeWorker},
-    locks::lock,
     spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
 use std::{
     ops::ControlFlow,

@@ -5,7 +5,6 @@ use crate::{
     agent::{api::ApiServer, pod_manager::PodManager, worker_state::Progress},
     error::describe,
     lifecycle::status::{RESTARTING_ALL, has_status, set_transition_times, status_patch},
-    locks::lock,
     spec::environment::namespace,
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -14,7 +13,7 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, Preconditions},
     core::Request,
 };
-use luthier_env::{Env, WallTime};
+use luthier_env::{Env, WallTime, lock};
 use luthier_kube::{ApiError, key_of, version_of};
 use serde::Deserialize;
 use serde_json::json;

@@ -23,7 +23,6 @@ use crate::{
         actions::api_status,
         status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
     },
-    locks::lock,
     spec::{
         containers::{ContainerRole, pod_containers},
         rejection::Rejection,
@@ -32,6 +31,7 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
+use luthier_env::lock;
 use luthier_kube::rules::{QosClass, qos_class};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};

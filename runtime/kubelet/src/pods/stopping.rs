@@ -11,11 +11,11 @@ use crate::{
         record::{Life, StopCause, Successor},
         stops::{StopAction, StopStage},
     },
-    locks::lock,
     spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Next;
+use luthier_env::lock;
 use luthier_runtime::ContainerStatus;
 use std::sync::Arc;
 

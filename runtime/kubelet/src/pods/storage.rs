@@ -8,7 +8,6 @@ use crate::{
         stats_cache::PodDiskUsage, worker_state::Cleanup,
     },
     lifecycle::record::Termination,
-    locks::lock,
     node::disk_usage,
     spec::{
         containers::pod_containers,
@@ -18,7 +17,7 @@ use crate::{
     },
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::rules::{Side, Totals, pod_totals};
 use luthier_runtime::ContainerRuntime;
 use std::{sync::Arc, time::Duration};

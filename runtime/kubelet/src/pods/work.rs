@@ -17,13 +17,13 @@ use crate::{
         sandbox,
     },
     lifecycle::actions::PodActions,
-    locks::lock,
     network::{self, mode},
     spec::containers::pod_container,
     volumes,
 };
 use futures::TryFutureExt;
 use k8s_openapi::api::core::v1::Pod;
+use luthier_env::lock;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
 use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
 

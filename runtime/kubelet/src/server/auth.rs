@@ -2,14 +2,14 @@
 //! pkg/kubelet/server/auth.go).
 
 use super::{HttpError, http_error};
-use crate::{agent::api::ApiServer, error::describe, locks::lock};
+use crate::{agent::api::ApiServer, error::describe};
 use http::{Method, StatusCode, header, request::Parts};
 use k8s_openapi::api::{
     authentication::v1::{TokenReview, TokenReviewSpec, UserInfo},
     authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
 };
 use kube::{Api, api::PostParams};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_pki::Subject;
 use ring::digest::{SHA256, digest};
 use serde_json::json;

@@ -1,11 +1,10 @@
 //! SPDY over an upgraded HTTP connection.
 
 use super::{HandlerResult, bad_request, websocket::empty};
-use crate::locks::lock;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_streams::{
     PROTOCOL_HEADER,
     spdy::{Connection, Event, Headers, Role, StreamId},

@@ -3,7 +3,7 @@
 //! Kubernetes looks them up for each status update (`NodeAddress` in
 //! `pkg/kubelet/nodestatus/setters.go`). Here the kubelet's owner does, and passes them in.
 
-use crate::locks::lock;
+use luthier_env::lock;
 use std::{
     net::IpAddr,
     sync::{Arc, Mutex},

@@ -14,11 +14,11 @@ mod tests;
 pub(crate) use keyring::Keyring;
 pub(crate) use provider::PodAccount;
 
-use crate::{error::Result, locks::lock, settings::options::KubeletOptions};
+use crate::{error::Result, settings::options::KubeletOptions};
 use calls::Calls;
 use docker_config::DockerConfig;
 use futures::future::join_all;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{
     Auth, Error, ErrorKind, ImageFailure, ImageReference, ImageService, PullRequest,
 };

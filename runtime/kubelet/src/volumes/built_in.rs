@@ -9,12 +9,12 @@ use crate::{
         capacity, qos,
         volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, Warning},
     },
-    locks::lock,
     spec::{
         api_objects::Fetched, claim_name, environment::References, is_volume_used, quantity::whole,
     },
 };
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
+use luthier_env::lock;
 use luthier_macros::async_impl;
 use nix::unistd::geteuid;
 use std::{

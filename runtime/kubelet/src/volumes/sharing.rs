@@ -10,9 +10,8 @@ use crate::{
         directories::Directories, records::RecordStore, runtime_calls, volume_plugin::VolumeContext,
     },
     lifecycle::record::Life,
-    locks::lock,
 };
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::ContainerRuntime;
 use std::{
     fs, io,

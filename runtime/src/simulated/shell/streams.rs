@@ -1,7 +1,8 @@
 //! The standard streams of the shell.
 
 use super::MAX_TEXT_BYTES;
-use crate::{Command, MemoryDisk, Output, simulated::process::Process, sync::lock};
+use crate::{Command, MemoryDisk, Output, simulated::process::Process};
+use luthier_env::lock;
 use std::{
     mem::take,
     path::PathBuf,

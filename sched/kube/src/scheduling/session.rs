@@ -2,13 +2,13 @@
 //! as after a restart.
 
 use super::{Scheduling, executor::Executor};
-use crate::{action::Action, cache::SchedulerCache, informer_caches::InformerCaches, sync::lock};
+use crate::{action::Action, cache::SchedulerCache, informer_caches::InformerCaches};
 use futures::{
     StreamExt,
     stream::{BoxStream, SelectAll},
 };
 use luthier_core::Delta;
-use luthier_env::{Cancel, MonotonicTime};
+use luthier_env::{Cancel, MonotonicTime, lock};
 use luthier_kube::Objects;
 use luthier_sched::PodInfo;
 use std::{

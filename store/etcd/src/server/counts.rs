@@ -4,8 +4,8 @@
 //! costs as much as reading them. At a fixed revision, the next page's count is this page's count
 //! minus its keys.
 
-use crate::sync::lock;
 use bytes::Bytes;
+use luthier_env::lock;
 use luthier_store::{KeyRange, RangeRequest, RangeResponse, Revision};
 use std::{
     collections::VecDeque,

@@ -9,10 +9,10 @@
 //! an idle period is not delayed.
 
 use super::inflight::{InflightBudget, SMALL_MESSAGE_BYTES};
-use crate::{proto::Event, sync::lock};
+use crate::proto::Event;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_store::{Error, ErrorKind, EventKind, Revision, WatchStream};
 use std::{
     collections::{BTreeMap, VecDeque},

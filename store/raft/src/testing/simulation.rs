@@ -9,10 +9,10 @@ use clients::ClientView;
 pub use faults::Fault;
 use hosts::Host;
 pub(super) use hosts::options;
-use luthier_env::{Env, Rng, Task, first_panic};
+use luthier_env::{Env, Rng, Task, first_panic, lock};
 use luthier_store::Revision;
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -129,10 +129,6 @@ struct State {
     pending: Vec<Task<()>>,
     /// Whether faults are still being injected.
     injecting_faults: bool,
-}
-
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn millis_below(rng: &mut Rng, limit: u64) -> Duration {

@@ -1,8 +1,7 @@
 //! The results of health probes, for `/metrics/slis`.
 
-use super::lock;
 use luthier_core::MetricSet;
-use luthier_env::Health;
+use luthier_env::{Health, lock};
 use std::{collections::BTreeMap, sync::Mutex};
 
 /// The results by check and endpoint.

@@ -1,12 +1,12 @@
 //! The metrics of requests for resources. Only the first request of a series allocates.
 
-use super::{is_served, lock};
+use super::is_served;
 use crate::{
     extend::Context, http::route::is_stream, registry::Call, request::Request,
     response::Attachment, storage::BOUNDS_SECONDS,
 };
 use luthier_core::{Histogram, MetricSet};
-use luthier_env::{Clock, HashMap, MonotonicTime};
+use luthier_env::{Clock, HashMap, MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, RwLock},

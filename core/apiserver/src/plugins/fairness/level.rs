@@ -3,10 +3,9 @@
 use super::{
     Ticket,
     config::Schema,
-    lock,
     queues::{Limits, Origin, Place, Queues, Rejection},
 };
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_object::status::{Result, Status};
 use std::{
     sync::{Arc, Mutex},

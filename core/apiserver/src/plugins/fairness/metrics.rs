@@ -1,8 +1,9 @@
 //! The `apiserver_flowcontrol_*` metrics.
 
-use super::{Fairness, borrowing::Shares, level::Level, lock};
+use super::{Fairness, borrowing::Shares, level::Level};
 use crate::storage::View;
 use luthier_core::{Histogram, MetricSet};
+use luthier_env::lock;
 use std::time::Duration;
 
 const BOUNDS_SECONDS: &[f64] = &[

@@ -8,10 +8,10 @@ use super::{
     VolumeId,
     plan::{self, Health},
 };
-use crate::sync::lock;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use luthier_core::Delta;
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},

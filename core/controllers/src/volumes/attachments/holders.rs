@@ -5,9 +5,9 @@
 //! removed only when the API server reports that its attachment does not exist.
 
 use super::VolumeId;
-use crate::{error::Result, live, sync::lock, writer::Writer};
+use crate::{error::Result, live, writer::Writer};
 use k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::VolumeAttachment};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,18 +1,15 @@
 //! The loop that reports each run to the servers, and applies their verdicts through the driver.
 
-use crate::{
-    fleet::{
-        connection::Connection,
-        driver::{Driver, DriverError},
-        error::{Error, ErrorKind, Result},
-        protocol::{Process, Request},
-        status::{Observation, Verdict},
-        work::{Spec, State},
-    },
-    lock,
+use crate::fleet::{
+    connection::Connection,
+    driver::{Driver, DriverError},
+    error::{Error, ErrorKind, Result},
+    protocol::{Process, Request},
+    status::{Observation, Verdict},
+    work::{Spec, State},
 };
 use futures::{FutureExt, future::join_all};
-use luthier_env::{Check, Env, Impact, MonotonicTime, Task, error_chain};
+use luthier_env::{Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,

@@ -3,12 +3,11 @@
 use super::RUNTIME_TIMEOUT;
 use crate::{
     agent::{runtime_calls, stats_cache::PodDiskUsage},
-    locks::lock,
     node::{disk_usage::disk_usage, stats::StatsCollector},
     settings::machine::procfs::Level,
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, lock};
 use luthier_runtime::FsUsage;
 use nix::sys::statvfs::statvfs;
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};

@@ -7,12 +7,12 @@ use super::{
 use crate::{
     agent::{pod_manager::PodManager, runtime_calls},
     lifecycle::status::{RESIZE_IN_PROGRESS, RESIZE_PENDING},
-    locks::lock,
     node::{KUBELET_VERSION, stats::StatsCollector},
     spec::{uid_of, volumes},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MetricSet;
+use luthier_env::lock;
 use luthier_runtime::{PodStatus, State};
 use std::sync::Arc;
 

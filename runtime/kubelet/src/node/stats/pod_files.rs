@@ -6,14 +6,11 @@
 //! is measured.
 
 use super::{StatsCollector, file_systems, summary};
-use crate::{
-    agent::stats_cache::{PodFiles, ScrapedFiles},
-    locks::lock,
-};
+use crate::agent::stats_cache::{PodFiles, ScrapedFiles};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MetricSet;
-use luthier_env::Task;
+use luthier_env::{Task, lock};
 use luthier_runtime::PodStatus;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

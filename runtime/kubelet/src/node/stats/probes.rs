@@ -1,7 +1,8 @@
 //! `/metrics/probes` (Kubernetes: pkg/kubelet/prober/prober_manager.go).
 
-use crate::{agent::pod_manager::PodManager, locks::lock};
+use crate::agent::pod_manager::PodManager;
 use luthier_core::MetricSet;
+use luthier_env::lock;
 use std::collections::BTreeMap;
 
 /// Returns the runs of the probes of all pods that have not ended.

@@ -3,12 +3,11 @@
 use super::RUNTIME_TIMEOUT;
 use crate::{
     agent::runtime_calls,
-    locks::lock,
     node::stats::StatsCollector,
     settings::machine::procfs::{self, Level},
 };
 use luthier_core::ProcessUsage;
-use luthier_env::WallTime;
+use luthier_env::{WallTime, lock};
 use luthier_runtime::{SandboxStatus, State};
 use std::collections::BTreeMap;
 

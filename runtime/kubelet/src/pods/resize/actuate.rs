@@ -12,12 +12,11 @@ use crate::{
     },
     containers::checkpoint,
     lifecycle::actions::{PodActions, api_status},
-    locks::lock,
     pods::pod_sync::PodSync,
     spec::{quantity::milli, resources::containers, uid_of},
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{
     ContainerId, ContainerRuntime, ErrorKind, Resources, SandboxId, SandboxStatus,
 };

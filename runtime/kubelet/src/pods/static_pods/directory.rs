@@ -9,13 +9,12 @@ use crate::{
         directories::Directories, events::Events, local_node::LocalNode, pod_manager::PodManager,
     },
     lifecycle::status::time,
-    locks::lock,
     spec::{is_static_uid, is_terminal, uid_of},
     volumes::{self, record},
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Cache;
-use luthier_env::{Check, Env, Impact};
+use luthier_env::{Check, Env, Impact, lock};
 use luthier_kube::{ObjectKey, key_of};
 use serde_json::json;
 use std::{

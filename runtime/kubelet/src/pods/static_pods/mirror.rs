@@ -4,14 +4,13 @@ use crate::{
     agent::{api::ApiServer, events::Events, local_node::LocalNode, pod_manager::PodManager},
     error::describe,
     lifecycle::status::has_status,
-    locks::lock,
     pods::report,
     spec::{MIRROR_ANNOTATION, annotation, is_mirror, is_terminal, uid_of},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::{Api, Client, Resource, api::PostParams};
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_kube::{ApiError, ObjectKey, key_of, version_of};
 use luthier_macros::async_impl;
 use std::{

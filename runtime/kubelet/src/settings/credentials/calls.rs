@@ -1,9 +1,8 @@
 //! Runs of a program that all pulls with the same question share.
 
 use super::Fault;
-use crate::locks::lock;
 use futures::future::{BoxFuture, FutureExt, Shared};
-use luthier_env::{Cancel, Env, MonotonicTime};
+use luthier_env::{Cancel, Env, MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, OnceLock},

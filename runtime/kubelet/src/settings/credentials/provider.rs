@@ -6,10 +6,10 @@ use super::{
     keyring, program,
     provider_config::{self, CacheType, ProviderConfig, TokenAttributes},
 };
-use crate::{locks::lock, spec::api_objects::Token};
+use crate::spec::api_objects::Token;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::ServiceAccount;
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_runtime::{Auth, ImageReference};
 use serde::Deserialize;
 use serde_json::json;

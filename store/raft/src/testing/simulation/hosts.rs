@@ -1,8 +1,8 @@
 //! The simulated hosts, each with a supervisor that restarts its member.
 
-use super::{Sim, clock::JumpingClock, lock, millis_below};
+use super::{Sim, clock::JumpingClock, millis_below};
 use crate::{Network, Options, RaftStore, member::REMOVED};
-use luthier_env::{Disk, Env, MemoryDisk, Rng};
+use luthier_env::{Disk, Env, MemoryDisk, Rng, lock};
 use luthier_store::{Error, ErrorKind};
 use std::{
     sync::{Arc, MutexGuard},
