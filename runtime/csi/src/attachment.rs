@@ -27,6 +27,7 @@ const POLL_PERIOD: Duration = Duration::from_secs(3);
 pub(crate) async fn wait(host: &Host, spec: &Spec) -> Result<Map> {
     let name = spec.id.to_string();
     let deadline = host.env.now() + MAX_WAIT;
+    let mut is_reported = false;
     loop {
         let mut changed = host.shared.attached_changed.notified();
         let settings = host.settings(&spec.id.driver).await?.unwrap_or_default();
@@ -42,7 +43,13 @@ pub(crate) async fn wait(host: &Host, spec: &Spec) -> Result<Map> {
             return Ok(Map::new());
         }
 
-        if let Some(context) = check(host, spec, &settings).await? {
+        // Reading the Node holds up every other volume of the node. So once the volume is reported
+        // as in use, it is read only to confirm what the watch has seen.
+        let must_read_node = !is_reported || lock(&host.shared.attached).contains(&name);
+        let is_listed = must_read_node && report_and_confirm(host, &name).await?;
+        is_reported = true;
+
+        if let Some(context) = check(host, spec, &settings, is_listed).await? {
             return Ok(context);
         }
         if host.env.now() >= deadline {
@@ -64,12 +71,19 @@ pub(crate) async fn wait(host: &Host, spec: &Spec) -> Result<Map> {
     }
 }
 
-/// Reports the volume as in use, and then returns its publish context if it is attached.
-async fn check(host: &Host, spec: &Spec, settings: &CSIDriverSpec) -> Result<Option<Map>> {
+/// Reports a volume as in use, and returns whether the Node then lists it as attached.
+async fn report_and_confirm(host: &Host, unique_name: &str) -> Result<bool> {
     let node = node::report_in_use(host).await?;
-    let unique_name = spec.id.to_string();
-    let is_listed = node::attached_volumes(&node).any(|name| *name == unique_name);
+    Ok(node::attached_volumes(&node).any(|name| name == unique_name))
+}
 
+/// Returns the publish context of a volume that is attached and listed, or its attachment's error.
+async fn check(
+    host: &Host,
+    spec: &Spec,
+    settings: &CSIDriverSpec,
+    is_listed: bool,
+) -> Result<Option<Map>> {
     let attachments = Api::<VolumeAttachment>::all(host.client.clone());
     let name = spec.id.attachment_name(&host.node_name);
     let action = format!("read the VolumeAttachment {name}");

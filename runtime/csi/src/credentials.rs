@@ -8,19 +8,15 @@ use crate::{
     spec::{SecretName, Spec},
 };
 use k8s_openapi::api::{
-    authentication::v1::{
-        BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus,
-    },
+    authentication::v1::TokenRequestStatus,
     core::v1::{Pod, Secret, ServiceAccount},
     storage::v1::TokenRequest as WantedToken,
 };
 use kube::{Api, api::PostParams};
 use luthier_apimachinery::name::{is_label, is_subdomain};
-use luthier_env::WallTime;
+use luthier_kube::rules::{pod_token_request, token_renewal};
 use serde_json::json;
-use std::{collections::BTreeMap, time::Duration};
-
-const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
+use std::collections::BTreeMap;
 
 pub(crate) fn namespace(pod: &Pod) -> &str {
     pod.metadata.namespace.as_deref().unwrap_or_default()
@@ -78,7 +74,7 @@ pub(crate) async fn tokens(
             Some((token, renewal)) if renewal > host.env.wall() => token,
             _ => {
                 let token = request_token(host, pod, wanted).await?;
-                let entry = (token.clone(), renewal(&token, host.env.wall()));
+                let entry = (token.clone(), token_renewal(&token, host.env.wall()));
                 host.volumes
                     .with_user(spec, |user| user.tokens.insert(key, entry));
                 token
@@ -90,36 +86,11 @@ pub(crate) async fn tokens(
 }
 
 async fn request_token(host: &Host, pod: &Pod, wanted: &WantedToken) -> Result<TokenRequestStatus> {
-    // An empty audience stands for that of the API server.
-    let audience = Some(wanted.audience.clone()).filter(|audience| !audience.is_empty());
-    #[allow(clippy::needless_update, reason = "Kubernetes 1.37 adds a field")]
-    let request = TokenRequest {
-        spec: Some(TokenRequestSpec {
-            audiences: Some(Vec::from_iter(audience)),
-            expiration_seconds: wanted.expiration_seconds,
-            bound_object_ref: Some(BoundObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("Pod".to_owned()),
-                name: pod.metadata.name.clone(),
-                uid: pod.metadata.uid.clone(),
-            }),
-            ..Default::default()
-        }),
-        ..TokenRequest::default()
-    };
-
+    let request = pod_token_request(pod, &wanted.audience, wanted.expiration_seconds);
     let account = service_account(pod);
     let accounts = Api::<ServiceAccount>::namespaced(host.client.clone(), namespace(pod));
     let params = PostParams::default();
     let action = format!("request a token for the service account {account:?}");
     let issued = accounts.create_token_request(account, &params, &request);
     Ok(host.api(&action, issued).await?.status.unwrap_or_default())
-}
-
-/// Returns the time at which a new token has had 80 % of its life, or [`MAX_TOKEN_AGE`].
-fn renewal(token: &TokenRequestStatus, now: WallTime) -> WallTime {
-    let expiry = token.expiration_timestamp.as_ref();
-    let left_nanos = expiry.map_or(0, |time| time.0.as_nanosecond()) - i128::from(now.0);
-    let age_nanos = (left_nanos * 4 / 5).clamp(0, MAX_TOKEN_AGE.as_nanos() as i128);
-    WallTime(now.0 + age_nanos as u64)
 }

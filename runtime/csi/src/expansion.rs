@@ -12,7 +12,7 @@ use crate::{
     driver::Driver,
     error::{Error, Result},
     host::Host,
-    spec::Spec,
+    spec::{Spec, staging_path},
     state::Expansion,
 };
 use k8s_openapi::{
@@ -247,7 +247,7 @@ impl Expander<'_> {
             host, pod, spec, ..
         } = self;
         let staging = host.volumes.with(&spec.id, |v| v.staging.clone()).flatten();
-        let staging_path = staging.map(|s| spec.id.staging_path(s.block_name.as_deref()));
+        let staging_path = staging.map(|s| staging_path(&spec.id, s.block_name.as_deref()));
         let request = ExpandRequest {
             volume_id: spec.id.handle.clone(),
             path: host.visible(&spec.target()),

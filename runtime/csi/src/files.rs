@@ -11,10 +11,11 @@
 
 use crate::{
     error::{Error, Result},
-    spec::{BLOCK_DIRECTORY, PLUGIN_DIRECTORY, Spec, VolumeId},
+    spec::{BLOCK_DIRECTORY, PLUGIN_DIRECTORY, Spec, shared_directory, staging_path},
     state::{Publication, Staging, User, Volume},
 };
 use luthier_fstree::MountTable;
+use luthier_kube::rules::VolumeId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
@@ -49,10 +50,7 @@ impl VolumeData {
     }
 
     fn id(&self) -> VolumeId {
-        VolumeId {
-            driver: self.driver_name.clone(),
-            handle: self.volume_handle.clone(),
-        }
+        VolumeId::new(&self.driver_name, &self.volume_handle)
     }
 }
 
@@ -149,14 +147,14 @@ pub(crate) fn note_staging(root: &Path, id: &VolumeId, block_name: Option<&str>)
     if let Some(name) = block_name {
         data["specVolID"] = json!(name);
     }
-    write(&root.join(id.directory()).join(DATA_FILE), &data)?;
-    create_directory(&root.join(id.staging_path(block_name)))
+    write(&root.join(shared_directory(id)).join(DATA_FILE), &data)?;
+    create_directory(&root.join(staging_path(id, block_name)))
 }
 
 /// Undoes [`note_staging`], unless something is mounted at the staging path.
 pub(crate) fn clear_staging(root: &Path, id: &VolumeId, block_name: Option<&str>) -> Result<()> {
-    let file = root.join(id.directory()).join(DATA_FILE);
-    let point = root.join(id.staging_path(block_name));
+    let file = root.join(shared_directory(id)).join(DATA_FILE);
+    let point = root.join(staging_path(id, block_name));
     remove_mount_point(&point)?;
     remove_record(&file)
 }

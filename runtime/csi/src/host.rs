@@ -3,14 +3,13 @@
 use crate::{
     driver::{Driver, Registry},
     error::{Error, Result},
-    spec::VolumeId,
     state::Volumes,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use kube::Client;
 use luthier_core::MetricRecorder;
 use luthier_env::{Cancel, Env, error_chain, lock, select};
-use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Recorder};
+use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Recorder, rules::VolumeId};
 use luthier_runtime::KeyedLocks;
 use std::{
     collections::BTreeSet,

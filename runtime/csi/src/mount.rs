@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
     files,
     host::Host,
-    spec::Spec,
+    spec::{Spec, staging_path},
     state::{Publication, Staging},
 };
 use k8s_openapi::api::{core::v1::Pod, storage::v1::CSIDriverSpec};
@@ -81,7 +81,7 @@ impl Mount {
             self.stage(&capabilities).await?
         } else if spec.is_block {
             // `publishVolumeForBlock` names the path although nothing is staged there.
-            host.visible(&spec.id.staging_path(Some(spec.name.as_str())))
+            host.visible(&staging_path(&spec.id, Some(spec.name.as_str())))
         } else {
             String::new()
         };
@@ -135,7 +135,7 @@ impl Mount {
             block_name: spec.is_block.then(|| spec.name.clone()),
             is_confirmed: false,
         });
-        let path = host.visible(&spec.id.staging_path(staging.block_name.as_deref()));
+        let path = host.visible(&staging_path(&spec.id, staging.block_name.as_deref()));
         if staging.is_confirmed {
             return Ok(path);
         }

@@ -12,49 +12,28 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 use luthier_apimachinery::name::is_subdomain;
+use luthier_env::hex;
+use luthier_kube::rules::VolumeId;
 use luthier_kubelet::VolumeSource;
 use ring::digest::{SHA256, digest};
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 pub(crate) const PLUGIN_NAME: &str = "kubernetes.io/csi";
 pub(crate) const PLUGIN_DIRECTORY: &str = "plugins/kubernetes.io/csi";
 pub(crate) const BLOCK_DIRECTORY: &str = "plugins/kubernetes.io/csi/volumeDevices";
 const MAX_DRIVER_NAME_BYTES: usize = 63;
 
-/// The identity of a volume. Several PersistentVolumes may have the same.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct VolumeId {
-    pub(crate) driver: String,
-    pub(crate) handle: String,
+/// Returns the directory of what a volume's pods share.
+pub(crate) fn shared_directory(id: &VolumeId) -> PathBuf {
+    let of_driver = Path::new(PLUGIN_DIRECTORY).join(&id.driver);
+    of_driver.join(hash(&[&id.handle]))
 }
 
-/// Prints the name that the Node's status has for the volume.
-impl fmt::Display for VolumeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PLUGIN_NAME}/{}^{}", self.driver, self.handle)
-    }
-}
-
-impl VolumeId {
-    pub(crate) fn attachment_name(&self, node: &str) -> String {
-        format!("csi-{}", hash(&[&self.handle, &self.driver, node]))
-    }
-
-    /// Returns the directory of what the volume's pods share.
-    pub(crate) fn directory(&self) -> PathBuf {
-        let of_driver = Path::new(PLUGIN_DIRECTORY).join(&self.driver);
-        of_driver.join(hash(&[&self.handle]))
-    }
-
-    /// Returns the staging path. That of a block volume is named after its PersistentVolume.
-    pub(crate) fn staging_path(&self, block_name: Option<&str>) -> PathBuf {
-        match block_name {
-            Some(name) => Path::new(BLOCK_DIRECTORY).join("staging").join(name),
-            None => self.directory().join("globalmount"),
-        }
+/// Returns a volume's staging path. That of a block volume is named after its PersistentVolume.
+pub(crate) fn staging_path(id: &VolumeId, block_name: Option<&str>) -> PathBuf {
+    match block_name {
+        Some(name) => Path::new(BLOCK_DIRECTORY).join("staging").join(name),
+        None => shared_directory(id).join("globalmount"),
     }
 }
 
@@ -228,11 +207,7 @@ fn volume_spec(source: VolumeSource<'_>) -> Option<&PersistentVolumeSpec> {
 
 /// Returns the SHA-256 of the joined parts, in hexadecimal.
 fn hash(parts: &[&str]) -> String {
-    let sum = digest(&SHA256, parts.concat().as_bytes());
-    sum.as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    hex(digest(&SHA256, parts.concat().as_bytes()))
 }
 
 #[cfg(test)]
@@ -251,12 +226,9 @@ mod tests {
 
     #[test]
     fn handle_and_driver_name_cannot_lead_out_of_the_plugins_directory() {
-        let id = VolumeId {
-            driver: "d.example".into(),
-            handle: "../..".into(),
-        };
+        let id = VolumeId::new("d.example", "../..");
         let parent = Path::new(PLUGIN_DIRECTORY).join("d.example");
-        assert_eq!(id.directory().parent(), Some(&*parent));
+        assert_eq!(shared_directory(&id).parent(), Some(&*parent));
 
         for (driver, is_valid) in [
             ("D.example", true),

@@ -1,11 +1,9 @@
 //! The volumes of the node and their users, in memory.
 
-use crate::{
-    api::Map,
-    spec::{Spec, VolumeId},
-};
+use crate::{api::Map, spec::Spec};
 use k8s_openapi::api::authentication::v1::TokenRequestStatus;
 use luthier_env::{MonotonicTime, WallTime, lock};
+use luthier_kube::rules::VolumeId;
 use luthier_kubelet::VolumeStats;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -9,6 +9,7 @@ use crate::{
         StageRequest, UNPUBLISH, UNSTAGE,
     },
     expansion::Occasion,
+    spec::shared_directory,
 };
 use driver::{NAME, ZONE_LABEL};
 use k8s_openapi::api::{
@@ -141,7 +142,7 @@ async fn volume_is_in_use_from_before_its_attachment_until_it_is_unstaged() {
     })
     .await;
     assert_eq!(lab.driver.calls(), [STAGE, PUBLISH, UNPUBLISH, UNSTAGE]);
-    assert!(!lab.root().join(disk().directory()).exists());
+    assert!(!lab.root().join(shared_directory(&disk())).exists());
 }
 
 #[tokio::test]
@@ -225,7 +226,7 @@ async fn restarted_agent_unpublishes_for_a_removed_pod_and_keeps_the_volume_of_a
         lab.volumes_in_use().await.is_empty()
     })
     .await;
-    assert!(!lab.root().join(disk().directory()).exists());
+    assert!(!lab.root().join(shared_directory(&disk())).exists());
 }
 
 #[tokio::test]

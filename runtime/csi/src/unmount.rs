@@ -9,11 +9,12 @@ use crate::{
     error::{Error, Result},
     files,
     host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
-    spec::{Spec, VolumeId},
+    spec::{Spec, staging_path},
     state::Publication,
 };
 use futures::future::join_all;
 use luthier_env::{Impact, select};
+use luthier_kube::rules::VolumeId;
 use std::sync::Arc;
 
 /// Unpublishes a pod's volume, and tries to unstage it if that was its last user.
@@ -132,7 +133,7 @@ async fn unstage(host: Arc<Host>, id: VolumeId) -> Result<()> {
         if can_stage {
             let request = PathRequest {
                 volume_id: id.handle.clone(),
-                path: host.visible(&id.staging_path(name.as_deref())),
+                path: host.visible(&staging_path(&id, name.as_deref())),
             };
             driver.call::<()>(api::UNSTAGE, &request).await?;
         }

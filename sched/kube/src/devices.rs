@@ -3,7 +3,6 @@
 pub(crate) mod quantities;
 
 use crate::{
-    extended_resources::CLAIM_ANNOTATION,
     node::{effect, node_selector, term},
     selector::CelSelector,
 };
@@ -13,7 +12,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_env::WallTime;
-use luthier_kube::{VersionedField, controller_of};
+use luthier_kube::{VersionedField, controller_of, rules::EXTENDED_CLAIM_ANNOTATION};
 use luthier_sched::{
     ClaimRef, NodeTerm, PodUid, Snapshot, Taint, Toleration,
     devices::{
@@ -203,7 +202,7 @@ pub(crate) fn claim_ref(of: &api::ResourceClaim) -> ClaimRef {
 
 /// Returns whether a claim provides the extended resources of the pod that owns it.
 pub(crate) fn is_extended(of: &api::ResourceClaim) -> bool {
-    let mark = of.annotations().get(CLAIM_ANNOTATION);
+    let mark = of.annotations().get(EXTENDED_CLAIM_ANNOTATION);
     mark.is_some_and(|mark| mark == "true")
 }
 

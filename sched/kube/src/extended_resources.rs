@@ -7,9 +7,6 @@ use luthier_kube::{ParsedQuantity, rules::is_sidecar};
 use luthier_sched::devices::ExtendedRequest;
 use std::collections::BTreeMap;
 
-/// The annotation, with the value `true`, of a claim that provides its owner's extended resources.
-pub(crate) const CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-
 /// One container's amount of a resource.
 struct Demand<'a> {
     container: &'a str,

@@ -7,13 +7,11 @@ use k8s_openapi::api::{
     resource::v1::{DeviceClass, ResourceClaim},
 };
 use kube::ResourceExt;
-use luthier_kube::{ParsedQuantity, VersionedField};
+use luthier_kube::{ParsedQuantity, VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The charge for a request for all matching devices: the most that one allocation can hold.
 const MAX_DEVICES: i64 = 32;
-/// The annotation of a claim that provides the extended resources of its pod.
-const EXTENDED_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// Returns the claims' usage of the resource `name`, or `None` if it is not a claim resource.
 pub(super) fn volume_claim_usage(
@@ -98,7 +96,7 @@ pub(super) fn extended_usage(
         let held: ParsedQuantity = classes.iter().map(|class| devices(claim, class)).sum();
         let is_of_pod = claim
             .annotations()
-            .get(EXTENDED_CLAIM)
+            .get(EXTENDED_CLAIM_ANNOTATION)
             .is_some_and(|mark| mark == "true");
         let owner = claim
             .owner_references()

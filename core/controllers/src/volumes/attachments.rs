@@ -10,7 +10,6 @@ mod events;
 mod holders;
 mod plan;
 mod users;
-mod volume_id;
 
 use super::{claim_key_of, unused_claims::used, volume_named_by};
 use crate::{
@@ -30,7 +29,7 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
+use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder, rules::VolumeId};
 use luthier_macros::async_impl;
 use plan::{MAX_UNMOUNT_WAIT, Placement, Step};
 use std::{
@@ -38,7 +37,6 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use volume_id::VolumeId;
 
 /// The interval between checks, in the caches, of a volume that waits. Not all that it can wait for
 /// enqueues it: a new node, or an attachment whose PersistentVolume is gone.

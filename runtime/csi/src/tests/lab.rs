@@ -1,7 +1,7 @@
 //! An API server without controllers, and one kubelet with simulated containers and a driver.
 
 use super::driver::{FakeDriver, NAME};
-use crate::{Csi, Options, spec::VolumeId};
+use crate::{Csi, Options};
 use k8s_openapi::api::{
     core::v1::{
         Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ServiceAccount,
@@ -14,6 +14,7 @@ use kube::{
 };
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::Env;
+use luthier_kube::rules::VolumeId;
 use luthier_kubelet::Kubelet;
 use luthier_plugins::{Plugin, PluginHandler};
 use luthier_runtime::{ContainerRuntime, Simulated};
@@ -264,10 +265,7 @@ impl Lab {
 }
 
 pub(super) fn disk() -> VolumeId {
-    VolumeId {
-        driver: NAME.to_owned(),
-        handle: "disk".to_owned(),
-    }
+    VolumeId::new(NAME, "disk")
 }
 
 pub(super) fn claim_source() -> Value {

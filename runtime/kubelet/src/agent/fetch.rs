@@ -12,17 +12,16 @@ use crate::{
         volumes,
     },
 };
-use k8s_openapi::api::{
-    authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
-    core::v1::{
-        ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
-        ServiceAccountTokenProjection, Volume,
-    },
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
+    ServiceAccountTokenProjection, Volume,
 };
 use kube::{Api, api::PostParams};
-use luthier_env::WallTime;
-use luthier_kube::{controller_of, rules::selects_node};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use luthier_kube::{
+    controller_of,
+    rules::{pod_token_request, selects_node, token_renewal},
+};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The finalizer that keeps a deleted claim for as long as a pod uses it.
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -305,21 +304,10 @@ pub(crate) async fn request_token(
     let spec = pod.spec.as_ref();
     let account = spec.and_then(|s| s.service_account_name.as_deref());
     let account = account.unwrap_or("default");
-    #[allow(clippy::needless_update, reason = "Kubernetes 1.37 adds a field")]
-    let token_request = TokenRequest {
-        spec: Some(TokenRequestSpec {
-            audiences: Some(wanted.audience.iter().cloned().collect()),
-            expiration_seconds: Some(wanted.expiration_seconds.unwrap_or(3600)),
-            bound_object_ref: Some(BoundObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("Pod".to_owned()),
-                name: pod.metadata.name.clone(),
-                uid: pod.metadata.uid.clone(),
-            }),
-            ..Default::default()
-        }),
-        ..TokenRequest::default()
-    };
+    let audience = wanted.audience.as_deref().unwrap_or_default();
+    let lifetime_seconds = wanted.expiration_seconds.unwrap_or(3600);
+    let token_request = pod_token_request(pod, audience, Some(lifetime_seconds));
+
     let accounts = Api::<ServiceAccount>::namespaced(server.client.clone(), namespace(pod));
     let issued = server
         .call(accounts.create_token_request(account, &PostParams::default(), &token_request))
@@ -328,18 +316,11 @@ pub(crate) async fn request_token(
             let why = describe(&e);
             format!("requesting a token for service account {account}: {why}")
         })?;
+
     let issued = issued.status.unwrap_or_default();
+    let renew = token_renewal(&issued, server.env.wall());
     let text = issued
         .token
         .ok_or("the TokenRequest response has no token")?;
-    let now = server.env.wall();
-    let expiry = issued.expiration_timestamp;
-    let expiry = expiry.map_or(0, |t| t.0.as_nanosecond());
-    let lifetime =
-        Duration::from_nanos((expiry - i128::from(now.0)).clamp(0, i128::from(i64::MAX)) as u64);
-    let renew = (lifetime * 4 / 5).min(Duration::from_secs(24 * 3600));
-    Ok(Token {
-        text,
-        renew: WallTime(now.0 + renew.as_nanos() as u64),
-    })
+    Ok(Token { text, renew })
 }

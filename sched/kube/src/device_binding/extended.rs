@@ -3,7 +3,6 @@
 //! Source: `pkg/scheduler/framework/plugins/dynamicresources/extendeddynamicresources.go`.
 
 use super::FINALIZER;
-use crate::extended_resources::CLAIM_ANNOTATION;
 use k8s_openapi::{
     api::{
         core::v1::{Pod, PodExtendedResourceClaimStatus},
@@ -15,7 +14,7 @@ use kube::{
     Api, Client, ResourceExt,
     api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
 };
-use luthier_kube::VersionedField;
+use luthier_kube::{VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
 use luthier_sched::{
     PodInfo,
     devices::{DeviceClaim, DeviceCount},
@@ -55,7 +54,7 @@ pub(super) fn new_claim(pod: &PodInfo, placeholder: &DeviceClaim) -> ResourceCla
     let meta = &mut claim.metadata;
     meta.generate_name = Some(format!("{name}-extended-resources-"));
     meta.namespace = Some(pod.namespace.to_string());
-    meta.annotations = Some([(CLAIM_ANNOTATION.into(), "true".into())].into());
+    meta.annotations = Some([(EXTENDED_CLAIM_ANNOTATION.into(), "true".into())].into());
     meta.finalizers = Some(vec![FINALIZER.into()]);
     meta.owner_references = Some(vec![OwnerReference {
         api_version: "v1".into(),

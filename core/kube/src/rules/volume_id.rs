@@ -4,47 +4,54 @@
 //! `pkg/volume/csi/csi_attacher.go`.
 
 use k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::VolumeAttachment};
+use luthier_env::hex;
 use ring::digest::{SHA256, digest};
 use std::fmt;
 
 const PLUGIN_PREFIX: &str = "kubernetes.io/csi/";
 
-/// A volume in a storage system. It displays as the unique name that a node's status has.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct VolumeId {
-    pub(super) driver: String,
-    pub(super) handle: String,
+/// A CSI volume in its storage system. Several PersistentVolumes may refer to the same.
+///
+/// It displays as the unique name that a node's status has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct VolumeId {
+    /// The name of the CSI driver.
+    pub driver: String,
+    /// The driver's own name for the volume.
+    pub handle: String,
 }
 
 impl VolumeId {
-    pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
+    /// Creates the identity of the volume that `driver` knows as `handle`.
+    pub fn new(driver: impl Into<String>, handle: impl Into<String>) -> Self {
+        Self {
+            driver: driver.into(),
+            handle: handle.into(),
+        }
+    }
+
+    /// Returns the volume behind a PersistentVolume, or `None` if that has no CSI source.
+    pub fn of(volume: &PersistentVolume) -> Option<Self> {
         let source = volume.spec.as_ref()?.csi.as_ref()?;
-        Some(Self {
-            driver: source.driver.clone(),
-            handle: source.volume_handle.clone(),
-        })
+        Some(Self::new(&source.driver, &source.volume_handle))
     }
 
     /// Parses a unique name. Returns `None` for that of another plugin.
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub fn parse(name: &str) -> Option<Self> {
         // A handle may contain the separator, and a driver's name may not.
         let (driver, handle) = name.strip_prefix(PLUGIN_PREFIX)?.split_once('^')?;
-        Some(Self {
-            driver: driver.into(),
-            handle: handle.into(),
-        })
+        Some(Self::new(driver, handle))
     }
 
     /// Returns the name under which the kubelet of `node` looks for the VolumeAttachment.
-    pub(super) fn attachment_name(&self, node: &str) -> String {
+    pub fn attachment_name(&self, node: &str) -> String {
         let text = format!("{}{}{node}", self.handle, self.driver);
-        let hash = digest(&SHA256, text.as_bytes());
-        let hex = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
-        format!("csi-{}", String::from_iter(hex))
+        format!("csi-{}", hex(digest(&SHA256, text.as_bytes())))
     }
 
     /// Returns whether an attachment is this volume's, whichever PersistentVolume it names.
-    pub(super) fn has_attachment(&self, attachment: &VolumeAttachment) -> bool {
+    pub fn has_attachment(&self, attachment: &VolumeAttachment) -> bool {
         attachment.spec.attacher == self.driver
             && attachment.metadata.name == Some(self.attachment_name(&attachment.spec.node_name))
     }
