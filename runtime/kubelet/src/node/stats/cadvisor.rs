@@ -63,7 +63,7 @@ pub(crate) async fn render(collector: &StatsCollector) -> String {
 
     let (mut counters, files, disks) = futures::join!(
         counters(collector, &views),
-        pod_files::recent(collector, &views),
+        pod_files::recent(collector, &views, pod_files::Wanted::AllPods),
         env.timeout(SCRAPE_TIMEOUT, FileSystems::measure(collector)),
     );
     let disks = disks.unwrap_or_default();

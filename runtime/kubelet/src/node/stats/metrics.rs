@@ -143,7 +143,8 @@ pub(crate) async fn kubelet(collector: &StatsCollector) -> String {
     if let Ok(views) = views {
         set = with_running(set, &views);
         set = with_volumes(set, &collector.pods, &views);
-        set = pod_files::with_claims(set, &pod_files::recent(collector, &views).await);
+        let files = pod_files::recent(collector, &views, pod_files::Wanted::PodsWithClaims).await;
+        set = pod_files::with_claims(set, &files);
     }
     if !collector.is_simulated {
         set = set.with_process();

@@ -6,7 +6,10 @@
 //! is measured.
 
 use super::{StatsCollector, file_systems, summary};
-use crate::agent::stats_cache::{PodFiles, ScrapedFiles};
+use crate::{
+    agent::stats_cache::{PodFiles, ScrapedFiles},
+    spec::{claim_name, volumes},
+};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MetricSet;
@@ -31,10 +34,18 @@ const VOLUME_FAMILIES: [(&str, &str, &str); 6] = [
     ("kubelet_volume_stats_inodes_used", "Inodes in use in the volume", "inodesUsed"),
 ];
 
-/// Returns the recent measurements of the pods in `views`, by UID.
+/// The pods whose storage a scrape needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    AllPods,
+    PodsWithClaims,
+}
+
+/// Returns the recent measurements of the pods in `views`, by UID, and renews the `wanted` ones.
 pub(super) async fn recent(
     collector: &StatsCollector,
     views: &[PodStatus],
+    wanted: Wanted,
 ) -> BTreeMap<String, Arc<PodFiles>> {
     if collector.is_simulated {
         return BTreeMap::new();
@@ -42,7 +53,11 @@ pub(super) async fn recent(
 
     let (env, scraped) = (&collector.env, &collector.stats.scraped);
     lock(scraped).retain(|uid, _| views.iter().any(|view| view.pod_uid == *uid));
-    let tasks = Vec::from_iter(views.iter().filter_map(|view| start(collector, view)));
+    let tasks = Vec::from_iter(
+        views
+            .iter()
+            .filter_map(|view| start(collector, view, wanted)),
+    );
     if env.timeout(MAX_WAIT, join_all(tasks)).await.is_err() {
         tracing::debug!("the storage of some pods is still being measured");
     }
@@ -78,13 +93,17 @@ pub(super) fn with_claims(mut set: MetricSet, pods: &BTreeMap<String, Arc<PodFil
 }
 
 /// Starts to measure a pod, if that is due and not under way.
-fn start(collector: &StatsCollector, view: &PodStatus) -> Option<Task<()>> {
+fn start(collector: &StatsCollector, view: &PodStatus, wanted: Wanted) -> Option<Task<()>> {
     // Before a container exists, the directory of a volume may not have its mount yet.
     let sandbox = view.sandbox().filter(|sandbox| sandbox.ready)?;
     if !view.containers.iter().any(|c| c.sandbox == sandbox.id) {
         return None;
     }
     let pod = collector.pods.last_synced(&view.pod_uid)?;
+    let has_claim = volumes(&pod).any(|volume| claim_name(&pod, volume).is_some());
+    if wanted == Wanted::PodsWithClaims && !has_claim {
+        return None;
+    }
 
     let now = collector.env.now();
     let running = Arc::new(());
