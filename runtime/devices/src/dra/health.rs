@@ -78,10 +78,16 @@ impl Reports {
 impl Manager {
     /// Follows a driver's reports. Returns only if the driver does not offer them.
     pub(super) async fn follow_health(&self, driver: &Instance) {
+        let mut has_warned = false;
         loop {
             match self.watch_health(driver).await {
                 Err(error) if error.code == Code::Unimplemented => return,
-                Err(error) => tracing::debug!("lost the device health of {}: {error}", driver.name),
+                // One warning for each outage: the attempts after it have no reports to lose.
+                Err(error) if !has_warned || !lock(&driver.health).0.is_empty() => {
+                    tracing::warn!("lost the device health of {}: {error}", driver.name);
+                    has_warned = true;
+                }
+                Err(error) => tracing::debug!("still no device health of {}: {error}", driver.name),
                 Ok(()) => {}
             }
             self.forget_health(driver);
