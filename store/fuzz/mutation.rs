@@ -6,7 +6,7 @@
 //! `LUTHIER_FUZZ_SECONDS=600`, each target runs for that long from a random seed, and inputs that
 //! panic or produce a new outcome are added to the corpus.
 
-use luthier_env::{Rng, first_panic};
+use luthier_env::{Rng, first_panic, hex};
 use std::{
     collections::BTreeSet,
     fs::{self, OpenOptions},
@@ -170,10 +170,6 @@ fn mutate(pool: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
 fn corpus(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     folder.join(name).with_extension("hex")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 fn unhex(line: &str) -> Vec<u8> {

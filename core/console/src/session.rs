@@ -1,7 +1,7 @@
 //! Sessions, and the bounded tables that find them by a secret.
 
 use crate::{api::Api, error::Result, terminal::Input};
-use luthier_env::{Cancel, Env, MonotonicTime, lock};
+use luthier_env::{Cancel, Env, MonotonicTime, hex, lock};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -131,14 +131,10 @@ impl Secrets {
     pub(crate) fn next(&self, env: &Env) -> String {
         let (mut bytes, number) = ([0; 20], self.0.fetch_add(1, Relaxed));
         env.secret(&format!("console/{number}"), &mut bytes);
-        hex(&bytes)
+        hex(bytes)
     }
 }
 
 pub(crate) fn digest(text: &str) -> String {
-    hex(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
 }

@@ -16,10 +16,13 @@ pub struct Mount {
     /// The number that a shared mount has in common with its peers, or `None` if it is not shared.
     /// A mount in one peer appears in all.
     pub peer_group: Option<u64>,
-    id: u64,
-    parent: u64,
+    /// The type of the file system, such as `tmpfs`.
+    pub file_system: String,
     /// The directory of the file system that appears at `point`.
-    root: PathBuf,
+    pub root: PathBuf,
+    /// The number that `/proc/<pid>/fdinfo` shows as `mnt_id`.
+    pub id: u64,
+    parent: u64,
 }
 
 /// The mounts of a mount namespace at one moment. Paths given to it must be canonical.
@@ -44,6 +47,18 @@ impl MountTable {
     /// Returns all mounts, also those that others cover.
     pub fn mounts(&self) -> &[Mount] {
         &self.0
+    }
+
+    /// Returns the mounts whose mount point is `directory` or lies below it.
+    pub fn within<'a>(&'a self, directory: &'a Path) -> impl Iterator<Item = &'a Mount> {
+        self.0
+            .iter()
+            .filter(move |m| m.point.starts_with(directory))
+    }
+
+    /// Returns the latest mount whose mount point is `path`.
+    pub fn at(&self, path: &Path) -> Option<&Mount> {
+        self.0.iter().rfind(|mount| mount.point == path)
     }
 
     /// Returns the mount that `path` leads to.
@@ -89,11 +104,13 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let root = unescape(fields.nth(1)?);
     let point = unescape(fields.next()?);
 
+    let file_system = fields.clone().skip_while(|field| *field != b"-").nth(1);
     let mut optional = fields.take_while(|field| *field != b"-");
     let peer_group = optional.find_map(|field| number(field.strip_prefix(b"shared:")?));
     Some(Mount {
         point,
         peer_group,
+        file_system: String::from_utf8_lossy(file_system.unwrap_or_default()).into_owned(),
         id,
         parent,
         root,
@@ -132,6 +149,17 @@ mod tests {
         assert_eq!(enclosing("/var/lib/kubelet").id, 2);
         assert_eq!(enclosing("/mnt/a/b/c").id, 5);
         assert_eq!(enclosing("/mnt").peer_group, None);
+    }
+
+    #[test]
+    fn mounts_are_found_by_whole_components_of_their_point() {
+        let table = MountTable::parse(TABLE);
+        let within = |path: &str| Vec::from_iter(table.within(Path::new(path)).map(|m| m.id));
+
+        assert_eq!(within("/mnt"), [3, 4, 5]);
+        assert!(within("/var/lib/kube").is_empty());
+        assert_eq!(table.at(Path::new("/mnt")).unwrap().file_system, "tmpfs");
+        assert_eq!(table.at(Path::new("/mnt/a")), None);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::{
     check_clock_of, clock, der, verify::Certificate,
 };
 use key::{AuthorityKey, Draft};
-use luthier_env::{Env, WallTime};
+use luthier_env::{Env, WallTime, hex};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
@@ -305,8 +305,7 @@ struct Holder<'a> {
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 fn authority_params(name: &str) -> CertificateParams {

@@ -1,21 +1,19 @@
-//! gRPC over the daemon's socket, on one connection that is opened again when it breaks.
+//! gRPC over the daemon's socket, with failures as the runtime's errors.
 
 use crate::api::containerd::NAMESPACE;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Uri, uri::PathAndQuery};
-use hyper::{body::Incoming, client::conn::http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use luthier_env::{Env, error_chain, lock};
+use hyper::body::Incoming;
+use luthier_env::{Env, error_chain};
+use luthier_plugins::Channel;
 use luthier_runtime::{Error, ErrorKind, MAX_EXEC_OUTPUT_BYTES, Result};
 use prost::Message;
 use std::{
     io,
     path::PathBuf,
-    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::net::UnixStream;
 use tonic::{Code, Request, Status, Streaming, body::Body, client::Grpc};
 use tonic_prost::ProstCodec;
 
@@ -26,8 +24,7 @@ const MAX_RESPONSE_BYTES: usize = 4 * MAX_EXEC_OUTPUT_BYTES;
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     env: Env,
-    socket: PathBuf,
-    connection: Arc<Mutex<Option<http2::SendRequest<Body>>>>,
+    channel: Channel,
 }
 
 /// A method, and the subject that its errors name.
@@ -43,9 +40,8 @@ pub(crate) struct Call<'a> {
 impl Client {
     pub(crate) fn new(env: Env, socket: PathBuf) -> Self {
         Self {
+            channel: Channel::new(env.clone(), socket),
             env,
-            socket,
-            connection: Arc::default(),
         }
     }
 
@@ -71,19 +67,6 @@ impl Client {
             timeout: CALL_TIMEOUT,
         }
     }
-
-    async fn connect(&self) -> io::Result<http2::SendRequest<Body>> {
-        let open = lock(&self.connection).clone();
-        if let Some(sender) = open.filter(|sender| !sender.is_closed()) {
-            return Ok(sender);
-        }
-        let socket = TokioIo::new(UnixStream::connect(&self.socket).await?);
-        let handshake = http2::handshake(TokioExecutor::new(), socket).await;
-        let (sender, connection) = handshake.map_err(io::Error::other)?;
-        self.env.spawn("cri connection", connection).detach();
-        *lock(&self.connection) = Some(sender.clone());
-        Ok(sender)
-    }
 }
 
 impl tower::Service<http::Request<Body>> for Client {
@@ -96,14 +79,12 @@ impl tower::Service<http::Request<Body>> for Client {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let (client, namespace) = (self.clone(), HeaderValue::from_static(NAMESPACE));
+        let namespace = HeaderValue::from_static(NAMESPACE);
         request
             .headers_mut()
             .insert("containerd-namespace", namespace);
-        Box::pin(async move {
-            let response = client.connect().await?.send_request(request);
-            response.await.map_err(io::Error::other)
-        })
+        let channel = self.channel.clone();
+        Box::pin(async move { channel.send(request).await })
     }
 }
 
@@ -162,7 +143,7 @@ impl Call<'_> {
     }
 
     fn unavailable(self, why: &str) -> Error {
-        let why = io::Error::other(format!("{}: {why}", self.client.socket.display()));
+        let why = io::Error::other(format!("{}: {why}", self.client.channel.socket().display()));
         Error::new(ErrorKind::Unavailable, self.method, self.subject).with_source(why)
     }
 

@@ -1,13 +1,9 @@
 //! Looks up mount points, and mounts containerd's snapshots.
 
 use crate::api::containerd::Mount;
+use luthier_fstree::MountTable;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use std::{
-    fs::{self, File},
-    io,
-    os::fd::AsRawFd,
-    path::Path,
-};
+use std::{fs::File, io, os::fd::AsRawFd, path::Path};
 
 /// The kernel cuts longer options off.
 const MAX_OPTION_BYTES: usize = 4095;
@@ -19,20 +15,12 @@ pub(crate) struct MountPoint {
 
 /// Returns the topmost mount at `path`, if it is a mount point.
 pub(crate) fn find(path: &Path) -> io::Result<Option<MountPoint>> {
-    let mut path = match path.canonicalize() {
+    let path = match path.canonicalize() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other?.to_string_lossy().into_owned(),
+        other => other?,
     };
-    for escaped in ['\\', ' ', '\t', '\n'] {
-        path = path.replace(escaped, &format!("\\{:03o}", escaped as u8));
-    }
-    let table = fs::read("/proc/thread-self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
-    let line = table
-        .lines()
-        .rfind(|line| line.split(' ').nth(4) == Some(&path));
-    Ok(line.map(|line| MountPoint {
-        is_whole_tmpfs: line.split(' ').nth(3) == Some("/") && line.contains(" - tmpfs "),
+    Ok(MountTable::read()?.at(&path).map(|mount| MountPoint {
+        is_whole_tmpfs: mount.root == Path::new("/") && mount.file_system == "tmpfs",
     }))
 }
 
@@ -101,6 +89,7 @@ pub(crate) fn mount_view(view: &[Mount], target: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn view_of_many_layers_with_long_paths_is_mounted_with_the_first_on_top() {

@@ -1,42 +1,27 @@
-//! gRPC calls to a Unix socket, on one connection that is opened again when it breaks.
+//! gRPC calls to a Unix socket.
 
 use crate::{
+    channel::{Channel, Connection},
     codec::{BytesCodec, MAX_MESSAGE_BYTES, decode, encode},
     error::RpcError,
-    socket,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Uri, uri::PathAndQuery};
-use hyper::{body::Incoming, client::conn::http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env};
 use prost::Message;
 use std::{
-    io,
     marker::PhantomData,
     path::{Path, PathBuf},
-    sync::Arc,
-    task::{Context, Poll},
     time::Duration,
 };
-use tokio::sync::Mutex;
-use tonic::{Code, Request, Streaming, body::Body, client::Grpc};
+use tonic::{Code, Request, Streaming, client::Grpc};
 
 /// A gRPC client for one Unix socket. Clones share the connection, which ends with the last.
 #[derive(Clone, Debug)]
 pub struct Client {
     env: Env,
-    socket: Arc<Path>,
-    /// Locked while connecting, so that concurrent calls share one connection. Connecting to a Unix
-    /// socket never waits for the peer.
-    connection: Arc<Mutex<Option<Connection>>>,
-}
-
-#[derive(Clone, Debug)]
-struct Connection {
-    sender: http2::SendRequest<Body>,
-    closed: Cancel,
+    channel: Channel,
 }
 
 /// The responses of a streaming call. Dropping them cancels the call.
@@ -50,15 +35,14 @@ impl Client {
     /// Creates a client that connects at its first call. The path may have any length.
     pub fn new(env: Env, socket: impl Into<PathBuf>) -> Self {
         Self {
+            channel: Channel::new(env.clone(), socket.into()),
             env,
-            socket: socket.into().into(),
-            connection: Arc::default(),
         }
     }
 
     /// Returns the path of the socket.
     pub fn socket(&self) -> &Path {
-        &self.socket
+        self.channel.socket()
     }
 
     /// Makes a unary call to `method`, such as `/csi.v1.Node/NodeGetInfo`. The peer is sent the
@@ -149,34 +133,11 @@ impl Client {
     }
 
     async fn connection(&self) -> Result<Connection, RpcError> {
-        let mut current = self.connection.lock().await;
-        if let Some(open) = current.as_ref().filter(|open| !open.sender.is_closed()) {
-            return Ok(open.clone());
-        }
-
-        let opened = self.open().await.map_err(|error| {
-            let socket = self.socket.display();
+        self.channel.connection().await.map_err(|error| {
+            let socket = self.socket().display();
             let message = format!("connection error: dial unix {socket}: {error}");
             RpcError::new(Code::Unavailable, message)
-        })?;
-        *current = Some(opened.clone());
-        Ok(opened)
-    }
-
-    async fn open(&self) -> io::Result<Connection> {
-        let stream = TokioIo::new(socket::connect(&self.socket).await?);
-        let handshake = http2::handshake(TokioExecutor::new(), stream).await;
-        let (sender, connection) = handshake.map_err(io::Error::other)?;
-
-        let closed = Cancel::new();
-        let on_close = closed.clone();
-        let drive = async move {
-            // The calls in flight report the error.
-            let _ = connection.await;
-            on_close.cancel();
-        };
-        self.env.spawn("plugin connection", drive).detach();
-        Ok(Connection { sender, closed })
+        })
     }
 }
 
@@ -188,20 +149,6 @@ impl<R: Message + Default> Responses<R> {
     pub async fn message(&mut self) -> Result<Option<R>, RpcError> {
         let bytes = self.stream.message().await.map_err(RpcError::from_status)?;
         bytes.map(decode).transpose()
-    }
-}
-
-impl tower::Service<http::Request<Body>> for Connection {
-    type Response = http::Response<Incoming>;
-    type Error = hyper::Error;
-    type Future = BoxFuture<'static, hyper::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<hyper::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(self.sender.send_request(request))
     }
 }
 

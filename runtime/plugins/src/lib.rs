@@ -43,6 +43,7 @@
 //! | a call of the registration protocol | 10 s | it is retried after 0.1 s, doubling up to 2 minutes |
 //! | the watched directory | 256 sockets, 4,096 entries, 8 levels | the rest is ignored, with a warning |
 
+mod channel;
 mod client;
 mod codec;
 mod error;
@@ -56,6 +57,8 @@ mod socket;
 mod tests;
 mod watcher;
 
+#[doc(hidden)]
+pub use channel::Channel;
 pub use client::{Client, Responses};
 pub use error::RpcError;
 pub use instances::Instances;

@@ -56,6 +56,7 @@ use crate::{
     request::Identity,
 };
 use async_trait::async_trait;
+use luthier_env::hex;
 use luthier_object::{
     kinds::subresource_kind,
     status::{Result, Status},
@@ -228,12 +229,7 @@ fn by_certificate(der: &[u8]) -> Option<(Identity, Validity)> {
     }
     let mut who = Identity::new(subject.user);
     who.groups.splice(0..0, subject.groups);
-    let hex: String = digest(&SHA256, der)
-        .as_ref()
-        .iter()
-        .map(|b| format!("{b:02x}"))
-        .collect();
-    let id = format!("X509SHA256={hex}");
+    let id = format!("X509SHA256={}", hex(digest(&SHA256, der)));
     who.extra.insert(CREDENTIAL_ID_KEY.into(), vec![id]);
     Some((who, validity))
 }

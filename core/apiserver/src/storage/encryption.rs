@@ -24,7 +24,7 @@
 //! file, such as root on a server. Objects are in plaintext in the server's memory.
 
 use bytes::Bytes;
-use luthier_env::Env;
+use luthier_env::{Env, hex};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use std::{
     fmt,
@@ -70,8 +70,7 @@ impl fmt::Debug for Encryptor {
 
 fn key(secret: &[u8; 32]) -> (String, LessSafeKey) {
     let digest = ring::digest::digest(&ring::digest::SHA256, secret);
-    let id = digest.as_ref()[..4].iter().map(|b| format!("{b:02x}"));
-    (id.collect(), cipher(secret))
+    (hex(&digest.as_ref()[..4]), cipher(secret))
 }
 
 fn cipher(secret: &[u8; 32]) -> LessSafeKey {

@@ -1,6 +1,7 @@
 //! Creating and removing the directories of volumes, inside one root directory.
 
 use super::task::Work;
+use luthier_fstree::MountTable;
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io::{self, ErrorKind},
@@ -56,32 +57,15 @@ fn create(path: &Path) -> io::Result<()> {
 
 fn delete(path: &Path) -> io::Result<()> {
     // The removal would stop at a mount too, but only after it has deleted other files.
-    let mounts = match fs::read("/proc/self/mountinfo") {
-        Err(error) if error.kind() == ErrorKind::NotFound => vec![],
+    let mounts = match MountTable::read() {
+        Err(error) if error.kind() == ErrorKind::NotFound => MountTable::parse(b""),
         read => read?,
     };
-    if let Some(mount) = mount_within(&String::from_utf8_lossy(&mounts), path) {
-        return Err(io::Error::other(format!("{mount} is a mount point")));
+    if let Some(mount) = mounts.within(path).next() {
+        let point = mount.point.display();
+        return Err(io::Error::other(format!("{point} is a mount point")));
     }
     luthier_fstree::remove(path)
-}
-
-/// Returns a mount point at or below `path`.
-fn mount_within(mountinfo: &str, path: &Path) -> Option<String> {
-    let escapes = [
-        ("\\040", " "),
-        ("\\011", "\t"),
-        ("\\012", "\n"),
-        ("\\134", "\\"),
-    ];
-    let unescape = |point: &str| {
-        let escapes = escapes.iter();
-        escapes.fold(point.to_owned(), |text, (from, to)| text.replace(from, to))
-    };
-    let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    points
-        .map(unescape)
-        .find(|p| Path::new(p).starts_with(path))
 }
 
 fn ignore(kind: ErrorKind) -> impl Fn(io::Error) -> io::Result<()> {
@@ -144,14 +128,5 @@ mod tests {
         perform(&root, "v", &Work::Delete(format!("{path}/"))).unwrap();
         assert_eq!(root.read_dir().unwrap().count(), 0);
         assert!(outside.join("keep").exists());
-    }
-
-    #[test]
-    fn mount_below_a_volume_is_found_in_spite_of_escapes() {
-        let mountinfo = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
-                         2 1 0:9 / /my\\040data/v_a/nfs rw - nfs host:/ rw\n";
-        let found = |path| mount_within(mountinfo, Path::new(path));
-        assert_eq!(found("/my data/v_a").unwrap(), "/my data/v_a/nfs");
-        assert_eq!(found("/my data/v_"), None);
     }
 }

@@ -6,7 +6,7 @@ use bollard::{
     auth::DockerCredentials, errors::Error as DockerError, query_parameters::CreateImageOptions,
 };
 use futures::StreamExt;
-use luthier_env::lock;
+use luthier_env::{hex, lock};
 use luthier_runtime::{
     Auth, Error, ErrorKind, ImageFailure, ImageReference, ImageService, Progress, PullRequest,
     Result,
@@ -150,10 +150,7 @@ impl Images {
             c.identitytoken
         ]);
         let hash = ring::digest::digest(&ring::digest::SHA256, parts.to_string().as_bytes());
-        hash.as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        hex(hash)
     }
 }
 

@@ -6,6 +6,7 @@ use crate::record::{NAME_LABEL, OWNER_LABEL};
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
 use futures::{StreamExt, TryStreamExt};
 use luthier_env::lock;
+use luthier_fstree::MountTable;
 use luthier_runtime::{Error, ErrorKind, ImageFailure, ImageService, Result};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::{
@@ -124,7 +125,7 @@ impl Volumes {
         for entry in fs::read_dir(&self.directory).into_iter().flatten() {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !self.is_exporting(&name) && !mountinfo()?.contains(&format!("/volumes/{name}")) {
+            if !self.is_exporting(&name) && !is_bound(&name)? {
                 luthier_fstree::remove(entry.path())?;
             }
         }
@@ -170,15 +171,13 @@ impl Volumes {
 }
 
 fn is_mount_point(path: &Path) -> io::Result<bool> {
-    let mut path = fs::canonicalize(path)?.to_string_lossy().into_owned();
-    for escaped in ['\\', ' ', '\t', '\n'] {
-        path = path.replace(escaped, &format!("\\{:03o}", escaped as u8));
-    }
-    Ok(mountinfo()?
-        .lines()
-        .any(|line| line.split(' ').nth(4) == Some(&path)))
+    Ok(MountTable::read()?.at(&fs::canonicalize(path)?).is_some())
 }
 
-fn mountinfo() -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read("/proc/thread-self/mountinfo")?).into_owned())
+/// Returns whether the directory `volumes/<name>` is bound anywhere.
+fn is_bound(name: &str) -> io::Result<bool> {
+    let source = Path::new("volumes").join(name);
+    let table = MountTable::read()?;
+    let is_inside = |root: &Path| root.ancestors().any(|path| path.ends_with(&source));
+    Ok(table.mounts().iter().any(|mount| is_inside(&mount.root)))
 }

@@ -9,6 +9,7 @@ use k8s_openapi::{
     api::core::v1::{Container, Pod, Toleration},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
+use luthier_env::hex;
 use luthier_object::{limits::MAX_VALUES, wire::read_manifests};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -55,10 +56,7 @@ pub(super) fn parse(bytes: &[u8], node_name: &str) -> Result<(Pod, Vec<String>),
         &SHA256,
         &serde_json::to_vec(&pod).map_err(|e| e.to_string())?,
     );
-    let uid: String = hash.as_ref()[..UID_BYTES]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let uid = hex(&hash.as_ref()[..UID_BYTES]);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.remove(MIRROR_ANNOTATION);
     annotations.insert(SOURCE_ANNOTATION.to_owned(), "file".to_owned());
