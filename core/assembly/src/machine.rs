@@ -1,5 +1,6 @@
 //! The defaults for a node's name and address.
 
+pub(crate) mod external;
 pub(crate) mod follower;
 pub(crate) mod latest;
 pub(crate) mod node_name;

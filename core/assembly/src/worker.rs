@@ -242,7 +242,8 @@ impl Worker {
             );
         }
         // From now on, because the kubelet of an agent that starts offline waits for its server.
-        let of_kubelet = NodeAddresses::new(cx.addresses.clone());
+        let of_kubelet = NodeAddresses::new(cx.addresses.clone())
+            .with_external(settings.external_addresses.clone());
         let connection = cx.access.certificates.connection();
         let follow = addresses.follow(
             env.clone(),

@@ -56,11 +56,12 @@ pub(crate) struct Down {
 pub(crate) struct Server {
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// IP address to listen on [default: 0.0.0.0, or :: if --node-ip or --service-cidr has IPv6]
+    /// IP address to listen on [default: 0.0.0.0, or :: if --node-ip, --node-external-ip or
+    /// --service-cidr has IPv6]
     #[arg(long, value_name = "IP")]
     pub(crate) bind_address: Option<IpAddr>,
-    /// IP address at which pods reach the API server [default: --bind-address if it is a specific
-    /// address, otherwise the node's IP]
+    /// IP address at which pods and agents reach the API server [default: --node-external-ip, else
+    /// --bind-address if it is a specific address, else the node's IP]
     #[arg(long, value_name = "IP")]
     pub(crate) advertise_address: Option<IpAddr>,
     /// One address for all servers: an unused one on their link, which a healthy server holds.
@@ -218,6 +219,9 @@ pub(crate) struct Node {
     /// followed as it changes]
     #[arg(short = 'i', long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_ip: Vec<IpAddr>,
+    /// IP addresses at which other networks reach the node, comma-separated, one per IP family
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) node_external_ip: Vec<IpAddr>,
     /// Label to register the node with; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) node_label: Vec<String>,

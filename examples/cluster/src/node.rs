@@ -125,6 +125,8 @@ pub(crate) fn configure(
     let (primary, secondary) = addresses(args)?;
     b = with(b, primary, Builder::with_address);
     b = with(b, secondary, Builder::with_secondary_address);
+    let external = args.node_external_ip.iter().copied();
+    b = external.fold(b, Builder::with_external_address);
     b = b.with_cluster_network(net.shared());
     b = with(b, net.mtu, Builder::with_mtu);
     b = with(b, net.nodeport_addresses, Builder::with_node_port_addresses);

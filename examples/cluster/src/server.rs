@@ -50,6 +50,8 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     let changes = args.change_setting.iter().map(|&setting| setting.into());
     b = each(b, &args.node.node_name, Builder::with_node_name);
     b = each(b, node::addresses(&args.node)?.0, Builder::with_node_ip);
+    let external = args.node.node_external_ip.iter().copied();
+    b = each(b, external, Builder::with_node_external_ip);
     b = each(b, args.advertise_address, Builder::with_advertise_address);
     b = each(b, &args.tls_san, Builder::with_tls_san);
     b = each(b, &args.write_kubeconfig, Builder::with_kubeconfig);
@@ -82,8 +84,9 @@ pub(crate) fn listening_message(args: &Server, local: SocketAddr) -> String {
 }
 
 pub(crate) fn bind_address(args: &Server) -> IpAddr {
-    let has_ipv6 = args.node.node_ip.iter().any(IpAddr::is_ipv6)
-        || args.service_cidr.iter().any(|range| range.contains(':'));
+    let mut addresses = args.node.node_ip.iter().chain(&args.node.node_external_ip);
+    let has_ipv6 =
+        addresses.any(IpAddr::is_ipv6) || args.service_cidr.iter().any(|range| range.contains(':'));
     args.bind_address.unwrap_or(if has_ipv6 {
         Ipv6Addr::UNSPECIFIED.into()
     } else {

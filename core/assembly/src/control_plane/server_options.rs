@@ -63,8 +63,17 @@ impl Builder {
             .set("with_node_ip", |b| &mut b.server.node_ip, ip.into())
     }
 
-    /// Sets the IP address at which pods and other machines reach the API. The default is that of
-    /// [`listen`](Self::listen) if it is a specific one, and otherwise the machine's.
+    /// Adds an address at which other networks reach this machine, such as one that NAT forwards
+    /// here. There may be one of each IP family. The API's certificate has it, and it is the default
+    /// of the advertised address and of a local worker's external address.
+    pub fn with_node_external_ip(mut self, ip: impl Into<IpAddr>) -> Self {
+        self.server.external_ips.push(ip.into());
+        self.requires("with_node_external_ip", Requirement::DataDirOrListen)
+    }
+
+    /// Sets the IP address at which pods and other machines reach the API. The default is the
+    /// [external one](Self::with_node_external_ip) of the first Service range's family, or else
+    /// that of [`listen`](Self::listen) if it is a specific one, or else the machine's.
     pub fn with_advertise_address(self, ip: impl Into<IpAddr>) -> Self {
         let method = "with_advertise_address";
         self.requires(method, Requirement::Listen).set(

@@ -91,6 +91,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
         settings: access.settings,
         address: access.address,
         advertised_ip: starting.options.advertised_ip(),
+        external_ips: starting.options.external_ips.clone(),
         kubeconfig: access.kubeconfig,
         kubeconfig_path: access.kubeconfig_path,
         node_name: starting.name,
@@ -169,6 +170,8 @@ impl Starting {
 
         self.ip.apply_settings(&self.options, &state.settings);
         let own_ip = self.ip.get();
+        let is_ipv6 = state.settings.services[0].addr().is_ipv6();
+        self.options.advertise_external_ip(is_ipv6);
 
         let address = port.as_ref().map(ReservedPort::local_address);
         let ip = self.options.advertised_ip();
@@ -396,6 +399,7 @@ impl Starting {
         let ips = ips
             .chain(self.options.bound_ip())
             .chain(self.options.advertise)
+            .chain(self.options.external_ips.iter().copied())
             .chain(state.settings.network.virtual_ip);
         let mut names = vec![
             self.name.clone(),

@@ -1,7 +1,7 @@
 //! The builder's methods for a real server.
 
 use super::{Datastore, Setting};
-use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind};
+use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind, machine::external};
 use luthier_pki::JoinToken;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -16,6 +16,7 @@ pub(crate) struct Options {
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) node_name: Option<String>,
     pub(crate) node_ip: Option<IpAddr>,
+    pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) advertise: Option<IpAddr>,
     pub(crate) tls_sans: Vec<String>,
     pub(crate) kubeconfigs: Vec<PathBuf>,
@@ -73,8 +74,18 @@ impl Options {
         self.advertise.or(self.bound_ip())
     }
 
+    /// Makes the external address of the Services' IP family the default of the advertised one. An
+    /// API on loopback cannot be reached there.
+    pub(crate) fn advertise_external_ip(&mut self, is_ipv6: bool) {
+        if self.advertise.is_none() && !self.bound_ip().is_some_and(|ip| ip.is_loopback()) {
+            let mut all = self.external_ips.iter().copied();
+            self.advertise = all.find(|ip| ip.is_ipv6() == is_ipv6);
+        }
+    }
+
     /// Rejects calls that contradict each other, or that would have no effect.
     pub(crate) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
+        external::check(&self.external_ips, "`with_node_external_ip`")?;
         let conflict = |text: &str| Err(Error::message(ErrorKind::Config, text));
         let (data, listens) = (self.data.is_some(), self.listen.is_some());
         if has_store && self.datastore.is_some() {

@@ -22,6 +22,7 @@ pub(crate) struct Served {
     pub(crate) address: Option<SocketAddr>,
     /// The IP of the API for pods and other machines, unless it is the machine's.
     pub(crate) advertised_ip: Option<IpAddr>,
+    pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) node_name: String,
     pub(crate) node_address: Latest<IpAddr>,
     /// Whether `node_address` follows the machine's address.

@@ -20,8 +20,9 @@ pub(super) type Hook = Box<dyn FnOnce(luthier_kubelet::Builder) -> luthier_kubel
 
 /// A builder for a [`Worker`].
 ///
-/// Labels, taints, sysctls, handlers and callbacks add up. Giving any other setting twice, or one
-/// that the chosen runtime would ignore, is an error at [`start`](Self::start).
+/// Labels, taints, external addresses, sysctls, handlers and callbacks add up. Giving any other
+/// setting twice, or one that the chosen runtime would ignore, is an error at
+/// [`start`](Self::start).
 ///
 /// ```
 /// use luthier::{ErrorKind, Worker, env::Env};
@@ -151,6 +152,14 @@ impl Builder {
     pub fn with_secondary_address(mut self, address: impl Into<IpAddr>) -> Self {
         let what = "`with_secondary_address`";
         (self.mistake).set(&mut self.secondary_address, address.into(), what);
+        self
+    }
+
+    /// Adds an address at which other networks reach this node, such as one that NAT forwards here.
+    /// There may be one of each IP family. The Node lists it as `ExternalIP`, and the kubelet's
+    /// certificate has it. A local worker defaults to those of its control plane.
+    pub fn with_external_address(mut self, address: impl Into<IpAddr>) -> Self {
+        self.settings.external_addresses.push(address.into());
         self
     }
 
@@ -493,6 +502,11 @@ impl Builder {
             ));
         }
         settings.check()?;
+        #[cfg(feature = "server")]
+        let settings = match &self.cluster {
+            Some(Cluster::Local(local)) => local.complete_settings(settings),
+            _ => settings,
+        };
         let cluster = self.cluster.ok_or_else(|| {
             invalid("the worker has no cluster: call `join`, or use `ControlPlane::local_worker`")
         })?;

@@ -107,6 +107,7 @@ pub(super) async fn access(
         certificates: Certificates::Requested(Box::new(Renewal {
             join,
             joined,
+            external_addresses: settings.external_addresses.clone(),
             failures: Arc::default(),
         })),
     };
@@ -207,6 +208,7 @@ fn domain(recorded: Option<&String>, settings: &Settings) -> String {
 pub(super) struct Renewal {
     pub(super) join: Join,
     joined: Joined,
+    external_addresses: Vec<IpAddr>,
     pub(super) failures: Arc<RenewalFailures>,
 }
 
@@ -232,10 +234,13 @@ impl Renewal {
         installed: Cancel,
     ) {
         loop {
-            self.join.addresses = addresses.get();
+            let own = addresses.get();
+            let external = self.external_addresses.iter();
+            let external = external.filter(|ip| !own.contains(ip));
+            self.join.addresses = own.iter().chain(external).copied().collect();
             // A request for former addresses would never be signed, so it is not awaited.
             luthier_env::select! {
-                _ = addresses.other_than(&self.join.addresses) => {}
+                _ = addresses.other_than(&own) => {}
                 () = self.run(&env, &serving, &installed) => {}
             }
         }

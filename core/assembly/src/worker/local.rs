@@ -45,6 +45,7 @@ impl ControlPlane {
             advertised: served.advertised(),
             node_address: served.node_address.clone(),
             is_address_followed: served.is_address_followed,
+            external_ips: served.external_ips.clone(),
             data: served.data.clone(),
             ranges: KnownRanges {
                 services: served.settings.services.clone(),
@@ -73,6 +74,7 @@ pub(super) struct Local {
     advertised: Option<SocketAddr>,
     node_address: Latest<IpAddr>,
     is_address_followed: bool,
+    external_ips: Vec<IpAddr>,
     data: Option<DataDir>,
     ranges: KnownRanges,
     domain: String,
@@ -102,6 +104,14 @@ impl Local {
         (data, address.or(fixed))
     }
 
+    /// Fills in the control plane's external addresses, unless the worker has its own.
+    pub(super) fn complete_settings(&self, mut settings: Settings) -> Settings {
+        if settings.external_addresses.is_empty() {
+            settings.external_addresses.clone_from(&self.external_ips);
+        }
+        settings
+    }
+
     pub(super) fn access(
         self,
         name: &str,
@@ -121,7 +131,9 @@ impl Local {
                 settings.wording.pick("`with_address`", "--node-ip")
             );
         }
-        let template = CertificateTemplate::kubelet_server(name, [name, "127.0.0.1"]);
+        let external = settings.external_addresses.iter().map(IpAddr::to_string);
+        let names = external.chain([name, "127.0.0.1"].map(str::to_owned));
+        let template = CertificateTemplate::kubelet_server(name, names);
         // The certificates of all local workers are kept with the control plane's keys.
         let file = if self.data.is_some_and(|own| own.path() == data.path()) {
             "kubelet-serving".to_owned()

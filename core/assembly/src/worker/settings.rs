@@ -1,7 +1,7 @@
 //! The settings of a worker, and the checks that need no cluster.
 
 use super::{BuiltInRuntime, parts::Parts};
-use crate::{ClusterNetwork, Error, ErrorKind, error::Wording};
+use crate::{ClusterNetwork, Error, ErrorKind, error::Wording, machine::external};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_net::ServiceDataplane;
 use luthier_runtime::{ContainerRuntime, Shim};
@@ -90,6 +90,7 @@ pub(super) enum RuntimeChoice {
 pub(super) struct Settings {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) taints: Vec<Taint>,
+    pub(super) external_addresses: Vec<IpAddr>,
     pub(super) max_pods: Option<u32>,
     pub(super) kubelet_port: Option<u16>,
     pub(super) unsafe_sysctls: Vec<String>,
@@ -175,6 +176,7 @@ impl Settings {
                 "`with_cluster_dns`: {dns} is not a unicast address"
             )));
         }
+        external::check(&self.external_addresses, "`with_external_address`")?;
         self.own_network().check()?;
         let is_label = |label: &str| {
             let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');

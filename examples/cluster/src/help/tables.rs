@@ -138,6 +138,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
         heading: "Node",
         usual: &["node-name", "node-ip", "node-label", "max-pods"],
         further: &[
+            "node-external-ip",
             "node-taint",
             "kubelet-port",
             "allowed-unsafe-",

@@ -50,6 +50,8 @@ pub(super) async fn compute(context: &NodeContext, port: Option<u16>) -> NodeSta
         .get()
         .into_iter()
         .map(|ip| ("InternalIP", ip.to_string()));
+    let external = context.addresses.external().iter();
+    let ips = ips.chain(external.map(|ip| ("ExternalIP", ip.to_string())));
     let addresses = ips.chain([("Hostname", context.node.name.clone())]);
     let addresses = addresses.map(|(type_, address)| NodeAddress {
         type_: type_.to_owned(),

@@ -25,6 +25,7 @@ pub struct NodeAddresses {
     changed: Arc<Notify>,
     /// The primary address at the start.
     first: Option<IpAddr>,
+    external: Vec<IpAddr>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,7 +63,20 @@ impl NodeAddresses {
                 fault: None,
             })),
             changed: Arc::default(),
+            external: Vec::new(),
         }
+    }
+
+    /// Sets the addresses that the Node lists as `ExternalIP`. They never change, and no pod has
+    /// them.
+    #[must_use]
+    pub fn with_external(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+        self.external = Vec::from_iter(addresses);
+        self
+    }
+
+    pub(crate) fn external(&self) -> &[IpAddr] {
+        &self.external
     }
 
     /// Returns the current addresses, primary first.

@@ -1,0 +1,59 @@
+//! The addresses at which other networks reach a machine, as k3s's `--node-external-ip` sets them.
+
+use crate::{Error, ErrorKind};
+use std::net::IpAddr;
+
+/// Rejects a list that is not at most one routable address of each IP family. `method` is the
+/// builder's method that has set it.
+pub(crate) fn check(addresses: &[IpAddr], method: &str) -> Result<(), Error> {
+    let fault = match addresses {
+        [first, second] if first.is_ipv6() == second.is_ipv6() => Some(format!(
+            "{first} and {second} are of the same IP family; expected one of each"
+        )),
+        [_, _, _, ..] => Some("expected at most one address of each IP family".to_owned()),
+        _ => addresses.iter().find(|ip| !is_routable(**ip)).map(|ip| {
+            format!("other machines cannot reach {ip}; expected a routable unicast address")
+        }),
+    };
+    fault.map_or(Ok(()), |fault| {
+        Err(Error::worded(ErrorKind::Config, |w| {
+            format!("{}: {fault}", w.pick(method, "--node-external-ip"))
+        }))
+    })
+}
+
+fn is_routable(ip: IpAddr) -> bool {
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    !(is_special || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn external_addresses_are_routable_and_of_different_families() {
+        for (list, fault) in [
+            ("", None),
+            ("203.0.113.7", None),
+            ("2001:db8::7 203.0.113.7", None),
+            ("203.0.113.7 203.0.113.8", Some("same IP family")),
+            ("203.0.113.7 2001:db8::7 2001:db8::8", Some("at most one")),
+            ("203.0.113.7 fe80::1", Some("cannot reach fe80::1")),
+            ("127.0.0.1", Some("cannot reach")),
+            ("0.0.0.0", Some("cannot reach")),
+        ] {
+            let addresses = list.split_whitespace().map(|ip| ip.parse().unwrap());
+            let checked = check(&Vec::from_iter(addresses), "`method`");
+            let message = checked.err().map(|error| error.command_line_message());
+            assert_eq!(message.is_some(), fault.is_some(), "{list}");
+            if let Some((message, fault)) = message.zip(fault) {
+                assert!(message.contains("--node-external-ip"), "{message}");
+                assert!(message.contains(fault), "{message}");
+            }
+        }
+    }
+}
