@@ -1,4 +1,7 @@
 //! The group `apiregistration.k8s.io`: APIService.
+//!
+//! Sources: `k8s.io/kube-aggregator/pkg/apis/apiregistration/validation/validation.go` and
+//! `k8s.io/kube-aggregator/pkg/registry/apiservice/strategy.go`.
 
 use super::{Rules, maintained::Condition};
 use crate::{

@@ -1,5 +1,8 @@
 //! The group `autoscaling`: HorizontalPodAutoscaler. Objects of version 1 are stored, validated
 //! and printed as version 2.
+//!
+//! Sources: `pkg/apis/autoscaling/validation/validation.go` and
+//! `pkg/registry/autoscaling/horizontalpodautoscaler/strategy.go`.
 
 mod conversion;
 mod spec;

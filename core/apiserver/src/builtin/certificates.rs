@@ -1,4 +1,7 @@
 //! The group `certificates.k8s.io`: CertificateSigningRequest.
+//!
+//! Sources: `pkg/apis/certificates/validation/validation.go` and
+//! `pkg/registry/certificates/certificates/strategy.go`.
 
 mod status;
 

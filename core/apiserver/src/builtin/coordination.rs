@@ -1,4 +1,6 @@
 //! The group `coordination.k8s.io`: Lease.
+//!
+//! Source: `pkg/apis/coordination/validation/validation.go`.
 
 use crate::{
     builtin::{Rules, gated::drop_gated},

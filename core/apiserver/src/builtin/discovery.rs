@@ -1,4 +1,7 @@
 //! The group `discovery.k8s.io`: EndpointSlice.
+//!
+//! Sources: `pkg/apis/discovery/validation/validation.go` and
+//! `pkg/registry/discovery/endpointslice/strategy.go`.
 
 use super::core::{Settings, is_own_endpoints};
 use crate::{

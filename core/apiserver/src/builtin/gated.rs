@@ -1,4 +1,6 @@
 //! Fields of the schema whose feature is off by default in Kubernetes.
+//!
+//! Sources: `pkg/features/kube_features.go` and `DropDisabledPodFields` in `pkg/api/pod/util.go`.
 
 use crate::validation::Field;
 use luthier_object::tree::{NodeId, Tree};

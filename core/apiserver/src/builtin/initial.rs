@@ -1,5 +1,8 @@
 //! The initial objects of a cluster: namespaces, priority classes, roles and the Service
 //! `kubernetes`.
+//!
+//! Sources: `pkg/controlplane/controller/systemnamespaces`,
+//! `pkg/controlplane/controller/kubernetesservice` and `pkg/apis/scheduling/v1/helpers.go`.
 
 mod create;
 

@@ -1,4 +1,7 @@
 //! The group `node.k8s.io`: RuntimeClass.
+//!
+//! Sources: `pkg/apis/node/validation/validation.go` and
+//! `pkg/registry/node/runtimeclass/strategy.go`.
 
 use crate::{
     builtin::{

@@ -1,4 +1,7 @@
 //! The group `policy`: PodDisruptionBudget.
+//!
+//! Sources: `pkg/apis/policy/validation/validation.go` and
+//! `pkg/registry/policy/poddisruptionbudget/strategy.go`.
 
 use crate::{
     builtin::{Rules, workload},

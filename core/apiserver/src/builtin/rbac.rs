@@ -1,4 +1,6 @@
 //! The group `rbac.authorization.k8s.io`. The authorizer checks writes for escalation.
+//!
+//! Source: `pkg/apis/rbac/validation/validation.go`.
 
 use crate::{
     builtin::{Rules, empty::null_if_empty, rules::is_changed, workload},

@@ -1,4 +1,6 @@
 //! Rules that the kinds with a pod template share.
+//!
+//! Source: `pkg/apis/apps/validation/validation.go`.
 
 use crate::{
     builtin::{core::pod::template, rules::is_changed},

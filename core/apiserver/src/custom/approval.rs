@@ -1,4 +1,7 @@
 //! The annotation that a definition needs in a group of the Kubernetes project (KEP-2337).
+//!
+//! Sources: `k8s.io/apiextensions-apiserver/pkg/controller/apiapproval` and
+//! `k8s.io/apiextensions-apiserver/pkg/apihelpers/helpers.go`.
 
 use luthier_cel::formats;
 use luthier_object::status::{FieldError, go_quote};

@@ -1,4 +1,7 @@
 //! The `additionalPrinterColumns` of a version.
+//!
+//! Source:
+//! `k8s.io/apiextensions-apiserver/pkg/registry/customresource/tableconvertor/tableconvertor.go`.
 
 use super::json::{Json, canonical};
 use crate::{

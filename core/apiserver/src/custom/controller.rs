@@ -1,5 +1,8 @@
 //! The lifecycle of stored CustomResourceDefinitions: accepts their names, and deletes their
 //! objects before a definition is removed.
+//!
+//! Sources: `k8s.io/apiextensions-apiserver/pkg/controller/establish` and
+//! `k8s.io/apiextensions-apiserver/pkg/controller/finalizer`.
 
 use super::{
     GROUP, PLURAL,

@@ -1,4 +1,6 @@
 //! Conversion webhooks.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/conversion/webhook_converter.go`.
 
 use super::{GROUP, json::Json};
 use crate::{

@@ -1,4 +1,6 @@
 //! The strategy of CustomResourceDefinitions.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/registry/customresourcedefinition/strategy.go`.
 
 mod defaults;
 mod junctors;

@@ -1,4 +1,6 @@
 //! Objects that a schema marks with `x-kubernetes-embedded-resource`.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/objectmeta`.
 
 use super::{
     check::Path,

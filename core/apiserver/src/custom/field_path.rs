@@ -1,4 +1,7 @@
 //! The paths by which rules and selectable fields name a field of a schema: `.a.b` or `.a['b.c']`.
+//!
+//! Source: `ValidFieldPath` in
+//! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`.
 
 use super::json::Json;
 

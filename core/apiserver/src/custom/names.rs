@@ -1,4 +1,6 @@
 //! Name conflicts between CustomResourceDefinitions, and the status that reports them.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/controller/status/naming_controller.go`.
 
 use super::{
     approval::Approval,

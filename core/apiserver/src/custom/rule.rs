@@ -1,4 +1,6 @@
 //! CEL validation rules: their compilation, and their evaluation on one value.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/cel/compilation.go`.
 
 use super::{field_path, json::Json, structure::RULES};
 use luthier_cel::{Budget, Declaration, Environment, ErrorKind, Program, Type, Value};

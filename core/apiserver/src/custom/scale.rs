@@ -1,4 +1,6 @@
 //! The fields of a custom resource that its scale subresource reads.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/registry/customresource/etcd.go`.
 
 use super::ScalePaths;
 use luthier_object::status::{BadValue, FieldError};

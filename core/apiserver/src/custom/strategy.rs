@@ -1,4 +1,7 @@
 //! The strategy of custom resources.
+//!
+//! Sources: `k8s.io/apiextensions-apiserver/pkg/registry/customresource/strategy.go` and
+//! `k8s.io/apiextensions-apiserver/pkg/registry/customresource/validator.go`.
 
 use super::{
     GROUP, PLURAL, Version,

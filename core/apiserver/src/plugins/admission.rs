@@ -1,6 +1,8 @@
 //! Admission control: the plugins that kube-apiserver enables by default.
 //!
 //! [`install`] lists them under their Kubernetes names, in order.
+//!
+//! Source: `pkg/kubeapiserver/options/plugins.go`.
 
 mod account;
 mod certificate;

@@ -8,6 +8,8 @@
 //! use luthier_store::MemoryStore;
 //! use std::sync::Arc;
 //!
+//! Source: `pkg/kubeapiserver/authenticator/config.go`.
+//!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
 //! let authenticator = Authenticator::new(Arc::new(TokenKey::generate()?))
 //!     .with_token("a long secret", Identity::admin());

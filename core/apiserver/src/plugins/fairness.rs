@@ -1,5 +1,7 @@
 //! API priority and fairness: FlowSchemas assign each request to a priority level, which has a
 //! number of seats and shares them among its flows by fair queuing.
+//!
+//! Source: `k8s.io/apiserver/pkg/server/filters/priority-and-fairness.go`.
 
 mod borrowing;
 mod config;

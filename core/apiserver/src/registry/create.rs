@@ -1,4 +1,7 @@
 //! The verb `create`.
+//!
+//! Sources: `k8s.io/apiserver/pkg/endpoints/handlers/create.go` and
+//! `k8s.io/apiserver/pkg/registry/rest/create.go`.
 
 use super::{
     Call, Reply, decode,

@@ -1,4 +1,7 @@
 //! The verb `delete`: immediate, after a grace period, or when the last finalizer is removed.
+//!
+//! Sources: `k8s.io/apiserver/pkg/registry/generic/registry/store.go` and
+//! `k8s.io/apiserver/pkg/registry/rest/delete.go`.
 
 use super::{
     Call, Reply,

@@ -1,4 +1,7 @@
 //! The rules for the metadata that the server owns.
+//!
+//! Sources: `k8s.io/apiserver/pkg/registry/rest/meta.go` and
+//! `k8s.io/apiserver/pkg/registry/rest/update.go`.
 
 use super::Call;
 use crate::{extend::restore, request::Request};

@@ -1,4 +1,6 @@
 //! The `scale` subresource, which has the same form for every scalable kind.
+//!
+//! Source: `ScaleREST` in `pkg/registry/apps/deployment/storage/storage.go`.
 
 use crate::{
     extend::{Projection, Resource, Subresource},

@@ -1,4 +1,7 @@
 //! The verbs `update` and `patch`.
+//!
+//! Sources: `k8s.io/apiserver/pkg/endpoints/handlers/update.go` and
+//! `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
 use super::{
     Call, Reply, check_patch, decode,

@@ -1,4 +1,7 @@
 //! The verb `watch`: the initial objects, if requested, then every change.
+//!
+//! Sources: `k8s.io/apiserver/pkg/endpoints/handlers/watch.go` and
+//! `k8s.io/apiserver/pkg/storage/cacher/cacher.go`.
 
 use super::{Call, Reply, list::ListOptions};
 use crate::{

@@ -1,4 +1,6 @@
 //! Validates IP addresses and CIDRs.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/validation/ip.go`.
 
 use super::{Errors, Field};
 use ipnet::IpNet;

@@ -1,4 +1,6 @@
 //! Validates the standard conditions of a status.
+//!
+//! Source: `ValidateConditions` in `k8s.io/apimachinery/pkg/apis/meta/v1/validation/validation.go`.
 
 use super::{Errors, Field, Seen, name};
 

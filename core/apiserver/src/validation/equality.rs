@@ -1,4 +1,6 @@
 //! Equality of built-in objects, in which `1Gi` equals `1073741824`.
+//!
+//! Source: `k8s.io/apimachinery/pkg/api/equality/semantic.go`.
 
 use luthier_object::{
     schema::quantity,

@@ -1,4 +1,6 @@
 //! Validates the object metadata that all kinds share.
+//!
+//! Source: `k8s.io/apimachinery/pkg/api/validation/objectmeta.go`.
 
 use super::{
     Errors, Field,

@@ -1,4 +1,7 @@
 //! Validates label selectors and other selectors of objects or nodes.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/apis/meta/v1/validation/validation.go` and
+//! `ValidateNodeSelector` in `pkg/apis/core/validation/validation.go`.
 
 use super::{Errors, Field, metadata::labels, name};
 

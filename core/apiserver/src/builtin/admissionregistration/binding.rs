@@ -1,4 +1,8 @@
 //! MutatingAdmissionPolicyBinding and ValidatingAdmissionPolicyBinding.
+//!
+//! Sources: `ValidateValidatingAdmissionPolicyBinding` in
+//! `pkg/apis/admissionregistration/validation/validation.go` and
+//! `pkg/registry/admissionregistration/validatingadmissionpolicybinding/strategy.go`.
 
 use super::matching;
 use crate::{

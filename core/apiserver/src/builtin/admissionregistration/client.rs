@@ -1,4 +1,7 @@
 //! The address and protocol of an admission or conversion webhook.
+//!
+//! Sources: `pkg/apis/admissionregistration/validation/validation.go` and
+//! `k8s.io/apiserver/pkg/util/webhook/validation.go`.
 
 use crate::validation::{Errors, Field, name};
 use luthier_cel::formats::is_uri;

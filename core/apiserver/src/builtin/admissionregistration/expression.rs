@@ -1,4 +1,6 @@
 //! The CEL environment of match conditions and admission policies.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/cel/compile.go`.
 
 use crate::validation::{Errors, Field};
 use luthier_cel::{Declaration, Environment, Program, Type};

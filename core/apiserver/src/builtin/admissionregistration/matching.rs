@@ -1,4 +1,6 @@
 //! The rules, selectors and conditions by which webhooks and policies select requests.
+//!
+//! Source: `validateMatchResources` in `pkg/apis/admissionregistration/validation/validation.go`.
 
 use super::{Compiler, Role};
 use crate::validation::{Errors, Field, name, selector::label_selector};

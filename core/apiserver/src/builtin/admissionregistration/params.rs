@@ -1,5 +1,8 @@
 //! The check that the writer of a policy or binding may read its parameters, which the policy's
 //! messages can reveal.
+//!
+//! Sources: `pkg/registry/admissionregistration/validatingadmissionpolicy/authz.go` and
+//! `pkg/registry/admissionregistration/validatingadmissionpolicybinding/authz.go`.
 
 use super::GROUP;
 use crate::{

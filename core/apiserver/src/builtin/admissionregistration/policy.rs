@@ -1,4 +1,8 @@
 //! MutatingAdmissionPolicy and ValidatingAdmissionPolicy.
+//!
+//! Sources: `ValidateValidatingAdmissionPolicy` in
+//! `pkg/apis/admissionregistration/validation/validation.go` and
+//! `pkg/registry/admissionregistration/validatingadmissionpolicy/strategy.go`.
 
 use super::{Compiler, FAILURE_POLICIES, REINVOCATION_POLICIES, Role, matching};
 use crate::{

@@ -1,4 +1,7 @@
 //! MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
+//!
+//! Source: `validateValidatingWebhook` in
+//! `pkg/apis/admissionregistration/validation/validation.go`.
 
 use super::{
     Compiler, FAILURE_POLICIES, REINVOCATION_POLICIES, client_config, matching, review_versions,

@@ -1,4 +1,7 @@
 //! ControllerRevision.
+//!
+//! Sources: `pkg/apis/apps/validation/validation.go` and
+//! `pkg/registry/apps/controllerrevision/strategy.go`.
 
 use crate::{
     builtin::Rules,

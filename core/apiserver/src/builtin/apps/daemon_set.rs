@@ -1,4 +1,6 @@
 //! DaemonSet.
+//!
+//! Sources: `pkg/apis/apps/validation/validation.go` and `pkg/registry/apps/daemonset/strategy.go`.
 
 use super::{SELECTOR, validate_selector};
 use crate::{

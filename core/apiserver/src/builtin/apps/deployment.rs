@@ -1,4 +1,7 @@
 //! Deployment.
+//!
+//! Sources: `pkg/apis/apps/validation/validation.go` and
+//! `pkg/registry/apps/deployment/strategy.go`.
 
 use super::{READY, SELECTOR, replica_set};
 use crate::{

@@ -1,4 +1,7 @@
 //! ReplicaSet.
+//!
+//! Sources: `pkg/apis/apps/validation/validation.go` and
+//! `pkg/registry/apps/replicaset/strategy.go`.
 
 use super::{SELECTOR, required_selector};
 use crate::{

@@ -1,4 +1,7 @@
 //! StatefulSet.
+//!
+//! Sources: `pkg/apis/apps/validation/validation.go` and
+//! `pkg/registry/apps/statefulset/strategy.go`.
 
 use super::{READY, required_selector};
 use crate::{

@@ -1,5 +1,7 @@
 //! Conversion of a HorizontalPodAutoscaler. Version 1 has what it lacks fields for as JSON in
 //! annotations.
+//!
+//! Source: `pkg/apis/autoscaling/v1/conversion.go`.
 
 use super::{GROUP, PLURAL};
 use crate::extend::{Context, Converter, restore};

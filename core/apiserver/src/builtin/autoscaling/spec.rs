@@ -1,4 +1,7 @@
 //! The spec of a HorizontalPodAutoscaler in version 2.
+//!
+//! Source: `validateHorizontalPodAutoscalerSpec` in
+//! `pkg/apis/autoscaling/validation/validation.go`.
 
 use crate::{
     builtin::{core::resources, rules::is_changed},

@@ -1,4 +1,6 @@
 //! CronJob.
+//!
+//! Sources: `pkg/apis/batch/validation/validation.go` and `pkg/registry/batch/cronjob/strategy.go`.
 
 use super::job_spec;
 use crate::{

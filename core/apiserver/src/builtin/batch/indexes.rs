@@ -1,4 +1,6 @@
 //! Sets of completion indexes, such as `1,3-5`.
+//!
+//! Source: `validateIndexesFormat` in `pkg/apis/batch/validation/validation.go`.
 
 /// Returns the number of indexes, which must ascend and be below `completions`.
 pub(super) fn count(text: &str, completions: i64) -> Result<i64, String> {

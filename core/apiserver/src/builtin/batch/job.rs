@@ -1,4 +1,6 @@
 //! Job.
+//!
+//! Sources: `pkg/apis/batch/validation/validation.go` and `pkg/registry/batch/job/strategy.go`.
 
 use super::{job_spec, job_status};
 use crate::{

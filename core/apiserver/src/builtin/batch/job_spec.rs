@@ -1,4 +1,6 @@
 //! The spec of a Job, which a CronJob has as a template.
+//!
+//! Source: `validateJobSpec` in `pkg/apis/batch/validation/validation.go`.
 
 use super::indexes;
 use crate::{

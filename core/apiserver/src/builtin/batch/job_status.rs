@@ -1,5 +1,8 @@
 //! The status of a Job. Most rules hold only for a write that changes what they are about, so that
 //! a Job that already breaks one can still be updated.
+//!
+//! Sources: `validateJobStatus` in `pkg/apis/batch/validation/validation.go` and
+//! `pkg/registry/batch/job/strategy.go`.
 
 use super::{indexes, job_spec::is_indexed};
 use crate::validation::{Errors, Field};

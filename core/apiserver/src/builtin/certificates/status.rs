@@ -1,5 +1,8 @@
 //! The status of a signing request. An approver decides through `approval`, and a signer writes
 //! the certificate through `status`.
+//!
+//! Sources: `pkg/apis/certificates/validation/validation.go` and
+//! `pkg/registry/certificates/certificates/strategy.go`.
 
 use super::decoded;
 use crate::{

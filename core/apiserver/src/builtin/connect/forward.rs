@@ -1,4 +1,7 @@
 //! Forwards logs, exec, attach and port-forward requests to the pod's kubelet.
+//!
+//! Sources: `LogLocation` in `pkg/registry/core/pod/strategy.go` and
+//! `pkg/registry/core/pod/rest/subresources.go`.
 
 use super::Connection;
 use crate::{

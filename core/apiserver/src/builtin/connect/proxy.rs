@@ -3,6 +3,8 @@
 //! The application gets the path below `proxy` and the query as they were sent, and the client
 //! gets the application's status, headers and body. Redirects and links in HTML that point to the
 //! application are rewritten to point to the proxy.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/proxy/upgradeaware.go`.
 
 mod buffers;
 mod links;

@@ -3,6 +3,8 @@
 //! Each server keeps a key with its address in the store, under a lease that it renews. A renewal
 //! makes no revision. Every server derives the same Endpoints and EndpointSlices from those keys,
 //! and writes only where they differ, by compare and swap.
+//!
+//! Source: `pkg/controlplane/reconcilers/lease.go`.
 
 use super::{Settings, service::cidr};
 use crate::{

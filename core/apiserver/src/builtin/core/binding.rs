@@ -1,4 +1,6 @@
 //! `bindings` and `pods/binding`, which assign a pod to a node.
+//!
+//! Source: `BindingREST` in `pkg/registry/core/pod/storage/storage.go`.
 
 use crate::{
     extend::{Context, Extensions, Handler, Input, Outcome, Resource, Subresource},

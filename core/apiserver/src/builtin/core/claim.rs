@@ -1,4 +1,7 @@
 //! PersistentVolumeClaim.
+//!
+//! Sources: `ValidatePersistentVolumeClaim` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/persistentvolumeclaim/strategy.go`.
 
 use super::{
     resources,

@@ -1,4 +1,6 @@
 //! The deprecated `componentstatuses`, which report the store and the elected components.
+//!
+//! Source: `pkg/registry/core/componentstatus/rest.go`.
 
 use crate::{
     extend::{Context, Handler, Input, Outcome, Resource},

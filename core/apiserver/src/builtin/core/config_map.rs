@@ -1,4 +1,6 @@
 //! ConfigMaps, and the rules that Secrets share with them.
+//!
+//! Source: `ValidateConfigMap` in `pkg/apis/core/validation/validation.go`.
 
 use crate::{
     builtin::Rules,

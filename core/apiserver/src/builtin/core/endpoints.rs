@@ -1,4 +1,7 @@
 //! Endpoints.
+//!
+//! Sources: `ValidateEndpoints` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/endpoint/strategy.go`.
 
 use super::{
     Settings, is_own_endpoints,

@@ -1,4 +1,6 @@
 //! Events, which the core group and `events.k8s.io` serve from one collection.
+//!
+//! Sources: `pkg/apis/core/validation/events.go` and `pkg/apis/events/v1/conversion.go`.
 
 use crate::{
     builtin::Rules,

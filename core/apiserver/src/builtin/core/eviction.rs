@@ -1,4 +1,6 @@
 //! The `pods/eviction` subresource: deletes a pod if its PodDisruptionBudget allows it.
+//!
+//! Source: `pkg/registry/core/pod/storage/eviction.go`.
 
 mod budgets;
 

@@ -1,4 +1,6 @@
 //! LimitRanges.
+//!
+//! Source: `ValidateLimitRange` in `pkg/apis/core/validation/validation.go`.
 
 use super::resources::{self, resource_name};
 use crate::{

@@ -1,4 +1,7 @@
 //! Namespaces, which terminate until the finalizers in their spec are removed.
+//!
+//! Sources: `pkg/registry/core/namespace/strategy.go` and
+//! `pkg/registry/core/namespace/storage/storage.go`.
 
 use crate::{
     builtin::Rules,

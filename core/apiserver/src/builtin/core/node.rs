@@ -1,4 +1,6 @@
 //! Nodes, and the warnings about their deprecated labels.
+//!
+//! Sources: `pkg/registry/core/node/strategy.go` and `pkg/api/node/util.go`.
 
 mod validate;
 

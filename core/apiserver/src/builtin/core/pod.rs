@@ -1,4 +1,6 @@
 //! Pods, and the rules of their spec, which also hold in templates.
+//!
+//! Source: `pkg/registry/core/pod/strategy.go`.
 
 mod annotations;
 mod container;

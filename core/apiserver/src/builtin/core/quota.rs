@@ -1,4 +1,7 @@
 //! ResourceQuotas.
+//!
+//! Sources: `ValidateResourceQuota` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/resourcequota/strategy.go`.
 
 use super::resources::{self, amount_of, resource_name};
 use crate::{

@@ -1,4 +1,7 @@
 //! ReplicationController.
+//!
+//! Sources: `ValidateReplicationController` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/replicationcontroller/strategy.go`.
 
 use crate::{
     builtin::{Rules, workload},

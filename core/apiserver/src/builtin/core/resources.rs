@@ -1,4 +1,7 @@
 //! The names and amounts of compute resources.
+//!
+//! Sources: `validateResourceName` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/apis/core/helper/helpers.go`.
 
 use crate::validation::{Errors, Field, name};
 use luthier_object::schema::quantity::{self, Quantity};

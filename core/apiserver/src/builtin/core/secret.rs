@@ -1,4 +1,7 @@
 //! Secrets.
+//!
+//! Sources: `ValidateSecret` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/secret/strategy.go`.
 
 use super::config_map::{MAX_DATA_BYTES, decoded_size, keeps_data};
 use crate::{

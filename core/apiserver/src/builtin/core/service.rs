@@ -1,4 +1,7 @@
 //! Service.
+//!
+//! Sources: `pkg/registry/core/service/strategy.go`, `pkg/registry/core/service/storage/storage.go`
+//! and `pkg/api/service/warnings.go`.
 
 mod allocation;
 pub(crate) mod cidr;

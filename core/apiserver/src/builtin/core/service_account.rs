@@ -1,4 +1,7 @@
 //! ServiceAccounts. Authentication serves their subresource `token`.
+//!
+//! Sources: `ValidateServiceAccount` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/serviceaccount/strategy.go`.
 
 use crate::{builtin::Rules, extend::Resource, tables::Column, validation::Field};
 use luthier_object::{kinds::Kind, tree::Tree};

@@ -1,4 +1,7 @@
 //! PersistentVolume.
+//!
+//! Sources: `ValidatePersistentVolume` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/persistentvolume/strategy.go`.
 
 pub(crate) mod source;
 

@@ -1,4 +1,6 @@
 //! The mandatory and the suggested objects.
+//!
+//! Source: `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap/default.go`.
 
 use crate::validation::Field;
 use luthier_object::tree::Tree;

@@ -1,4 +1,6 @@
 //! PriorityLevelConfiguration.
+//!
+//! Source: `ValidatePriorityLevelConfiguration` in `pkg/apis/flowcontrol/validation/validation.go`.
 
 use super::defaults;
 use crate::{

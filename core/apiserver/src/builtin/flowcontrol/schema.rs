@@ -1,4 +1,6 @@
 //! FlowSchema.
+//!
+//! Source: `ValidateFlowSchema` in `pkg/apis/flowcontrol/validation/validation.go`.
 
 use super::defaults;
 use crate::{

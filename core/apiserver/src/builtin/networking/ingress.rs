@@ -1,4 +1,7 @@
 //! Ingress.
+//!
+//! Sources: `pkg/apis/networking/validation/validation.go` and
+//! `pkg/registry/networking/ingress/strategy.go`.
 
 use crate::{
     builtin::Rules,

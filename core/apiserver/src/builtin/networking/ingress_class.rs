@@ -1,4 +1,7 @@
 //! IngressClass.
+//!
+//! Sources: `pkg/apis/networking/validation/validation.go` and
+//! `pkg/registry/networking/ingressclass/strategy.go`.
 
 use crate::{
     builtin::Rules,

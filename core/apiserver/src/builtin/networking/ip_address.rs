@@ -1,4 +1,7 @@
 //! IPAddress.
+//!
+//! Sources: `pkg/apis/networking/validation/validation.go` and
+//! `pkg/registry/networking/ipaddress/strategy.go`.
 
 use crate::{
     builtin::Rules,

@@ -1,4 +1,7 @@
 //! NetworkPolicy.
+//!
+//! Sources: `pkg/apis/networking/validation/validation.go` and
+//! `pkg/registry/networking/networkpolicy/strategy.go`.
 
 use crate::{
     builtin::Rules,

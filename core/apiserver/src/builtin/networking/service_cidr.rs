@@ -1,4 +1,7 @@
 //! ServiceCIDR.
+//!
+//! Sources: `pkg/apis/networking/validation/validation.go` and
+//! `pkg/registry/networking/servicecidr/strategy.go`.
 
 use crate::{
     builtin::Rules,

@@ -1,4 +1,6 @@
 //! The amounts of a shared device's capacity that a claim can request.
+//!
+//! Source: `validateRequestPolicy` in `pkg/apis/resource/validation/validation.go`.
 
 use crate::validation::{Errors, Field};
 use std::collections::BTreeSet;

@@ -1,4 +1,7 @@
 //! ResourceClaim and ResourceClaimTemplate.
+//!
+//! Sources: `pkg/apis/resource/validation/validation.go` and
+//! `pkg/registry/resource/resourceclaim/strategy.go`.
 
 use super::{MAX_ITEMS, TAINT_EFFECTS, claim_status, class, distinct, names};
 use crate::{

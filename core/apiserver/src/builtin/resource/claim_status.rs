@@ -1,4 +1,6 @@
 //! The status of a ResourceClaim.
+//!
+//! Source: `ValidateResourceClaimStatusUpdate` in `pkg/apis/resource/validation/validation.go`.
 
 use super::{MAX_ITEMS, claim::Requests, class, distinct, names};
 use crate::{

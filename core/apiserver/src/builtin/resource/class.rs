@@ -1,4 +1,7 @@
 //! DeviceClass, whose selectors and configurations claims have too.
+//!
+//! Sources: `pkg/apis/resource/validation/validation.go` and
+//! `pkg/registry/resource/deviceclass/strategy.go`.
 
 use super::MAX_ITEMS;
 use crate::{

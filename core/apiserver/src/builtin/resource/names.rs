@@ -1,4 +1,6 @@
 //! The names of pools, attributes and binding conditions.
+//!
+//! Source: `validatePoolName` in `pkg/apis/resource/validation/validation.go`.
 
 use crate::validation::{Errors, Field, name};
 use std::collections::BTreeSet;

@@ -1,4 +1,7 @@
 //! ResourceSlice.
+//!
+//! Sources: `pkg/apis/resource/validation/validation.go` and
+//! `pkg/registry/resource/resourceslice/strategy.go`.
 
 use super::{MAX_ITEMS, TAINT_EFFECTS, capacity, distinct, names};
 use crate::{

@@ -1,4 +1,7 @@
 //! PodGroup.
+//!
+//! Sources: `pkg/apis/scheduling/validation/validation.go` and
+//! `pkg/registry/scheduling/podgroup/strategy.go`.
 
 use crate::{
     builtin::Rules,

@@ -1,4 +1,7 @@
 //! PriorityClass.
+//!
+//! Sources: `pkg/apis/scheduling/validation/validation.go` and
+//! `pkg/registry/scheduling/priorityclass/strategy.go`.
 
 use crate::{
     builtin::{Rules, rules::is_changed},

@@ -1,4 +1,7 @@
 //! VolumeAttachment.
+//!
+//! Sources: `pkg/apis/storage/validation/validation.go` and
+//! `pkg/registry/storage/volumeattachment/strategy.go`.
 
 use super::validate_map_size;
 use crate::{

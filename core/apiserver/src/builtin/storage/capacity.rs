@@ -1,4 +1,7 @@
 //! CSIStorageCapacity.
+//!
+//! Sources: `pkg/apis/storage/validation/validation.go` and
+//! `pkg/registry/storage/csistoragecapacity/strategy.go`.
 
 use crate::{
     builtin::{Rules, core::node},

@@ -1,4 +1,7 @@
 //! StorageClass and VolumeAttributesClass.
+//!
+//! Sources: `pkg/apis/storage/validation/validation.go` and
+//! `pkg/registry/storage/storageclass/strategy.go`.
 
 use super::validate_map_size;
 use crate::{

@@ -1,4 +1,7 @@
 //! CSIDriver.
+//!
+//! Sources: `pkg/apis/storage/validation/validation.go` and
+//! `pkg/registry/storage/csidriver/strategy.go`.
 
 use crate::{
     builtin::{Rules, gated::drop_gated, rules::is_changed},

@@ -1,4 +1,7 @@
 //! CSINode.
+//!
+//! Sources: `pkg/apis/storage/validation/validation.go` and
+//! `pkg/registry/storage/csinode/strategy.go`.
 
 use crate::{
     builtin::{Rules, core::volume, empty::null_if_empty},

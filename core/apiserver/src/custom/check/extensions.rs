@@ -1,4 +1,7 @@
 //! The passes for `x-kubernetes-list-type` and `x-kubernetes-embedded-resource`.
+//!
+//! Sources: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/listtype/validation.go` and
+//! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/objectmeta/validation.go`.
 
 use super::{Path, Place, place::key_of};
 use crate::custom::{

@@ -1,4 +1,6 @@
 //! The pass for `x-kubernetes-validations`.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`.
 
 use super::{Path, Place};
 use crate::custom::{

@@ -1,4 +1,7 @@
 //! The pass for OpenAPI's keywords, with Kubernetes' error messages.
+//!
+//! Sources: `vendor/k8s.io/kube-openapi/pkg/validation/validate` and
+//! `k8s.io/apiextensions-apiserver/pkg/apiserver/validation/ratcheting.go`.
 
 use super::{Check, Count, Limits, Path, Place, number::Number};
 use crate::{

@@ -1,4 +1,6 @@
 //! Validates the defaults of a structural schema against that schema and its rules.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/defaulting/validation.go`.
 
 use super::json;
 use crate::{

@@ -1,5 +1,8 @@
 //! Validates schemas under `allOf`, `anyOf`, `oneOf` and `not`. They may restrict values, but may
 //! not specify anything that pruning, defaulting or merging depends on.
+//!
+//! Source: `validateNestedValueValidation` in
+//! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/validation.go`.
 
 use super::schema::is_set;
 use crate::validation::{Errors, Field};

@@ -1,4 +1,6 @@
 //! Validates the keywords of each schema, and rejects unsupported ones.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/validation.go`.
 
 use super::{
     junctors,

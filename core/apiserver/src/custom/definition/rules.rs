@@ -1,4 +1,6 @@
 //! Validates `x-kubernetes-validations`: form, types and estimated cost.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/validation.go`.
 
 use super::{json, keywords::Scope};
 use crate::{

@@ -1,5 +1,7 @@
 //! Validates `openAPIV3Schema`. As in Kubernetes, defaults are checked only in a structural schema,
 //! and rules only once the defaults are valid.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/validation.go`.
 
 use super::{defaults, json, keywords, rules::Costs, structural};
 use crate::{

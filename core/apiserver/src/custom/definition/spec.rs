@@ -1,4 +1,6 @@
 //! Validates the spec of a definition: names, versions and conversion.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/validation.go`.
 
 use super::{json, schema, version};
 use crate::{

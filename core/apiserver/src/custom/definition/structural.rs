@@ -1,5 +1,7 @@
 //! Validates that a schema is structural: every value has a type, so that fields can be pruned,
 //! defaulted and merged.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/validation.go`.
 
 use super::{
     junctors,

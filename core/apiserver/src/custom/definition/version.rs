@@ -1,4 +1,6 @@
 //! Validates the parts of a definition's version other than its schema.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/validation/validation.go`.
 
 use super::json;
 use crate::{

@@ -1,4 +1,6 @@
 //! ServiceAccount admission: gives each pod a service account and mounts its token.
+//!
+//! Source: `plugin/pkg/admission/serviceaccount/admission.go`.
 
 use super::{creates_pod, forbidden, is_create, is_pod_part, items};
 use crate::{

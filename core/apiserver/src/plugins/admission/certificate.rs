@@ -1,4 +1,6 @@
 //! Permission checks for approving and signing CertificateSigningRequests.
+//!
+//! Source: `plugin/pkg/admission/certificates`.
 
 use super::{Plugin, forbidden, is_create, is_to};
 use crate::{

@@ -2,6 +2,8 @@
 //!
 //! The allocation and the reservations need `resourceclaims/binding` in all namespaces. The status
 //! of a device needs `resourceclaims/driver` for its driver's name.
+//!
+//! Source: `pkg/registry/resource/utils.go`.
 
 use super::{Plugin, is_to};
 use crate::{

@@ -1,5 +1,7 @@
 //! Restricts admin access to devices to namespaces that are labelled for it (KEP-5018), because it
 //! reaches devices that others are using.
+//!
+//! Source: `AuthorizedForAdmin` in `pkg/registry/resource/utils.go`.
 
 use super::{Plugin, is_create, namespace::namespace_of};
 use crate::{extend::Context, request::Write};

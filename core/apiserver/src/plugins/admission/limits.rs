@@ -1,4 +1,6 @@
 //! LimitRanger admission: applies a namespace's default resources and enforces its bounds.
+//!
+//! Source: `plugin/pkg/admission/limitranger/admission.go`.
 
 use super::{Plugin, forbidden, is_core, is_create, is_pod_part, totals};
 use crate::{extend::Context, request::Write};

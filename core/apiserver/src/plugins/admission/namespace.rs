@@ -1,4 +1,6 @@
 //! NamespaceLifecycle admission: objects are created only in active namespaces.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/namespace/lifecycle/admission.go`.
 
 use super::{forbidden, is_core, is_create, is_to};
 use crate::{

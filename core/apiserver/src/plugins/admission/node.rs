@@ -1,5 +1,7 @@
 //! NodeRestriction admission: a kubelet may change only its own Node and the pods bound to it. New
 //! nodes are also tainted as not ready.
+//!
+//! Source: `plugin/pkg/admission/noderestriction/admission.go`.
 
 mod mirror;
 mod token;

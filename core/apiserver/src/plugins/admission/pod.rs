@@ -1,4 +1,7 @@
 //! Admission that sets a pod's default tolerations and topology labels.
+//!
+//! Sources: `plugin/pkg/admission/defaulttolerationseconds/admission.go` and
+//! `plugin/pkg/admission/podtopologylabels/admission.go`.
 
 use super::{Plugin, creates_pod, is_core, is_pod_part};
 use crate::{

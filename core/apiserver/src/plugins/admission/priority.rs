@@ -1,4 +1,6 @@
 //! Priority admission: resolves a pod's PriorityClass, and guards the default and the system classes.
+//!
+//! Source: `plugin/pkg/admission/priority/admission.go`.
 
 use super::{forbidden, is_core, is_create, is_to};
 use crate::{

@@ -3,6 +3,8 @@
 //! The usage of a new object is added to the quota's `status.used` by compare-and-swap, so that two
 //! concurrent requests cannot both take the remainder. The quota controller recounts the usage,
 //! which releases the charges for deleted objects and failed requests.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/resourcequota/controller.go`.
 
 mod scope;
 mod usage;

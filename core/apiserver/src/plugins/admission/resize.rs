@@ -1,4 +1,7 @@
 //! Rejects a pod resize that the pod's node cannot carry out.
+//!
+//! Sources: `plugin/pkg/admission/podresize/admission.go` and
+//! `plugin/pkg/admission/nodedeclaredfeatures/admission.go`.
 
 use super::{Plugin, forbidden, is_pod_part, items, totals};
 use crate::{extend::Context, request::Write, storage::Object};

@@ -1,4 +1,6 @@
 //! RuntimeClass admission: gives a pod the overhead and the scheduling constraints of its class.
+//!
+//! Source: `plugin/pkg/admission/runtimeclass/admission.go`.
 
 use super::{creates_pod, forbidden, items, totals::quantities};
 use crate::extend::{Admission, Context, Reinvocation, Review};

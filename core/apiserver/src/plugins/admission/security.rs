@@ -1,4 +1,6 @@
 //! PodSecurity admission: enforces the Pod Security Standard that a namespace's labels select.
+//!
+//! Source: `k8s.io/pod-security-admission/admission/admission.go`.
 
 use super::{
     Plugin, forbidden, is_core, is_to,

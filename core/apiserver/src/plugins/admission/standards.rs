@@ -1,4 +1,6 @@
 //! The checks of the Pod Security Standards `baseline` and `restricted`.
+//!
+//! Source: `k8s.io/pod-security-admission/policy`.
 
 use crate::builtin::core::pod::host_programs::is_host_program;
 use luthier_object::{

@@ -1,4 +1,6 @@
 //! Admission that sets default classes, and the finalizers that protect volumes in use.
+//!
+//! Sources: `plugin/pkg/admission/storage` and `plugin/pkg/admission/network/defaultingressclass`.
 
 use super::{Plugin, forbidden, is_core, is_create, is_to};
 use crate::{extend::Context, request::Write};

@@ -1,4 +1,6 @@
 //! Checks each aggregated API, keeps its discovery document, and writes its condition `Available`.
+//!
+//! Source: `k8s.io/kube-aggregator/pkg/controllers/status/remote/remote_available_controller.go`.
 
 use super::{Aggregator, Backend, COLLECTION, PATH, discovery};
 use crate::{

@@ -1,4 +1,7 @@
 //! The groups and versions of this server and of the aggregated ones, in the order of discovery.
+//!
+//! Sources: `k8s.io/kube-aggregator/pkg/apiserver/handler_discovery.go` and
+//! `k8s.io/kube-aggregator/pkg/apis/apiregistration/v1/helper/helpers.go`.
 
 use super::{Aggregator, registration};
 use crate::{custom, extend::Context};

@@ -1,5 +1,7 @@
 //! The client certificate by which aggregated API servers recognize this server, and the ConfigMap
 //! from which they learn to trust it.
+//!
+//! Source: `pkg/controlplane/controller/clusterauthenticationtrust`.
 
 use crate::{
     builtin::maintained::{Path, Step, maintain},

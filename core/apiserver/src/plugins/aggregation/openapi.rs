@@ -1,4 +1,7 @@
 //! The OpenAPI documents of aggregated APIs, which are read when a client asks for them.
+//!
+//! Sources: `k8s.io/kube-aggregator/pkg/controllers/openapi` and
+//! `k8s.io/kube-aggregator/pkg/controllers/openapiv3`.
 
 use super::{Aggregator, Backend};
 use crate::{dial::exchange::with_query, extend::Context};

@@ -1,4 +1,6 @@
 //! Passes an authorized request on to an aggregated API server.
+//!
+//! Source: `k8s.io/kube-aggregator/pkg/apiserver/handler_proxy.go`.
 
 use super::{Aggregator, Backend, DOCUMENT_TIMEOUT};
 use crate::{

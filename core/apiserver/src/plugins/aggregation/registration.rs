@@ -1,4 +1,6 @@
 //! The APIServices of the groups and versions that this server serves itself.
+//!
+//! Source: `k8s.io/kube-aggregator/pkg/controllers/autoregister`.
 
 use super::{GROUP, PATH, Services};
 use crate::{

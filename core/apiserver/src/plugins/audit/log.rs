@@ -1,4 +1,6 @@
 //! The audit log: a bounded queue in front of a rotated file.
+//!
+//! Source: `k8s.io/apiserver/plugin/pkg/audit/log/backend.go`.
 
 use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
 use luthier_env::{Check, Env, Impact};

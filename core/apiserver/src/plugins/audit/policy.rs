@@ -1,4 +1,6 @@
 //! The audit Policy: the first rule that matches a request sets how much of it is logged.
+//!
+//! Source: `k8s.io/apiserver/pkg/audit/policy/checker.go`.
 
 use crate::{
     plugins::{

@@ -1,4 +1,6 @@
 //! The audit event of one request, which grows from stage to stage.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/filters/audit.go`.
 
 use super::{
     Origin,

@@ -1,4 +1,6 @@
 //! The claims of service account tokens, and their verification.
+//!
+//! Source: `pkg/serviceaccount/claims.go`.
 
 use super::{Authenticated, Authenticator, CREDENTIAL_ID_KEY, jwt};
 use crate::{extend::Context, plugins::access::lookup, request::Identity, storage::Object};

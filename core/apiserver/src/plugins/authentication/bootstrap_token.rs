@@ -1,5 +1,7 @@
 //! Bootstrap tokens, with which nodes join: `ID.SECRET`, kept in Secrets of type
 //! `bootstrap.kubernetes.io/token`.
+//!
+//! Source: `plugin/pkg/auth/authenticator/token/bootstrap/bootstrap.go`.
 
 use crate::{request::Identity, storage::View};
 use base64::{Engine, engine::general_purpose::STANDARD};

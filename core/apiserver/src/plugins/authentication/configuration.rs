@@ -1,4 +1,6 @@
 //! Kubernetes' AuthenticationConfiguration: issuers of JWTs, and limits on anonymous requests.
+//!
+//! Source: `k8s.io/apiserver/pkg/apis/apiserver/validation/validation.go`.
 
 use super::{oidc::Issuer, rejected};
 use crate::{

@@ -5,6 +5,8 @@
 //! (`impersonate:user-info` on users). The legacy mode follows: it needs the verb `impersonate` on
 //! each part of the identity, whatever the action. A failure reports the denial of the mode that
 //! last succeeded for the user, or else the first denial.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/filters/impersonation`.
 
 use super::Authenticator;
 use crate::{

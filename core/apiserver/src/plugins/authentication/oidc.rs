@@ -1,4 +1,6 @@
 //! Authentication by the ID tokens of an OpenID Connect issuer.
+//!
+//! Source: `k8s.io/apiserver/plugin/pkg/authenticator/token/oidc/oidc.go`.
 
 mod keys;
 mod mapping;

@@ -1,4 +1,6 @@
 //! Authentication by the request headers of a proxy that shows a client certificate.
+//!
+//! Source: `k8s.io/apiserver/pkg/authentication/request/headerrequest/requestheader.go`.
 
 use super::chain::mark_authenticated;
 use crate::{

@@ -1,4 +1,7 @@
 //! TokenReview and SelfSubjectReview of `authentication.k8s.io`.
+//!
+//! Sources: `pkg/registry/authentication/tokenreview` and
+//! `pkg/registry/authentication/selfsubjectreview`.
 
 use super::Authenticator;
 use crate::{

@@ -1,5 +1,7 @@
 //! The `serviceaccounts/token` subresource: issues a token, optionally bound to a pod, a Secret or
 //! a node.
+//!
+//! Source: `pkg/registry/core/serviceaccount/storage/token.go`.
 
 use super::{
     Authenticator, GROUP,

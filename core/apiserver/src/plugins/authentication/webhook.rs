@@ -1,4 +1,6 @@
 //! Authentication by a service that decides TokenReviews.
+//!
+//! Source: `k8s.io/apiserver/plugin/pkg/authenticator/token/webhook/webhook.go`.
 
 use super::{Authenticated, GROUP, rejected};
 use crate::{

@@ -1,4 +1,6 @@
 //! The default roles and bindings of a new cluster.
+//!
+//! Source: `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`.
 
 use super::rule::Rule;
 use crate::builtin::initial::Initial;

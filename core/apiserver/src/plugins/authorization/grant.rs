@@ -1,4 +1,6 @@
 //! Privilege escalation prevention: users cannot grant permissions that they lack.
+//!
+//! Sources: `pkg/registry/rbac/escalation_check.go` and `pkg/registry/rbac/validation/rule.go`.
 
 use super::{Authorizer, MASTERS, RBAC, Rule, rule::quoted_list};
 use crate::{

@@ -2,6 +2,8 @@
 //!
 //! Unlike in Kubernetes, it may also get the `local-path` volumes on its node. It confirms with
 //! them that a directory is to be removed, at a time when no pod refers to them.
+//!
+//! Source: `plugin/pkg/auth/authorizer/node/node_authorizer.go`.
 
 use super::references::{Key, Reference, granted_by, volume};
 use crate::{

@@ -1,4 +1,6 @@
 //! RBAC roles and bindings, indexed by subject.
+//!
+//! Source: `plugin/pkg/auth/authorizer/rbac/rbac.go`.
 
 use super::rule::Rule;
 use crate::request::{Identity, Info};

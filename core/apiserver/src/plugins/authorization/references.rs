@@ -1,4 +1,6 @@
 //! The objects that pods and persistent volumes refer to.
+//!
+//! Source: `plugin/pkg/auth/authorizer/node/graph.go`.
 
 use luthier_object::tree::{NodeId, Tree};
 use std::collections::BTreeSet;

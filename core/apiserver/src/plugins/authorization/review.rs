@@ -1,4 +1,6 @@
 //! The access reviews and rules reviews of `authorization.k8s.io`.
+//!
+//! Sources: `pkg/registry/authorization` and `pkg/apis/authorization/validation/validation.go`.
 
 use super::{Authorizer, BUILTIN_AUTHORIZERS, bootstrap::to_json, selectors};
 use crate::{

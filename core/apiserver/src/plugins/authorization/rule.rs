@@ -1,4 +1,7 @@
 //! RBAC policy rules: matching requests, and comparing rules for escalation checks.
+//!
+//! Sources: `pkg/apis/rbac/v1/evaluation_helpers.go` and
+//! `k8s.io/component-helpers/auth/rbac/validation/policy_comparator.go`.
 
 use crate::{plugins::access::strings, request::Info};
 use luthier_object::{status::go_quote, tree::Tree};

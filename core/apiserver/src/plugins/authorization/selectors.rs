@@ -1,4 +1,6 @@
 //! The field and label selectors of an access review.
+//!
+//! Source: `pkg/registry/authorization/util/helpers.go`.
 
 use crate::{
     plugins::access::strings,

@@ -1,4 +1,6 @@
 //! Authorization by a service that decides SubjectAccessReviews.
+//!
+//! Source: `k8s.io/apiserver/plugin/pkg/authorizer/webhook/webhook.go`.
 
 use super::selectors::{FIELDS, LABELS};
 use crate::{

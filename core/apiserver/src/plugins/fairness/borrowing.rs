@@ -1,4 +1,6 @@
 //! The division of idle seats among the priority levels that need more.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/conc_alloc.go`.
 
 /// The seats that a level's configuration gives it.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,6 @@
 //! The FlowSchemas and priority levels in the form that requests use.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/apf_controller.go`.
 
 use super::{
     Fairness, LEVELS, SCHEMAS,

@@ -1,4 +1,6 @@
 //! The rules of a FlowSchema.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/rule.go`.
 
 use crate::{
     request::{Identity, Info},

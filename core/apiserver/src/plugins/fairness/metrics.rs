@@ -1,4 +1,6 @@
 //! The `apiserver_flowcontrol_*` metrics.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/metrics/metrics.go`.
 
 use super::{Fairness, borrowing::Shares, level::Level};
 use crate::storage::View;

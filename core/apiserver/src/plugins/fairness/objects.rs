@@ -1,4 +1,6 @@
 //! Maintains the mandatory and suggested objects, and the condition `Dangling` of FlowSchemas.
+//!
+//! Source: `pkg/registry/flowcontrol/ensurer`.
 
 use super::{LEVELS, SCHEMAS};
 use crate::{

@@ -2,6 +2,9 @@
 //!
 //! A flow's hash deals it a hand of queues, and its request joins the shortest. Each queue counts
 //! the seat-time that it has received, and the one that will have received least goes next.
+//!
+//! Sources: `k8s.io/apiserver/pkg/util/flowcontrol/fairqueuing/queueset/queueset.go` and
+//! `k8s.io/apiserver/pkg/util/shufflesharding`.
 
 use std::{
     collections::{BTreeMap, VecDeque},

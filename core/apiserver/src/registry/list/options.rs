@@ -1,4 +1,6 @@
 //! The parameters of lists and watches.
+//!
+//! Source: `k8s.io/apimachinery/pkg/apis/meta/internalversion/validation/validation.go`.
 
 use super::token::ContinueToken;
 use crate::{

@@ -1,4 +1,6 @@
 //! Continue tokens, in the form of kube-apiserver with two more fields.
+//!
+//! Source: `k8s.io/apiserver/pkg/storage/continue.go`.
 
 use base64::{
     Engine,

@@ -1,4 +1,6 @@
 //! Rewrites an application's URLs so that a browser stays within the proxy.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
 
 use std::ops::Range;
 

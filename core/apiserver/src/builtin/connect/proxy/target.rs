@@ -1,4 +1,7 @@
 //! Finds the address behind a proxy.
+//!
+//! Sources: `ResourceLocation` in `pkg/registry/core/pod/strategy.go`,
+//! `pkg/registry/core/node/strategy.go` and `pkg/registry/core/service/storage/storage.go`.
 
 use super::{Connection, Proxied};
 use crate::dial::{is_global, nodes::NodeAddress, ready_endpoints};

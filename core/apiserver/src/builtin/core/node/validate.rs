@@ -1,4 +1,6 @@
 //! Validates Nodes. A part that an update leaves unchanged is not checked again.
+//!
+//! Source: `ValidateNode` in `pkg/apis/core/validation/validation.go`.
 
 use super::pod_cidrs;
 use crate::{

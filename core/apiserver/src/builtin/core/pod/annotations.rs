@@ -1,4 +1,6 @@
 //! Validates the annotations that have a meaning on pods.
+//!
+//! Source: `ValidatePodSpecificAnnotations` in `pkg/apis/core/validation/validation.go`.
 
 use super::{
     CONTAINER_LISTS, placement,

@@ -1,4 +1,6 @@
 //! Validates regular, init and ephemeral containers.
+//!
+//! Source: `validateContainerCommon` in `pkg/apis/core/validation/validation.go`.
 
 use super::{environment, mounts, probe, requirements, security, spec::Scope};
 use crate::validation::{Errors, Field, Seen, name};

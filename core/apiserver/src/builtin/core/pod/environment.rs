@@ -1,4 +1,6 @@
 //! Validates environment variables, and the references of the downward API.
+//!
+//! Source: `ValidateEnv` in `pkg/apis/core/validation/validation.go`.
 
 use super::volumes::Volumes;
 use crate::{

@@ -1,4 +1,6 @@
 //! Validates the mounts and block devices of a container.
+//!
+//! Source: `ValidateVolumeMounts` in `pkg/apis/core/validation/validation.go`.
 
 use super::volumes::{Volumes, descending_path};
 use crate::validation::{Errors, Field, Seen};

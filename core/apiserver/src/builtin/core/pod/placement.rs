@@ -1,4 +1,6 @@
 //! Validates the fields that constrain scheduling.
+//!
+//! Source: `validateAffinity` in `pkg/apis/core/validation/validation.go`.
 
 use crate::validation::{Errors, Field, Seen, name, selector};
 use std::collections::BTreeMap;

@@ -1,4 +1,6 @@
 //! The fields that the server sets in a new pod.
+//!
+//! Source: `PrepareForCreate` in `pkg/registry/core/pod/strategy.go`.
 
 use super::{placement::each_pod_term, profile, requirements::qos_class};
 use crate::{extend::Context, request::Request, validation::Field};

@@ -1,4 +1,6 @@
 //! Validates the probes and lifecycle hooks of a container.
+//!
+//! Source: `validateProbe` in `pkg/apis/core/validation/validation.go`.
 
 use crate::validation::{Errors, Field, name};
 use luthier_object::tree::Kind;

@@ -1,4 +1,7 @@
 //! Seccomp and AppArmor profiles, as fields and as the annotations that preceded them.
+//!
+//! Sources: `validateSeccompProfileField` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/pod/strategy.go`.
 
 use super::{each_container, volumes::descending_path};
 use crate::{

@@ -1,4 +1,6 @@
 //! The requests and limits of containers and of whole pods.
+//!
+//! Source: `validateResourceRequirements` in `pkg/apis/core/validation/validation.go`.
 
 use super::spec::Scope;
 use crate::{

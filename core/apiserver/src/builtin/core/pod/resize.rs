@@ -1,4 +1,7 @@
 //! The subresource `resize`, which changes the CPU and memory of a pod in place.
+//!
+//! Sources: `ValidatePodResize` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/pod/strategy.go`.
 
 use super::{
     WHOLE_OBJECT, annotations,

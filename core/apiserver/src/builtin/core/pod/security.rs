@@ -1,4 +1,6 @@
 //! Validates the security contexts of pods and containers.
+//!
+//! Source: `ValidateSecurityContext` in `pkg/apis/core/validation/validation.go`.
 
 use super::{profile, windows};
 use crate::validation::{Errors, Field, Seen};

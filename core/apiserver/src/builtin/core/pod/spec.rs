@@ -1,4 +1,6 @@
 //! Validates a `PodSpec`.
+//!
+//! Source: `ValidatePodSpec` in `pkg/apis/core/validation/validation.go`.
 
 use super::{
     WHOLE_OBJECT, annotations, container, each_container, placement, requirements, security,

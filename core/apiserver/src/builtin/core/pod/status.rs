@@ -1,4 +1,7 @@
 //! The subresource `status` of a pod.
+//!
+//! Sources: `ValidatePodStatusUpdate` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/pod/strategy.go`.
 
 use super::{CONTAINER_LISTS, annotations, security, update::by_name};
 use crate::{

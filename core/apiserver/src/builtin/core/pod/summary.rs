@@ -1,4 +1,6 @@
 //! Summarizes a pod's state as `kubectl get pods` does.
+//!
+//! Source: `printPod` in `pkg/printers/internalversion/printers.go`.
 
 use jiff::Timestamp;
 

@@ -1,4 +1,7 @@
 //! Pod templates, inside workloads and as the kind PodTemplate.
+//!
+//! Sources: `ValidatePodTemplateSpec` in `pkg/apis/core/validation/validation.go` and
+//! `pkg/registry/core/podtemplate/strategy.go`.
 
 use super::{annotations, profile, spec};
 use crate::{

@@ -1,4 +1,6 @@
 //! Validates changes of a pod's spec, most of which is immutable.
+//!
+//! Source: `ValidatePodUpdate` in `pkg/apis/core/validation/validation.go`.
 
 use super::{
     WHOLE_OBJECT, annotations, container,

@@ -1,4 +1,6 @@
 //! Validates the volumes of a pod.
+//!
+//! Source: `ValidateVolumes` in `pkg/apis/core/validation/validation.go`.
 
 use super::{container::PULL_POLICIES, environment};
 use crate::{

@@ -1,4 +1,6 @@
 //! The warnings for a valid pod or template.
+//!
+//! Source: `pkg/api/pod/warnings.go`.
 
 use super::{
     CONTAINER_LISTS, each_container,

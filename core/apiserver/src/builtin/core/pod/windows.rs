@@ -1,4 +1,6 @@
 //! Validates the fields that depend on a pod's operating system.
+//!
+//! Source: `validateWindows` in `pkg/apis/core/validation/validation.go`.
 
 use super::each_container;
 use crate::validation::{Errors, Field, name};

@@ -1,6 +1,8 @@
 //! Allocates cluster IPs and node ports. Each allocation is a key of its own, so two servers
 //! cannot allocate the same value. A node port is written in the Service's transaction. An
 //! IPAddress is reserved before it, and `repair` deletes those that a crash leaves behind.
+//!
+//! Source: `pkg/registry/core/service/storage/alloc.go`.
 
 mod addresses;
 mod node_ports;

@@ -1,5 +1,8 @@
 //! The ranges that Services get their addresses from: the server's own, which the ServiceCIDR
 //! `kubernetes` shows, and those of further ServiceCIDRs.
+//!
+//! Sources: `pkg/controlplane/controller/defaultservicecidr` and
+//! `pkg/registry/core/service/ipallocator/cidrallocator.go`.
 
 use crate::{
     builtin::{

@@ -1,5 +1,7 @@
 //! Deletes the IPAddresses that were reserved for a Service which was never stored, and restores
 //! those of Services that have lost theirs (`ipallocator/controller/repairip.go` of Kubernetes).
+//!
+//! Source: `pkg/registry/core/service/ipallocator/controller/repairip.go`.
 
 use super::allocation::{ADDRESSES, address_object};
 use crate::{

@@ -1,4 +1,6 @@
 //! Validates Services.
+//!
+//! Source: `validateService` in `pkg/apis/core/validation/validation.go`.
 
 use crate::{
     builtin::core::pod::{PROTOCOLS, port_or_name},

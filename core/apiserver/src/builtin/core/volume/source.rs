@@ -1,4 +1,6 @@
 //! The storage systems that both a PersistentVolume and a pod's volume can name.
+//!
+//! Source: `validateVolumeSource` in `pkg/apis/core/validation/validation.go`.
 
 use crate::validation::{Errors, Field, name};
 

@@ -1,4 +1,6 @@
 //! One exchange of an AdmissionReview with a webhook.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/webhook/request/admissionreview.go`.
 
 use super::subject::Subject;
 use crate::{

@@ -1,4 +1,6 @@
 //! The compiled expressions of webhooks and policies, and their evaluation.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/cel`.
 
 use super::subject::{Subject, namespace_of};
 use crate::{

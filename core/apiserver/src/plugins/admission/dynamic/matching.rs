@@ -1,4 +1,7 @@
 //! The rules and selectors by which a webhook, a policy or a binding selects writes.
+//!
+//! Sources: `k8s.io/apiserver/pkg/admission/plugin/webhook/predicates` and
+//! `k8s.io/apiserver/pkg/admission/plugin/policy/matching`.
 
 use super::subject::{is_namespace, namespace_of, operation_name};
 use crate::{

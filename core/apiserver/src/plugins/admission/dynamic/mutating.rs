@@ -1,4 +1,6 @@
 //! The plugin MutatingAdmissionPolicy.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/policy/mutating`.
 
 use super::{
     expression::{Expression, Inputs},

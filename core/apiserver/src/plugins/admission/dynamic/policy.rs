@@ -1,4 +1,6 @@
 //! Policies of both kinds, and the bindings and parameters with which they apply to a write.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/policy/generic`.
 
 use super::{
     Compiled, GROUP,

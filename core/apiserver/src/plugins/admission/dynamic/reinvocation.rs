@@ -1,4 +1,7 @@
 //! The choice of the webhooks or policies that run a second time.
+//!
+//! Sources: `k8s.io/apiserver/pkg/admission/reinvocation.go` and
+//! `k8s.io/apiserver/pkg/admission/plugin/webhook/mutating/reinvocationcontext.go`.
 
 use crate::extend::Reinvocation;
 use luthier_object::tree::Tree;

@@ -1,4 +1,6 @@
 //! A write in the version and the kind in which a webhook or a policy sees it.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/conversion.go`.
 
 use crate::{
     extend::{Context, Review, restore},

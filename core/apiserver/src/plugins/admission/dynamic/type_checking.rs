@@ -1,5 +1,7 @@
 //! The controller that reports in a ValidatingAdmissionPolicy's status which of its expressions do
 //! not fit the kinds that it selects. The report has no effect on admission.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/policy/validating/typechecking.go`.
 
 use super::{
     GROUP,

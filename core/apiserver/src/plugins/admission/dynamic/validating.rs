@@ -1,4 +1,6 @@
 //! The plugin ValidatingAdmissionPolicy.
+//!
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/policy/validating`.
 
 use super::{
     expression::Inputs,

@@ -1,4 +1,7 @@
 //! The plugins MutatingAdmissionWebhook and ValidatingAdmissionWebhook.
+//!
+//! Sources: `k8s.io/apiserver/pkg/admission/plugin/webhook/mutating/dispatcher.go` and
+//! `k8s.io/apiserver/pkg/admission/plugin/webhook/validating/dispatcher.go`.
 
 use super::{
     Compiled, GROUP,

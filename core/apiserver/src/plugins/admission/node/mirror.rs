@@ -1,4 +1,6 @@
 //! Mirror pods, the only pods that a node may create.
+//!
+//! Source: `admitPodCreate` in `plugin/pkg/admission/noderestriction/admission.go`.
 
 use crate::{
     extend::Context,

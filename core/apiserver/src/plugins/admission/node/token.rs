@@ -1,4 +1,6 @@
 //! Service account tokens that a node may request.
+//!
+//! Source: `admitServiceAccount` in `plugin/pkg/admission/noderestriction/admission.go`.
 
 use crate::{
     extend::Context,

@@ -1,4 +1,6 @@
 //! The scopes that limit a quota to some pods or claims.
+//!
+//! Source: `pkg/quota/v1/evaluator/core`.
 
 use crate::request::Write;
 use luthier_object::tree::{NodeId, Tree};

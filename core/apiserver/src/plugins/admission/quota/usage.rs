@@ -1,4 +1,6 @@
 //! The amounts that an object takes from quotas, by their resource names.
+//!
+//! Source: `pkg/quota/v1/evaluator/core`.
 
 use crate::{
     plugins::admission::{

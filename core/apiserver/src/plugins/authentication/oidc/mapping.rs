@@ -1,4 +1,6 @@
 //! The rules that turn the claims of a token into a user.
+//!
+//! Source: `k8s.io/apiserver/plugin/pkg/authenticator/token/oidc/oidc.go`.
 
 use crate::{
     plugins::{

@@ -1,4 +1,6 @@
 //! The IP families and the cluster IPs of a Service.
+//!
+//! Source: `pkg/registry/core/service/storage/alloc.go`.
 
 use super::{ADDRESSES, Allocator, list, texts};
 use crate::{

@@ -1,4 +1,6 @@
 //! The node ports of a Service.
+//!
+//! Source: `initNodePorts` in `pkg/registry/core/service/storage/alloc.go`.
 
 use super::{
     Allocator, PORTS, has_health_port, has_node_ports, is_on_nodes, list, node_ports_of, port,
