@@ -1,4 +1,6 @@
 //! The names and aliases that kube-controller-manager's `--controllers` flag accepts.
+//!
+//! Source: `cmd/kube-controller-manager/names/controller_names.go`.
 
 /// Kubernetes controllers that Luthier does not implement. Disabling one is not an error.
 const ABSENT: &[&str] = &[

@@ -3,6 +3,8 @@
 //! In each period `proposal` turns every metric into a count, with values from `metrics_client` and
 //! the arithmetic of `replicas`. `behavior` stabilizes and limits the highest count, and the result
 //! is written to the target's `scale` subresource. Reasons and messages are those of Kubernetes.
+//!
+//! Source: `pkg/controller/podautoscaler/horizontal.go`.
 
 mod behavior;
 mod metrics_client;

@@ -2,6 +2,8 @@
 //!
 //! A machine that holds only a token uses the signature to verify the cluster's CA, as
 //! `kubeadm join` does.
+//!
+//! Source: `pkg/controller/bootstrap/bootstrapsigner.go`.
 
 use crate::{
     error::{Error, Result},

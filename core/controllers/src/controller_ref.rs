@@ -3,6 +3,8 @@
 //! A child belongs to a parent if its controller reference names the parent and it matches the
 //! parent's selector. Matching children without a controller are adopted. Children that no longer
 //! match are released.
+//!
+//! Source: `pkg/controller/controller_ref_manager.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,4 +1,6 @@
 //! The CronJob controller: creates Jobs on a schedule.
+//!
+//! Source: `pkg/controller/cronjob/cronjob_controllerv2.go`.
 
 mod plan;
 mod schedule;

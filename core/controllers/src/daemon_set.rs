@@ -1,4 +1,6 @@
 //! The DaemonSet controller: runs one pod on each eligible node.
+//!
+//! Source: `pkg/controller/daemon/daemon_controller.go`.
 
 mod candidates;
 mod placement;

@@ -1,5 +1,7 @@
 //! The Deployment controller: keeps a ReplicaSet for each revision of the pod template and rolls
 //! out from one to the next.
+//!
+//! Source: `pkg/controller/deployment/deployment_controller.go`.
 
 mod plan;
 mod revision;

@@ -1,4 +1,6 @@
 //! The eviction of pods whose allocated devices have a `NoExecute` taint in their ResourceSlice.
+//!
+//! Source: `pkg/controller/devicetainteviction/device_taint_eviction.go`.
 
 use crate::{
     error::{Error, Result},

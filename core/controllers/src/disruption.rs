@@ -1,5 +1,7 @@
 //! The disruption controller: computes how many pods of each PodDisruptionBudget may be evicted.
 //! The eviction API, and so `kubectl drain`, relies on this status.
+//!
+//! Source: `pkg/controller/disruption/disruption.go`.
 
 mod stale_target;
 

@@ -5,6 +5,8 @@
 //! three pods the cache may show two, and it would create a fourth. So it records the last
 //! resourceVersion that it wrote for each key, and its next reconcile waits until the cache has
 //! observed that version. Pods that it deleted count as gone at once.
+//!
+//! Source: `pkg/controller/controller_utils.go`.
 
 use luthier_env::{HashMap, lock};
 use std::{

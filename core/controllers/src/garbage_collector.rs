@@ -4,6 +4,8 @@
 //! It has a cache of every kind that can be deleted. The caches only identify candidates.
 //! Before it acts, the collector confirms with the API server that an owner is gone or waiting for
 //! its dependents, or that it has no dependents left.
+//!
+//! Source: `pkg/controller/garbagecollector/garbagecollector.go`.
 
 mod caches;
 mod decision;

@@ -1,5 +1,7 @@
 //! ControllerRevisions: the past templates of a StatefulSet or DaemonSet, which
 //! `kubectl rollout undo` restores.
+//!
+//! Source: `pkg/controller/history/controller_history.go`.
 
 use crate::{
     controller_ref,

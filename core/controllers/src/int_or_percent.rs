@@ -1,4 +1,6 @@
 //! Values that are an absolute number or a percentage: `3`, `"25%"`.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/intstr/intstr.go`.
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 

@@ -1,4 +1,6 @@
 //! The Job controller: runs pods until the required number has succeeded or the Job fails.
+//!
+//! Source: `pkg/controller/job/job_controller.go`.
 
 mod backoff;
 mod indexes;

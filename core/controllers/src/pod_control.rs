@@ -1,4 +1,6 @@
 //! The creation, deletion and adoption of a workload's pods, without duplicates.
+//!
+//! Source: `RealPodControl` in `pkg/controller/controller_utils.go`.
 
 use crate::{
     controller_ref,

@@ -1,4 +1,6 @@
 //! The PodGroup protection controller: a deleted PodGroup stays until its pods are terminal.
+//!
+//! Source: `pkg/controller/scheduling/podgroupprotection`.
 
 use crate::{
     error::{Error, Result},

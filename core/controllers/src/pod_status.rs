@@ -1,4 +1,6 @@
 //! Accessors and predicates for a pod's status.
+//!
+//! Source: `pkg/api/v1/pod/util.go`.
 
 use crate::time::add_seconds;
 use jiff::Timestamp;

@@ -1,4 +1,6 @@
 //! The ResourceQuota controller: computes each quota's `status.used`.
+//!
+//! Source: `pkg/controller/resourcequota/resource_quota_controller.go`.
 
 mod claims;
 mod pod_counts;

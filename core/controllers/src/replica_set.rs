@@ -1,4 +1,6 @@
 //! The ReplicaSet and ReplicationController controllers: keep a given number of pods running.
+//!
+//! Source: `pkg/controller/replicaset/replica_set.go`.
 
 mod counts;
 pub(crate) mod ranking;

@@ -1,5 +1,7 @@
 //! The ResourceClaim controller: creates claims from the templates that pods name, and deallocates
 //! a claim when its last consumer has finished.
+//!
+//! Source: `pkg/controller/resourceclaim/controller.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,4 +1,6 @@
 //! The ClusterRole aggregation controller.
+//!
+//! Source: `pkg/controller/clusterroleaggregation/clusterroleaggregation_controller.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,5 +1,7 @@
 //! The root CA publisher: keeps the `kube-root-ca.crt` ConfigMap, with which pods verify the API
 //! server, in every namespace.
+//!
+//! Source: `pkg/controller/certificates/rootcacertpublisher/publisher.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,4 +1,6 @@
 //! The ServiceAccount controllers: the `default` account of each namespace, and token Secrets.
+//!
+//! Source: `pkg/controller/serviceaccount/serviceaccounts_controller.go`.
 
 mod legacy;
 mod tokens;

@@ -1,4 +1,6 @@
 //! The StatefulSet controller: runs numbered pods with stable names and volumes.
+//!
+//! Source: `pkg/controller/statefulset/stateful_set.go`.
 
 mod plan;
 mod storage;

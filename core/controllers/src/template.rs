@@ -1,4 +1,6 @@
 //! The construction of pods from a template, and the template hash.
+//!
+//! Source: `GetPodFromTemplate` in `pkg/controller/controller_utils.go`.
 
 use crate::json;
 use k8s_openapi::{

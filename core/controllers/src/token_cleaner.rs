@@ -1,4 +1,6 @@
 //! The token cleaner: deletes expired bootstrap (join) tokens.
+//!
+//! Source: `pkg/controller/bootstrap/tokencleaner.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,4 +1,6 @@
 //! The TTL-after-finished controller, for Jobs that set `ttlSecondsAfterFinished`.
+//!
+//! Source: `pkg/controller/ttlafterfinished/ttlafterfinished_controller.go`.
 
 use crate::{
     error::{Error, Result},

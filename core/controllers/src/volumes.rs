@@ -2,6 +2,8 @@
 //!
 //! The binder binds claims to existing volumes. For dynamic provisioning, it writes the name of the
 //! class's provisioner to the claim's annotations, and that provisioner creates the volume.
+//!
+//! Source: `pkg/controller/volume/persistentvolume/pv_controller.go`.
 
 mod attachments;
 mod ephemeral;

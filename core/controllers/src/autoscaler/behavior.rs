@@ -1,4 +1,6 @@
 //! Stabilization windows, rate limits and tolerances: `spec.behavior` and its defaults.
+//!
+//! Source: `normalizeDesiredReplicasWithBehaviors` in `pkg/controller/podautoscaler/horizontal.go`.
 
 use k8s_openapi::api::autoscaling::v2::{
     HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerSpec,

@@ -1,4 +1,6 @@
 //! Requests to the resource, custom and external metrics APIs. Values are in thousandths.
+//!
+//! Source: `pkg/controller/podautoscaler/metrics/client.go`.
 
 use super::{
     Outcome, cause_of,

@@ -1,4 +1,6 @@
 //! Evaluates the metrics in an autoscaler's spec: a replica count and a status for each.
+//!
+//! Source: `computeReplicasForMetrics` in `pkg/controller/podautoscaler/horizontal.go`.
 
 use super::{
     AutoscalerController, Outcome,

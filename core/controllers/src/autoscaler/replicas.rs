@@ -1,4 +1,6 @@
 //! The replica count that brings one metric to its target. Values are in thousandths.
+//!
+//! Source: `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use super::Outcome;
 use crate::{

@@ -1,4 +1,6 @@
 //! Automatic approval of kubelet client and serving certificates.
+//!
+//! Source: `pkg/controller/certificates/approver/sarapprove.go`.
 
 use super::{
     has_condition, is_issued,

@@ -1,4 +1,6 @@
 //! The deletion of old CertificateSigningRequests.
+//!
+//! Source: `pkg/controller/certificates/cleaner/cleaner.go`.
 
 use super::{has_condition, is_issued};
 use crate::{

@@ -1,4 +1,6 @@
 //! The constraints that each built-in Kubernetes signer places on a request.
+//!
+//! Sources: `pkg/apis/certificates/helpers.go` and `pkg/controller/certificates/signer/signer.go`.
 
 use luthier_pki::SigningRequest;
 

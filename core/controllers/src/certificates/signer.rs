@@ -1,4 +1,6 @@
 //! The signing of approved CertificateSigningRequests.
+//!
+//! Source: `pkg/controller/certificates/signer/signer.go`.
 
 use super::{
     has_condition, is_issued, parse_csr,

@@ -1,4 +1,6 @@
 //! The decisions of a CronJob reconcile, as pure functions.
+//!
+//! Source: `syncCronJob` in `pkg/controller/cronjob/cronjob_controllerv2.go`.
 
 use super::schedule::{MAX_MISSED, latest, upcoming};
 use crate::{

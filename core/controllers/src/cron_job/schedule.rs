@@ -1,4 +1,6 @@
 //! The most recent and the next activation of a cron schedule.
+//!
+//! Source: `mostRecentScheduleTime` in `pkg/controller/cronjob/utils.go`.
 
 use crate::time::add_seconds;
 use jiff::{Timestamp, tz::TimeZone};

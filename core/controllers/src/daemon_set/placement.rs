@@ -1,4 +1,6 @@
 //! The nodes on which a DaemonSet should run a pod, by the scheduler's rules.
+//!
+//! Source: `NodeShouldRunDaemonPod` in `pkg/controller/daemon/daemon_controller.go`.
 
 use crate::nodes::taints;
 use k8s_openapi::api::core::v1::{

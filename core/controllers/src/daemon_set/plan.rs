@@ -1,4 +1,6 @@
 //! The pods that a DaemonSet reconcile creates and deletes, computed by pure functions.
+//!
+//! Sources: `pkg/controller/daemon/daemon_controller.go` and `pkg/controller/daemon/update.go`.
 
 use super::placement::{Eligibility, add_daemon_tolerations, eligibility, target_node};
 use crate::{

@@ -1,4 +1,6 @@
 //! The decisions of a Deployment reconcile, as pure functions.
+//!
+//! Sources: `pkg/controller/deployment/sync.go` and `pkg/controller/deployment/recreate.go`.
 
 use super::{
     revision::{self, DESIRED_REPLICAS, MAX_REPLICAS},

@@ -1,5 +1,7 @@
 //! The revisions of a Deployment: matching a ReplicaSet to a template, naming it, and the
 //! annotations that `kubectl rollout history` and `undo` read.
+//!
+//! Source: `pkg/controller/deployment/util/deployment_util.go`.
 
 use crate::template::hash;
 use k8s_openapi::{

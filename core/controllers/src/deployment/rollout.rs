@@ -1,4 +1,6 @@
 //! The arithmetic of a rollout: the size of each of a Deployment's ReplicaSets.
+//!
+//! Sources: `pkg/controller/deployment/rolling.go` and `pkg/controller/deployment/sync.go`.
 
 use crate::int_or_percent::{Round, scaled_value};
 use jiff::Timestamp;

@@ -1,4 +1,6 @@
 //! The status of a Deployment: replica counts and conditions.
+//!
+//! Source: `pkg/controller/deployment/progress.go`.
 
 use super::rollout::{Limits, total};
 use crate::{

@@ -1,6 +1,8 @@
 //! The `DisruptionTarget` condition of a pod that was marked and then not deleted.
 //!
 //! If it stayed, a Job's pod failure policy would mistake a later failure for a disruption.
+//!
+//! Source: `syncStalePodDisruption` in `pkg/controller/disruption/disruption.go`.
 
 use crate::{
     error::Result,

@@ -1,4 +1,6 @@
 //! The pods that back a Service, with their ports and addresses.
+//!
+//! Source: `k8s.io/endpointslice/utils.go`.
 
 use crate::pod_status::is_terminal;
 use k8s_openapi::{

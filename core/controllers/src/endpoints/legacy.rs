@@ -1,5 +1,7 @@
 //! The Endpoints controller. Endpoints is the predecessor of EndpointSlice, which some clients
 //! still read.
+//!
+//! Source: `pkg/controller/endpoint/endpoints_controller.go`.
 
 use super::{
     HEADLESS,

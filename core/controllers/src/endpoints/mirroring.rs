@@ -1,5 +1,7 @@
 //! The mirroring controller: EndpointSlices for the user-managed Endpoints of a Service without a
 //! selector.
+//!
+//! Source: `pkg/controller/endpointslicemirroring/reconciler.go`.
 
 use super::{
     backends::{family, has_selector},

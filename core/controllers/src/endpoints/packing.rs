@@ -1,5 +1,7 @@
 //! The distribution of endpoints over EndpointSlices of limited size, with as few writes as
 //! possible.
+//!
+//! Source: `reconcileByPortMapping` in `k8s.io/endpointslice/reconciler.go`.
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use kube::ResourceExt;

@@ -1,4 +1,7 @@
 //! The EndpointSlice controller, for Services with a selector.
+//!
+//! Sources: `pkg/controller/endpointslice/endpointslice_controller.go` and
+//! `k8s.io/endpointslice/reconciler.go`.
 
 use super::{
     backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},

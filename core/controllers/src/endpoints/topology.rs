@@ -1,5 +1,7 @@
 //! Topology-aware hints: with `service.kubernetes.io/topology-mode: Auto`, each zone is given a
 //! share of a Service's ready endpoints in proportion to its allocatable CPU.
+//!
+//! Source: `k8s.io/endpointslice/topologycache`.
 
 use super::packing::Groups;
 use k8s_openapi::api::{

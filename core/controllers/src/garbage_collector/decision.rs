@@ -1,4 +1,6 @@
 //! The decision about an object, given the state of its owners.
+//!
+//! Source: `attemptToDeleteItem` in `pkg/controller/garbagecollector/garbagecollector.go`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::PropagationPolicy;

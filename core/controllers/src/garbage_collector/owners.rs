@@ -1,4 +1,6 @@
 //! The state of the owner that a reference names.
+//!
+//! Source: `isDangling` in `pkg/controller/garbagecollector/garbagecollector.go`.
 
 use super::{
     GarbageCollector,

@@ -1,4 +1,6 @@
 //! The delay before a failed pod is replaced.
+//!
+//! Source: `pkg/controller/job/backoff_utils.go`.
 
 use crate::time::add_seconds;
 use jiff::Timestamp;

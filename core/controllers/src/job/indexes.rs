@@ -1,4 +1,6 @@
 //! Sets of completion indexes, in the text format of a Job's status: `0,2-5,7`.
+//!
+//! Source: `pkg/controller/job/indexed_job_utils.go`.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 

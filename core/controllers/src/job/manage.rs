@@ -1,4 +1,6 @@
 //! The pods that a running Job creates or discards.
+//!
+//! Source: `manageJob` in `pkg/controller/job/job_controller.go`.
 
 use super::{
     backoff::{Backoff, delay_end},

@@ -3,6 +3,8 @@
 //! Every pod is counted exactly once. The tracking finalizer keeps a finished pod until the status
 //! lists it in `uncountedTerminatedPods`. Then the finalizer is removed, and after that the pod
 //! moves from the list to the counters.
+//!
+//! Source: `trackJobStatusAndRemoveFinalizers` in `pkg/controller/job/job_controller.go`.
 
 use super::{
     backoff::Backoff,

@@ -1,4 +1,6 @@
 //! The pods of a Job: their finalizer and annotations, and their construction.
+//!
+//! Sources: `pkg/controller/job/indexed_job_utils.go` and `pkg/controller/job/tracking_utils.go`.
 
 use super::manage::PodRequest;
 use crate::{

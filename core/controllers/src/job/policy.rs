@@ -1,4 +1,6 @@
 //! The evaluation of a Job's pod failure policy and success policy.
+//!
+//! Sources: `pkg/controller/job/pod_failure_policy.go` and `pkg/controller/job/success_policy.go`.
 
 use super::indexes::Indexes;
 use k8s_openapi::api::{

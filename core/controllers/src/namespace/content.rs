@@ -1,4 +1,6 @@
 //! The deletion of a namespace's objects, in pages and in steps of bounded time.
+//!
+//! Source: `pkg/controller/namespace/deletion/namespaced_resources_deleter.go`.
 
 use crate::{discovery::ServedKind, live::concurrently};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ListMeta};

@@ -1,5 +1,7 @@
 //! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint that they do not
 //! tolerate, or whose toleration has expired.
+//!
+//! Source: `pkg/controller/tainteviction/taint_eviction.go`.
 
 use super::taints::taints_of;
 use crate::{

@@ -2,6 +2,8 @@
 //! clock.
 //!
 //! Timestamps that nodes write are only compared for equality, so a node's clock does not matter.
+//!
+//! Source: `tryUpdateNodeHealth` in `pkg/controller/nodelifecycle/node_lifecycle_controller.go`.
 
 use crate::conditions;
 use jiff::Timestamp;

@@ -1,4 +1,6 @@
 //! The node IPAM controller: allocates each node's pod CIDRs from the cluster CIDRs.
+//!
+//! Source: `pkg/controller/nodeipam/ipam/range_allocator.go`.
 
 use crate::{
     error::{Error, Result},

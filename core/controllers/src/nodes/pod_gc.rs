@@ -1,5 +1,7 @@
 //! The pod garbage collector: deletes pods on missing or out-of-service nodes, terminating pods
 //! that were never scheduled, and terminal pods above a threshold.
+//!
+//! Source: `pkg/controller/podgc/gc_controller.go`.
 
 use super::{
     eviction::set_disruption_target,

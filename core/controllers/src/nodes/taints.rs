@@ -1,4 +1,7 @@
 //! The taints that follow from a node's state.
+//!
+//! Source: `doNoScheduleTaintingPass` in
+//! `pkg/controller/nodelifecycle/node_lifecycle_controller.go`.
 
 use crate::conditions;
 use k8s_openapi::{

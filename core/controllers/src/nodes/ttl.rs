@@ -1,5 +1,7 @@
 //! The TTL controller: annotates nodes with the time for which kubelets may cache ConfigMaps and
 //! Secrets.
+//!
+//! Source: `pkg/controller/ttl/ttl_controller.go`.
 
 use crate::{
     error::{Error, Result},

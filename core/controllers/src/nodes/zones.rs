@@ -3,6 +3,8 @@
 //! When many nodes fail together, the fault is more likely in the network or the control plane than
 //! in the nodes, and evicting their pods would do harm. The thresholds and rates are the defaults
 //! of kube-controller-manager.
+//!
+//! Source: `handleDisruption` in `pkg/controller/nodelifecycle/node_lifecycle_controller.go`.
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;

@@ -1,4 +1,7 @@
 //! The quota usage of PersistentVolumeClaims and ResourceClaims.
+//!
+//! Sources: `pkg/quota/v1/evaluator/core/persistent_volume_claims.go` and
+//! `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
 use super::usage::{compute_usage, scopes, selects};
 use crate::volumes::class_of;

@@ -1,4 +1,6 @@
 //! The quota usage of pods, and the matching of quota scopes.
+//!
+//! Source: `pkg/quota/v1/evaluator/core/pods.go`.
 
 use crate::pod_status::is_terminal;
 use jiff::Timestamp;

@@ -1,4 +1,6 @@
 //! The pod counts in the status of a ReplicaSet or ReplicationController.
+//!
+//! Source: `calculateStatus` in `pkg/controller/replicaset/replica_set_utils.go`.
 
 use crate::pod_status::{available_at, is_ready};
 use jiff::Timestamp;

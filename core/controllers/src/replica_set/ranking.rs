@@ -1,4 +1,6 @@
 //! The order in which pods are deleted on scale-down.
+//!
+//! Source: `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`.
 
 use crate::pod_status::{is_active, is_ready, node, phase, ready_since};
 use jiff::Timestamp;

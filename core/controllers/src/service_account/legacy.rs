@@ -3,6 +3,8 @@
 //! One that has not been used for a year is labelled invalid, and deleted a year after that. The
 //! dates of use come from kube-apiserver. Against a server that does not record them, as Luthier's
 //! does not, nothing is touched.
+//!
+//! Source: `pkg/controller/serviceaccount/legacy_serviceaccount_token_cleaner.go`.
 
 use super::tokens::{account_name, has_requested_token, is_for, lists};
 use crate::{

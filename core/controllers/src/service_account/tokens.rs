@@ -2,6 +2,8 @@
 //!
 //! A token comes from a TokenRequest that is bound to its Secret, so this controller needs no
 //! signing key, and deleting the Secret or the account revokes the token.
+//!
+//! Source: `pkg/controller/serviceaccount/tokens_controller.go`.
 
 use crate::{
     error::{Error, Result},

@@ -1,4 +1,6 @@
 //! The pods that a StatefulSet reconcile creates, deletes or waits for, computed by pure functions.
+//!
+//! Source: `pkg/controller/statefulset/stateful_set_control.go`.
 
 use crate::{
     int_or_percent::{Round, scaled_value},

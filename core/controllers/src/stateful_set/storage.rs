@@ -1,4 +1,6 @@
 //! The PersistentVolumeClaims of a StatefulSet's pods, and their owners under the retention policy.
+//!
+//! Source: `pkg/controller/statefulset/stateful_set_utils.go`.
 
 use super::plan::{ordinal_after, ordinals};
 use k8s_openapi::{

@@ -3,6 +3,8 @@
 //! The garbage collector deletes a claim with its owner, so a wrong owner reference loses data.
 //! Before a pod is created or deleted its claims are read from the API server, not the cache, and
 //! an owner is added only after the set itself was confirmed there.
+//!
+//! Source: `pkg/controller/statefulset/stateful_pod_control.go`.
 
 use super::{
     plan::ordinals,

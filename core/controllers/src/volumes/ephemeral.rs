@@ -1,4 +1,6 @@
 //! The claims of generic ephemeral volumes. The garbage collector deletes them with their pod.
+//!
+//! Source: `pkg/controller/volume/ephemeral/controller.go`.
 
 use crate::{
     error::{Error, Result},

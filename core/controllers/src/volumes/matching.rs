@@ -1,4 +1,6 @@
 //! The matching of PersistentVolumes to claims.
+//!
+//! Source: `FindMatchingVolume` in `k8s.io/component-helpers/storage/volume/pv_helpers.go`.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::{

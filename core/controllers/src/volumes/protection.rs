@@ -1,5 +1,8 @@
 //! The protection controllers: a deleted claim, volume or VolumeAttributesClass stays while it is
 //! in use.
+//!
+//! Sources: `pkg/controller/volume/pvcprotection`, `pkg/controller/volume/pvprotection` and
+//! `pkg/controller/volume/vacprotection`.
 
 use super::unused_claims::{UnusedClaims, holds, used};
 use crate::{

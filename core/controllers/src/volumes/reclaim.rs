@@ -1,4 +1,6 @@
 //! The volume's side of binding: its phase, and what happens when its claim is gone.
+//!
+//! Source: `syncVolume` in `pkg/controller/volume/persistentvolume/pv_controller.go`.
 
 use super::{BOUND_BY_CONTROLLER, PersistentVolumeBinder, claim_of, volume_named_by};
 use crate::{error::Result, finalizers::ignore_obsolete};
