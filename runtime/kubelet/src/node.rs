@@ -1,5 +1,8 @@
 //! The Node object: registration, status updates and the Lease heartbeat. The submodules look
 //! after the node's resources.
+//!
+//! Sources: `pkg/kubelet/kubelet_node_status.go` and
+//! `k8s.io/component-helpers/apimachinery/lease/controller.go`.
 
 pub(crate) mod disk_usage;
 pub(crate) mod eviction;

@@ -21,6 +21,8 @@
 //! | `storage`, `reclaim` | measures disk usage until a limit is exceeded; frees it after the eviction |
 //! | `checkpoint` | removes the checkpoint of a terminating pod |
 //! | `remove` | cleans up a pod that was removed from the API |
+//!
+//! Source: `pkg/kubelet/pod_workers.go`.
 
 mod admit;
 mod devices;

@@ -1,4 +1,6 @@
 //! Checks a pod against the labels and taints of its Node.
+//!
+//! Source: `pkg/kubelet/lifecycle/predicate.go`.
 
 use crate::spec::rejection::Rejection;
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -3,6 +3,8 @@
 //! A pod is rejected only because of pods that are known to stay. If it lacks room because of pods
 //! that are terminating, were not yet inspected after a restart, or are older and still undecided,
 //! it waits. So pods are admitted in creation order, whatever the order of their reconciles.
+//!
+//! Source: `pkg/kubelet/lifecycle/predicate.go`.
 
 use crate::spec::{host_ports, is_terminal, quantity::ResourceList, rejection::Rejection, uid_of};
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -1,4 +1,6 @@
 //! Events about the Node, its pods and their containers.
+//!
+//! Source: `pkg/kubelet/events/event.go`.
 
 use crate::{
     agent::local_node::LocalNode,

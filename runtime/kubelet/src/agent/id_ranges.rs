@@ -2,6 +2,8 @@
 //!
 //! A pod's range is recorded in `pods/<uid>/userns` before its sandbox exists, and is removed with
 //! that directory.
+//!
+//! Source: `pkg/kubelet/userns/userns_manager.go`.
 
 use crate::agent::directories::Directories;
 use luthier_env::{Env, lock};

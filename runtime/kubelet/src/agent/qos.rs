@@ -1,4 +1,6 @@
 //! The cgroup settings and OOM scores of pods and containers.
+//!
+//! Sources: `pkg/kubelet/qos/policy.go` and `pkg/kubelet/cm/helpers_linux.go`.
 
 use crate::{
     agent::{capacity, pod_manager::PodManager, runtime_class::RuntimeHandlers},

@@ -4,6 +4,8 @@
 //! A watch carries metadata only and is a hint: the pod reads the object itself, and also reads it
 //! periodically while the watch is down. The watch has the only timer for that, so a pod whose files
 //! are current sleeps until a token is due.
+//!
+//! Source: `pkg/kubelet/util/manager/watch_based_manager.go`.
 
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};

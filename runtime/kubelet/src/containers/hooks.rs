@@ -1,4 +1,6 @@
 //! The postStart and preStop lifecycle hooks.
+//!
+//! Source: `pkg/kubelet/lifecycle/handlers.go`.
 
 use crate::{
     agent::{events::Events, records::RecordStore},

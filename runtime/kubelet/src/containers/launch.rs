@@ -1,4 +1,6 @@
 //! Starts one container: pulls its image, builds its configuration, records it and starts it.
+//!
+//! Source: `startContainer` in `pkg/kubelet/kuberuntime/kuberuntime_container.go`.
 
 mod env_files;
 pub(crate) mod image_volumes;

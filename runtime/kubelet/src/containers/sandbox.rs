@@ -1,4 +1,6 @@
 //! The configuration of a pod's sandbox.
+//!
+//! Source: `pkg/kubelet/kuberuntime/kuberuntime_sandbox.go`.
 
 use crate::{
     agent::{

@@ -1,4 +1,6 @@
 //! Stops containers. `lifecycle::stops` has the rules.
+//!
+//! Source: `killContainer` in `pkg/kubelet/kuberuntime/kuberuntime_container.go`.
 
 use crate::{
     agent::runtime_calls,

@@ -1,4 +1,6 @@
 //! Termination messages: read from `terminationMessagePath`, or from the tail of the log.
+//!
+//! Source: `getTerminationMessage` in `pkg/kubelet/kuberuntime/kuberuntime_container.go`.
 
 use crate::{
     agent::directories::Directories,

@@ -1,4 +1,6 @@
 //! The types of probes, and the schedule and result of each.
+//!
+//! Source: `pkg/kubelet/prober/worker.go`.
 
 use crate::{
     lifecycle::{actions::ProbeResults, history::History},

@@ -1,4 +1,7 @@
 //! Computes a pod's API status from its runtime status, as Kubernetes does.
+//!
+//! Sources: `generateAPIPodStatus` in `pkg/kubelet/kubelet_pods.go` and
+//! `pkg/kubelet/status/generate.go`.
 
 mod conditions;
 mod containers;

@@ -1,4 +1,6 @@
 //! A pod's `resolv.conf`, from its `dnsPolicy` and `dnsConfig` and the node's own file.
+//!
+//! Source: `pkg/kubelet/network/dns/dns.go`.
 
 use crate::{
     agent::{

@@ -1,4 +1,6 @@
 //! A pod's host name and its `/etc/hosts`.
+//!
+//! Source: `managedHostsFileContent` in `pkg/kubelet/kubelet_pods.go`.
 
 use crate::spec::{environment::namespace, uses_host_network};
 use k8s_openapi::api::core::v1::Pod;

@@ -1,4 +1,6 @@
 //! The content of the Node's status.
+//!
+//! Source: `pkg/kubelet/nodestatus/setters.go`.
 
 use crate::{
     agent::{

@@ -1,4 +1,6 @@
 //! The admission state machine of one pod, which can span several syncs.
+//!
+//! Source: `HandlePodAdditions` in `pkg/kubelet/kubelet.go`.
 
 use super::{pod_sync::PodSync, preemption};
 use crate::{

@@ -1,5 +1,7 @@
 //! One sync of one pod: gathers the input of [`lifecycle::step`], and carries out its result
 //! (Kubernetes: `SyncPod`).
+//!
+//! Source: `SyncPod` in `pkg/kubelet/kubelet.go`.
 
 use super::{
     admit, devices, files, probe_workers,

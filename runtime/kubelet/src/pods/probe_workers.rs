@@ -1,4 +1,6 @@
 //! The probe workers of a pod: one child task for each active probe.
+//!
+//! Source: `pkg/kubelet/prober/prober_manager.go`.
 
 use super::pod_sync::PodSync;
 use crate::{

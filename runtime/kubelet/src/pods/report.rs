@@ -1,4 +1,6 @@
 //! Writes a pod's status to the API, and deletes the pod once it has terminated.
+//!
+//! Source: `pkg/kubelet/status/status_manager.go`.
 
 use super::pod_sync::PodSync;
 use crate::{

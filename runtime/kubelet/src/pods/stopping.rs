@@ -1,5 +1,7 @@
 //! The part of a sync that stops containers and pods (Kubernetes: `SyncTerminatingPod` and
 //! `SyncTerminatedPod`).
+//!
+//! Source: `pkg/kubelet/kubelet.go`.
 
 use super::{pod_sync::PodSync, probe_workers, report, storage, work};
 use crate::{

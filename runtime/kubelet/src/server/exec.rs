@@ -1,4 +1,6 @@
 //! The exec and attach endpoints, over WebSocket or SPDY, and `/run`.
+//!
+//! Source: `k8s.io/cri-streaming/pkg/streaming/remotecommand`.
 
 mod relay;
 

@@ -1,4 +1,6 @@
 //! The `containerLogs` endpoint.
+//!
+//! Source: `getContainerLogs` in `pkg/kubelet/server/server.go`.
 
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{

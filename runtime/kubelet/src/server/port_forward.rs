@@ -1,4 +1,6 @@
 //! The port-forward endpoint, which multiplexes connections to a pod's ports.
+//!
+//! Source: `k8s.io/cri-streaming/pkg/streaming/portforward`.
 
 use super::{
     HEARTBEAT_PERIOD, HandlerResult, KubeletServer, bad_request, http_error, linger::linger,

@@ -1,4 +1,6 @@
 //! The machine's capacity and system information.
+//!
+//! Source: `MachineInfo` in `pkg/kubelet/nodestatus/setters.go`.
 
 pub(crate) mod procfs;
 

@@ -1,4 +1,6 @@
 //! Eviction signals and thresholds, and the state machine that decides which are met.
+//!
+//! Source: `ParseThresholdConfig` in `pkg/kubelet/eviction/helpers.go`.
 
 use crate::settings::machine::procfs::Level;
 use luthier_env::MonotonicTime;

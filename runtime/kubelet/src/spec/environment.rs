@@ -1,4 +1,6 @@
 //! A container's environment variables, resolved from its spec and the objects it references.
+//!
+//! Source: `makeEnvironmentVariables` in `pkg/kubelet/kubelet_pods.go`.
 
 mod expand;
 mod fields;

@@ -1,4 +1,6 @@
 //! A container's security settings, from its own `securityContext` or else its pod's.
+//!
+//! Sources: `pkg/kubelet/kuberuntime/security_context.go` and `pkg/securitycontext/util.go`.
 
 use crate::spec::environment::ConfigError;
 use k8s_openapi::api::core::v1::{

@@ -4,6 +4,8 @@
 //! The files are in a directory `..v<number>`. `..data` is a link to it, and containers see links
 //! through `..data`. An update writes a new directory and swaps that one link. It removes only
 //! links, so the mount points of nested mounts stay.
+//!
+//! Source: `pkg/volume/util/atomic_writer.go`.
 
 use super::payload::File;
 use crate::volumes::pod_file;

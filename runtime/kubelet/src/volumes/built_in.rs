@@ -1,4 +1,7 @@
 //! The plugin for the kinds of volume that need no driver.
+//!
+//! Sources: `pkg/volume/emptydir`, `pkg/volume/configmap`, `pkg/volume/secret` and
+//! `pkg/volume/projected`.
 
 use super::{
     atomic, host_path, layout, local, ownership::FsGroup, payload, propagation, sharing,

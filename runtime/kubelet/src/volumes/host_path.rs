@@ -1,4 +1,6 @@
 //! `hostPath` volumes: type checks, and creation of missing paths.
+//!
+//! Source: `pkg/volume/hostpath/host_path.go`.
 
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Volume};
 use std::{

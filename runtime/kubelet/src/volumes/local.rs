@@ -5,6 +5,8 @@
 //!
 //! The mount is read-only in the root directory, so that deleting that directory cannot empty the
 //! volume. Its copy in `/var/lib/kubelet`, to which backups are restored, stays writable.
+//!
+//! Source: `pkg/volume/local/local.go`.
 
 #[cfg(not(target_os = "linux"))]
 use super::without_linux::{bind_directory, protect};

@@ -1,4 +1,6 @@
 //! The mounts of one container.
+//!
+//! Source: `makeMounts` in `pkg/kubelet/kubelet_pods.go`.
 
 use super::{atomic, host_path, layout, plugin, simulated, sub_path};
 use crate::{

@@ -1,4 +1,6 @@
 //! `fsGroup` for volumes that have content before the pod starts.
+//!
+//! Source: `pkg/volume/volume_linux.go`.
 
 use luthier_fstree::{is_shared_with_group, share_with_group};
 use std::{io, path::Path};

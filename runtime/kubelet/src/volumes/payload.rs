@@ -1,4 +1,7 @@
 //! Builds the files of ConfigMap, Secret, downward API and projected volumes.
+//!
+//! Sources: `pkg/volume/configmap`, `pkg/volume/secret`, `pkg/volume/downwardapi` and
+//! `pkg/volume/projected`.
 
 use crate::spec::{
     api_objects::Fetched,

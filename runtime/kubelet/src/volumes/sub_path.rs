@@ -3,6 +3,8 @@
 //! The kernel resolves the path and refuses to leave the volume (`openat2` with `RESOLVE_BENEATH`).
 //! The opened file is then bind-mounted at a path that no container can write to, so a symlink can
 //! never be swapped in.
+//!
+//! Source: `pkg/volume/util/subpath/subpath_linux.go`.
 
 use super::unmount;
 use nix::{

@@ -1,4 +1,6 @@
 //! Memory-backed volumes: tmpfs and hugetlbfs.
+//!
+//! Source: `pkg/volume/emptydir/empty_dir.go`.
 
 #[cfg(not(target_os = "linux"))]
 use super::without_linux::mount_new;

@@ -1,4 +1,6 @@
 //! A pod's service account, as credential providers use it.
+//!
+//! Source: `pkg/credentialprovider/plugin/plugin.go`.
 
 use crate::{
     agent::{api::ApiServer, fetch},

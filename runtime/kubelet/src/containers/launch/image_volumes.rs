@@ -2,6 +2,8 @@
 //!
 //! The image is pulled and mounted when the first container that uses it starts, so a failed pull
 //! shows in that container's status. The pod keeps these files even if the tag moves.
+//!
+//! Source: `getImageVolumes` in `pkg/kubelet/kuberuntime/kuberuntime_manager.go`.
 
 use crate::{
     agent::{directories::Directories, runtime_calls, runtime_class::RuntimeHandlers},

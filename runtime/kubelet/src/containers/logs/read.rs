@@ -1,4 +1,6 @@
 //! Reads and follows container logs.
+//!
+//! Source: `k8s.io/cri-client/pkg/logs/logs.go`.
 
 use super::{LogOptions, LogThreads, files, filter::LineFilter, tail::Tail};
 use crate::volumes::pod_file::open_regular;

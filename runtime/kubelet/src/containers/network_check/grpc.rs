@@ -1,4 +1,6 @@
 //! gRPC health probes.
+//!
+//! Source: `pkg/probe/grpc/grpc.go`.
 
 use super::{CheckError, Origin, authority, check_error};
 use bytes::{BufMut, Bytes, BytesMut};

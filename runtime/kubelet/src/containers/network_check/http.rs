@@ -2,6 +2,8 @@
 //!
 //! The exchange is implemented here because a probe must accept servers that an HTTP library
 //! rejects, such as a shell loop that responds before it has read the request.
+//!
+//! Sources: `pkg/probe/http/http.go` and `pkg/probe/http/request.go`.
 
 use super::{
     CheckError, Duplex, Origin, check_error, tls,

@@ -1,4 +1,6 @@
 //! Compares pod statuses, and builds the patch from one to another.
+//!
+//! Source: `pkg/util/pod/pod.go`.
 
 use super::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};

@@ -1,5 +1,7 @@
 //! The measurements that eviction needs: cheap ones of the node in every round, and those of pods
 //! only near or under pressure.
+//!
+//! Source: `makeSignalObservations` in `pkg/kubelet/eviction/helpers.go`.
 
 use super::rank::Candidate;
 use crate::{

@@ -1,4 +1,6 @@
 //! The order in which pods are evicted, and the message that each gets.
+//!
+//! Source: `pkg/kubelet/eviction/helpers.go`.
 
 use crate::{
     agent::capacity,

@@ -1,4 +1,7 @@
 //! `/metrics` and `/metrics/resource`, with the metric names of Kubernetes' kubelet.
+//!
+//! Sources: `pkg/kubelet/metrics/metrics.go` and
+//! `pkg/kubelet/metrics/collectors/resource_metrics.go`.
 
 use super::{
     SCRAPE_TIMEOUT, pod_files,

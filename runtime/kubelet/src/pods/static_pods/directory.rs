@@ -2,6 +2,8 @@
 //!
 //! A file that is invalid, unreadable or still changing keeps the pod that it last defined. Each
 //! pod is saved in its directory, so that this also holds across restarts of the agent.
+//!
+//! Source: `pkg/kubelet/config/file.go`.
 
 use super::manifest;
 use crate::{

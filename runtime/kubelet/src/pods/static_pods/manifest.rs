@@ -1,4 +1,6 @@
 //! Parses the manifest of a static pod, and applies the defaults that the API server would.
+//!
+//! Source: `pkg/kubelet/config/common.go`.
 
 use super::validation;
 use crate::{

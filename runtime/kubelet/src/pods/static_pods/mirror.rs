@@ -1,4 +1,6 @@
 //! The control loop that shows static pods in the API as mirror pods.
+//!
+//! Source: `pkg/kubelet/pod/mirror_client.go`.
 
 use crate::{
     agent::{api::ApiServer, events::Events, local_node::LocalNode, pod_manager::PodManager},

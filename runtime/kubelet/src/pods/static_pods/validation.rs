@@ -1,4 +1,6 @@
 //! The part of the API server's validation on which the kubelet relies to run a pod correctly.
+//!
+//! Source: `ValidatePodSpec` in `pkg/apis/core/validation/validation.go`.
 
 use crate::spec::{containers::pod_containers, environment::namespace, quantity::milli, volumes};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};

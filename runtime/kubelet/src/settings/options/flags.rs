@@ -1,4 +1,6 @@
 //! The table of flags, and the parsers of their values.
+//!
+//! Source: `cmd/kubelet/app/options/options.go`.
 
 use super::{KubeletOptions, PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG};
 use crate::{

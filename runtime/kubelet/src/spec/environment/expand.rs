@@ -1,4 +1,6 @@
 //! Expansion of `$(NAME)` references, with a size limit.
+//!
+//! Source: `third_party/forked/golang/expansion/expand.go`.
 
 use super::ConfigError;
 use std::cell::Cell;

@@ -1,4 +1,6 @@
 //! The downward API: `fieldRef` and `resourceFieldRef`.
+//!
+//! Sources: `pkg/fieldpath/fieldpath.go` and `pkg/api/v1/resource/helpers.go`.
 
 use super::{ConfigError, References};
 use crate::spec::quantity::{ResourceList, divided, milli};

@@ -1,4 +1,6 @@
 //! The environment variables for Services (service links).
+//!
+//! Source: `pkg/kubelet/envvars/envvars.go`.
 
 use super::namespace;
 use k8s_openapi::api::core::v1::{Pod, Service};
