@@ -1,4 +1,6 @@
 //! The scheduling queue.
+//!
+//! Source: `pkg/scheduler/backend/queue/scheduling_queue.go`.
 
 use crate::{Event, PodInfo, PodUid, Rejection, Scheduler};
 use luthier_env::MonotonicTime;

@@ -1,4 +1,7 @@
 //! Translates a Service and its EndpointSlices into frontends, by kube-proxy's rules.
+//!
+//! Sources: `pkg/proxy/topology.go`, `pkg/proxy/serviceport.go` and
+//! `pkg/proxy/endpointslicecache.go`.
 
 use crate::{
     health::HealthCheck,

@@ -1,3 +1,5 @@
+//! Source: `pkg/proxy/nftables/proxier.go`.
+
 mod addresses;
 
 pub use addresses::NodePortAddresses;

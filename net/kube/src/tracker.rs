@@ -1,3 +1,5 @@
+//! Sources: `pkg/proxy/servicechangetracker.go` and `pkg/proxy/endpointschangetracker.go`.
+
 use crate::{
     endpoints::{LocalNode, frontends, health_check},
     health::HealthCheck,

@@ -1,5 +1,7 @@
 //! Writes to a pod's ResourceClaims: reservation before binding (PreBind), and deallocation of a
 //! claim that blocks the pod (PostFilter).
+//!
+//! Source: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 pub(crate) mod conditions;
 mod extended;

@@ -1,4 +1,6 @@
 //! The preview of a drain, by the rules of `kubectl drain` and the eviction API.
+//!
+//! Source: `k8s.io/kubectl/pkg/drain/filters.go`.
 
 mod budgets;
 mod planner;

@@ -1,4 +1,7 @@
 //! Image names.
+//!
+//! Source: `normalizedImageName` in
+//! `pkg/scheduler/framework/plugins/imagelocality/image_locality.go`.
 
 use std::sync::Arc;
 

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/metrics/metrics.go`.
+
 use luthier_sched::PendingCounts;
 use prometheus_client::{
     encoding::text::encode_registry,

@@ -1,4 +1,6 @@
 //! Binds or provisions a pod's PersistentVolumeClaims before the pod is bound (PreBind).
+//!
+//! Source: `pkg/scheduler/framework/plugins/volumebinding/binder.go`.
 
 use crate::{
     informer_caches::InformerCaches,

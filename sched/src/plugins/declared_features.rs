@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodedeclaredfeatures`.
+
 use crate::{
     Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution,
     Scope, Snapshot,

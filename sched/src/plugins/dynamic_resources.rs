@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
+
 use super::normalize::up_to_100;
 use crate::{
     ClaimRef, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodUid, PreFilterResult, Reason,

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/imagelocality/image_locality.go`.
+
 use crate::{NodeId, PodInfo, Scope, ScorePlugin, Snapshot};
 
 /// A score plugin that prefers nodes that already have the pod's images.

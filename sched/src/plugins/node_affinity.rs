@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodeaffinity/node_affinity.go`.
+
 use super::normalize::up_to_100;
 use crate::{
     Event, FilterPlugin, NodeId, NodeSelector, NodeSet, NodeTerm, Operator, PodInfo,

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodename/node_name.go`.
+
 use crate::{
     Event, FilterPlugin, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution, Scope,
     Snapshot,

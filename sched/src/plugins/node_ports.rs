@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodeports/node_ports.go`.
+
 use crate::{
     Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Resolution,
     Scope, Snapshot,

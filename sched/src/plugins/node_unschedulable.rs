@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodeunschedulable/node_unschedulable.go`.
+
 use crate::{
     Event, FilterPlugin, NodeId, NodeSet, PodInfo, PreFilterResult, Reason, Rejection, Remedy,
     Resolution, Scope, Snapshot, Taint, TaintEffect,

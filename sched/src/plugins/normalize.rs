@@ -1,4 +1,6 @@
 //! Normalizes raw scores to the range `0..=100`.
+//!
+//! Source: `pkg/scheduler/framework/plugins/helper/normalize_score.go`.
 
 use std::hint::cold_path;
 

@@ -1,3 +1,6 @@
+//! Sources: `pkg/scheduler/framework/plugins/interpodaffinity/filtering.go` and
+//! `pkg/scheduler/framework/plugins/interpodaffinity/scoring.go`.
+
 use super::{
     domains::DomainCache,
     matching_pods::{MatchingPods, PendingScore},

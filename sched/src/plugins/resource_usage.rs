@@ -1,4 +1,6 @@
 //! Resource utilization and fast arithmetic for the resource score plugins.
+//!
+//! Source: `pkg/scheduler/framework/plugins/noderesources/resource_allocation.go`.
 
 use crate::{NodeId, PodInfo, ResourceColumns, Resources, Snapshot};
 use std::sync::Arc;

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/noderesources/balanced_allocation.go`.
+
 use super::resource_usage::{
     BATCH_NODES, GatherBuffer, ResourceUsage, device_columns, float, floor, usages,
 };

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/noderesources/fit.go`.
+
 use super::resource_usage::{
     BATCH_NODES, GatherBuffer, ResourceUsage, amount_of, device_columns, float, floor, percent,
     usages,

@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/tainttoleration/taint_toleration.go`.
+
 use super::normalize::down_from_100;
 use crate::{
     Event, FilterPlugin, NodeId, NodeInfo, NodeSet, PodInfo, Reason, Rejection, Remedy, Resolution,

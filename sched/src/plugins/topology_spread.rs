@@ -1,3 +1,6 @@
+//! Sources: `pkg/scheduler/framework/plugins/podtopologyspread/filtering.go` and
+//! `pkg/scheduler/framework/plugins/podtopologyspread/scoring.go`.
+
 use super::{
     domains::Domains,
     normalize::{min_max, rescale},

@@ -1,5 +1,7 @@
 //! A backtracking search over requests, their alternatives and combinations of devices, each in
 //! order. It returns the first solution.
+//!
+//! Source: `k8s.io/dynamic-resource-allocation/structured/internal`.
 
 use super::charges::{Account, Charge};
 use crate::device_types::{

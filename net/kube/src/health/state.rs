@@ -1,4 +1,6 @@
 //! The responses of the health checks (`proxy_health.go` and `service_health.go` of Kubernetes).
+//!
+//! Source: `pkg/proxy/healthcheck`.
 
 use super::{HealthCheck, PROXY_HEALTH_PORT, PROXY_STATUS_PORT};
 use k8s_openapi::{

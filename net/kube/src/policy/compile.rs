@@ -1,6 +1,8 @@
 //! Turns NetworkPolicies into the rules of one node's pods. It does no I/O.
 //!
 //! Whatever cannot be parsed allows nothing.
+//!
+//! Source: `NetworkPolicySpec` in `k8s.io/api/networking/v1/types.go`.
 
 use super::pods::{Labels, PodFacts, protocol};
 use ipnet::IpNet;

@@ -1,5 +1,7 @@
 //! One scheduling cycle for a pod or a gang, from the queue through decisions and extender calls to
 //! a result for each pod.
+//!
+//! Source: `pkg/scheduler/schedule_one.go`.
 
 use super::SchedulerCache;
 use crate::action::{Action, Candidates, ExtenderRequest, SchedulingFailure, pod_span};

@@ -1,4 +1,7 @@
 //! Gang scheduling: the pods of a PodGroup are scheduled together or not at all (KEP-4671).
+//!
+//! Sources: `pkg/scheduler/framework/plugins/gangscheduling` and
+//! `pkg/scheduler/schedule_one_podgroup.go`.
 
 use super::SchedulerCache;
 use k8s_openapi::api::core::v1::Pod;

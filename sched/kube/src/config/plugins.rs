@@ -1,4 +1,6 @@
 //! Builds a scheduling framework from the plugin names and arguments of a profile.
+//!
+//! Source: `pkg/scheduler/apis/config/v1/default_plugins.go`.
 
 use super::{Plugin, PluginFactory};
 use crate::{

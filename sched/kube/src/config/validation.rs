@@ -1,4 +1,6 @@
 //! Validates a configuration by kube-scheduler's rules.
+//!
+//! Source: `pkg/scheduler/apis/config/validation`.
 
 use super::errors::ValidationErrors;
 use crate::config_file::{

@@ -1,4 +1,6 @@
 //! The decisions of the eviction API while pods go down and their replacements become ready.
+//!
+//! Source: `pkg/registry/core/pod/storage/eviction.go`.
 
 use crate::affinity::selector;
 use k8s_openapi::api::{core::v1::Pod, policy::v1::PodDisruptionBudget};

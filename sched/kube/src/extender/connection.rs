@@ -1,4 +1,6 @@
 //! JSON requests to an extender over HTTP or HTTPS.
+//!
+//! Source: `pkg/scheduler/extender.go`.
 
 use super::field;
 use crate::config_file::{ExtenderFile, TlsFile};

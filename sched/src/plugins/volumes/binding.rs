@@ -1,3 +1,6 @@
+//! Sources: `pkg/scheduler/framework/plugins/volumebinding/volume_binding.go` and
+//! `pkg/scheduler/framework/plugins/volumebinding/binder.go`.
+
 use super::{not_found, uses};
 use crate::{
     AccessMode, Claim, ClaimBinding, ClaimRef, Event, FilterPlugin, NodeId, NodeSet, PodInfo,

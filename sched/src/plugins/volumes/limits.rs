@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/nodevolumelimits/csi.go`.
+
 use super::uses;
 use crate::{
     Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult, Reason, Rejection,

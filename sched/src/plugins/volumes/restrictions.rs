@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/volumerestrictions/volume_restrictions.go`.
+
 use super::{binding::share_a_claim, not_found, uses};
 use crate::{
     AccessMode, Disk, Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult,

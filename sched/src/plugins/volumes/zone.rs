@@ -1,3 +1,5 @@
+//! Source: `pkg/scheduler/framework/plugins/volumezone/volume_zone.go`.
+
 use super::{not_found, uses};
 use crate::{
     Event, FilterPlugin, NodeId, NodeSet, PodInfo, PodVolume, PreFilterResult, Reason, Rejection,
