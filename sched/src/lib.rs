@@ -66,7 +66,7 @@
 //! # Speed and memory
 //!
 //! Equivalent pods share cached filter and score results. In a large cluster, pass pods through an
-//! [`Interner`]. `docs/internals/scheduler-speed.md` describes the data layout, the cache sizes and the
+//! [`Interner`]. `DETAILS.md` describes the data layout, the cache sizes and the
 //! benchmarks.
 //!
 //! # Writing a scheduler or plugin

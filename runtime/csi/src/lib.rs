@@ -2,7 +2,7 @@
 //!
 //! [`Csi`] is the node's side of the Container Storage Interface, as Kubernetes 1.36 uses it. It
 //! registers drivers, describes them in the Node and its CSINode, and stages, publishes, expands
-//! and measures their volumes. `docs/features/csi.md` has the behaviour that users see.
+//! and measures their volumes. `docs/features/volumes.md` has the behaviour that users see.
 //!
 //! ```
 //! use luthier_csi::{Csi, Options};

@@ -2,7 +2,7 @@
 //! use in a large cluster, and the duration of simulations.
 //!
 //! Run it with `cargo xtask bench sched [NAME..] [--nodes N] [--json FILE]`.
-//! `docs/internals/scheduler-speed.md` explains the workloads.
+//! `xtask/bench/README.md` explains the workloads.
 
 mod calibration;
 mod memory;

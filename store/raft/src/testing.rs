@@ -22,7 +22,7 @@
 //! - In a simulation, each member votes at most once per term, each term has at most one leader,
 //!   nothing panics, no directory is corrupted, and the cluster recovers fully.
 //!
-//! See `docs/internals/store-testing.md` in the repository for details.
+//! See `store/raft/DETAILS.md` in the repository for details.
 
 mod elections;
 mod history;

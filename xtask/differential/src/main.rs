@@ -1,5 +1,5 @@
 //! Sends generated requests to Luthier's API server and to kube-apiserver, and reports where their
-//! responses differ. `docs/internals/api-testing.md` describes the method.
+//! responses differ. `README.md` describes the method.
 
 mod aliases;
 mod campaign;

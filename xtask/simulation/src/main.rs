@@ -1,6 +1,6 @@
 //! Seeded histories of a whole cluster: random user actions under random faults, in virtual time.
 //!
-//! `docs/internals/simulation.md` lists the actions, the faults and the invariants.
+//! `README.md` lists the actions, the faults and the invariants.
 
 mod cluster;
 mod convergence;

@@ -11,7 +11,7 @@ pub(super) enum Selection {
 
 /// Tests that cannot say anything about two nodes on one machine without a way out.
 struct Group {
-    /// The requirement that the cluster lacks. `docs/internals/conformance.md` has a row for each.
+    /// The requirement that the cluster lacks. `xtask/README.md` has a row for each.
     needs: &'static str,
     /// Ginkgo's labels. A test with any of them is in the group.
     labels: &'static [&'static str],
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn manual_has_the_reason_for_each_group_that_is_left_out() {
-        let manual = include_str!("../../../docs/internals/conformance.md");
+        let manual = include_str!("../../README.md");
         for needs in Selection::Wide.unmet_needs() {
             assert!(manual.contains(&format!("\n| {needs} | ")), "{needs}");
         }

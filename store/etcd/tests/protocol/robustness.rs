@@ -1,5 +1,5 @@
 //! One test per bug in the track record of etcd's robustness suite, as listed in
-//! `docs/internals/store-testing.md`.
+//! `store/raft/DETAILS.md`.
 
 mod cluster;
 mod crashes;
