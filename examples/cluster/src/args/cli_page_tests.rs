@@ -2,7 +2,7 @@
 
 use crate::{cli::Cli, logging::DEFAULT_LOG_FILTER};
 use clap::{Arg, Command, CommandFactory, builder::StyledStr};
-use std::{env, fs, path::Path};
+use std::{collections::BTreeMap, env, fs, path::Path};
 
 const UPDATE_COMMAND: &str =
     "LUTHIER_UPDATE_DOCS=1 cargo test -p luthier-cli --bin luthier cli_page_matches_the_flags";
@@ -70,8 +70,9 @@ they are in `luthier-UID` under `TMPDIR` or `/tmp`. Root uses `/run/luthier` |
         "\n## Flags of every command\n{TABLE_HEAD}{}",
         common.concat()
     );
+    let mut described = BTreeMap::new();
     for (name, command) in commands {
-        page += &render_command(&root, &name, command);
+        page += &render_command(&root, &name, command, &mut described);
     }
     page
 }
@@ -88,7 +89,14 @@ fn leaf_commands<'a>(command: &'a Command, name: &str) -> Vec<(String, &'a Comma
         .collect()
 }
 
-fn render_command(root: &Command, name: &str, command: &Command) -> String {
+/// Renders a command's section. `described` maps each row so far to the command that has it, so
+/// that a shared flag is described once.
+fn render_command(
+    root: &Command,
+    name: &str,
+    command: &Command,
+    described: &mut BTreeMap<String, String>,
+) -> String {
     let mut text = format!("\n## {name}\n\n{}.\n", markdown(command.get_about()));
     for alias in command.get_visible_aliases() {
         text += &format!("Alias: `{alias}`.\n");
@@ -104,11 +112,32 @@ fn render_command(root: &Command, name: &str, command: &Command) -> String {
     }
     let mut own = rows(command);
     own.retain(|row| !inherited.contains(row));
+
+    let mut shared = BTreeMap::<String, Vec<String>>::new();
+    own.retain(|row| {
+        let first = described.entry(row.clone()).or_insert(name.to_owned());
+        if first != name {
+            shared.entry(first.clone()).or_default().push(flag_of(row));
+        }
+        first == name
+    });
+    for (first, flags) in shared {
+        let anchor = first.replace(' ', "-");
+        text += &format!("As for [`{first}`](#{anchor}): {}.\n", flags.join(", "));
+    }
+
     if own.is_empty() {
         text
     } else {
         text + TABLE_HEAD + &own.concat()
     }
+}
+
+/// Returns the long flag that a row describes, or else its positional argument, as a code span.
+fn flag_of(row: &str) -> String {
+    let usage = row.split('`').nth(1).unwrap();
+    let long = usage.split(' ').find(|word| word.starts_with("--"));
+    format!("`{}`", long.unwrap_or(usage))
 }
 
 fn rows(command: &Command) -> Vec<String> {
