@@ -1,6 +1,7 @@
 //! Checks that the manual agrees with the repository.
 
 use crate::process::root;
+use luthier_lab::manual::pages;
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// Returns the text of every file below `directory` whose name ends in `extension`.
@@ -100,21 +101,117 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
     );
 }
 
-#[test]
-fn readme_links_every_page_and_no_link_is_broken() {
-    let readme = fs::read_to_string(root().join("README.md")).unwrap();
-    for page in luthier_lab::manual::pages() {
-        let is_linked = page == "README.md" || readme.contains(&format!("({page})"));
-        assert!(is_linked, "the README lacks ({page})");
-        let page = root().join(page);
-        let text = fs::read_to_string(&page).unwrap();
-        let targets = text
-            .split("](")
-            .skip(1)
-            .filter_map(|t| t.split([')', '#']).next());
-        for target in targets.filter(|target| !target.contains("://")) {
-            let exists = page.with_file_name("").join(target).exists();
-            assert!(exists, "{} links to {target}", page.display());
+fn read(page: impl AsRef<Path>) -> String {
+    fs::read_to_string(root().join(page)).unwrap()
+}
+
+/// Returns the pages of the book, without its table of contents.
+fn chapters() -> Vec<String> {
+    let mut chapters = pages();
+    chapters.retain(|page| page.starts_with("docs/") && page != "docs/SUMMARY.md");
+    chapters
+}
+
+/// Returns a page without its code blocks.
+fn prose(page: &str) -> String {
+    page.split("```").step_by(2).collect()
+}
+
+/// Returns the anchors of a page's headings, as mdBook and GitHub derive them.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    for heading in prose(page).lines().filter(|line| line.starts_with('#')) {
+        let mut anchor = heading.trim_start_matches('#').trim().to_lowercase();
+        anchor.retain(|c| c.is_alphanumeric() || " -_".contains(c));
+        let anchor = anchor.replace(' ', "-");
+
+        // A repeated heading gets a number.
+        let mut unique = anchor.clone();
+        let mut repeats = 0;
+        while !anchors.insert(unique) {
+            repeats += 1;
+            unique = format!("{anchor}-{repeats}");
         }
     }
+    anchors
+}
+
+#[test]
+fn anchors_lose_punctuation_and_are_numbered_when_repeated() {
+    let page = "# A pod's `life`\n```sh\n# comment\n```\n## Limits\n### Limits\n";
+    let anchors = Vec::from_iter(anchors(page));
+    assert_eq!(anchors, ["a-pods-life", "limits", "limits-1"]);
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_every_anchor_to_a_heading() {
+    let mut broken = vec![];
+    for page in pages() {
+        let text = prose(&read(&page));
+        let links = text.split("](").skip(1).filter_map(|t| t.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let mut target = root().join(&page);
+            if !file.is_empty() {
+                target.set_file_name(file);
+            }
+
+            let exists = target.exists();
+            if !exists || (!anchor.is_empty() && !anchors(&read(target)).contains(anchor)) {
+                broken.push(format!("{page}: {link}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn every_page_that_the_code_names_exists() {
+    let folders = ["core", "examples", "net", "runtime", "sched", "store"];
+    let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"./-".contains(c);
+    let missing: BTreeSet<_> = code
+        .lines()
+        .filter(|line| line.contains("docs/"))
+        .flat_map(|line| line.split(is_separator))
+        .map(|word| word.trim_matches(['.', '/']))
+        .filter(|word| word.starts_with("docs/") && !root().join(word).exists())
+        .collect();
+    assert!(missing.is_empty(), "no such pages: {missing:?}");
+}
+
+#[test]
+fn summary_lists_every_page() {
+    let summary = read("docs/SUMMARY.md");
+    let mut missing = chapters();
+    missing.retain(|page| !summary.contains(&page.replacen("docs/", "](", 1)));
+    assert!(missing.is_empty(), "docs/SUMMARY.md lacks {missing:?}");
+}
+
+/// `every_code_block_is_claimed_by_a_test` makes sure that a test takes the example.
+#[test]
+fn page_of_a_feature_opens_with_an_example() {
+    let mut pages = chapters();
+    pages.retain(|page| page.starts_with("docs/features/"));
+    assert!(pages.len() > 10, "the pages have moved");
+
+    pages.retain(|page| !read(page).split("\n## ").next().unwrap().contains("```"));
+    assert!(
+        pages.is_empty(),
+        "no example before the first section: {pages:?}"
+    );
+}
+
+#[test]
+fn manual_stays_within_its_limit_of_words() {
+    /// As `wc -w` counts them.
+    const MAX_WORDS: usize = 66_000;
+
+    let words = read_all(&root().join("docs"), "md")
+        .split_whitespace()
+        .count();
+    assert!(
+        words <= MAX_WORDS,
+        "the manual has {words} words: merge or cut, or move details to a crate's DETAILS.md"
+    );
 }

@@ -23,7 +23,9 @@ fn every_code_block_is_claimed_by_a_test() {
     let tests = cluster_tests + &read("xtask/src/manual_tests.rs");
     let doctests = read("core/cluster/src/lib.rs");
     let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
-        ("rust", "") => doctests.contains(&format!("include_str!(\"../../../{}\")", block.page)),
+        ("rust" | "rust,test_harness", "") => {
+            doctests.contains(&format!("include_str!(\"../../../{}\")", block.page))
+        }
         // It needs root, and a test of real clusters runs the example.
         ("rust,no_run", "") => block.text == read("core/cluster/examples/real-cluster.rs"),
         ("sh", "") => {
@@ -82,7 +84,7 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
     for command in commands {
         let mut words = command.words.iter().map(String::as_str);
         let verb = words.next().unwrap();
-        let verbs = ["build", "doc", "install", "run", "test"];
+        let verbs = ["build", "doc", "install", "new", "run", "test"];
         assert!(verbs.contains(&verb), "{command:?}");
         let (mut package, mut source) = ("luthier-cli", String::new());
         while let Some(word) = words.next() {

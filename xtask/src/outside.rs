@@ -16,6 +16,8 @@ const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPE
 /// The README's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
 const README_VERSION_FEATURE: &str = r#"features = ["latest"]"#;
+/// The tutorial whose project has the README's dependencies.
+const TUTORIAL: &str = "docs/start/operator.md";
 const PACKAGE: &str = "[package]\nname = 'outside'\nedition = '2024'\n[workspace]\n\
                        [profile.dev]\ndebug = false\nincremental = false";
 
@@ -67,8 +69,10 @@ impl Project {
             fs::write(project.0.join("Cargo.toml"), manifest)?;
             fs::copy(root.join("Cargo.lock"), project.0.join("Cargo.lock"))?;
             fs::copy(root.join("README.md"), project.0.join("README.md"))?;
+            fs::copy(root.join(TUTORIAL), project.0.join("tutorial.md"))?;
             fs::create_dir(project.0.join("src"))?;
-            let lib = "#![doc = include_str!(\"../README.md\")]\n";
+            let lib = "#![doc = include_str!(\"../README.md\")]\n\
+                       #![doc = include_str!(\"../tutorial.md\")]\n";
             fs::write(project.0.join("src/lib.rs"), lib)
         };
         write().map_err(|e| format!("{}: {e}", project.0.display()))?;

@@ -1,4 +1,5 @@
-//! The code blocks and commands of the README, CONTRIBUTING.md and the pages in `docs/`.
+//! The code blocks and commands of the manual in `docs/`, of the crates' `DETAILS.md`, and of the
+//! README and its neighbours.
 //!
 //! Every function reads the pages from the source tree, and panics if one cannot be read.
 
@@ -6,6 +7,22 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+
+const SINGLE_PAGES: [&str; 7] = [
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "README.md",
+    "xtask/README.md",
+    "xtask/bench/README.md",
+    "xtask/differential/README.md",
+    "xtask/simulation/README.md",
+];
+/// The folders that are searched for further pages.
+const FOLDERS: [&str; 7] = [
+    "core", "docs", "examples", "net", "runtime", "sched", "store",
+];
+/// The names of large folders that the search does not enter.
+const WITHOUT_PAGES: [&str; 4] = ["node_modules", "src", "target", "tests"];
 
 /// A fenced code block. Its opening fence has a language and, optionally, a name: `sh backup`.
 #[derive(Clone, Debug)]
@@ -83,20 +100,22 @@ pub fn invocations(prefix: &str) -> Vec<Invocation> {
 
 /// Returns the path in the repository of every page, sorted.
 pub fn pages() -> Vec<String> {
-    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
-    let mut folders = vec!["docs".to_owned()];
+    let mut pages = Vec::from(SINGLE_PAGES.map(str::to_owned));
+    let mut folders = Vec::from(FOLDERS.map(str::to_owned));
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(root().join(&folder)).expect("the folder should exist") {
             let entry = entry.expect("the folder should be readable");
-            let path = format!("{folder}/{}", entry.file_name().display());
-            if entry.path().is_dir() {
-                folders.push(path);
-            } else {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = format!("{folder}/{name}");
+
+            let is_in_manual = folder.starts_with("docs") && name.ends_with(".md");
+            if is_in_manual || name == "DETAILS.md" {
                 pages.push(path);
+            } else if !WITHOUT_PAGES.contains(&name.as_str()) && entry.path().is_dir() {
+                folders.push(path);
             }
         }
     }
-    pages.retain(|page| page.ends_with(".md"));
     pages.sort();
     pages
 }

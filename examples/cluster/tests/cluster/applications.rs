@@ -11,12 +11,12 @@ pub(crate) fn nginx(page: &str) -> Image {
     let config = "
         daemon off; user nobody nogroup; pid /tmp/nginx.pid; error_log /dev/stderr;
         events {}
-        http { access_log /dev/stdout; server { listen 80; root /www; } }";
+        http { access_log /dev/stdout; server { listen 80; root /usr/share/nginx/html; } }";
     let image = Image::busybox().unwrap().with_program("nginx").unwrap();
     image
         .with_file("/etc/nginx/nginx.conf", config)
         .with_file("/var/lib/nginx/.keep", "")
-        .with_file("/www/index.html", page)
+        .with_file("/usr/share/nginx/html/index.html", page)
         .with_command(&["nginx"])
 }
 

@@ -2,11 +2,13 @@
 //!
 //! Pages share a cluster where they can, because starting one takes most of a test's time.
 
+mod features;
 mod kubelet;
 mod machines;
 mod one_node;
 mod operations;
 mod service;
+mod tutorials;
 
 use luthier_lab::{manual::invocations, output};
 use std::{collections::BTreeMap, process::Command};

@@ -189,18 +189,20 @@ fn runtime_class_chooses_among_the_runtimes_of_one_agent() {
             cluster.containerd(0).endpoint()
         ),
         format!(
-            "--runtime-handler=docker=docker:{}",
+            "--runtime-handler=engine=docker:{}",
             cluster.dockerd(0).endpoint()
         ),
     ];
     let flags = flags.each_ref().map(String::as_str);
     cluster.start_all(&flags).unwrap();
     testbed.apply(&pod(&testbed, "plain", 0).to_string());
+    let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "containerd"}, "handler": "containerd"});
+    testbed.apply(&class.to_string());
+    testbed.apply(&luthier_lab::manual::block("runtime-class").text);
     for name in ["containerd", "docker"] {
-        let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": name});
         let mut pod = pod(&testbed, name, 0);
         pod["spec"]["runtimeClassName"] = name.into();
-        testbed.apply(&format!("{class}\n{pod}"));
+        testbed.apply(&pod.to_string());
     }
     testbed.sh(&format!("{READY} pods --all"));
     let id = |name: &str| {

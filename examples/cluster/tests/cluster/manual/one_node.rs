@@ -1,6 +1,10 @@
-//! The examples that use a one-node cluster with default settings, starting with the README's.
+//! The examples that use a one-node cluster with default settings, starting with the tutorials.
 
-use super::machines::{ISSUE, Machine, Machines};
+use super::{
+    features,
+    machines::{ISSUE, Machine, Machines},
+    tutorials,
+};
 use crate::{applications::nginx, images::HTPASSWD};
 use luthier_lab::{Daemon, Image, Registry, manual::block};
 
@@ -14,10 +18,11 @@ fn examples_for_one_node_work_as_written() {
     let _mirror = start_mirror(&gateway);
     a.file("luthier-data/registries.yaml", block("registries").text);
     a.sh("cp ../gateway/mirror-ca.pem luthier-data");
-    // `cargo run` starts the binary without arguments.
-    let mut cluster = a.spawn("luthier", "The cluster is ready");
+    let mut cluster = tutorials::first_cluster(&a);
+    tutorials::application(&a);
 
     assert!(a.run(&block("nginx")).ends_with("Welcome"));
+    features::examples_have_their_effects(&a);
     health_checks_and_the_store_respond(&a);
     host_program_logs(&a);
     service_map_lists_the_pod(&a);
@@ -34,11 +39,14 @@ fn examples_for_one_node_work_as_written() {
     a.sh("luthier check luthier-data");
 }
 
-/// Serves `hub/nginx` at the second endpoint of the example, with TLS and a password.
+/// Serves `hub/nginx` and `hub/busybox` at the second endpoint of the example, with TLS and a password.
 fn start_mirror(gateway: &Machine<'_>) -> Daemon {
     let directory = gateway.directory().join("registry");
     let open = Registry::start(&directory, "127.0.0.1:5000".parse().unwrap()).unwrap();
     let archive = nginx("Welcome").archive("docker.io/hub/nginx:latest");
+    open.push(&archive.unwrap()).unwrap();
+    let busybox = Image::busybox().unwrap();
+    let archive = busybox.archive("docker.io/hub/busybox:latest");
     open.push(&archive.unwrap()).unwrap();
     gateway.file("htpasswd", HTPASSWD.replacen("u:", "node:", 1));
     // The first endpoint refuses connections.

@@ -1,9 +1,11 @@
 //! The examples that configure, extend or restore servers and stores.
 
-use super::machines::{ISSUE, Machine, Machines};
+use super::{
+    machines::{ISSUE, Machine, Machines},
+    tutorials::{self, CLUSTER_READY, SERVER_READY},
+};
 use luthier_lab::manual::block;
 
-const SERVER_READY: &str = "the administrator's kubeconfig";
 const NODE_READY: &str = " is ready";
 const ETCD_READY: &str = "clients of etcd are served";
 
@@ -52,7 +54,7 @@ spec:
 }
 
 #[test]
-fn examples_for_the_scheduler_work_as_written() {
+fn examples_that_need_flags_work_as_written() {
     let Some(machines) = Machines::new(&["nginx"]) else {
         return;
     };
@@ -60,8 +62,11 @@ fn examples_for_the_scheduler_work_as_written() {
     a.file("nginx.conf", EXTENDER);
     let _extender = a.spawn("nginx -e stderr -p $PWD -c nginx.conf", "event method");
     a.file("scheduler.yaml", block("scheduler-config").text);
-    let up = "luthier up --scheduler-config scheduler.yaml --enable-pod-groups";
-    let _cluster = a.spawn(up, "The cluster is ready");
+    a.file("config.yaml", block("reservations").text);
+    a.file("policy.yaml", block("audit-policy").text);
+    let up = "luthier up --scheduler-config scheduler.yaml --enable-pod-groups -c config.yaml \
+        --audit-policy-file policy.yaml --audit-log-path audit.log";
+    let _cluster = a.spawn(up, CLUSTER_READY);
     a.sh("kubectl wait --for=create serviceaccount/default --timeout=2m");
 
     a.apply(&pod("packed", "schedulerName: packing"));
@@ -69,6 +74,24 @@ fn examples_for_the_scheduler_work_as_written() {
     a.sh("grep 'POST /licences/filter' extender.log");
     gang_is_bound_with_its_eighth_pod(&a);
     claim_gets_the_large_device(&a);
+    reservation_is_not_allocatable(&a);
+    audit_log_has_the_write_of_a_secret_without_its_value(&a);
+}
+
+fn reservation_is_not_allocatable(a: &Machine<'_>) {
+    let cpu = |field| {
+        a.sh(&format!(
+            "kubectl get node a -o jsonpath={{.status.{field}.cpu}}"
+        ))
+    };
+    let cores: u32 = cpu("capacity").parse().unwrap();
+    assert_eq!(cpu("allocatable"), format!("{}m", cores * 1000 - 250));
+}
+
+fn audit_log_has_the_write_of_a_secret_without_its_value(a: &Machine<'_>) {
+    a.sh("kubectl create secret generic audited --from-literal=password=hidden");
+    let log = a.sh("until grep ResponseComplete audit.log | grep audited; do sleep 0.1; done");
+    assert!(!log.contains("password"), "{log}");
 }
 
 fn gang_is_bound_with_its_eighth_pod(a: &Machine<'_>) {
@@ -97,25 +120,21 @@ fn claim_gets_the_large_device(a: &Machine<'_>) {
 
 #[test]
 fn examples_for_settings_servers_and_backups_work_as_written() {
-    let Some(machines) = Machines::new(&[]) else {
+    let Some(machines) = Machines::new(&["busybox", "nginx"]) else {
         return;
     };
-    let [a, b, ..] = machines.all();
-    drop(a.spawn("luthier server", SERVER_READY));
+    let [a, b, c, _] = machines.all();
+    let others = tutorials::three_machines([&a, &b, &c]);
+    b.sh("kubectl delete deployment web");
+
     let first = a.start(&block("change-setting"), SERVER_READY);
     a.sh("kubectl create service nodeport low --tcp 80 --node-port 20000");
 
-    let printed = a.run(&block("add-server"));
-    let join = printed.lines().find(|line| line.contains("--token"));
-    let second = b.spawn(join.unwrap(), SERVER_READY);
-    b.sh("until [ $(luthier member list | grep -c ' true ') = 2 ]; do sleep 0.2; done");
-
     b.sh("kubectl create secret generic saved --from-literal=k=v");
-    a.sh("kubectl wait node/a --for=create --timeout=2m");
     a.run(&block("backup"));
     a.run(&block("full-backup"));
     a.sh("kubectl create secret generic later");
-    drop((first, second));
+    drop((first, others));
     a.sh("luthier down; rm -r luthier-data");
 
     let restored = a.start(&block("restore"), NODE_READY);
