@@ -11,6 +11,7 @@ mod image;
 pub mod kubelet;
 mod machine;
 pub mod manual;
+pub mod namespace;
 mod network;
 pub mod oversized;
 mod process;

@@ -2,23 +2,24 @@
 
 use crate::{Cni, CniOptions};
 use luthier_env::Env;
+use luthier_lab::namespace::{Namespace, is_available, try_sh};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin, NodeRanges};
-use nix::sched::{CloneFlags, setns, unshare};
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
-    os::{fd::AsRawFd, unix::fs::PermissionsExt},
+    fs,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::Command,
 };
 use tempfile::TempDir;
+
+pub(super) use luthier_lab::namespace::sh;
 
 pub(super) const DEBIAN: &str = "/usr/lib/cni";
 
 /// Runs `test` in a new network namespace, if the reference plugins are in `plugins`.
 pub(super) fn isolated(plugins: &Path, test: impl AsyncFnOnce(Node) + Send) {
     let has_tools = try_sh("ip -V; iptables -V").is_ok() && plugins.join("bridge").exists();
-    if !nix::unistd::geteuid().is_root() || !has_tools {
+    if !is_available() || !has_tools {
         eprintln!("SKIPPED a CNI test: it needs root, ip, iptables and plugins in {plugins:?}");
         return;
     }
@@ -28,21 +29,6 @@ pub(super) fn isolated(plugins: &Path, test: impl AsyncFnOnce(Node) + Send) {
         let runtime = runtime.enable_all().build().unwrap();
         runtime.block_on(test(Node::new(plugins)));
     });
-}
-
-fn try_sh(script: &str) -> Result<String, String> {
-    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
-    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
-    if output.status.success() {
-        Ok(String::from_utf8(output.stdout).unwrap())
-    } else {
-        Err(String::from_utf8_lossy(&output.stderr).into())
-    }
-}
-
-/// Runs a script in the namespace of the calling thread, and returns its output.
-pub(super) fn sh(script: &str) -> String {
-    try_sh(script).unwrap_or_else(|e| panic!("{script}: {e}"))
 }
 
 pub(super) fn ranges(pods: &[&str]) -> NodeRanges {
@@ -165,19 +151,15 @@ pub(super) fn names(calls: &[Call]) -> Vec<&str> {
 
 /// A network namespace.
 #[derive(Debug)]
-pub(super) struct Host(File);
+pub(super) struct Host(Namespace);
 
 impl Host {
     pub(super) fn new() -> Self {
-        on_thread(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            Self(File::open("/proc/thread-self/ns/net").unwrap())
-        })
+        Self(Namespace::create(""))
     }
 
     pub(super) fn place(&self) -> AttachTarget {
-        let path = format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd());
-        AttachTarget::Netns(path.into())
+        AttachTarget::Netns(self.0.path().into())
     }
 
     pub(super) fn request(&self, name: &str) -> AttachRequest {
@@ -185,14 +167,6 @@ impl Host {
     }
 
     pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        on_thread(|| {
-            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        })
+        self.0.enter(work)
     }
-}
-
-fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let joined = std::thread::scope(|scope| scope.spawn(work).join());
-    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

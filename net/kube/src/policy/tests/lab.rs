@@ -3,16 +3,12 @@
 use super::random::{HOSTS, PORTS, Probe};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
+use luthier_lab::namespace::{Namespace, is_available, run_ip, sysctl};
 use luthier_net::Protocol;
 use luthier_net_linux::{Nft, NftPolicies, NodeId};
-use nix::sched::{CloneFlags, setns, unshare};
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::Write,
     net::{IpAddr, SocketAddr},
-    os::fd::AsRawFd,
-    process::{Command, Stdio},
     time::Duration,
 };
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -27,22 +23,22 @@ pub(super) const SILENCE: Duration = Duration::from_millis(30);
 pub(super) struct Lab {
     pub(super) env: Env,
     pub(super) nft: Nft,
-    node: File,
-    hosts: Vec<File>,
+    node: Namespace,
+    hosts: Vec<Namespace>,
 }
 
 impl Lab {
     /// Moves the calling thread into the node's namespace. `None` if the test has to be skipped.
     pub(super) async fn start() -> Option<Self> {
         let env = Env::real();
-        let has_ip = Command::new("ip").arg("-V").output().is_ok();
-        let (Ok(nft), true, Ok(())) = (Nft::find(&env), has_ip, unshare(CloneFlags::CLONE_NEWNET))
-        else {
+        let (Ok(nft), true) = (Nft::find(&env), is_available()) else {
             eprintln!("SKIPPED policies on nftables: they need root, nft and ip");
             return None;
         };
-        let hosts = Vec::from(HOSTS.map(|_| new_namespace()));
-        let node = new_namespace();
+        let hosts = Vec::from(HOSTS.map(|_| Namespace::create_host()));
+        let node = Namespace::create_host();
+        node.join();
+
         let lab = Self {
             env,
             nft,
@@ -51,9 +47,9 @@ impl Lab {
         };
         let [gateway4, gateway6] = GATEWAY;
         for (n, [v4, v6]) in HOSTS.into_iter().enumerate() {
-            let (pid, fd) = (std::process::id(), lab.hosts[n].as_raw_fd());
+            let path = lab.hosts[n].path();
             run_ip(&format!(
-                "link add name pod{n} type veth peer name eth0 netns /proc/{pid}/fd/{fd}
+                "link add name pod{n} type veth peer name eth0 netns {path}
                  address add {gateway4}/32 dev pod{n}
                  address add {gateway6}/128 dev pod{n} nodad
                  address add fe80::1/64 dev pod{n} nodad
@@ -100,10 +96,7 @@ impl Lab {
     fn on<T>(&self, address: IpAddr, work: impl FnOnce() -> T) -> T {
         let host = HOSTS.iter().position(|h| h.map(ip).contains(&address));
         let namespace = host.map_or(&self.node, |n| &self.hosts[n]);
-        setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
-        let result = work();
-        setns(&self.node, CloneFlags::CLONE_NEWNET).unwrap();
-        result
+        namespace.visit(&self.node, work)
     }
 
     fn tcp_socket(&self, address: SocketAddr) -> TcpSocket {
@@ -176,28 +169,6 @@ impl Lab {
             }
         }
     }
-}
-
-fn new_namespace() -> File {
-    unshare(CloneFlags::CLONE_NEWNET).unwrap();
-    sysctl("ipv6/conf/default/accept_dad", "0");
-    run_ip("link set lo up");
-    File::open("/proc/thread-self/ns/net").unwrap()
-}
-
-fn sysctl(name: &str, value: &str) {
-    fs::write(format!("/proc/sys/net/{name}"), value).unwrap();
-}
-
-fn run_ip(commands: &str) {
-    let mut ip = Command::new("ip");
-    let mut ip = ip
-        .args(["-batch", "-"])
-        .stdin(Stdio::piped())
-        .spawn()
-        .unwrap();
-    writeln!(ip.stdin.take().unwrap(), "{commands}").unwrap();
-    assert!(ip.wait().unwrap().success(), "{commands}");
 }
 
 pub(super) fn ip(address: &str) -> IpAddr {

@@ -3,16 +3,15 @@
 use crate::{Nft, NodeId, Ptp, PtpOptions};
 use ipnet::IpNet;
 use luthier_env::Env;
+use luthier_lab::namespace::{Namespace, is_available};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, NodeRanges};
-use nix::sched::{CloneFlags, setns, unshare};
 use std::{
-    fs::File,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    os::fd::AsRawFd,
     path::Path,
-    process::Command,
     time::Duration,
 };
+
+pub(crate) use luthier_lab::namespace::sh;
 
 /// The timeouts for a packet that must arrive, and for one that must not.
 pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,8 +19,7 @@ pub(crate) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// Runs `test` on threads that are in a new network namespace with loopback alone.
 pub(crate) fn isolated(test: impl AsyncFnOnce() + Send) {
-    let has_ip = Command::new("ip").arg("-V").output().is_ok();
-    if !nix::unistd::geteuid().is_root() || !has_ip || Nft::find(&Env::real()).is_err() {
+    if !is_available() || Nft::find(&Env::real()).is_err() {
         eprintln!("SKIPPED a test of the pod network: it needs root, ip and nft");
         return;
     }
@@ -32,15 +30,6 @@ pub(crate) fn isolated(test: impl AsyncFnOnce() + Send) {
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build().unwrap()
-}
-
-/// Runs a script in the namespace of the calling thread, and returns its output.
-pub(crate) fn sh(script: &str) -> String {
-    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
-    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}: {stderr}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns a dump of everything that a node may change in its namespace.
@@ -85,23 +74,19 @@ pub(crate) async fn node(directory: &Path) -> Ptp {
 
 /// A network namespace.
 #[derive(Debug)]
-pub(crate) struct Host(File);
+pub(crate) struct Host(Namespace);
 
 impl Host {
     pub(crate) fn new() -> Self {
-        on_thread(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            // A new namespace inherits these from the machine.
-            sh(
-                "ip link set lo up; cd /proc/sys/net/ipv4; echo 0 >ip_forward
-                echo 0 >conf/all/rp_filter; echo 0 >conf/default/rp_filter",
-            );
-            Self::current()
-        })
+        // A new namespace inherits these from the machine.
+        Self(Namespace::create(
+            "ip link set lo up; cd /proc/sys/net/ipv4; echo 0 >ip_forward
+            echo 0 >conf/all/rp_filter; echo 0 >conf/default/rp_filter",
+        ))
     }
 
     pub(crate) fn current() -> Self {
-        Self(File::open("/proc/thread-self/ns/net").unwrap())
+        Self(Namespace::current())
     }
 
     /// Creates a host at 192.0.2.2 on a link with the current namespace, which gets 192.0.2.1.
@@ -126,7 +111,7 @@ impl Host {
     }
 
     pub(crate) fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+        self.0.path()
     }
 
     pub(crate) fn request(&self, name: &str) -> AttachRequest {
@@ -134,10 +119,7 @@ impl Host {
     }
 
     pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        on_thread(|| {
-            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        })
+        self.0.enter(work)
     }
 
     pub(crate) fn sh(&self, script: &str) -> String {
@@ -171,9 +153,4 @@ pub(crate) fn arrives(from: &UdpSocket, address: &str, to: &UdpSocket, wait: Dur
     from.send_to(b"ping", address).unwrap();
     to.set_read_timeout(Some(wait)).unwrap();
     to.recv(&mut [0; 16]).is_ok()
-}
-
-fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let joined = std::thread::scope(|scope| scope.spawn(work).join());
-    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

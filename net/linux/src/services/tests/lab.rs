@@ -2,17 +2,14 @@
 
 use crate::{Nft, NftServices, NodeId};
 use luthier_env::Env;
+use luthier_lab::namespace::{Namespace, is_available, sysctl};
 use luthier_net::{
     Endpoint, Frontend, Protocol, Service, ServiceDataplane, ServiceDelta, ServiceState,
 };
-use nix::sched::{CloneFlags, setns, unshare};
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
-    os::fd::AsRawFd,
-    process::{Command, Stdio},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -20,6 +17,8 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::{TcpSocket, TcpStream, UdpSocket},
 };
+
+pub(super) use luthier_lab::namespace::run_ip;
 
 pub(super) const TABLE: &str = "luthier-00000007-services";
 pub(super) const NODE: &str = "192.0.2.1";
@@ -46,9 +45,9 @@ pub(super) struct Lab {
     pub(super) env: Env,
     pub(super) nft: Nft,
     node_address: IpAddr,
-    node: File,
-    pods: Vec<File>,
-    outside: File,
+    node: Namespace,
+    pods: Vec<Namespace>,
+    outside: Namespace,
     plane: Mutex<Arc<NftServices>>,
     state: Mutex<ServiceState>,
 }
@@ -57,14 +56,15 @@ impl Lab {
     /// Moves the calling thread into the node's namespace. `None` if the test has to be skipped.
     pub(super) async fn start(node_address: &str) -> Option<Self> {
         let env = Env::real();
-        let has_ip = Command::new("ip").arg("-V").output().is_ok();
-        let (Ok(nft), true, Ok(())) = (Nft::find(&env), has_ip, unshare(CloneFlags::CLONE_NEWNET))
-        else {
+        let (Ok(nft), true) = (Nft::find(&env), is_available()) else {
             eprintln!("SKIPPED Services on nftables: they need root, nft and ip");
             return None;
         };
-        let pods = Vec::from_iter(PODS.map(|_| new_namespace()));
-        let (outside, node) = (new_namespace(), new_namespace());
+        let pods = Vec::from_iter(PODS.map(|_| Namespace::create_host()));
+        let outside = Namespace::create_host();
+        let node = Namespace::create_host();
+        node.join();
+
         let node_address = ip(node_address);
         let lab = Self {
             plane: Mutex::new(open(&env, &nft, node_address).await),
@@ -86,7 +86,6 @@ impl Lab {
     }
 
     fn connect_hosts(&self) {
-        let path = |ns: &File| format!("/proc/{}/fd/{}", std::process::id(), ns.as_raw_fd());
         run_ip(&format!(
             "link add name services type bridge
              link set services up
@@ -96,7 +95,7 @@ impl Lab {
              address add {NODE}/24 dev eth0
              link set eth0 up
              route add default via {OUTSIDE}",
-            path(&self.outside)
+            self.outside.path()
         ));
         self.inside(&self.outside, || {
             run_ip(&format!(
@@ -115,7 +114,7 @@ impl Lab {
                  link set pod{n} up
                  route add {v4}/32 dev pod{n}
                  route add {v6}/128 dev pod{n}",
-                path(pod)
+                pod.path()
             ));
             sysctl(&format!("ipv4/conf/pod{n}/route_localnet"), "1");
             self.inside(pod, || {
@@ -132,11 +131,8 @@ impl Lab {
         sysctl("ipv6/conf/all/forwarding", "1");
     }
 
-    fn inside<T>(&self, namespace: &File, work: impl FnOnce() -> T) -> T {
-        setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
-        let result = work();
-        setns(&self.node, CloneFlags::CLONE_NEWNET).unwrap();
-        result
+    fn inside<T>(&self, namespace: &Namespace, work: impl FnOnce() -> T) -> T {
+        namespace.visit(&self.node, work)
     }
 
     /// Runs `work` on the host that has `address`.
@@ -283,28 +279,6 @@ async fn open(env: &Env, nft: &Nft, address: IpAddr) -> Arc<NftServices> {
     let services = ["10.43.0.0/16".parse().unwrap()];
     plane.set_ranges(pods, services).await.unwrap();
     Arc::new(plane)
-}
-
-fn new_namespace() -> File {
-    unshare(CloneFlags::CLONE_NEWNET).unwrap();
-    sysctl("ipv6/conf/default/accept_dad", "0");
-    run_ip("link set lo up");
-    File::open("/proc/thread-self/ns/net").unwrap()
-}
-
-fn sysctl(name: &str, value: &str) {
-    fs::write(format!("/proc/sys/net/{name}"), value).unwrap();
-}
-
-pub(super) fn run_ip(commands: &str) {
-    let mut ip = Command::new("ip");
-    let mut ip = ip
-        .args(["-batch", "-"])
-        .stdin(Stdio::piped())
-        .spawn()
-        .unwrap();
-    writeln!(ip.stdin.take().unwrap(), "{commands}").unwrap();
-    assert!(ip.wait().unwrap().success(), "{commands}");
 }
 
 fn parse(answer: &str) -> Answer {

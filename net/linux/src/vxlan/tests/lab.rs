@@ -2,56 +2,43 @@
 
 use crate::Nft;
 use luthier_env::Env;
-use nix::sched::{CloneFlags, setns, unshare};
+use luthier_lab::namespace::{Namespace, is_available};
 use std::{
-    fs::File,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
-    os::fd::AsRawFd,
-    process::Command,
     time::Duration,
 };
+
+pub(crate) use luthier_lab::namespace::sh;
 
 pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether namespaces can be made here, and prints why not.
 pub(crate) fn available() -> bool {
-    let has_ip = Command::new("ip").arg("-V").output().is_ok();
-    let available = nix::unistd::geteuid().is_root() && has_ip && Nft::find(&Env::real()).is_ok();
+    let available = is_available() && Nft::find(&Env::real()).is_ok();
     if !available {
         eprintln!("SKIPPED a test between network namespaces: it needs root, ip and nft");
     }
     available
 }
 
-/// Runs a script in the namespace of the calling thread, and returns its output.
-pub(crate) fn sh(script: &str) -> String {
-    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
-    let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}: {stderr}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// A network namespace that forwards both families, with a strict `rp_filter`.
 #[derive(Debug)]
-pub(crate) struct Host(File);
+pub(crate) struct Host(Namespace);
 
 impl Host {
     pub(crate) fn new() -> Self {
-        on_thread(|| {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            sh("ip link set lo up; cd /proc/sys/net
-                echo 1 >ipv4/ip_forward; echo 1 >ipv4/conf/all/rp_filter
-                echo 0 >ipv4/conf/default/rp_filter
-                echo 1 >ipv6/conf/all/forwarding; echo 0 >ipv6/conf/default/accept_dad");
-            Self(File::open("/proc/thread-self/ns/net").unwrap())
-        })
+        Self(Namespace::create(
+            "ip link set lo up; cd /proc/sys/net
+            echo 1 >ipv4/ip_forward; echo 1 >ipv4/conf/all/rp_filter
+            echo 0 >ipv4/conf/default/rp_filter
+            echo 1 >ipv6/conf/all/forwarding; echo 0 >ipv6/conf/default/accept_dad",
+        ))
     }
 
     /// Creates a host whose `eth0` leads to the interface `name` of this one.
     pub(crate) fn connect(&self, name: &str) -> Self {
         let host = Self::new();
-        let path = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
+        let path = host.0.path();
         self.sh(&format!(
             "ip link add name {name} up type veth peer name eth0 netns {path}"
         ));
@@ -62,10 +49,7 @@ impl Host {
     }
 
     pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        on_thread(|| {
-            setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        })
+        self.0.enter(work)
     }
 
     /// Runs `work` on a runtime whose blocking threads inherit the namespace.
@@ -94,9 +78,4 @@ impl Host {
     pub(crate) fn seen_by(&self, server: &Self, address: &str) -> IpAddr {
         self.dial(server, address).1.peer_addr().unwrap().ip()
     }
-}
-
-fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let joined = std::thread::scope(|scope| scope.spawn(work).join());
-    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
