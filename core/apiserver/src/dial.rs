@@ -295,9 +295,9 @@ impl Dialer {
                     let connected = proxy.connect(&url).await;
                     Box::new(connected.map_err(|error| error.to_string())?)
                 }
-                None => Box::new(self.connect_directly(route).await.map_err(|error| {
+                None => self.connect_directly(route).await.map_err(|error| {
                     format!("dial tcp {name}: {}", error.to_string().to_lowercase())
-                })?),
+                })?,
             };
             match route.tls.as_ref().zip(config) {
                 Some((options, config)) => tls::connect(options, config, stream).await,
@@ -308,16 +308,27 @@ impl Dialer {
         done.unwrap_or_else(|_| Err(format!("dial tcp {name}: timeout")))
     }
 
-    async fn connect_directly(&self, route: &Route) -> std::io::Result<TcpStream> {
+    async fn connect_directly(&self, route: &Route) -> std::io::Result<NodeStream> {
         let found = tokio::net::lookup_host((&*route.host, route.port)).await?;
         let addresses =
             Vec::from_iter(found.filter(|at| self.settings.allows(route.chooser, at.ip())));
         if addresses.is_empty() {
             return Err(std::io::Error::other("address not allowed"));
         }
+
+        // A host name is that of a URL or an ExternalName, and so outside the cluster.
+        let is_in_cluster =
+            route.chooser != Chooser::Administrator && route.host.parse::<IpAddr>().is_ok();
+        if is_in_cluster
+            && let Some(nodes) = &self.settings.nodes
+            && let Some(dialed) = nodes.dial_pod(addresses[0]).await
+        {
+            return dialed;
+        }
+
         let stream = TcpStream::connect(&addresses[..]).await?;
         timeouts::configure(&stream)?;
-        Ok(stream)
+        Ok(Box::new(stream))
     }
 }
 

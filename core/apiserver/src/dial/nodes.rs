@@ -8,7 +8,7 @@ use luthier_macros::async_impl;
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
-use std::{fmt, io, sync::Arc};
+use std::{fmt, io, net::SocketAddr, sync::Arc};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -55,6 +55,14 @@ pub trait NodeDialer: fmt::Debug + Send + Sync + 'static {
     /// Opens a connection to the node's kubelet. The implementation is responsible for encrypting
     /// and authenticating it where that is needed. The server drops the call after 15 s.
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream>;
+
+    /// Opens a plain TCP connection to an address in the cluster: an endpoint of a webhook or an
+    /// aggregated API, or the target of a proxy. With `None`, the default, the server connects from
+    /// its own network.
+    async fn dial_pod(&self, address: SocketAddr) -> Option<io::Result<NodeStream>> {
+        let _ = address;
+        None
+    }
 }
 
 /// The address of a kubelet, as reported in its Node's status.
@@ -148,6 +156,10 @@ impl NodeDialer for NodeCaDialer {
         node.authorities_pem = Some(self.authorities_pem.clone());
         self.inner.dial(&node).await
     }
+
+    async fn dial_pod(&self, address: SocketAddr) -> Option<io::Result<NodeStream>> {
+        self.inner.dial_pod(address).await
+    }
 }
 
 /// A dialer that limits the time of another. A server hands out no other kind.
@@ -172,6 +184,10 @@ impl NodeDialer for TimedDialer {
             let why = format!("no connection and TLS handshake within {NODE_DIAL_TIMEOUT:?}");
             io::Error::new(io::ErrorKind::TimedOut, why)
         })?
+    }
+
+    async fn dial_pod(&self, address: SocketAddr) -> Option<io::Result<NodeStream>> {
+        self.inner.dial_pod(address).await
     }
 }
 
