@@ -1,0 +1,1 @@
+//! An encrypted mesh between nodes, with WireGuard.
