@@ -175,6 +175,8 @@ pub use luthier_store as store;
 pub use luthier_store_etcd as store_etcd;
 #[cfg(feature = "raft")]
 pub use luthier_store_raft as store_raft;
+#[cfg(feature = "api")]
+pub use luthier_tunnel as tunnel;
 
 /// Runs the examples of the README as doctests.
 #[cfg(doctest)]
