@@ -4,14 +4,17 @@ mod endpoints;
 pub(crate) mod exchange;
 mod local;
 pub mod nodes;
+mod owner;
 mod pool;
 mod splice;
 mod target;
 pub(crate) mod timeouts;
 mod tls;
+pub(crate) mod tunnels;
 
-pub(crate) use endpoints::{Unresolved, is_global, ready_endpoints};
+pub(crate) use endpoints::{Address, Unresolved, is_global, ready_endpoints};
 pub use local::LocalServices;
+pub(crate) use owner::{Owner, pod_has_address};
 pub(crate) use target::Target;
 pub(crate) use tls::{check_authorities, read_bundle};
 
@@ -20,7 +23,7 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
-use luthier_env::{Env, error_chain};
+use luthier_env::error_chain;
 use luthier_object::limits::abridged;
 use luthier_outbound::{Proxies, Proxy, Redirects};
 use nodes::{NodeDialer, NodeStream};
@@ -32,6 +35,7 @@ use std::{
 };
 use target::Chooser;
 use tokio::net::TcpStream;
+use tunnels::Tunnels;
 
 /// The time for a TCP connection and its TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,11 +51,12 @@ const MAX_QUOTED_BYTES: usize = 1 << 10;
 pub(crate) struct Settings {
     pub(crate) local: LocalServices,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
+    pub(crate) tunnels: Arc<Tunnels>,
     /// Whether endpoints may have loopback addresses.
     pub(crate) loopback: LoopbackPolicy,
     /// Whether sockets may be opened to pods, Services and nodes.
     pub(crate) pod_proxy: bool,
-    /// The proxies for URLs. Services, pods and nodes are always dialed directly.
+    /// The proxies for URLs. Services, pods and nodes are never dialed through one.
     pub(crate) proxies: Proxies,
 }
 
@@ -199,10 +204,11 @@ impl Dialer {
         addresses.rotate_left(first as usize);
         let broken = |error: hyper::Error| error_chain(&error);
         let mut failure = String::new();
-        for (host, port) in addresses.into_iter().take(MAX_ENDPOINT_ATTEMPTS) {
+        for Address { host, port, owner } in addresses.into_iter().take(MAX_ENDPOINT_ATTEMPTS) {
             let route = Route {
                 host,
                 port,
+                owner,
                 chooser: target.chooser,
                 proxy: proxy.clone(),
                 tls: target.tls.clone(),
@@ -217,7 +223,7 @@ impl Dialer {
                     Err(error) => return Err(broken(error.into_error())),
                 }
             }
-            match self.connect(&cx.env, &route).await {
+            match self.connect(cx, &route).await {
                 Ok(stream) => {
                     let mut sender = exchange::handshake(&cx.env, stream).await.map_err(broken)?;
                     let response = sender.send_request(request).await.map_err(broken)?;
@@ -252,7 +258,8 @@ impl Dialer {
     /// it comes from no authority that the server knows.
     pub(crate) async fn connect_application(
         &self,
-        env: &Env,
+        cx: &Context,
+        owner: Owner,
         address: SocketAddr,
         is_tls: bool,
     ) -> Result<NodeStream, String> {
@@ -268,10 +275,11 @@ impl Dialer {
             ..tls::Options::new(&host)
         });
         self.connect(
-            env,
+            cx,
             &Route {
                 host,
                 port: address.port(),
+                owner: Some(owner),
                 chooser: Chooser::Tenant,
                 proxy: None,
                 tls,
@@ -280,7 +288,8 @@ impl Dialer {
         .await
     }
 
-    async fn connect(&self, env: &Env, route: &Route) -> Result<NodeStream, String> {
+    async fn connect(&self, cx: &Context, route: &Route) -> Result<NodeStream, String> {
+        let env = &cx.env;
         let name = target::authority(&route.host, route.port);
         let work = async {
             let config = route
@@ -295,7 +304,7 @@ impl Dialer {
                     let connected = proxy.connect(&url).await;
                     Box::new(connected.map_err(|error| error.to_string())?)
                 }
-                None => self.connect_directly(route).await.map_err(|error| {
+                None => self.connect_plain(cx, route).await.map_err(|error| {
                     format!("dial tcp {name}: {}", error.to_string().to_lowercase())
                 })?,
             };
@@ -306,6 +315,21 @@ impl Dialer {
         };
         let done = env.timeout(CONNECT_TIMEOUT, Box::pin(work)).await;
         done.unwrap_or_else(|_| Err(format!("dial tcp {name}: timeout")))
+    }
+
+    /// Connects without TLS, through the tunnel of the owner's node if that has one.
+    async fn connect_plain(&self, cx: &Context, route: &Route) -> std::io::Result<NodeStream> {
+        let owned = route.owner.as_ref().zip(route.host.parse::<IpAddr>().ok());
+        let place =
+            |(owner, ip): (&Owner, IpAddr)| owner.place(&cx.view(), (ip, route.port).into());
+        let directly = || self.connect_directly(route).boxed();
+        let Some(to) = owned.and_then(place) else {
+            return directly().await;
+        };
+
+        let is_verified = route.tls.as_ref().is_some_and(|tls| !tls.is_unverified);
+        let tunnels = &self.settings.tunnels;
+        tunnels.dial(&cx.env, &to, is_verified, &directly).await
     }
 
     async fn connect_directly(&self, route: &Route) -> std::io::Result<NodeStream> {

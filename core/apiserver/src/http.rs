@@ -21,6 +21,7 @@ mod route;
 mod router;
 mod serve;
 mod span;
+mod tunnel;
 mod warnings;
 mod yielding;
 

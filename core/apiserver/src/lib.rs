@@ -87,6 +87,16 @@
 //! only pods of its namespace. Loopback and link-local addresses are rejected, except a node's own
 //! under [`Builder::with_loopback_endpoints`]. With `https:` the certificate is not verified.
 //!
+//! # Tunnels
+//! A node may open a [tunnel](luthier_tunnel) on the API's port. The server then reaches its pods,
+//! and with [`nodes::TlsDialer`] its kubelet, through that. A pod's node is the one in its spec,
+//! whatever its address. A tunnel needs the node's own credentials and its right to patch
+//! `nodes/status`, which are checked every 10 s. It ends with its Node, or with the node's next one.
+//!
+//! Without a tunnel the server connects directly, until one opens. If the last one came through NAT,
+//! a failed call waits 5 s for the next, and the node's own addresses are dialed directly only where
+//! a certificate is verified: on the server's network they may be another machine's.
+//!
 //! # The Service `kubernetes`
 //! Every server creates the Service and the ServiceCIDR `kubernetes`. With
 //! [`Builder::with_advertise_address`], a running server is among the Service's endpoints.
@@ -111,6 +121,7 @@
 //! | connecting to an application | 30 s | 503 |
 //! | an HTML page through a proxy | 8 MiB | its links are not rewritten |
 //! | requests at a time on an HTTP/2 connection | 1000 | the client waits |
+//! | tunnels | one for each Node, 16,384 in all | 503 |
 //! | an idle connection | 90 s | it is closed |
 //! | reading resource metrics | 64 kubelets at a time, 4 MiB each; a request waits 3 s | the node is left out |
 //! | an admission webhook | its `timeoutSeconds`; a response of 8 MiB | its failure policy |

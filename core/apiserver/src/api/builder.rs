@@ -249,7 +249,7 @@ impl Builder {
     }
 
     /// Sets the HTTP proxies for webhooks and OpenID Connect issuers that have a URL. Services,
-    /// pods and kubelets are always dialed directly. By default no proxy is used.
+    /// pods and kubelets never use one. By default no proxy is used.
     pub fn with_proxies(mut self, proxies: Proxies) -> Self {
         self.proxies = proxies;
         self

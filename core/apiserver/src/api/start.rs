@@ -7,7 +7,11 @@ use crate::{
         core::{Advertiser, Settings, service::cluster_dns},
     },
     custom,
-    dial::{self, Dialer, nodes::TimedDialer},
+    dial::{
+        self, Dialer,
+        nodes::TimedDialer,
+        tunnels::{TunnelDialer, Tunnels},
+    },
     error::{BuildError, BuildErrorKind},
     extend::{Context, Extensions, Resource},
     http::{self, Router},
@@ -61,13 +65,16 @@ impl Builder {
             dns: self.dns.clone(),
             loopback: loopback.clone(),
         };
+        let tunnels = Arc::new(Tunnels::default());
         self.dialer = self
             .dialer
             .take()
+            .map(|nodes| TunnelDialer::wrap(&env, &tunnels, nodes))
             .map(|nodes| TimedDialer::wrap(&env, nodes));
         let dialer = Arc::new(Dialer::new(dial::Settings {
             local: self.local_services.clone(),
             nodes: self.dialer.clone(),
+            tunnels: tunnels.clone(),
             loopback: loopback.clone(),
             pod_proxy: self.pod_proxy,
             proxies: self.proxies.clone(),
@@ -90,7 +97,7 @@ impl Builder {
         );
         let auditor = self.access.install(&env, &mut extensions, &dialer).await?;
         self.install_admission(&mut extensions, &authorizer, &dialer)?;
-        let filters = http::Settings {
+        let mut filters = http::Settings {
             proxies: self.access.proxies(self.front_proxy.as_ref())?,
             authenticator: authenticator.clone(),
             auditor: auditor.clone(),
@@ -98,6 +105,8 @@ impl Builder {
             fairness: fairness::install(&mut extensions, &env, self.seats),
             metrics: self.metrics,
             reports: self.reports,
+            tunnels,
+            advertiser: None,
         };
 
         let observers = take(&mut extensions.observers);
@@ -109,6 +118,9 @@ impl Builder {
         );
         let cx = Arc::new(Context::new(env.clone(), storage, &extensions));
         let roles = authorization::initial_objects(&cx.kinds());
+        let advertiser =
+            advertised.map(|at| Arc::new(Advertiser::new(cx.clone(), &settings, at, self.port)));
+        filters.advertiser.clone_from(&advertiser);
         let server = Server {
             env: env.clone(),
             store: self.store,
@@ -131,8 +143,7 @@ impl Builder {
             loopback,
             advertising: CancelOnDrop(cx.closing.child()),
             running: Arc::new(CancelOnDrop(cx.closing.clone())),
-            advertiser: advertised
-                .map(|at| Arc::new(Advertiser::new(cx.clone(), &settings, at, self.port))),
+            advertiser,
         }));
 
         load_cache(&cx).await?;

@@ -1,6 +1,6 @@
 //! Resolves a Service to its ready endpoints, so that the server needs no service proxy or DNS.
 
-use super::{Dialer, Target};
+use super::{Dialer, Owner, Target};
 use crate::{extend::Context, storage::View, validation::Field};
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,15 +18,34 @@ pub(crate) struct Endpoint {
     pub(crate) pod: Option<String>,
 }
 
+/// A host and a port that may be dialed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Address {
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// The pod that an endpoint refers to.
+    pub(super) owner: Option<Owner>,
+}
+
+impl Address {
+    fn of_host(host: String, port: u16) -> Self {
+        Self {
+            host,
+            port,
+            owner: None,
+        }
+    }
+}
+
 impl Dialer {
     /// Returns the hosts and ports that may be dialed for a target; at least one.
     pub(crate) fn resolve(
         &self,
         cx: &Context,
         target: &Target,
-    ) -> Result<Vec<(String, u16)>, Unresolved> {
+    ) -> Result<Vec<Address>, Unresolved> {
         let Some((namespace, name)) = &target.service else {
-            return Ok(vec![(target.host.clone(), target.port)]);
+            return Ok(vec![Address::of_host(target.host.clone(), target.port)]);
         };
         let fail = |reason, message| Err(Unresolved { reason, message });
         let no_endpoints = |reason, why: &str| {
@@ -50,7 +69,7 @@ impl Dialer {
         }
         let spec = Field::root(&service).peek("spec");
         if spec.get("type").is("ExternalName") {
-            return Ok(vec![(
+            return Ok(vec![Address::of_host(
                 spec.get("externalName").text().into_owned(),
                 target.port,
             )]);
@@ -70,11 +89,15 @@ impl Dialer {
         let Some(ready) = ready_endpoints(&view, namespace, name, &port.get("name").text()) else {
             return no_endpoints("EndpointsNotFound", "it has no EndpointSlice");
         };
-        let addresses = ready.iter().map(|endpoint| endpoint.address);
-        let allowed = addresses.filter(|at| {
-            is_global(at.ip()) || self.settings.loopback.is_allowed() && at.ip().is_loopback()
+        let allowed = ready.iter().filter(|endpoint| {
+            let ip = endpoint.address.ip();
+            is_global(ip) || self.settings.loopback.is_allowed() && ip.is_loopback()
         });
-        let allowed = Vec::from_iter(allowed.map(|at| (at.ip().to_string(), at.port())));
+        let allowed = Vec::from_iter(allowed.map(|endpoint| Address {
+            host: endpoint.address.ip().to_string(),
+            port: endpoint.address.port(),
+            owner: endpoint.pod.as_ref().map(|pod| Owner::pod(namespace, pod)),
+        }));
         match ready.first() {
             None => no_endpoints("MissingEndpoints", "none is ready"),
             Some(first) if allowed.is_empty() => no_endpoints(

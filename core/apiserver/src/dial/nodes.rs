@@ -7,6 +7,7 @@ use luthier_env::Env;
 use luthier_macros::async_impl;
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
+use luthier_tunnel::{Destination, Tunnel};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 use tokio::{
@@ -88,7 +89,22 @@ pub struct NodeAddress {
     /// The CA certificates (PEM) that issue the nodes' serving certificates, if the server was
     /// built with `with_node_authority`. A dialer that uses TLS should trust these.
     pub authorities_pem: Option<Arc<str>>,
+    via: Via,
 }
+
+/// The node's tunnel, if [`TlsDialer`] is to use it. It is no part of the address's identity.
+#[derive(Clone, Debug, Default)]
+struct Via(Option<Tunnel>);
+
+impl PartialEq for Via {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Via {}
+impl std::panic::UnwindSafe for Via {}
+impl std::panic::RefUnwindSafe for Via {}
 
 impl NodeAddress {
     /// Reads the address from a Node object. The port defaults to 10250.
@@ -120,7 +136,13 @@ impl NodeAddress {
             hosts: hosts.into_iter().map(|(_, host)| host).collect(),
             port: port.filter(|p| *p > 0).unwrap_or(10250),
             authorities_pem: None,
+            via: Via::default(),
         }
+    }
+
+    pub(super) fn through(mut self, tunnel: Tunnel) -> Self {
+        self.via = Via(Some(tunnel));
+        self
     }
 }
 
@@ -191,7 +213,7 @@ impl NodeDialer for TimedDialer {
     }
 }
 
-/// A dialer over TCP and TLS.
+/// A dialer over TLS: through the tunnel that a node has opened to the server, or else over TCP.
 ///
 /// It trusts [`NodeAddress::authorities_pem`] and the CAs of its own configuration. Nodes report
 /// their own addresses, so a certificate for `system:node:NAME` is accepted only from the node of
@@ -257,7 +279,29 @@ impl TlsDialer {
 async fn connect(
     node: &NodeAddress,
     config: Arc<ClientConfig>,
-) -> io::Result<TlsStream<TcpStream>> {
+) -> io::Result<TlsStream<NodeStream>> {
+    let (name, stream) = match &node.via.0 {
+        Some(tunnel) => connect_through(tunnel, node).await?,
+        None => connect_directly(node).await?,
+    };
+    TlsConnector::from(config).connect(name, stream).await
+}
+
+/// Returns a stream to the kubelet, and the name that its certificate must have. The node's name
+/// stays valid while its address changes.
+async fn connect_through(
+    tunnel: &Tunnel,
+    node: &NodeAddress,
+) -> io::Result<(ServerName<'static>, NodeStream)> {
+    let mut names = [&node.name].into_iter().chain(&node.hosts);
+    let name = names.find_map(|name| ServerName::try_from(name.clone()).ok());
+    let name = name.ok_or_else(|| io::Error::other("the Node has no valid name or address"))?;
+
+    let stream = tunnel.dial(&Destination::Kubelet).await;
+    Ok((name, Box::new(stream.map_err(io::Error::other)?)))
+}
+
+async fn connect_directly(node: &NodeAddress) -> io::Result<(ServerName<'static>, NodeStream)> {
     // This dialer has only real sockets, so its clock is the real one too.
     let env = Env::real();
     let attempt = |index: usize| TcpStream::connect((node.hosts[index].clone(), node.port));
@@ -265,7 +309,7 @@ async fn connect(
 
     let name = ServerName::try_from(node.hosts[index].clone()).map_err(io::Error::other)?;
     timeouts::configure(&stream)?;
-    TlsConnector::from(config).connect(name, stream).await
+    Ok((name, Box::new(stream)))
 }
 
 /// Returns the first of `count` attempts to succeed, with its index. As in RFC 8305, the next one

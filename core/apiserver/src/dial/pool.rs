@@ -1,6 +1,6 @@
 //! Open connections that later requests can use.
 
-use super::{exchange::Sender, target::Chooser, tls};
+use super::{Owner, exchange::Sender, target::Chooser, tls};
 use luthier_env::{MonotonicTime, lock};
 use luthier_outbound::Proxy;
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
@@ -14,6 +14,8 @@ const MAX_CONNECTIONS: usize = 256;
 pub(super) struct Route {
     pub(super) port: u16,
     pub(super) host: String,
+    /// Nodes of different sites may have the same address.
+    pub(super) owner: Option<Owner>,
     pub(super) chooser: Chooser,
     pub(super) proxy: Option<Proxy>,
     pub(super) tls: Option<tls::Options>,

@@ -8,7 +8,7 @@ use super::{
     flow::{Account, Charge},
     metrics::InFlight,
     position::Seen,
-    receive, render, span, warnings,
+    receive, render, span, tunnel, warnings,
 };
 use crate::{
     plugins::{
@@ -33,6 +33,7 @@ use tracing::Instrument;
 pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// A connection or an in-process client.
+#[derive(Clone)]
 pub(super) struct Peer {
     pub(super) router: Arc<Router>,
     /// The user of an in-process client. Without one, each request is authenticated.
@@ -143,6 +144,11 @@ impl Peer {
             && matches!(head.uri.path(), "/livez" | "/readyz" | "/healthz");
         if !is_probe {
             account.check_unread()?;
+        }
+        if info.path == luthier_tunnel::handshake::PATH {
+            let accept = tunnel::accept(self, head, info, &identity);
+            let response = deadline.run(&cx.env, accept).await;
+            return response.ok_or_else(|| deadline.exceeded())?;
         }
 
         let request = Request::new(identity, info, query, std::mem::take(&mut head.headers));

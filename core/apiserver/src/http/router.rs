@@ -5,6 +5,8 @@ use super::{
     render::Renderer,
 };
 use crate::{
+    builtin::core::Advertiser,
+    dial::tunnels::Tunnels,
     extend::Context,
     plugins::{
         aggregation::Aggregator,
@@ -25,6 +27,8 @@ pub(crate) struct Settings {
     /// The metrics of other components of this process.
     pub(crate) metrics: Vec<Box<dyn MetricsSource>>,
     pub(crate) reports: Reports,
+    pub(crate) tunnels: Arc<Tunnels>,
+    pub(crate) advertiser: Option<Arc<Advertiser>>,
 }
 
 /// The receiver of one server's requests, from sockets and from its own process.

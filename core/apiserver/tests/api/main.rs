@@ -34,4 +34,5 @@ mod stream_tests;
 mod test_fixture;
 mod test_openssl;
 mod tests;
+mod tunnel_tests;
 mod webhook_tests;

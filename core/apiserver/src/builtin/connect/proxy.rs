@@ -67,10 +67,14 @@ impl Connection<'_> {
         }
         let (stream, address) = match target {
             Target::Agent(node) => (self.dial_node(&node).await?, node.name),
-            Target::Socket { address, tls } => {
+            Target::Socket {
+                owner,
+                address,
+                tls,
+            } => {
                 let stream = self
                     .dialer
-                    .connect_application(&self.cx.env, address, tls)
+                    .connect_application(self.cx, owner, address, tls)
                     .await;
                 (stream.map_err(unreachable)?, address.to_string())
             }

@@ -116,6 +116,11 @@ impl Advertiser {
         }
     }
 
+    /// Returns the address that is published, or is about to be.
+    pub(crate) fn address(&self) -> SocketAddr {
+        *self.wanted()
+    }
+
     fn wanted(&self) -> MutexGuard<'_, SocketAddr> {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }

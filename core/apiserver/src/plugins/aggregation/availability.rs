@@ -5,7 +5,7 @@
 use super::{Aggregator, Backend, COLLECTION, PATH, discovery};
 use crate::{
     builtin::maintained::{Condition, changed, watch},
-    dial::Unresolved,
+    dial::{Address, Unresolved},
     extend::Context,
     registry::Call,
     storage::{Scope, key_of},
@@ -26,7 +26,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 5;
 
 /// The addresses of a backend; none for one in this process.
-type Addresses = std::result::Result<Vec<(String, u16)>, Unresolved>;
+type Addresses = std::result::Result<Vec<Address>, Unresolved>;
 
 impl Aggregator {
     /// Runs one loop for each backend, so that a slow one does not delay the others.

@@ -4,7 +4,7 @@
 //! `pkg/registry/core/node/strategy.go` and `pkg/registry/core/service/storage/storage.go`.
 
 use super::{Connection, Proxied};
-use crate::dial::{is_global, nodes::NodeAddress, ready_endpoints};
+use crate::dial::{Owner, is_global, nodes::NodeAddress, pod_has_address, ready_endpoints};
 use luthier_object::{
     status::{Result, Status, go_quote},
     tree::{NodeId, Tree},
@@ -16,7 +16,11 @@ pub(super) enum Target {
     /// A kubelet, reached through the server's dialer.
     Agent(NodeAddress),
     /// An application.
-    Socket { address: SocketAddr, tls: bool },
+    Socket {
+        owner: Owner,
+        address: SocketAddr,
+        tls: bool,
+    },
 }
 
 impl Connection<'_> {
@@ -36,7 +40,7 @@ impl Connection<'_> {
             "" => Ok(None),
             port => port.parse::<u16>().map(Some).map_err(|_| invalid()),
         };
-        let address = match to {
+        let (owner, address) = match to {
             Proxied::Service => self.service_address(name, port)?,
             Proxied::Node => {
                 let node = self.node_address(name)?;
@@ -56,11 +60,8 @@ impl Connection<'_> {
                     };
                 };
                 let ip = node.hosts.iter().find_map(|host| host.parse().ok());
-                (
-                    ip.filter(|ip| is_global(*ip)).ok_or_else(not_allowed)?,
-                    port,
-                )
-                    .into()
+                let ip = ip.filter(|ip| is_global(*ip)).ok_or_else(not_allowed)?;
+                (Owner::Node(node.name), SocketAddr::new(ip, port))
             }
             Proxied::Pod => {
                 let pod = self.pod(name).await?;
@@ -71,14 +72,18 @@ impl Connection<'_> {
                 let mut declared = items(&pod, pod.root(), &["spec", "containers"])
                     .flat_map(|container| items(&pod, container, &["ports"]));
                 let first = declared.find_map(|at| port_number(&pod, at, "containerPort"));
+                let port = number()?.or(first).unwrap_or(if tls { 443 } else { 80 });
                 (
-                    ip,
-                    number()?.or(first).unwrap_or(if tls { 443 } else { 80 }),
+                    Owner::pod(self.namespace(), name),
+                    SocketAddr::new(ip, port),
                 )
-                    .into()
             }
         };
-        Ok(Target::Socket { address, tls })
+        Ok(Target::Socket {
+            owner,
+            address,
+            tls,
+        })
     }
 
     /// Returns whether the server connects to this address of a pod. A loopback address is allowed
@@ -93,7 +98,7 @@ impl Connection<'_> {
     }
 
     /// Picks a random ready pod of a Service. `port` is the name or number of a service port.
-    fn service_address(&self, name: &str, port: &str) -> Result<SocketAddr> {
+    fn service_address(&self, name: &str, port: &str) -> Result<(Owner, SocketAddr)> {
         let unavailable = |why| Status::new(503, "ServiceUnavailable", why);
         let (view, namespace) = (self.cx.view(), self.namespace());
         let service = view.get("", "services", namespace, name);
@@ -121,11 +126,7 @@ impl Connection<'_> {
         let is_pod = |(name, address): &(String, SocketAddr)| {
             view.get("", "pods", namespace, name).is_some_and(|pod| {
                 let pod = pod.tree();
-                let is_it = |text: &str| text.parse() == Ok(address.ip());
-                let mut all = items(&pod, pod.root(), &["status", "podIPs"]);
-                let has = is_it(&pod.text(pod.root(), &["status", "podIP"]))
-                    || all.any(|at| is_it(&pod.text(at, &["ip"])));
-                has && self.may_dial(&pod, address.ip())
+                pod_has_address(&pod, address.ip()) && self.may_dial(&pod, address.ip())
             })
         };
         if !candidates.is_empty() {
@@ -135,7 +136,7 @@ impl Connection<'_> {
         let found = candidates
             .into_iter()
             .find(is_pod)
-            .map(|(_, address)| address);
+            .map(|(pod, address)| (Owner::pod(namespace, &pod), address));
         found.ok_or_else(|| {
             unavailable(format!(
                 "no endpoints available for service {}",
