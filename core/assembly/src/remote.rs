@@ -64,7 +64,7 @@ fn server_url(text: &str) -> Result<Uri, kube::Error> {
 }
 
 /// Formats a transport error without kube's wrapper.
-fn cause(error: &kube::Error) -> String {
+pub(crate) fn cause(error: &kube::Error) -> String {
     luthier_pki::explain_tls_error(error).unwrap_or_else(|| match error {
         kube::Error::Service(error) => error_chain(&**error),
         error => error_chain(error),

@@ -16,6 +16,7 @@ mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod tunnels;
 
 pub use builder::Builder;
 pub use runtime::{BuiltInRuntime, RuntimeKind};
@@ -94,6 +95,7 @@ const ROLE: &str = "worker";
 /// - So does the cluster DNS of a built-in network, in a program that calls
 ///   [`run_if_asked`](crate::run_if_asked).
 /// - A worker that has joined renews its certificates, and needs its token only once.
+/// - It opens a tunnel to each server, and so needs no incoming connection from them.
 /// - A worker that was given no address follows the machine's, without restarting a container.
 ///
 /// # Assumptions
@@ -291,6 +293,7 @@ impl Worker {
         if let Err(error) = remove_file(&cx.data.join(node_name::TAKEOVER_FILE)) {
             warn!("the next start may take over the Node again: {error}");
         }
+        tunnels::add(&cx, &kubelet, &mut runner);
 
         let (env, addresses) = (cx.env.clone(), cx.latest_addresses.clone());
         match cx.access.certificates {

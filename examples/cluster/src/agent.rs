@@ -39,6 +39,9 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     if let Some(name) = &args.node.node_name {
         builder = builder.with_name(name);
     }
+    if args.disable_tunnels {
+        builder = builder.without_tunnels();
+    }
     // Startup waits for the server without a timeout.
     let worker = luthier::env::select! {
         () = shutdown.cancelled() => return Ok(()),

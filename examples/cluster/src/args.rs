@@ -270,6 +270,9 @@ pub(crate) struct Agent {
     /// authentication
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: Option<std::net::SocketAddr>,
+    /// Open no tunnel to the servers, which must then reach this node and its pods directly
+    #[arg(long)]
+    pub(crate) disable_tunnels: bool,
     #[command(flatten)]
     pub(crate) token: JoinToken,
     #[command(flatten)]

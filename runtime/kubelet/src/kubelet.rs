@@ -2,10 +2,12 @@
 
 mod builder;
 mod device_host;
+mod local_pods;
 mod parts;
 mod start;
 
 pub use builder::Builder;
+pub use local_pods::LocalPods;
 
 use crate::{
     agent::Agent,
@@ -84,6 +86,11 @@ impl Kubelet {
     /// the kubelet has one.
     pub fn visible_root_dir(&self) -> Option<&Path> {
         self.agent.directories.visible_root()
+    }
+
+    /// Returns a handle that finds out which addresses belong to the node's pods.
+    pub fn local_pods(&self) -> LocalPods {
+        LocalPods(self.agent.clone())
     }
 
     /// Opens an in-process connection to the kubelet API (logs, exec, attach, port-forward).

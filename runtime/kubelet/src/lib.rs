@@ -199,7 +199,7 @@ pub use agent::watches::VolumeWatches;
 #[allow(deprecated)]
 pub use compat::*;
 pub use error::{Error, ErrorKind, Result};
-pub use kubelet::{API_SERVER_USER, Builder, Kubelet};
+pub use kubelet::{API_SERVER_USER, Builder, Kubelet, LocalPods};
 pub use lifecycle::actions::{
     ContainerToStart, ContainerToStop, PodActions, PodSyncState, ProbeResults, StartFailure,
     StatusReason, StopReason, compute_pod_actions,

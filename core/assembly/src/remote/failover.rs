@@ -3,6 +3,8 @@
 use super::{
     ClusterGuard, Remote, cause, guard::Refusal, server_name, servers::Servers, transport,
 };
+#[cfg(feature = "worker")]
+use crate::machine::latest::Latest;
 use futures::{StreamExt, future::select_ok, stream};
 use http::{Request, Response, StatusCode, Uri, header::UPGRADE};
 use http_body_util::{BodyStream, StreamBody};
@@ -56,6 +58,9 @@ struct Shared {
     monitor: Once,
     /// Starts the next probe early.
     suspicion: Arc<Notify>,
+    /// The URLs that the live servers advertise, once a probe has succeeded.
+    #[cfg(feature = "worker")]
+    live: Latest<Option<Vec<Uri>>>,
 }
 
 struct State {
@@ -64,6 +69,9 @@ struct State {
     session: Session,
     /// Cancelled when the next round of probes has ended.
     next_round: Cancel,
+    /// Cancelled when this machine loses the address that its connections may use.
+    #[cfg(feature = "worker")]
+    address_lost: Cancel,
 }
 
 /// The use of one server.
@@ -113,6 +121,8 @@ impl Failover {
             servers: Servers::load(given, file.filter(|_| may_learn(&config))),
             config,
             next_round: Cancel::new(),
+            #[cfg(feature = "worker")]
+            address_lost: Cancel::new(),
         };
         Ok(Self(Arc::new(Shared {
             env: env.clone(),
@@ -120,6 +130,8 @@ impl Failover {
             state: Mutex::new(state),
             monitor: Once::new(),
             suspicion: Arc::default(),
+            #[cfg(feature = "worker")]
+            live: Latest::new(None),
         })))
     }
 
@@ -162,12 +174,33 @@ impl Failover {
         state.config = config;
         Ok(())
     }
+}
+
+#[cfg(feature = "worker")]
+impl Failover {
+    pub(crate) fn url(&self) -> Uri {
+        self.0.lock().session.url.clone()
+    }
+
+    /// Returns the URLs that the live servers advertise. They are `None` before the first probe, and
+    /// empty only if there have never been any.
+    pub(crate) fn live_servers(&self) -> Latest<Option<Vec<Uri>>> {
+        self.0.live.clone()
+    }
+
+    /// Returns a client for `url` with the current credentials and connections of its own, and the
+    /// signal of the next [`reconnect`](Self::reconnect). It neither retries nor has a time limit.
+    pub(crate) fn connect_to(&self, url: &Uri) -> Result<(Client, Cancel), kube::Error> {
+        let state = self.0.lock();
+        let session = Session::new(&self.0.guard, &state.config, url.clone())?;
+        Ok((session.transport, state.address_lost.clone()))
+    }
 
     /// Ends the connections and the requests in flight, after this machine has lost the address
     /// that they may use.
-    #[cfg(feature = "worker")]
     pub(crate) fn reconnect(&self) {
         let mut state = self.0.lock();
+        std::mem::take(&mut state.address_lost).cancel();
         // The same configuration has made the current session.
         if let Ok(session) = Session::new(&self.0.guard, &state.config, state.session.url.clone()) {
             let old = std::mem::replace(&mut state.session, session);
@@ -261,9 +294,23 @@ impl Shared {
         }
     }
 
+    /// Records the live servers. An empty list replaces no other: the last server withdraws its
+    /// address when it restarts.
+    #[cfg(feature = "worker")]
+    fn set_live(&self, urls: Vec<Uri>) {
+        let known = self.live.get();
+        if known.is_none_or(|known| !urls.is_empty() && known != urls) {
+            self.live.set(Some(urls));
+        }
+    }
+
     async fn probe(&self, session: &Session) -> Result<(), String> {
         let exchange = async {
             let (status, body) = session.get(ENDPOINTS_PATH).await?;
+            #[cfg(feature = "worker")]
+            if matches!(status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) {
+                self.set_live(Vec::new());
+            }
             if status == StatusCode::FORBIDDEN {
                 return Ok(session.get("/readyz").await?.0);
             }
@@ -272,6 +319,8 @@ impl Shared {
                 && let Ok(endpoints) = serde_json::from_slice(&body)
             {
                 state.servers.learn(&endpoints);
+                #[cfg(feature = "worker")]
+                self.set_live(state.servers.live(&endpoints));
             }
             Ok(status)
         };

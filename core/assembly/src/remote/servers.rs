@@ -53,14 +53,20 @@ impl Servers {
         self.given.iter().chain(learned).cloned().collect()
     }
 
-    /// Adds the servers in the Endpoints `default/kubernetes`.
-    pub(super) fn learn(&mut self, endpoints: &Endpoints) {
-        let mut learned = urls(endpoints);
+    /// Returns the servers in the Endpoints `default/kubernetes` that this machine may reach.
+    pub(super) fn live(&self, endpoints: &Endpoints) -> Vec<Uri> {
+        let mut live = urls(endpoints);
         // The loopback address of a server on another machine leads to this one.
         if !self.given.iter().any(is_loopback) {
-            learned.retain(|url| !is_loopback(url));
+            live.retain(|url| !is_loopback(url));
         }
-        learned.truncate(MAX_LEARNED_SERVERS);
+        live.truncate(MAX_LEARNED_SERVERS);
+        live
+    }
+
+    /// Adds the [live](Self::live) servers.
+    pub(super) fn learn(&mut self, endpoints: &Endpoints) {
+        let mut learned = self.live(endpoints);
         if learned.iter().all(|url| self.learned.contains(url)) {
             return;
         }

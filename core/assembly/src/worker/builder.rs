@@ -205,6 +205,13 @@ impl Builder {
         self
     }
 
+    /// Opens no tunnel to the servers, which must then reach the kubelet's port and the node's pods
+    /// directly. Only a worker that [joins](Self::join) has tunnels.
+    pub fn without_tunnels(mut self) -> Self {
+        self.settings.no_tunnels = true;
+        self
+    }
+
     /// Allows pods to set these sysctls besides the safe ones. A trailing `*` matches a prefix.
     pub fn with_allowed_unsafe_sysctls(
         mut self,

@@ -93,6 +93,7 @@ pub(super) struct Settings {
     pub(super) external_addresses: Vec<IpAddr>,
     pub(super) max_pods: Option<u32>,
     pub(super) kubelet_port: Option<u16>,
+    pub(super) no_tunnels: bool,
     pub(super) unsafe_sysctls: Vec<String>,
     pub(super) runtime: Option<RuntimeChoice>,
     pub(super) handlers: BTreeMap<String, RuntimeChoice>,

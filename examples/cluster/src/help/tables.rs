@@ -141,6 +141,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
             "node-external-ip",
             "node-taint",
             "kubelet-port",
+            "disable-tunnels",
             "allowed-unsafe-",
             "standard-paths",
             "default-local-storage-",

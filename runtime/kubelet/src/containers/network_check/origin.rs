@@ -47,6 +47,8 @@ pub(crate) struct Origin<'a> {
     pub(super) is_simulated: bool,
     sandbox: SandboxStatus,
     pod_ip: IpAddr,
+    /// All addresses of the pod.
+    addresses: Vec<IpAddr>,
 }
 
 impl<'a> Origin<'a> {
@@ -82,7 +84,12 @@ impl<'a> Origin<'a> {
             is_simulated: dialer.is_simulated,
             sandbox,
             pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
+            addresses,
         })
+    }
+
+    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.contains(&ip)
     }
 
     /// Returns the host that a check names, or else the pod's address.
