@@ -5,6 +5,8 @@ pub use crate::manifests::{
     apply::{Applier, DEFINITION_KIND, described, is_established, rank},
     parse::{Manifest, flatten, has_manifest_extension, parse},
 };
+#[cfg(all(feature = "worker", feature = "testing"))]
+pub use crate::worker::given::{GivenCluster, cluster_dns, connect_to_kubelet, image_store_in};
 
 use crate::{Error, https::Pki};
 use luthier_env::Env;

@@ -3,6 +3,8 @@
 mod addresses;
 mod builder;
 mod certificate_metrics;
+#[cfg(feature = "testing")]
+pub(crate) mod given;
 mod join;
 #[cfg(feature = "server")]
 mod local;
@@ -308,6 +310,8 @@ impl Worker {
                 add_service(&mut runner, "certificates", work);
                 has_certificate.cancel();
             }
+            #[cfg(feature = "testing")]
+            Certificates::None => has_certificate.cancel(),
         }
         Ok(Self {
             loops: Loops::spawn(&cx.env, "worker", runner),
@@ -374,6 +378,9 @@ enum Certificates {
     /// The control plane in this process issues them.
     #[cfg(feature = "server")]
     Local(Box<crate::https::ChangingIdentity>),
+    /// The node of a test cluster needs none.
+    #[cfg(feature = "testing")]
+    None,
 }
 
 impl Certificates {
@@ -383,6 +390,8 @@ impl Certificates {
             Self::Requested(renewal) => Some(renewal.connection()),
             #[cfg(feature = "server")]
             Self::Local(_) => None,
+            #[cfg(feature = "testing")]
+            Self::None => None,
         }
     }
 }
@@ -470,6 +479,9 @@ async fn kubelet_builder(
 async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
     let settings = &cx.settings;
     let any: IpAddr = match cx.address {
+        // A test opens no port to other machines.
+        #[cfg(feature = "testing")]
+        own if matches!(cx.access.certificates, Certificates::None) => own,
         IpAddr::V4(_) => [0; 4].into(),
         IpAddr::V6(_) => [0; 16].into(),
     };

@@ -53,6 +53,8 @@ enum Cluster {
     Remote(String),
     #[cfg(feature = "server")]
     Local(Box<super::local::Local>),
+    #[cfg(feature = "testing")]
+    Given(Box<super::given::GivenCluster>),
 }
 
 #[derive(Default)]
@@ -103,6 +105,15 @@ impl Builder {
             Ok(local) => self.cluster = Some(Cluster::Local(Box::new(local))),
             Err(why) => self.mistake.record(why),
         }
+        self
+    }
+
+    /// Makes the worker the node of a test cluster.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn in_given_cluster(mut self, cluster: super::given::GivenCluster) -> Self {
+        let cluster = Cluster::Given(Box::new(cluster));
+        self.mistake.set(&mut self.cluster, cluster, "the cluster");
         self
     }
 
@@ -519,6 +530,8 @@ impl Builder {
         })?;
         let (data, address) = match &cluster {
             Cluster::Remote(_) => (self.data, self.address),
+            #[cfg(feature = "testing")]
+            Cluster::Given(_) => (self.data, self.address),
             #[cfg(feature = "server")]
             Cluster::Local(_) if self.token.is_some() => {
                 return Err(invalid(
@@ -552,6 +565,8 @@ impl Builder {
             }
             #[cfg(feature = "server")]
             Cluster::Local(local) => local.access(&name, given, &data, &settings)?,
+            #[cfg(feature = "testing")]
+            Cluster::Given(cluster) => cluster.access(given)?,
         };
         let paths = StandardPaths::settle(&env, &settings, &data).await;
         let first = addresses.latest().get();

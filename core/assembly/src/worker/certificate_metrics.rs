@@ -23,6 +23,8 @@ pub(super) fn add(recorder: &MetricRecorder, env: &Env, access: &Access) {
         Certificates::Requested(renewal) => renewal,
         #[cfg(feature = "server")]
         Certificates::Local(_) => return,
+        #[cfg(feature = "testing")]
+        Certificates::None => return,
     };
     let clock = env.clone();
     let join = renewal.join.clone();
