@@ -4,6 +4,7 @@
 //! whose daemon creates those of containers. Functions that access a group block.
 
 mod accounting;
+mod delegation;
 mod descendants;
 mod limits;
 mod pods;
@@ -12,6 +13,7 @@ pub(crate) mod systemd;
 pub use limits::page_size_name;
 pub use pods::{CgroupDriver, PodCgroups};
 
+use crate::MappedIds;
 use descendants::{children, members, remove};
 use std::{
     fs, io,
@@ -30,7 +32,7 @@ const CONTROLLERS: [&str; 6] = ["cpu", "cpuacct", "hugetlb", "io", "memory", "pi
 /// A mounted cgroup hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Hierarchy {
-    /// The mount point of its root.
+    /// The mount point of its root, or the directory of a delegated cgroup.
     mount_point: PathBuf,
     /// The attached controllers (v1), or those available at the root (v2).
     controllers: Vec<String>,
@@ -47,7 +49,16 @@ pub struct Cgroup {
 impl Cgroup {
     /// Returns a handle to the cgroup `name`, which need not exist. Returns `None` if no cgroup
     /// hierarchy is mounted. It reads the mount table, which [`child`](Self::child) does not.
+    ///
+    /// For the root of a user namespace, the only hierarchy is the part of cgroup v2 that is
+    /// delegated to it: the highest cgroup above this process that it may write to.
     pub fn find(name: impl Into<PathBuf>) -> Option<Self> {
+        if MappedIds::of_namespace_root().is_some() {
+            return Some(Self {
+                hierarchies: Arc::new([delegation::find()?]),
+                name: name.into(),
+            });
+        }
         let mounts = fs::read("/proc/self/mountinfo").ok()?;
         Self::from_mountinfo(&String::from_utf8_lossy(&mounts), name.into())
     }
@@ -73,6 +84,12 @@ impl Cgroup {
     /// Returns the mount point of the hierarchy that has `controller`, such as `memory`.
     pub fn mount_point_of(&self, controller: &str) -> Option<&Path> {
         Some(&self.hierarchy(controller)?.mount_point)
+    }
+
+    /// Returns the directory of cgroup v2 to which [`name`](Self::name) is relative.
+    pub fn unified_root(&self) -> Option<&Path> {
+        let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.v2);
+        Some(&unified?.mount_point)
     }
 
     /// Returns a handle to the child cgroup `name`.
@@ -160,7 +177,9 @@ impl Cgroup {
 
             let groups = fs::read_to_string(format!("/proc/{member}/cgroup"))?;
             let unified = groups.lines().find_map(|line| line.strip_prefix("0::/"));
-            let below = unified.and_then(|path| Path::new(path).strip_prefix(&self.name).ok());
+            // The path of a delegated cgroup comes before the name
+            let name = format!("{}/", self.name.display());
+            let below = unified.and_then(|path| Some(path.split_once(&name)?.1));
             set(&dir.join(below.ok_or(busy)?), "cgroup.procs", 0)?;
         }
         Ok(())
@@ -232,6 +251,16 @@ impl Cgroup {
 }
 
 impl Hierarchy {
+    fn unified(mount_point: PathBuf) -> Self {
+        let offered =
+            fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default();
+        Self {
+            mount_point,
+            controllers: offered.split_whitespace().map(str::to_owned).collect(),
+            v2: true,
+        }
+    }
+
     fn controls(&self, controller: &str) -> bool {
         self.controllers.iter().any(|c| c == controller)
     }
@@ -247,7 +276,7 @@ impl Hierarchy {
         let is_missing =
             |c: &&str| self.controls(c) && !enabled.split_whitespace().any(|e| e == *c);
         for controller in CONTROLLERS.into_iter().filter(is_missing) {
-            // The machine's root has no such file, but the root of a container has
+            // The machine's root has no such file, but that of a container or a delegation has
             if dir == self.mount_point && dir.join("cgroup.type").exists() {
                 evacuate(dir)?;
             }
@@ -296,15 +325,7 @@ fn hierarchy(line: &str) -> Option<Hierarchy> {
             controllers: source.nth(1)?.split(',').map(str::to_owned).collect(),
             v2: false,
         }),
-        "cgroup2" => {
-            let offered =
-                fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default();
-            Some(Hierarchy {
-                mount_point,
-                controllers: offered.split_whitespace().map(str::to_owned).collect(),
-                v2: true,
-            })
-        }
+        "cgroup2" => Some(Hierarchy::unified(mount_point)),
         _ => None,
     }
 }

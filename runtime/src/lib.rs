@@ -42,7 +42,8 @@
 //! - This crate never decides what a pod should do. Restarts, probes and start order belong to the
 //!   node agent.
 //! - A restriction is enforced, or the call fails and names the field. [`Capabilities::supports`]
-//!   returns in advance which [`Feature`]s an image's containers can have.
+//!   returns in advance which [`Feature`]s an image's containers can have. The one exception
+//!   is a limit that a runtime without root declares as [`waived`](Capabilities::waived).
 //! - The pod status is authoritative. A hint is only a reason to read it again.
 #![cfg_attr(
     not(all(feature = "simulated", feature = "process", feature = "testing")),
@@ -66,6 +67,7 @@ mod feature;
 mod hints;
 mod image;
 mod image_wrapper;
+mod mapped_ids;
 #[cfg(feature = "process")]
 mod marker;
 mod memory_disk;
@@ -111,6 +113,7 @@ pub use image::{
     Auth, FsUsage, Image, ImageReference, ImageService, OnProgress, Progress, PullRequest,
 };
 pub use image_wrapper::{ImageWrapper, wrap_images};
+pub use mapped_ids::MappedIds;
 pub use memory_disk::MemoryDisk;
 #[cfg(feature = "process")]
 pub use process::{

@@ -1,11 +1,26 @@
-//! Finds a container's processes without cgroups, by a marker variable in their environment.
+//! Finds a container's processes without cgroups, by a marker: the path of its directory.
+//!
+//! A host program has it in a variable of its environment. A container with its own root, which
+//! may clear that, has it as the source of a `devpts` mount. Unlike the number of a namespace, the
+//! path is never used again.
 
-use crate::procfs::{Stat, processes, threads};
+use crate::{
+    MappedIds,
+    procfs::{Stat, processes, threads},
+};
+use luthier_fstree::MountTable;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use std::{fs, io::Read, path::Path, time::Duration};
+use std::{
+    ffi::OsStr,
+    fs,
+    io::Read,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 /// The marker variable. Its value is the path of the container's directory.
 pub(crate) const MARKER_VARIABLE: &str = "LUTHIER_CONTAINER";
@@ -14,23 +29,81 @@ pub(crate) const MARKER_VARIABLE: &str = "LUTHIER_CONTAINER";
 const MAX_ENVIRONMENT_BYTES: usize = 2 << 20;
 /// The maximum wait for a process that is in the middle of an exec.
 const MAX_EXEC_WAIT_MILLIS: u32 = 200;
+/// The maximum number of bytes read from a table of mounts. The marker is among the first.
+const MAX_MOUNT_TABLE_BYTES: u64 = 32 << 10;
+
+/// The marked processes of the machine at one moment, each with a marker.
+#[derive(Debug)]
+pub(crate) struct Markers(Vec<(i32, PathBuf)>);
+
+impl Markers {
+    /// Reads the markers of all processes that this one may inspect.
+    pub(crate) fn read() -> Self {
+        let prefix = format!("{MARKER_VARIABLE}=").into_bytes();
+        let mut buffer = vec![0; MAX_ENVIRONMENT_BYTES];
+        // Elsewhere each container with its own root has a cgroup
+        let own_mounts = MappedIds::read().and_then(|_| mount_namespace("thread-self"));
+
+        let mut all = Vec::new();
+        for pid in processes() {
+            let mut read = |id| read_environment(id, &mut buffer);
+            // The main thread may have exited before the others
+            let length = read(pid).or_else(|| threads(pid).skip(1).find_map(read));
+            let variables = buffer[..length.unwrap_or(0)].split(|byte| *byte == 0);
+            let values = variables.filter_map(|variable| variable.strip_prefix(&*prefix));
+            all.extend(values.map(|value| (pid, PathBuf::from(OsStr::from_bytes(value)))));
+
+            if let Some(own) = &own_mounts {
+                all.extend(
+                    mounted_markers(pid, own)
+                        .into_iter()
+                        .map(|path| (pid, path)),
+                );
+            }
+        }
+        Self(all)
+    }
+
+    /// Returns the processes whose marker is `directory` or a path below it.
+    pub(crate) fn below(&self, directory: &Path) -> Vec<i32> {
+        let marked = self
+            .0
+            .iter()
+            .filter(|(_, path)| path.starts_with(directory));
+        let mut pids = Vec::from_iter(marked.map(|(pid, _)| *pid));
+        pids.dedup();
+        pids
+    }
+}
 
 /// Returns the processes whose marker is `directory` or a path below it, including their forks.
 pub(crate) fn marked_processes(directory: &Path) -> Vec<i32> {
-    let wanted = format!("{MARKER_VARIABLE}={}", directory.display()).into_bytes();
-    let mut buffer = vec![0; MAX_ENVIRONMENT_BYTES];
-    let is_marked = |pid: &i32| {
-        let mut read = |id| read_environment(id, &mut buffer);
-        // The main thread may have exited before the others
-        let length = read(*pid).or_else(|| threads(*pid).skip(1).find_map(read));
-        let length = length.unwrap_or(0);
-        buffer[..length].split(|b| *b == 0).any(|variable| {
-            variable
-                .strip_prefix(&*wanted)
-                .is_some_and(|rest| rest.is_empty() || rest[0] == b'/')
-        })
+    Markers::read().below(directory)
+}
+
+/// Returns the markers among the mounts of a process, unless its mount namespace is `own`.
+fn mounted_markers(pid: i32, own: &Path) -> Vec<PathBuf> {
+    let with_namespace = |id: i32| Some((id, mount_namespace(id)?));
+    let found = with_namespace(pid).or_else(|| threads(pid).skip(1).find_map(with_namespace));
+    let Some((id, _)) = found.filter(|(_, namespace)| namespace != own) else {
+        return Vec::new();
     };
-    processes().filter(is_marked).collect()
+
+    let mut table = Vec::new();
+    let read = fs::File::open(format!("/proc/{id}/mountinfo"))
+        .and_then(|file| file.take(MAX_MOUNT_TABLE_BYTES).read_to_end(&mut table));
+    // It has exited meanwhile
+    if read.is_err() {
+        return Vec::new();
+    }
+    let table = MountTable::parse(&table);
+    let terminals = table.mounts().iter().filter(|m| m.file_system == "devpts");
+    terminals.map(|mount| mount.source.clone()).collect()
+}
+
+/// Returns the name of a thread's mount namespace, unless it has exited or is another user's.
+fn mount_namespace(thread: impl std::fmt::Display) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{thread}/ns/mnt")).ok()
 }
 
 /// Reads an environment and returns its length, or `None` if the thread has exited or belongs to
@@ -63,10 +136,9 @@ pub(crate) fn shims(directory: &Path) -> Vec<i32> {
         [NAME, SPAWNER_NAME]
             .map(|name| Some(name.as_bytes()))
             .contains(&args.next())
-            && args.next().is_some_and(|dir| {
-                use std::os::unix::ffi::OsStrExt;
-                Path::new(std::ffi::OsStr::from_bytes(dir)).starts_with(directory)
-            })
+            && args
+                .next()
+                .is_some_and(|dir| Path::new(OsStr::from_bytes(dir)).starts_with(directory))
     };
     processes().filter(is_shim).collect()
 }

@@ -16,6 +16,7 @@ mod runtime_impl;
 mod session;
 mod shims;
 mod table;
+mod waiver;
 
 pub use backend::{ContainerBackend, PrepareContext, PreparedContainer};
 pub use companion::Companion;
@@ -23,8 +24,8 @@ pub use meter::PodMeter;
 pub use netns::socket_in;
 
 use crate::{
-    Capabilities, Error, ErrorKind, Feature, HintBroadcaster, NetworkOwner, Result, SandboxId,
-    Shim, options::options, os, shim::ShimProgram,
+    Capabilities, Error, ErrorKind, HintBroadcaster, MappedIds, NetworkOwner, Result, SandboxId,
+    Shim, mapped_ids::SUBORDINATE_IDS_REMEDY, options::options, os, shim::ShimProgram,
 };
 use backend::AllImages;
 use host_programs::HostPrograms;
@@ -82,6 +83,12 @@ options! {
 /// None of that hides the node's files, the agent's keys among them, from the program's user:
 /// [`deny_host_programs`](ProcessOptions::deny_host_programs) turns host programs off.
 ///
+/// # In a user namespace
+/// The root of a user namespace counts as root, with the IDs that are mapped there
+/// ([`Capabilities::mapped_ids`]) and the cgroup v2 that is delegated to it. Limits whose
+/// controllers it lacks are [`waived`](Capabilities::waived). Pods get no user namespace of their
+/// own.
+///
 /// # Guarantees
 /// - Containers outlive the agent, and [`open`](Self::open) adopts them. None is started twice.
 ///   As root, their shims are outside the agent's cgroup, so stopping its service spares them.
@@ -90,7 +97,7 @@ options! {
 ///   [`pod_network`](ProcessOptions::pod_network), `lo` is up, and the path of the network
 ///   namespace stays valid until `remove_sandbox`. Port-forward and `dial` connect from inside it.
 /// - A sysctl is set in the pod's own network or IPC namespace, or the sandbox is rejected.
-/// - A container that needs a [`Feature`] that this machine lacks is rejected.
+/// - A container that needs a [`Feature`](crate::Feature) that this machine lacks is rejected.
 /// - A shim of an earlier release starts no container whose restrictions it would ignore. Its
 ///   sandbox is stopped, so that the caller creates a new one; but the first attempt of a container
 ///   beside running ones is only rejected.
@@ -168,10 +175,21 @@ impl ProcessRuntime {
         let program = ShimProgram::new(&options.shim, may_isolate);
         let placed = env.blocking(move || Placement::open(program, &dir)).await;
         let (placement, limits) = placed.map_err(|e| Error::failed("open", &subject, e))?;
+        let mapped_ids = MappedIds::of_namespace_root();
+        capabilities.limits = limits.is_ok();
+        capabilities.resize = limits.is_ok() || mapped_ids.is_some();
         let limits = match limits {
+            limits if mapped_ids.is_some() => {
+                let limits = limits.unwrap_or_else(|error| {
+                    tracing::debug!(%error, "no cgroup is delegated");
+                    BTreeSet::new()
+                });
+                capabilities.waived = waiver::waived(&limits);
+                limitations.extend(waiver::limitation(&capabilities.waived));
+                limits
+            }
             Ok(limits) => {
-                (capabilities.limits, capabilities.resize) = (true, true);
-                let all = [Feature::MemoryLimit, Feature::CpuLimit, Feature::PidsLimit];
+                let all = waiver::USUAL_LIMITS;
                 let missing = all.iter().filter(|limit| !limits.contains(limit));
                 limitations.extend(missing.map(|limit| {
                     format!("{limit} is refused: its cgroup controller is not available")
@@ -190,7 +208,16 @@ impl ProcessRuntime {
             limitations.push(host_programs::NO_MOUNTS_LIMITATION.into());
         }
         capabilities.shared_pids = may_isolate;
-        capabilities.user_namespaces = may_isolate && !backends.is_empty() && has_user_namespaces();
+        // Only the machine's root may idmap the mounts of a disk
+        capabilities.user_namespaces =
+            may_isolate && !backends.is_empty() && mapped_ids.is_none() && has_user_namespaces();
+        if mapped_ids.as_ref().is_some_and(MappedIds::is_single) && !backends.is_empty() {
+            limitations.push(format!(
+                "without subordinate IDs containers run only as user and group 0: \
+                 {SUBORDINATE_IDS_REMEDY}"
+            ));
+        }
+        capabilities.mapped_ids = mapped_ids;
         if options.pod_network {
             let network = || os::may_unshare(nix::sched::CloneFlags::CLONE_NEWNET);
             match crate::shim::may_isolate().and_then(|()| network()) {

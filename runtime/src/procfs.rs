@@ -42,9 +42,10 @@ impl Stat {
         self.field(4)
     }
 
-    /// Returns the CPU time in nanoseconds. A clock tick is 10 ms on Linux.
+    /// Returns the CPU time in nanoseconds, with that of the children which it has waited for. A
+    /// clock tick is 10 ms on Linux.
     pub(crate) fn cpu(&self) -> u64 {
-        (self.field(14) + self.field(15)) * 10_000_000
+        (14..=17).map(|number| self.field(number)).sum::<u64>() * 10_000_000
     }
 
     /// Returns the resident set size in bytes.

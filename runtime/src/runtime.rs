@@ -2,8 +2,8 @@
 
 use crate::{
     ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
-    MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result, Sandbox, SandboxConfig,
-    SandboxId, Session, StreamRequest,
+    MappedIds, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result, Sandbox,
+    SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
@@ -280,6 +280,13 @@ pub struct Capabilities {
     /// Whether containers have no processes and no sockets. The agent then sends probes and hooks
     /// through [`StreamRequest::PortForward`], and never to an address.
     pub simulated: bool,
+    /// The limits that it accepts and does not enforce, because it runs without root and lacks
+    /// their cgroup controllers. A container that has one gets a
+    /// [notice](crate::ContainerStatus::notices). [`supports`](Self::supports) is false for them.
+    pub waived: BTreeSet<Feature>,
+    /// The users and groups that containers of images can have, if the runtime is in a user
+    /// namespace.
+    pub mapped_ids: Option<MappedIds>,
 }
 
 impl Capabilities {
@@ -302,6 +309,8 @@ impl Capabilities {
             features: BTreeMap::new(),
             refused_images: BTreeMap::new(),
             simulated: false,
+            waived: BTreeSet::new(),
+            mapped_ids: None,
         }
     }
 
@@ -341,7 +350,8 @@ impl Capabilities {
         has_flag && declared.map_or(feature.is_assumed(), |all| all.contains(&feature))
     }
 
-    /// Checks that containers of `image` can run and have all of `features`.
+    /// Checks that containers of `image` can run and have all of `features` that are not
+    /// [`waived`](Self::waived).
     ///
     /// # Errors
     /// [`ErrorKind::Unsupported`] with the reason why the image is refused, or with the fields that
@@ -355,7 +365,8 @@ impl Capabilities {
         if let Some((_, why)) = refused.find(|(prefix, _)| image.starts_with(*prefix)) {
             return Err(ErrorKind::Unsupported(format!("the image {image}: {why}")));
         }
-        let missing = features.into_iter().filter(|f| !self.supports(image, *f));
+        let missing = features.into_iter();
+        let missing = missing.filter(|f| !self.supports(image, *f) && !self.waived.contains(f));
         let missing: Vec<_> = missing.map(|feature| feature.to_string()).collect();
         if missing.is_empty() {
             Ok(())

@@ -152,6 +152,7 @@ fn become_shim(
     nix::unistd::dup2_stdout(&log)?;
     nix::unistd::dup2_stderr(&log)?;
     rlimits::set()?;
+    keyring::renew_for_pod()?;
     let mut all = launchers();
     all.push(Box::new(host::Host));
     supervisor::run(dir, listener, cgroups, all)

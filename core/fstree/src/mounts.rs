@@ -18,6 +18,8 @@ pub struct Mount {
     pub peer_group: Option<u64>,
     /// The type of the file system, such as `tmpfs`.
     pub file_system: String,
+    /// The device, or whatever name a file system without one was mounted with.
+    pub source: PathBuf,
     /// The directory of the file system that appears at `point`.
     pub root: PathBuf,
     /// The number that `/proc/<pid>/fdinfo` shows as `mnt_id`.
@@ -104,13 +106,16 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let root = unescape(fields.nth(1)?);
     let point = unescape(fields.next()?);
 
-    let file_system = fields.clone().skip_while(|field| *field != b"-").nth(1);
+    let mut last = fields.clone().skip_while(|field| *field != b"-");
+    let file_system = last.nth(1);
+    let source = unescape(last.next().unwrap_or_default());
     let mut optional = fields.take_while(|field| *field != b"-");
     let peer_group = optional.find_map(|field| number(field.strip_prefix(b"shared:")?));
     Some(Mount {
         point,
         peer_group,
         file_system: String::from_utf8_lossy(file_system.unwrap_or_default()).into_owned(),
+        source,
         id,
         parent,
         root,

@@ -10,6 +10,9 @@ const KERNEL_REMEDY: &str = "the kernel needs nf_tables with the modules nft_ct,
     nft_masq, nft_nat, nft_numgen and nft_reject_inet: install the modules of the running kernel, \
     or reboot if it has been upgraded";
 const PROGRAM_REMEDY: &str = "install nftables 1.0.6 or later";
+/// In a user namespace, nft cannot enlarge its socket's buffer for a large transaction.
+const BUFFER_REMEDY: &str = "without root, a table must fit into a socket's buffer: raise the \
+    machine's sysctls net.core.wmem_default and net.core.wmem_max";
 
 /// The `nft` program of this machine.
 ///
@@ -71,6 +74,8 @@ pub(crate) fn with_remedy(mut error: Error) -> Error {
         let is_missing = ["No such file or directory", "not supported"];
         let remedy = if message.contains("syntax error") {
             PROGRAM_REMEDY
+        } else if message.contains("Message too long") {
+            BUFFER_REMEDY
         } else if is_missing.iter().any(|text| message.contains(text)) {
             KERNEL_REMEDY
         } else {
@@ -97,5 +102,18 @@ impl LoadFailure {
     pub(crate) fn status(&self) -> Result<()> {
         let failure = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         failure.clone().map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_beyond_the_socket_buffer_names_the_sysctls() {
+        let message = "netlink: Error: Could not process rule: Message too long";
+        let error = Error::new(ErrorKind::Failed(message.into()), "run", "nft");
+        let text = with_remedy(error).to_string();
+        assert!(text.contains("net.core.wmem_default"), "{text}");
     }
 }

@@ -4,11 +4,13 @@
 //! | module | checks a pod against |
 //! |---|---|
 //! | [`fields`] | the [`table`] of pod fields and the runtime's capabilities |
+//! | [`ids`] | the users and groups of a node in a user namespace |
 //! | [`sysctls`](crate::spec::sysctls) | the allow list |
 //! | [`placement`](crate::admission::placement) | the Node's labels and taints |
 //! | [`capacity`](crate::agent::capacity) | the resources and host ports that other pods leave |
 
 pub(crate) mod fields;
+mod ids;
 pub(crate) mod placement;
 mod table;
 

@@ -13,6 +13,7 @@
 //! function here may block.
 
 mod lease;
+mod outdated;
 mod record;
 mod volume;
 

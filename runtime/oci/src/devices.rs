@@ -1,7 +1,10 @@
 //! The device nodes that a container gets from the node.
 
-use luthier_runtime::{Device, cdi::DeviceNode};
-use std::{fs, io, path::Path};
+use luthier_runtime::{Device, ErrorKind, cdi::DeviceNode};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 /// The entries of `/dev` that each container gets separately, never from the node.
 const PER_CONTAINER_ENTRIES: [&str; 12] = [
@@ -37,6 +40,36 @@ pub(crate) fn of_node<'a>(taken: impl Iterator<Item = &'a Path>) -> io::Result<V
     let taken = Vec::from_iter(taken.filter(|path| path.starts_with(dev) && *path != dev));
     all.retain(|node| !taken.iter().any(|path| node.path.starts_with(path)));
     Ok(all)
+}
+
+/// Rejects a device with limited access, for a node that has no device filter.
+pub(crate) fn check_without_filter(nodes: &[DeviceNode]) -> Result<(), ErrorKind> {
+    let is_open = |node: &&DeviceNode| node.access.contains('r') && node.access.contains('w');
+    match nodes.iter().find(|node| node.kind != 'p' && !is_open(node)) {
+        Some(node) => Err(ErrorKind::Unsupported(format!(
+            "the device {} with the permissions {:?}: only the machine's root can keep a container \
+             from reading or writing a device that it has",
+            node.path.display(),
+            node.access
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns a file in the node's `/dev` that leads to the same device as `node`.
+pub(crate) fn find_on_node(node: &DeviceNode) -> io::Result<PathBuf> {
+    let dev = Path::new("/dev");
+    let mut all = Vec::new();
+    collect(dev, dev, &["mqueue", "shm"], &mut all)?;
+
+    let numbers = |node: &DeviceNode| (node.kind, node.major, node.minor);
+    let same = all.into_iter().find(|own| numbers(own) == numbers(node));
+    same.map(|own| own.path).ok_or_else(|| {
+        io::Error::other(format!(
+            "the node's /dev has no device {} {}:{}, and only the machine's root can create one",
+            node.kind, node.major, node.minor
+        ))
+    })
 }
 
 /// Returns the node of a device. A directory stands for the devices in it.
@@ -88,6 +121,8 @@ fn collect(
         match added {
             // It was unplugged meanwhile
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            // The user of a node without root may not enter it
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
             other => other?,
         }
     }

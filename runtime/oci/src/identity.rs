@@ -1,7 +1,7 @@
 //! Resolves a container's user and groups from its configuration, the image's configuration, and
 //! the image's `/etc/passwd` and `/etc/group`.
 
-use luthier_runtime::User;
+use luthier_runtime::{ErrorKind, MappedIds, User};
 
 /// The highest ID that Kubernetes accepts. The kernel takes 4294967295 to mean "unchanged".
 const MAX_ID: u32 = i32::MAX as u32;
@@ -102,6 +102,30 @@ impl Identity {
         self.groups.dedup();
         Ok(())
     }
+
+    /// Rejects an identity that a node with `ids` cannot give. `wanted` and `image` are those of
+    /// [`find`](Self::find).
+    ///
+    /// Other groups that the node lacks are left out, such as those of root in Alpine's
+    /// `/etc/group`. No file has them.
+    pub(crate) fn restrict_to(
+        &mut self,
+        ids: &MappedIds,
+        wanted: &User,
+        image: &str,
+    ) -> Result<(), ErrorKind> {
+        ids.check(wanted)?;
+        let Self { uid, gid, .. } = *self;
+        if !ids.has_user(uid) || !ids.has_group(gid) {
+            return Err(ids.refuse(format_args!(
+                "the image's USER {image:.100} (user {uid}, group {gid})"
+            )));
+        }
+
+        let is_possible = |id: &u32| *id == gid || ids.has_group(*id) && ids.can_set_groups();
+        self.groups.retain(is_possible);
+        Ok(())
+    }
 }
 
 /// Splits `/etc/passwd` or `/etc/group` into the fields of each line that has an ID.
@@ -162,6 +186,22 @@ mod tests {
             let error = Identity::find(&User::default(), false, image, passwd, "").unwrap_err();
             assert!(error.contains("is not in 0 to"), "{image}: {error}");
         }
+    }
+
+    #[test]
+    fn single_id_refuses_the_images_user_and_drops_the_groups_of_root() {
+        let ids = MappedIds::new("0 1000 1", "0 1000 1");
+        let restricted = |image| {
+            let unset = User::default();
+            let mut identity =
+                Identity::find(&unset, false, image, PASSWD, "adm:x:4:root").unwrap();
+            (identity.restrict_to(&ids, &unset, image)).map(|()| identity.groups)
+        };
+        assert_eq!(restricted("root"), Ok(vec![0]));
+
+        let error = restricted("web").unwrap_err().to_string();
+        assert!(error.contains("USER web (user 33, group 34)"), "{error}");
+        assert!(error.contains("/etc/subuid"), "{error}");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::{
     archive_dir::ArchiveDir,
     content::{ContentStore, Record},
     error::{ImageError, ImageResult},
-    import, prepare,
+    import, overlay, owners, prepare,
     pull::Puller,
     store::open_content,
 };
@@ -106,6 +106,19 @@ impl Images {
             {
                 tracing::warn!(container = name, %error, "cannot remove a writable layer");
             }
+        }
+    }
+
+    /// Removes the layers that were unpacked when the node had other IDs, and lack some owners.
+    pub(crate) async fn remove_outdated_layers(&self) {
+        let Some(ids) = owners::mapped_ids() else {
+            return;
+        };
+        let removed = self.with_store(move |content| {
+            (content.remove_outdated_layers(ids)).map_err(|e| Error::failed("check", "layers", e))
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "files of images may keep a wrong owner");
         }
     }
 
@@ -325,9 +338,12 @@ fn probe_overlay(at: &Path) -> io::Result<()> {
         fs::create_dir_all(at.join(name))?;
     }
     let dir = at.display();
-    let options = format!("lowerdir={dir}/lower,upperdir={dir}/upper,workdir={dir}/work");
-    let (overlay, root) = (Some("overlay"), at.join("root"));
-    mount(overlay, &root, overlay, MsFlags::empty(), Some(&*options))?;
+    let marks = overlay::option_for_marks();
+    let options = format!("lowerdir={dir}/lower,upperdir={dir}/upper,workdir={dir}/work{marks}");
+    let (kind, root) = (Some("overlay"), at.join("root"));
+    let mount_with = |options: &str| mount(kind, &root, kind, MsFlags::empty(), Some(options));
+    // Without `volatile` (Linux 5.10), the unmount syncs the whole file system
+    mount_with(&format!("{options},volatile")).or_else(|_| mount_with(&options))?;
     Ok(umount2(&root, MntFlags::MNT_DETACH)?)
 }
 

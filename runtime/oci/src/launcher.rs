@@ -10,11 +10,12 @@ mod node_devices;
 mod program;
 mod rootfs;
 mod stdio;
+mod unprivileged;
 mod volumes;
 
 pub(crate) use device_filter::is_unified;
 
-use crate::staged::Staged;
+use crate::{owners::mapped_ids, staged::Staged};
 use diagnosis::ErrorLog;
 use hooks::StartHooks;
 use libcontainer::{
@@ -100,14 +101,22 @@ impl Launcher for Oci {
         };
         let config = context.dir.join("config.json");
         let mut spec = Spec::load(&config).map_err(|e| causes(&e))?;
-        let group = context.group.ok_or("the container has no cgroup")?.name();
+        let is_unprivileged = mapped_ids().is_some();
+        let filtered_group = if is_unprivileged {
+            None
+        } else {
+            Some(context.group.ok_or("the container has no cgroup")?.name())
+        };
         let unified = is_unified();
-        if unified {
+        if let Some(group) = filtered_group.filter(|_| unified) {
             device_filter::attach(group, &spec).context("attach the device filter")?;
         }
         let bidirectional = Bidirectional::open(&spec)?;
         let _namespace = MountNamespaceGuard::begin().context("create a mount namespace")?;
         shared_memory.mount().context("mount /dev/shm")?;
+        if is_unprivileged {
+            unprivileged::mount_cgroups(context.group).context("mount the cgroups")?;
+        }
         bundle.staged.create().context("create the devices")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
         let private_dir = rootfs::prepare_working_dir_in_volume(&bundle, &mut spec)?;
@@ -122,7 +131,11 @@ impl Launcher for Oci {
             None => rootfs::mount_root(&bundle)?,
         };
         let is_changed = assembled || dev_tree.is_some() || private_dir.is_some();
-        if add_shared_namespaces(context, &mut spec) || is_changed {
+        let joins_any = add_shared_namespaces(context, &mut spec);
+        if is_unprivileged {
+            unprivileged::share_with_machine(context, &mut spec);
+        }
+        if joins_any || is_changed || is_unprivileged {
             spec.save(&config).map_err(|e| causes(&e))?;
         }
         // Staged volumes are in the container's directory or in /dev
@@ -153,8 +166,12 @@ impl Launcher for Oci {
         })?;
         let pid = container.pid().ok_or("the container has no process")?;
         let finish = || {
-            if !unified {
+            if let Some(group) = filtered_group.filter(|_| !unified) {
                 device_filter::deny_console(group, &spec).context("set the device filter")?;
+            }
+            if let Some(group) = context.group.filter(|_| is_unprivileged) {
+                let joined = unprivileged::check_joined(group, pid.as_raw());
+                joined.context("join the container's cgroup")?;
             }
             volumes::make_private(&private, pid.as_raw()).context("make the volumes private")?;
             if let Some(tree) = &dev_tree {

@@ -18,6 +18,7 @@ use crate::{
     links::{clean, resolve_in},
     marks::{self, Marks, WHITEOUT_TARGET},
     merged::Directory,
+    owners::{self, Ownership, mapped_ids},
     space::{MonitoredReader, SpaceMonitor},
     tar_reader::{Header, Kind, TarReader},
 };
@@ -67,6 +68,7 @@ pub(crate) fn unpack(
         whiteouts: BTreeSet::new(),
         shared_inodes: BTreeSet::new(),
         deferred_bytes: 0,
+        has_lost_owners: false,
     };
 
     let mut archive = TarReader::new(&mut plain);
@@ -94,6 +96,8 @@ struct Unpacker<'a> {
     /// The files of lower layers that hard links of this one lead to.
     shared_inodes: BTreeSet<u64>,
     deferred_bytes: usize,
+    /// Whether an entry has an owner that the node's user namespace lacks.
+    has_lost_owners: bool,
 }
 
 impl Unpacker<'_> {
@@ -173,7 +177,16 @@ impl Unpacker<'_> {
                 return Err(invalid(&why));
             }
         }
-        inode::set_metadata(&at, header)
+
+        // The system call takes the low 32 bits of an ID
+        let stated = Ownership {
+            uid: header.uid as u32,
+            gid: header.gid as u32,
+            mode: (header.mode & 0o7777) as u32,
+        };
+        let possible = mapped_ids().map_or(stated, |ids| stated.within(ids));
+        self.has_lost_owners |= possible != stated;
+        inode::set_metadata(&at, header, possible)
     }
 
     /// Resolves an entry's directory, and creates what the archive had no entries for.
@@ -304,6 +317,13 @@ impl Unpacker<'_> {
             if self.has_directory(path) {
                 times.set(&self.root.join(path))?;
             }
+        }
+
+        // Implied directories and hard links take their owners from the lower layers
+        if let Some(ids) = mapped_ids()
+            && (self.has_lost_owners || self.lower.iter().any(|layer| owners::has_lost(layer)))
+        {
+            owners::mark_lost(self.root, ids)?;
         }
         Ok(())
     }

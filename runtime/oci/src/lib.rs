@@ -43,6 +43,18 @@
 //! }
 //! ```
 //!
+//! # In a user namespace
+//! The root of a user namespace with its own mount namespace can run containers too. They have at
+//! most the rights of the user who created it, and that user's subordinate IDs. The differences:
+//!
+//! | subject | in a user namespace |
+//! |---|---|
+//! | users and groups | only [those that are mapped](luthier_runtime::MappedIds); any other is rejected |
+//! | an image's files of other owners | belong to root, until the node has other IDs and unpacks them again |
+//! | limits | enforced for the delegated controllers of cgroup v2; else [waived](luthier_runtime::Capabilities::waived) |
+//! | devices | bind mounts with the node's owner and mode, and no filter; one without both `r` and `w` is rejected |
+//! | a user namespace for a pod | rejected |
+//!
 //! # Images
 //! Images come from archives (`docker save`, or an OCI layout) in [`Options::archives`] or passed
 //! to [`Images::import`], and from registries if [`Options::with_registries`] was called. A pull
@@ -107,6 +119,7 @@ mod manifest;
 mod marks;
 mod merged;
 mod overlay;
+mod owners;
 mod paths;
 mod platform;
 mod prepare;
@@ -251,6 +264,7 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let pods = runtime.views().await?;
     let containers = pods.iter().flat_map(|pod| &pod.containers);
     images.keep_only(&containers.map(|c| c.id.0.clone()).collect::<Vec<_>>());
+    images.remove_outdated_layers().await;
     // Imports in the background, so that the first pod need not wait for it
     env.spawn("import images", async move { images.scan().await })
         .detach();

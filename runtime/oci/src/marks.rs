@@ -4,7 +4,7 @@
 //! the directories at its path. Readers understand every form, because a data directory can move to
 //! another file system.
 
-use crate::attributes;
+use crate::{attributes, owners::mapped_ids};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use std::{
     ffi::CStr,
@@ -14,7 +14,6 @@ use std::{
     path::Path,
 };
 
-const OPAQUE_ATTRIBUTE: &CStr = c"trusted.overlay.opaque";
 /// The target of a symbolic link that is a whiteout. No image may have such a link.
 pub(crate) const WHITEOUT_TARGET: &str = "/.luthier/whiteout";
 /// The name of a whiteout that makes its directory opaque.
@@ -25,7 +24,7 @@ const UNSTACKABLE_NAME: &str = ".luthier-unstackable";
 /// A form of marks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Marks {
-    /// Those of overlayfs: a character device 0:0, and the attribute `trusted.overlay.opaque`.
+    /// Those of overlayfs: a character device 0:0, and an attribute.
     Overlay,
     /// Symbolic links, which any file system can hold without privileges. overlayfs itself refuses
     /// to store its own marks. Layers with these must be copied, not stacked.
@@ -64,7 +63,7 @@ impl Marks {
     /// Makes `directory` opaque, which is in `layer` and has no link in its path.
     pub(crate) fn make_opaque(self, layer: &Path, directory: &Path) -> io::Result<()> {
         match self {
-            Self::Overlay => attributes::set(directory, OPAQUE_ATTRIBUTE, b"y"),
+            Self::Overlay => attributes::set(directory, opaque_attribute(), b"y"),
             Self::Links => self.create_whiteout(layer, &directory.join(OPAQUE_NAME)),
         }
     }
@@ -79,13 +78,18 @@ pub(crate) fn is_whiteout(path: &Path, found: &Metadata) -> bool {
 }
 
 pub(crate) fn is_opaque(directory: &Path) -> bool {
-    attributes::get(directory, OPAQUE_ATTRIBUTE).is_ok_and(|value| value == b"y")
+    attributes::get(directory, opaque_attribute()).is_ok_and(|value| value == b"y")
         || has_whiteout(&directory.join(OPAQUE_NAME))
 }
 
 /// Returns whether overlayfs obeys all marks of a layer.
 pub(crate) fn is_stackable(layer: &Path) -> bool {
     !has_whiteout(&layer.join(UNSTACKABLE_NAME))
+}
+
+/// Only the machine's root can read and write `trusted.` attributes.
+fn opaque_attribute() -> &'static CStr {
+    mapped_ids().map_or(c"trusted.overlay.opaque", |_| c"user.overlay.opaque")
 }
 
 fn has_whiteout(path: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Mounts unpacked layers with overlayfs.
 
+use crate::owners::mapped_ids;
 use nix::{
     fcntl::{OFlag, open},
     mount::{MsFlags, mount},
@@ -26,11 +27,18 @@ pub(crate) fn stack(
     let opened = layers.iter().map(|layer| open(layer, how, Mode::empty()));
     let opened = opened.collect::<Result<Vec<_>, _>>()?;
     let numbers: Vec<_> = opened.iter().map(|fd| fd.as_raw_fd().to_string()).collect();
-    let options = format!("lowerdir={}{options}", numbers.join(":"));
+    let marks = option_for_marks();
+    let options = format!("lowerdir={}{options}{marks}", numbers.join(":"));
 
     env::set_current_dir("/proc/self/fd")?;
     let kind = Some("overlay");
     let mounted = mount(kind, at, kind, flags, Some(&*options));
     env::set_current_dir("/")?;
     Ok(mounted?)
+}
+
+/// Returns the option, with its comma, that makes overlayfs obey this node's
+/// [marks](crate::marks).
+pub(crate) fn option_for_marks() -> &'static str {
+    mapped_ids().map_or("", |_| ",userxattr")
 }

@@ -9,6 +9,7 @@ use crate::{
     launcher::{Bundle, is_unified},
     marks,
     merged::Directory,
+    owners::mapped_ids,
     paths::{Layers, drop_repeated_volumes, is_dev_of_node},
     spec::{CGROUPS, SpecInputs, spec, volumes, working_dir},
     staged::Staged,
@@ -95,7 +96,7 @@ pub(crate) fn container(
     if let Some(key) = c.extensions.keys().next() {
         return Err(invalid(format!("unknown extension {key}")));
     }
-    if p.group.as_os_str().is_empty() {
+    if p.group.as_os_str().is_empty() && mapped_ids().is_none() {
         return Err(invalid(
             "OCI containers need cgroups, which this node lacks".into(),
         ));
@@ -119,6 +120,13 @@ pub(crate) fn container(
     identity.add_groups(&edits.groups).map_err(invalid)?;
     let hooks = Hooks::new(&edits.hooks);
     let mut devices = devices::requested(&c.devices, &edits.nodes).map_err(io_error)?;
+    if let Some(ids) = mapped_ids() {
+        let refused = |kind| Error::new(kind, "create", &c.name);
+        (identity.restrict_to(ids, &c.user, &execution.user)).map_err(refused)?;
+        if !c.privileged {
+            devices::check_without_filter(&devices).map_err(refused)?;
+        }
+    }
     let mut staged = Staged::new(p, edits.mounts);
 
     // A staged node is a volume too. It may hide a link of the image, and so move another volume.
@@ -189,6 +197,7 @@ pub(crate) fn container(
         staged_devices: staged.nodes.clone(),
         env: edits.env,
         hooks: hooks.in_spec,
+        mapped_ids: mapped_ids(),
     };
     let json = spec(p, &inputs).to_string();
     fs::write(p.dir.join("config.json"), json).map_err(io_error)?;
@@ -386,6 +395,10 @@ fn hierarchies(has_huge_pages: bool) -> Vec<String> {
         "perf_event",
         "pids",
     ];
+    // There the launcher mounts cgroup v2 alone
+    if mapped_ids().is_some() {
+        return Vec::new();
+    }
     let all = fs::read_dir(CGROUPS).into_iter().flatten().flatten();
     let names = all.filter_map(|entry| entry.file_name().into_string().ok());
     let has = |name: &str, file| Path::new(CGROUPS).join(name).join(file).exists();

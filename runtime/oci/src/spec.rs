@@ -3,7 +3,7 @@
 use crate::{config::ExecutionConfig, identity::Identity};
 use libcontainer::oci_spec::runtime::Hook;
 use luthier_runtime::{
-    ContainerConfig, Mount, PrepareContext, Propagation,
+    ContainerConfig, MappedIds, Mount, PrepareContext, Propagation,
     cdi::DeviceNode,
     confine::{CapabilitySet, MASKED_PATHS, READ_ONLY_PATHS},
 };
@@ -15,6 +15,11 @@ use std::{
 
 /// The mount point of cgroups, on the node and in containers.
 pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
+/// The cgroup of a container without one. libcontainer needs a name, and cannot create this one on
+/// the read-only mount that it gets. After a failed start it would kill all processes of any other.
+const NO_CGROUP: &str = "/luthier-none";
+/// The group of terminals in all distributions.
+const TTY_GROUP: u32 = 5;
 
 /// The inputs of the spec in addition to the container's configuration.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +45,8 @@ pub(crate) struct SpecInputs {
     pub(crate) hierarchies: Vec<String>,
     /// Paths to mask besides the fixed ones.
     pub(crate) masked: Vec<String>,
+    /// The IDs of the node, if it is in a user namespace.
+    pub(crate) mapped_ids: Option<&'static MappedIds>,
 }
 
 /// Returns the executable and its arguments (Kubernetes: "Define a Command and Arguments for a
@@ -82,7 +89,8 @@ pub(crate) fn spec(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
     if !p.sandbox.host_pid {
         namespaces.push(json!({ "type": "pid" }));
     }
-    if !c.privileged {
+    // The root of a user namespace can mount cgroups only in a cgroup namespace that it has made
+    if !c.privileged || inputs.mapped_ids.is_some() {
         namespaces.push(json!({ "type": "cgroup" }));
     }
     let (mut masked, mut read_only) = (Vec::new(), Vec::new());
@@ -130,6 +138,15 @@ pub(crate) fn spec(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
     });
     if !inputs.hooks.is_empty() {
         spec["hooks"] = json!(inputs.hooks);
+    }
+    if let Some(ids) = inputs.mapped_ids {
+        spec["linux"]["resources"] = Value::Null;
+        if p.group.as_os_str().is_empty() {
+            spec["linux"]["cgroupsPath"] = json!(NO_CGROUP);
+        }
+        if !ids.can_set_groups() {
+            spec["process"]["user"]["additionalGids"] = json!([]);
+        }
     }
     spec
 }
@@ -231,14 +248,6 @@ fn system_mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
     let access = if p.container.privileged { "rw" } else { "ro" };
     let plain = ["nosuid", "noexec", "nodev"];
     let guarded = ["nosuid", "noexec", "nodev", access];
-    let terminals = [
-        "nosuid",
-        "noexec",
-        "newinstance",
-        "ptmxmode=0666",
-        "mode=0620",
-        "gid=5",
-    ];
     let mut mounts = vec![
         system("/proc", "proc", &plain),
         system(
@@ -246,7 +255,7 @@ fn system_mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
             "tmpfs",
             &["nosuid", "strictatime", "mode=755", "size=65536k"],
         ),
-        system("/dev/pts", "devpts", &terminals),
+        terminals(p, inputs),
         system("/dev/mqueue", "mqueue", &plain),
         // Only the owner of the network namespace may mount a sysfs
         if p.sandbox.user_namespace.is_some() && !p.own_network {
@@ -271,6 +280,23 @@ fn system_mounts(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Vec<Value> {
         bind(&hierarchy.join(p.group), &hierarchy, &guarded)
     }));
     mounts
+}
+
+fn terminals(p: &PrepareContext<'_>, inputs: &SpecInputs) -> Value {
+    let group = format!("gid={TTY_GROUP}");
+    let mut options = vec![
+        "nosuid",
+        "noexec",
+        "newinstance",
+        "ptmxmode=0666",
+        "mode=0620",
+    ];
+    if inputs.mapped_ids.is_none_or(|ids| ids.has_group(TTY_GROUP)) {
+        options.push(&group);
+    }
+    // Where cgroups may be missing, the runtime finds the container's processes by this name
+    let source = inputs.mapped_ids.map_or(Path::new("devpts"), |_| p.dir);
+    json!({ "destination": "/dev/pts", "type": "devpts", "source": source, "options": options })
 }
 
 fn bind(source: &Path, at: &Path, options: &[&str]) -> Value {

@@ -4,7 +4,7 @@
 //! libcontainer creates nodes only in `/dev`, but a block volume may be at any path. As volumes,
 //! nodes and CDI's mounts also get the checks of links, the nesting and the idmapping of any other.
 
-use crate::paths::is_dev_of_node;
+use crate::{devices, owners::mapped_ids, paths::is_dev_of_node};
 use luthier_runtime::{
     Mount, PrepareContext,
     cdi::{self, DeviceNode},
@@ -50,9 +50,9 @@ impl Staged {
         }
 
         // In a user namespace libcontainer would bind whatever the node has at the same path
-        let is_staged = |node: &mut DeviceNode| {
-            p.sandbox.user_namespace.is_some() || !is_on_own_dev(&node.path, volumes)
-        };
+        let is_in_namespace = p.sandbox.user_namespace.is_some() || mapped_ids().is_some();
+        let is_staged =
+            |node: &mut DeviceNode| is_in_namespace || !is_on_own_dev(&node.path, volumes);
         let before = self.nodes.len();
         self.nodes.extend(nodes.extract_if(.., is_staged));
         Ok(self.nodes.len() > before)
@@ -83,7 +83,7 @@ impl Staged {
 
         let fail = |path: &Path, e: io::Error| io::Error::other(format!("{}: {e}", path.display()));
         for (i, node) in self.nodes.iter().enumerate() {
-            let created = node.create(&self.source("node", i));
+            let created = create_or_bind(node, &self.source("node", i));
             created.map_err(|e| fail(&node.path, e))?;
         }
         for (i, mount) in self.mounts.iter().enumerate() {
@@ -96,6 +96,17 @@ impl Staged {
     fn source(&self, kind: &str, number: usize) -> PathBuf {
         self.directory.join(format!("{kind}-{number}"))
     }
+}
+
+/// Creates a node at `at`. The root of a user namespace can create no device, and binds the node's.
+fn create_or_bind(node: &DeviceNode, at: &Path) -> io::Result<()> {
+    if mapped_ids().is_none() || node.kind == 'p' {
+        return node.create(at);
+    }
+    let source = devices::find_on_node(node)?;
+    fs::File::create_new(at)?;
+    let none = None::<&str>;
+    Ok(mount(Some(&source), at, none, MsFlags::MS_BIND, none)?)
 }
 
 /// Returns whether `path` is certain to stay on the container's fresh `/dev`. libcontainer creates

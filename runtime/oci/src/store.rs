@@ -19,7 +19,7 @@ use std::{
 /// Containers keep their files when their image is removed.
 ///
 /// # Example
-/// The store needs root:
+/// The store needs root, or the root of the node's user namespace:
 ///
 /// ```no_run
 /// use luthier_runtime_oci::ImageStore;

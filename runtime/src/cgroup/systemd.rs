@@ -3,17 +3,27 @@
 use super::limits::{DEFAULT_PERIOD_MICROS, positive_or, swap_limit, weight};
 use crate::Resources;
 use std::{
+    fs,
     io::{self, Read, Write},
+    os::unix::fs::MetadataExt,
     path::Path,
     process::{Command, Output, Stdio},
 };
 
+const UNITS: &str = "/run/systemd/system";
 /// The directory in which `systemctl set-property --runtime` keeps drop-ins (systemd.unit(5)).
 const DROP_INS: &str = "/run/systemd/system.control";
 
 /// Returns whether systemd manages this machine (sd_booted(3)).
 pub(crate) fn is_booted() -> bool {
-    Path::new("/run/systemd/system").is_dir()
+    Path::new(UNITS).is_dir()
+}
+
+/// Returns whether this process may command systemd. The root of a user namespace may do so only
+/// if systemd runs in that namespace; another has no owner there.
+pub(crate) fn is_at_our_command() -> bool {
+    nix::unistd::geteuid().is_root()
+        && fs::metadata(UNITS).is_ok_and(|units| units.is_dir() && units.uid() == 0)
 }
 
 /// Replaces the characters that are invalid in a unit's name, and the `-` that nests slices.

@@ -56,7 +56,8 @@ pub struct PrepareContext<'a> {
     pub dir: &'a Path,
     /// The directory shared by the pod's containers, which exists.
     pub pod_dir: &'a Path,
-    /// The cgroup that the container will have, or empty for none.
+    /// The cgroup that the container will have, or empty for none. Without one, its processes are
+    /// found by a `devpts` mount whose source is [`dir`](Self::dir), on a node in a user namespace.
     pub group: &'a Path,
     /// Whether the sandbox was created with its [`Namespaces`](crate::shim::Namespaces), host
     /// name and sysctls. Not so for one that was adopted from a shim of protocol version 1.

@@ -116,12 +116,9 @@ pub(super) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
     luthier_fstree::remove(run_dir)
 }
 
-/// Reads a container's resource usage, from its cgroup or else from `/proc`.
-pub(super) fn measure(dir: &Path, group: Option<Cgroup>, stats: &mut ContainerStats) {
-    if group.is_some_and(|group| group.measure(stats)) {
-        return;
-    }
-    for stat in marked_processes(dir).into_iter().flat_map(Stat::read) {
+/// Adds up the resource usage of a container's processes, from `/proc`.
+pub(super) fn measure(pids: &[i32], stats: &mut ContainerStats) {
+    for stat in pids.iter().flat_map(Stat::read) {
         stats.cpu_usage += stat.cpu();
         stats.memory_working_set += stat.resident();
         stats.pids += 1;

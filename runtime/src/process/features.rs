@@ -1,7 +1,7 @@
 //! Detects which features containers can have on this machine.
 
 use crate::{
-    Feature,
+    Feature, MappedIds,
     confine::{CapabilitySet, SeccompFilter},
     os,
 };
@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 /// mount namespaces can be created.
 pub(super) fn of_host_programs(limits: &BTreeSet<Feature>, mounts: bool) -> BTreeSet<Feature> {
     let is_root = nix::unistd::geteuid().is_root();
+    let can_set_groups = MappedIds::read().is_none_or(|ids| ids.can_set_groups());
     let has_any = CapabilitySet::effective() != CapabilitySet::default();
     let own = [
         (Feature::PodLimits, !limits.is_empty()),
@@ -25,7 +26,7 @@ pub(super) fn of_host_programs(limits: &BTreeSet<Feature>, mounts: bool) -> BTre
         (Feature::Privileged, is_root),
         (Feature::Seccomp, SeccompFilter::is_supported()),
         (Feature::UnmaskedProc, true),
-        (Feature::StrictGroups, is_root),
+        (Feature::StrictGroups, is_root && can_set_groups),
     ];
     let own = own.into_iter().filter(|(_, has)| *has);
     own.map(|(feature, _)| feature)

@@ -3,7 +3,7 @@
 use super::backend::{ContainerBackend, PrepareContext, PreparedContainer};
 use crate::{
     ContainerConfig, ContainerUser, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService,
-    Mount, PullRequest, Result,
+    MappedIds, Mount, PullRequest, Result,
     confine::{CapabilitySet, SeccompFilter},
     marker::MARKER_VARIABLE,
     shim::{HostMount, HostSpec},
@@ -44,6 +44,9 @@ impl ContainerBackend for HostPrograms {
         }
         let reject = |kind| Error::new(kind, "create", &c.name);
         check_user(&c.user).map_err(|why| reject(ErrorKind::Unsupported(why)))?;
+        if let Some(ids) = MappedIds::of_namespace_root() {
+            ids.check(&c.user).map_err(reject)?;
+        }
         let (capabilities, seccomp) =
             restrictions(c).map_err(|why| reject(ErrorKind::InvalidConfig(why)))?;
         let entrypoint = if c.command.is_empty() {

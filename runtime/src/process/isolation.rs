@@ -69,8 +69,8 @@ fn check(c: &SandboxConfig, capabilities: &Capabilities, allowed: bool) -> Resul
     };
     if !capabilities.user_namespaces {
         return unsupported(
-            "a user namespace: it needs root, container images, idmapped mounts (Linux 6.3) and \
-             user.max_user_namespaces above 0",
+            "a user namespace: it needs the machine's root, container images, idmapped mounts \
+             (Linux 6.3) and user.max_user_namespaces above 0",
         );
     }
     if c.host_pid || c.host_ipc {

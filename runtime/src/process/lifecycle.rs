@@ -7,6 +7,7 @@ use super::{
     record,
     record::{ContainerRecord, SandboxRecord, private_dir, store},
     table::Entry,
+    waiver,
 };
 use crate::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Error, ErrorKind, Feature,
@@ -69,6 +70,8 @@ impl ProcessRuntime {
         let mut record = SandboxRecord::new(&config, inner.env.wall().0, group);
         record.isolated = isolation.is_some();
         record.own_network = isolation.as_ref().is_some_and(|i| i.network);
+        record.notice = waiver::notice(&inner.capabilities.waived, &config.resources);
+        let limits = self.enforced(&config.resources);
         let (placement, name) = (inner.placement.clone(), id.0.clone());
         let (at, kept) = (dir.clone(), record.clone());
         let created = self.blocking(move || {
@@ -82,7 +85,7 @@ impl ProcessRuntime {
             // about to start
             let listener = UnixListener::bind(client::socket(&at))?;
             placement.start_shim(&name, listener.into())?;
-            limit_pod(&placement, &kept, &config.resources)?;
+            limit_pod(&placement, &kept, &limits)?;
             let request = isolation.map_or(Request::Watch, Request::Isolate);
             let statuses = match client::call(&at, &request)?.0 {
                 Reply::Done(statuses) => statuses,
@@ -230,11 +233,21 @@ impl ProcessRuntime {
         }
     }
 
-    /// Rejects limits whose controller this machine lacks.
+    /// Returns `resources` without the waived limits.
+    pub(super) fn enforced(&self, resources: &Resources) -> Resources {
+        waiver::enforced(&self.inner.capabilities.waived, resources)
+    }
+
+    /// Rejects limits whose controller this machine lacks, unless they are waived.
     pub(super) fn check_limits(&self, resources: &Resources) -> std::result::Result<(), ErrorKind> {
         // Limits are the same for every kind of image
         let is_missing = |f: &Feature| !self.inner.capabilities.supports(host_programs::SCHEME, *f);
-        match resources.features().into_iter().find(is_missing) {
+        match self
+            .enforced(resources)
+            .features()
+            .into_iter()
+            .find(is_missing)
+        {
             Some(limit) => Err(ErrorKind::Unsupported(format!(
                 "the pod's {limit}, without its cgroup controller"
             ))),
@@ -312,7 +325,7 @@ impl ProcessRuntime {
             tty: config.tty,
             log,
             group,
-            limits: (&config.resources).into(),
+            limits: (&self.enforced(&config.resources)).into(),
             pid_target: config.pid_target.as_ref().map(|id| id.0.clone()),
         };
         let mut record = ContainerRecord::new(config, self.inner.env.wall().0);
@@ -320,6 +333,10 @@ impl ProcessRuntime {
         record.kind = prepared.kind;
         record.stop_signal = signal;
         record.notices = prepared.notices;
+        let own_notice = waiver::notice(&self.inner.capabilities.waived, &config.resources);
+        record
+            .notices
+            .extend(own_notice.or_else(|| entry.record.notice.clone()));
         record.writable_layer = prepared.writable_layer;
         record.anonymous_volumes = prepared.anonymous_volumes;
         record.user = prepared.user;

@@ -6,7 +6,8 @@
 //! | any other | `luthier-<id>-shims` | `luthier-<id>` |
 //!
 //! systemd delegates the scope, and so changes nothing below it. The scope lasts as long as the
-//! spawner or a shim runs.
+//! spawner or a shim runs. In a user namespace the names are those of the second row, inside the
+//! cgroup that is delegated to the node's user.
 
 use crate::{
     Feature, Resources,
@@ -265,7 +266,7 @@ pub(super) fn remove_scope(run_dir: &Path) -> io::Result<()> {
 }
 
 fn can_delegate(machine: &Cgroup) -> bool {
-    machine.is_unified() && systemd::is_booted() && nix::unistd::geteuid().is_root()
+    machine.is_unified() && systemd::is_at_our_command()
 }
 
 fn scope_name(run_dir: &Path) -> String {

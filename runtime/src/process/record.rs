@@ -24,6 +24,9 @@ pub(super) struct SandboxRecord {
     pub(super) isolated: bool,
     /// Whether those include a network namespace.
     pub(super) own_network: bool,
+    /// The notice about the pod's waived limits, which each of its containers gets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) notice: Option<String>,
     pod_uid: String,
     attempt: u32,
     namespace: String,
@@ -52,6 +55,7 @@ impl SandboxRecord {
             owns_parent: Path::new(&c.cgroup_parent).ends_with(format!("pod{}", c.pod_uid)),
             isolated: false,
             own_network: false,
+            notice: None,
             pod_uid: c.pod_uid,
             attempt: c.attempt,
             namespace: c.namespace,

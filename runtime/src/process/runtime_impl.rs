@@ -2,16 +2,18 @@
 
 use super::{
     PodMeter, ProcessRuntime, cleanup, lifecycle::limit_pod, netns, not_found, record, session,
+    waiver,
 };
 use crate::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
     ExecOutput, Hint, ImageService, MAX_EXEC_OUTPUT_BYTES, Output, PodAccounting, PodStats,
     PodStatus, Resources, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork,
-    Session, State, StreamRequest, shim::wire::Request,
+    Session, State, StreamRequest, marker::Markers, shim::wire::Request,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use std::{
+    cell::LazyCell,
     collections::BTreeMap,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -41,6 +43,20 @@ impl ProcessRuntime {
             Err(ErrorKind::Unsupported("limits without cgroups".into()))
         };
         checked.map_err(|kind| Error::new(kind, "update", subject))
+    }
+
+    /// Gives a container the notice for a limit that an update has added and that is waived.
+    fn note_waived(&self, sandbox: &SandboxId, id: &ContainerId, resources: &Resources) {
+        let Some(notice) = waiver::notice(&self.inner.capabilities.waived, resources) else {
+            return;
+        };
+        self.change(sandbox, |entry| match entry.containers.get_mut(id) {
+            Some(record) if !record.notices.contains(&notice) => {
+                record.notices.push(notice);
+                true
+            }
+            _ => false,
+        });
     }
 
     /// Sends a request about a running container, and returns the reply's descriptors and stream.
@@ -200,12 +216,15 @@ impl ContainerRuntime for ProcessRuntime {
         if !state.is_running() {
             return fail(ErrorKind::WrongState("the container is not running".into()));
         }
-        let group = self
-            .table()
-            .get(&sandbox)
-            .map(|e| e.record.group.join(&id.0));
-        let group = group.and_then(|name| self.inner.placement.cgroup(&name));
-        let limits = resources.clone();
+        self.note_waived(&sandbox, id, resources);
+        let limits = self.enforced(resources);
+        let pod_group = self.table().get(&sandbox).map(|e| e.record.group.clone());
+        let is_in_no_cgroup = !self.inner.capabilities.limits || pod_group == Some(PathBuf::new());
+        if is_in_no_cgroup && limits.features().is_empty() {
+            return Ok(());
+        }
+
+        let group = pod_group.and_then(|name| self.inner.placement.cgroup(&name.join(&id.0)));
         let set = self.blocking(move || {
             let group = group.ok_or_else(|| std::io::Error::other("its cgroup is gone"))?;
             group.limit(&limits)
@@ -227,7 +246,7 @@ impl ContainerRuntime for ProcessRuntime {
             let kind = ErrorKind::WrongState("the sandbox is stopped".into());
             return Err(Error::new(kind, "update", &id.0));
         }
-        let (placement, resources) = (self.inner.placement.clone(), resources.clone());
+        let (placement, resources) = (self.inner.placement.clone(), self.enforced(resources));
         let set = self.blocking(move || {
             let _guard = guard;
             limit_pod(&placement, &entry.record, &resources)
@@ -238,6 +257,12 @@ impl ContainerRuntime for ProcessRuntime {
     async fn update_parent(&self, parent: &str, resources: &Resources) -> Result<()> {
         let subject = format!("the cgroup /{parent} of pods");
         self.check_update(&subject, resources)?;
+        // No container would get a notice about these
+        let capabilities = &self.inner.capabilities;
+        if !capabilities.limits || !capabilities.waived.is_disjoint(&resources.features()) {
+            let kind = ErrorKind::Unsupported("limits without their cgroup controllers".into());
+            return Err(Error::new(kind, "update", subject));
+        }
         let placement = self.inner.placement.clone();
         let (parent, resources) = (parent.to_owned(), resources.clone());
         let set = self.blocking(move || placement.update_parent(&parent, &resources));
@@ -370,8 +395,15 @@ impl ContainerRuntime for ProcessRuntime {
         }
         let placement = self.inner.placement.clone();
         let measured = self.blocking(move || {
+            // Read at most once, and only for containers without a cgroup
+            let markers = LazyCell::new(Markers::read);
             let measure = |(mut stats, dir, group): (ContainerStats, PathBuf, PathBuf)| {
-                cleanup::measure(&dir, placement.cgroup(&group), &mut stats);
+                if !placement
+                    .cgroup(&group)
+                    .is_some_and(|group| group.measure(&mut stats))
+                {
+                    cleanup::measure(&markers.below(&dir), &mut stats);
+                }
                 stats
             };
             let all = pods.into_iter().map(|(uid, containers)| {

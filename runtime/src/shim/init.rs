@@ -6,7 +6,7 @@
 //! wait.
 
 use super::namespaces::become_user;
-use crate::{confine::SeccompFilter, os};
+use crate::{MappedIds, confine::SeccompFilter, os};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
@@ -55,6 +55,8 @@ pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
 
 fn confine(uid: u32) -> io::Result<()> {
     let filter = SeccompFilter::allowing(&ALLOWED_SYSCALLS).map_err(io::Error::other)?;
+    let can_change_user = MappedIds::read()
+        .is_none_or(|ids| ids.has_user(uid) && ids.has_group(uid) && ids.can_set_groups());
     setsid()?;
     prctl::set_name(c"pause")?;
     // The kernel then reaps its children
@@ -69,7 +71,11 @@ fn confine(uid: u32) -> io::Result<()> {
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     chdir("/")?;
-    become_user(uid)?;
+    if can_change_user {
+        become_user(uid)?;
+    } else {
+        os::set_capabilities(0, 0)?;
+    }
     prctl::set_no_new_privs()?;
     prctl::set_dumpable(false)?;
     filter.iter().try_for_each(SeccompFilter::install)

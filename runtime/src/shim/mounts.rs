@@ -5,7 +5,7 @@
 //! with a tmpfs, into which all the ancestor's entries are bind-mounted. Entries that the host
 //! later adds to that directory are not visible; changes further down are.
 
-use crate::os;
+use crate::{MappedIds, os};
 use nix::{
     fcntl::{OFlag, open},
     mount::{MsFlags, mount},
@@ -155,7 +155,11 @@ fn cover(directory: &Path, scratch: &Path) -> io::Result<()> {
             NONE,
         )?;
     }
-    chown(scratch, Some(metadata.uid()), Some(metadata.gid()))?;
+    // The machine's root, which owns most directories, has no ID in a user namespace
+    let (uid, gid) = (metadata.uid(), metadata.gid());
+    if MappedIds::read().is_none_or(|ids| ids.has_user(uid) && ids.has_group(gid)) {
+        chown(scratch, Some(uid), Some(gid))?;
+    }
     fs::set_permissions(
         scratch,
         fs::Permissions::from_mode(metadata.mode() & 0o7777),

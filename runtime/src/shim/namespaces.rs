@@ -1,7 +1,7 @@
 //! The namespaces of one pod: created by a short-lived child of the shim, and held by the shim.
 
 use super::{init, wire::Isolation};
-use crate::{IdRange, cgroup::Cgroup, os};
+use crate::{IdRange, MappedIds, cgroup::Cgroup, os};
 use nix::{
     sched::{CloneFlags, setns, unshare},
     unistd::{Gid, Uid, setgroups, sethostname, setresgid, setresuid},
@@ -161,7 +161,7 @@ fn create_in_child(isolation: &Isolation, mut socket: &UnixStream) -> io::Result
     }
     if isolation.network {
         os::loopback_up().map_err(context("bring up lo"))?;
-        set_network_defaults(isolation)?;
+        set_network_defaults()?;
     }
     set_sysctls(&isolation.sysctls)?;
     let init = if isolation.pids {
@@ -187,15 +187,16 @@ pub(super) fn become_user(id: u32) -> io::Result<()> {
 }
 
 /// Lets every user bind low ports and send pings, as containerd 2 does.
-fn set_network_defaults(isolation: &Isolation) -> io::Result<()> {
-    let mapped = isolation.ids.map_or(u32::MAX, |(_, count)| count - 1);
+fn set_network_defaults() -> io::Result<()> {
+    // This process is in the pod's user namespace if there is one, and else in the node's
+    let mapped = MappedIds::read().map_or(u32::MAX, |ids| ids.last_group());
     let groups = format!("0 {}", mapped.min(i32::MAX as u32));
     for (path, value) in [
         ("net/ipv4/ip_unprivileged_port_start", "0"),
         ("net/ipv4/ping_group_range", &groups),
     ] {
         match set_sysctl(path, value) {
-            // The kernel lacks it, or the node itself is in a user namespace with fewer groups
+            // The kernel lacks it, or the user namespace has no group 0
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput) => {}
             other => other?,
         }

@@ -1,7 +1,7 @@
 //! Gives a host program its user, capabilities and seccomp filter, between fork and exec.
 
 use super::HostSpec;
-use crate::{confine::CapabilitySet, os};
+use crate::{MappedIds, confine::CapabilitySet, os};
 use nix::{
     sys::prctl,
     unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid},
@@ -46,7 +46,8 @@ pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
 fn become_user(spec: &HostSpec) -> io::Result<()> {
     let root = geteuid().is_root();
     let other = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
-    if other && root {
+    // Where they cannot be set, the agent has rejected any that the spec names
+    if other && root && MappedIds::read().is_none_or(|ids| ids.can_set_groups()) {
         // Another user does not keep root's groups
         let groups: Vec<_> = spec.groups.iter().map(|g| Gid::from_raw(*g)).collect();
         setgroups(&groups)?;

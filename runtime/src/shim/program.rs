@@ -17,7 +17,7 @@ use std::{
     io,
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::process::CommandExt,
+        unix::{fs::MetadataExt, process::CommandExt},
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -103,9 +103,23 @@ impl ShimProgram {
 /// remounts nor binds such a mount, whatever the caller's capabilities. Unlike an overlay, it keeps
 /// `ETXTBSY` for a `cp` onto the file while shims run.
 fn read_only_view(path: &Path) -> io::Result<File> {
-    let mount = os::clone_mount(path)?;
+    let mount = match os::clone_mount(path) {
+        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => clone_mount_by_name(path)?,
+        other => other?,
+    };
     os::set_read_only_recursively(&path_of(&mount))?;
     File::open(path_of(&mount))
+}
+
+/// Clones the mount that has the same file in this mount namespace. `/proc/self/exe` leads into the
+/// one in which the process started.
+fn clone_mount_by_name(path: &Path) -> io::Result<OwnedFd> {
+    let mount = os::clone_mount(&path.canonicalize()?)?;
+    let identity = |path: &Path| path.metadata().map(|file| (file.dev(), file.ino()));
+    if identity(&path_of(&mount))? != identity(path)? {
+        return Err(io::Error::other("another file has taken its name"));
+    }
+    Ok(mount)
 }
 
 /// Copies the file to memory that can no longer be changed. For kernels before 5.12.

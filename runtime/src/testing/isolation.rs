@@ -1,7 +1,8 @@
 //! The tests that observe a restriction from inside a container.
 //!
 //! Each passes if the runtime declares the feature and the restriction holds, for the container's
-//! own program and under exec; or if it does not declare it and rejects the container.
+//! own program and under exec; or if it does not declare it and rejects the container; or if it
+//! declares it as waived and gives the container a notice.
 
 use super::{CaseResult, EarlyExit, Fixture, Script};
 use crate::{
@@ -83,8 +84,13 @@ impl<'a> Probe<'a> {
         let runtime = self.fixture.runtime();
         let capabilities = runtime.capabilities();
         let needed = &self.container.features() | &self.sandbox.features();
+        let is_waived = !needed.is_disjoint(&capabilities.waived);
         if capabilities.check(&self.container.image, needed).is_err() {
             return self.is_rejected().await;
+        }
+        if is_waived {
+            let (_, id) = self.start_idle().await?;
+            return self.has_notice(&id).await;
         }
         let (_, id) = self.start(&self.container).await?;
         let exit = runtime.until("p", |pod| pod.by_id(&id)?.state.exit().cloned());
@@ -96,6 +102,13 @@ impl<'a> Probe<'a> {
         self.fixture.begun("p", "idle").await;
         self.holds_under_exec(&idle).await?;
         Ok(runtime.remove_sandbox(&sandbox).await?)
+    }
+
+    pub(super) async fn has_notice(&self, id: &ContainerId) -> CaseResult {
+        let pod = self.fixture.runtime().view("p").await?;
+        let has_notice = pod.by_id(id).is_some_and(|c| !c.notices.is_empty());
+        ensure!(has_notice, "a container with a waived limit has no notice");
+        Ok(())
     }
 
     pub(super) async fn holds_under_exec(&self, id: &ContainerId) -> CaseResult {

@@ -50,6 +50,12 @@ async fn update(f: &dyn Fixture, scope: Scope) -> CaseResult {
             Scope::Pod => runtime.update_sandbox(&sandbox, resources).await,
             Scope::Parent => runtime.update_parent("burstable", resources).await,
         };
+        if capabilities.waived.contains(&Feature::MemoryLimit) && result.is_ok() {
+            if scope == Scope::Container {
+                probe.has_notice(&id).await?;
+            }
+            return Ok(runtime.remove_sandbox(&sandbox).await?);
+        }
         // Only the update of a container is promised by a capability
         let is_optional = matches!(&result, Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)))
             && scope != Scope::Container;

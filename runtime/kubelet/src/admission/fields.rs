@@ -1,7 +1,7 @@
 //! Checks a pod against the table of fields and the runtime's capabilities.
 
 use super::{
-    UNSUPPORTED,
+    UNSUPPORTED, ids,
     table::{Row, Support, TABLE, When},
 };
 use crate::{
@@ -107,14 +107,18 @@ fn check(
                 Some(Feature::PodLimits) => "PodLevelResourcesNotSupported",
                 _ => UNSUPPORTED,
             };
-            let why = match kind {
-                ErrorKind::Unsupported(why) => why,
-                other => other.to_string(),
-            };
-            Rejection::new(reason, format!("{path}: {why}"))
+            rejection(reason, path, kind)
         })
     };
-    runtime(&format!("container {}", pod_container.name()), None)?;
+    let subject = format!("container {}", pod_container.name());
+    runtime(&subject, None)?;
+    // A `host:` program may run under the machine's IDs, and its runtime checks those
+    if let Some(mapped) = &handler.capabilities.mapped_ids
+        && !is_host_program(pod_container)
+    {
+        ids::check(mapped, pod, &pod_container.container)
+            .map_err(|kind| rejection(UNSUPPORTED, &subject, kind))?;
+    }
     if checks.pods.config.pod_max_pids > Some(0) {
         runtime(
             "the node's limit on the processes of a pod",
@@ -153,6 +157,14 @@ fn check(
         }
     }
     Ok(warnings)
+}
+
+fn rejection(reason: &str, path: &str, kind: ErrorKind) -> Rejection {
+    let why = match kind {
+        ErrorKind::Unsupported(why) => why,
+        other => other.to_string(),
+    };
+    Rejection::new(reason, format!("{path}: {why}"))
 }
 
 /// Returns false if the container overrides or does not use a field that asks for `feature`.

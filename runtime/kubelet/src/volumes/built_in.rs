@@ -19,6 +19,7 @@ use crate::{
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
 use luthier_env::lock;
 use luthier_macros::async_impl;
+use luthier_runtime::MappedIds;
 use nix::unistd::geteuid;
 use std::{
     fs, io,
@@ -254,6 +255,11 @@ pub(super) fn fs_group(pod: &Pod) -> Option<FsGroup> {
     })
 }
 
+/// Returns whether the agent may change any file. The root of a user namespace may not.
+fn is_machine_root() -> bool {
+    geteuid().is_root() && MappedIds::read().is_none()
+}
+
 /// The setup of one pod's volumes. Each step can be repeated after a kill at any point.
 pub(super) struct Setup {
     pub(super) base: PathBuf,
@@ -368,7 +374,7 @@ impl Setup {
         }
         let limitation = match fs_group.map_or(Ok(()), |group| group.apply(&target)) {
             Ok(()) => None,
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root() => {
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && !is_machine_root() => {
                 Some("fsGroup was not applied: that needs root")
             }
             Err(e) => {

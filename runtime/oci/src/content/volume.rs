@@ -9,12 +9,14 @@ use crate::{
     flatten, marks,
     merged::Directory,
     overlay,
+    owners::mapped_ids,
 };
 use nix::{
     errno::Errno,
     fcntl::{OFlag, OpenHow, ResolveFlag, openat2},
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
+    sys::statvfs::{FsFlags, statvfs},
 };
 use std::{
     fs::{self, File},
@@ -124,8 +126,12 @@ fn stack(layers: &[PathBuf], empty: PathBuf, target: PathBuf) -> io::Result<()> 
 }
 
 fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
+    let mut flags = FLAGS | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
+    // A remount in a user namespace must repeat the flags that the machine has set
+    if mapped_ids().is_some() && statvfs(source)?.flags().contains(FsFlags::ST_NOEXEC) {
+        flags |= MsFlags::MS_NOEXEC;
+    }
     mount(Some(source), target, NONE, MsFlags::MS_BIND, NONE)?;
-    let flags = FLAGS | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
     if let Err(e) = mount(NONE, target, NONE, flags, NONE) {
         umount2(target, MntFlags::MNT_DETACH)?;
         return Err(e.into());

@@ -227,7 +227,10 @@ fn become_program(
 
     let groups = user.additional_gids().iter().flatten();
     let groups: Vec<_> = groups.map(|gid| Gid::from_raw(*gid)).collect();
-    unistd::setgroups(&groups).context("set the groups")?;
+    // The spec has at least the primary group, unless the node's user namespace denies setgroups
+    if !groups.is_empty() {
+        unistd::setgroups(&groups).context("set the groups")?;
+    }
     set_ids(user.uid(), user.gid()).context("set the user")?;
     reset_effective(&*syscall).context("regain the capabilities")?;
     let capabilities = process.capabilities().as_ref();

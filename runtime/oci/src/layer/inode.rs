@@ -6,6 +6,7 @@
 use super::invalid;
 use crate::{
     attributes,
+    owners::{Ownership, mapped_ids},
     tar_reader::{Header, Kind, Time},
 };
 use nix::{
@@ -92,10 +93,9 @@ pub(super) fn create_node(path: &Path, header: &Header) -> io::Result<()> {
 }
 
 /// Sets the owner, the extended attributes, the mode and the times.
-pub(super) fn set_metadata(path: &Path, header: &Header) -> io::Result<()> {
-    // The owner comes first, because its change clears the set-uid bit and the capabilities. The
-    // system call takes the low 32 bits.
-    lchown(path, Some(header.uid as u32), Some(header.gid as u32))?;
+pub(super) fn set_metadata(path: &Path, header: &Header, owner: Ownership) -> io::Result<()> {
+    // The owner comes first, because its change clears the set-uid bit and the capabilities
+    lchown(path, Some(owner.uid), Some(owner.gid))?;
 
     for (name, value) in &header.attributes {
         if attributes::is_of_image(name) {
@@ -107,8 +107,7 @@ pub(super) fn set_metadata(path: &Path, header: &Header) -> io::Result<()> {
     let is_symlink = header.kind == Kind::Symlink
         || header.kind == Kind::HardLink && fs::symlink_metadata(path)?.is_symlink();
     if !is_symlink {
-        let mode = (header.mode & 0o7777) as u32;
-        fs::set_permissions(path, Permissions::from_mode(mode))?;
+        fs::set_permissions(path, Permissions::from_mode(owner.mode))?;
     }
     Times::of_entry(header).set(path)
 }
@@ -119,6 +118,8 @@ fn set_attribute(path: &Path, name: &[u8], value: &[u8]) -> io::Result<()> {
         Err(e) if e.kind() == ErrorKind::Unsupported => Ok(()),
         // Linux has user attributes on regular files and directories only
         Err(e) if e.kind() == ErrorKind::PermissionDenied && name.starts_with(b"user.") => Ok(()),
+        // An ACL or a capability that names an ID which the node's user namespace lacks
+        Err(e) if e.kind() == ErrorKind::InvalidInput && mapped_ids().is_some() => Ok(()),
         Err(e) => {
             let why = format!("set the attribute {:.100}: {e}", name.escape_ascii());
             Err(io::Error::new(e.kind(), why))

@@ -11,6 +11,7 @@ mod pod;
 mod privilege;
 mod process;
 mod resources;
+mod rootless;
 
 use luthier_env::Env;
 use luthier_runtime::{
@@ -28,6 +29,8 @@ use tempfile::TempDir;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const BUSYBOX: &str = "/bin/busybox";
+/// The variable with the shim's path for tests that run in a user namespace.
+const SHIM_VARIABLE: &str = "LUTHIER_TEST_SHIM";
 
 /// Temporary directories for one runtime, which is purged on drop.
 struct TestNode {
@@ -55,7 +58,9 @@ impl TestNode {
     fn options(&self) -> Options {
         let name = self.dir.path().file_name().unwrap().to_string_lossy();
         let run_dir = self.dir.path().join(name.trim_start_matches('.'));
-        let shim = Shim::Path(env!("CARGO_BIN_EXE_luthier-oci-shim").into());
+        let shim = std::env::var_os(SHIM_VARIABLE);
+        let shim = shim.unwrap_or_else(|| env!("CARGO_BIN_EXE_luthier-oci-shim").into());
+        let shim = Shim::Path(shim.into());
         let process = ProcessOptions::new(run_dir).with_shim(shim);
         Options::new(self.dir.path().join("images"), process)
             .with_archives(self.dir.path().join("archives"))
@@ -99,6 +104,7 @@ impl Drop for TestNode {
 }
 
 /// Builds a layer from paths and contents. A content of `->TARGET` creates a symbolic link.
+/// Files in `home/web` belong to that user, and have the set-user-ID bit.
 fn layer(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     for (path, content) in files {
@@ -106,6 +112,11 @@ fn layer(files: &[(&str, &[u8])]) -> Vec<u8> {
         header.set_mode(0o755);
         header.set_uid(0);
         header.set_gid(0);
+        if path.starts_with("home/web/") {
+            header.set_mode(0o4755);
+            header.set_uid(33);
+            header.set_gid(34);
+        }
         header.set_mtime(1);
         if let Some(target) = content.strip_prefix(b"->") {
             header.set_entry_type(tar::EntryType::Symlink);
