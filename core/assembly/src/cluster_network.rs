@@ -5,7 +5,7 @@
     allow(dead_code)
 )]
 
-use crate::{Error, ErrorKind, error::Wording};
+use crate::{Error, ErrorKind};
 use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
 use std::{
@@ -24,23 +24,15 @@ const VIRTUAL_IP: &str = "virtual-ip";
 /// Offset of the cluster DNS address in the Service range, as in k3s.
 const DNS_INDEX: u32 = 10;
 
-/// Each setting's key in the record, its method and its flag.
-const SETTINGS: [(&str, &str, &str); 7] = [
-    (DNS, "with_dns", "--cluster-dns"),
-    (OVERLAY, "with_overlay", "--flannel-backend"),
-    (NO_PROXY, "without_service_proxy", "--disable-kube-proxy"),
-    (
-        NO_POLICY,
-        "without_network_policy",
-        "--disable-network-policy",
-    ),
-    (
-        NO_LOAD_BALANCERS,
-        "without_load_balancers",
-        "--disable servicelb",
-    ),
-    (POOL, "with_load_balancer_pool", "--load-balancer-pool"),
-    (VIRTUAL_IP, "with_virtual_ip", "--virtual-ip"),
+/// Each setting's key in the record, and its method.
+const SETTINGS: [(&str, &str); 7] = [
+    (DNS, "with_dns"),
+    (OVERLAY, "with_overlay"),
+    (NO_PROXY, "without_service_proxy"),
+    (NO_POLICY, "without_network_policy"),
+    (NO_LOAD_BALANCERS, "without_load_balancers"),
+    (POOL, "with_load_balancer_pool"),
+    (VIRTUAL_IP, "with_virtual_ip"),
 ];
 
 /// The transport of pod traffic between nodes.
@@ -157,11 +149,11 @@ impl ClusterNetwork {
         SETTINGS.iter().map(|(key, ..)| *key)
     }
 
-    /// Returns the method or the flag that gives the setting `key`.
-    pub(crate) fn option(key: &str, w: Wording) -> String {
-        match SETTINGS.iter().find(|(own, ..)| *own == key) {
-            Some((_, method, flag)) => {
-                w.pick(format!("`ClusterNetwork::{method}`"), (*flag).into())
+    /// Returns the method that gives the setting `key`.
+    pub(crate) fn option(key: &str) -> String {
+        match SETTINGS.iter().find(|(own, _)| *own == key) {
+            Some((_, method)) => {
+                format!("`ClusterNetwork::{method}`")
             }
             None => key.to_owned(),
         }
@@ -232,10 +224,9 @@ impl ClusterNetwork {
             return Err(invalid(DNS, &second.to_string(), expected));
         }
         if !self.pool()?.is_empty() && self.no_load_balancers {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let [pool, off] = [POOL, NO_LOAD_BALANCERS].map(|key| Self::option(key, w));
-                format!("{pool} conflicts with {off}: remove one of them")
-            }));
+            let [pool, off] = [POOL, NO_LOAD_BALANCERS].map(Self::option);
+            let message = format!("{pool} conflicts with {off}: remove one of them");
+            return Err(Error::message(ErrorKind::Config, message));
         }
         self.check_virtual_ip()
     }
@@ -281,11 +272,10 @@ impl ClusterNetwork {
         if self.pool.is_empty() {
             return Ok(AddressPool::default());
         }
-        self.pool.join(",").parse().map_err(|e| {
-            Error::worded(ErrorKind::Config, |w| {
-                format!("{}: {e}", Self::option(POOL, w))
-            })
-        })
+        self.pool
+            .join(",")
+            .parse()
+            .map_err(|e| Error::message(ErrorKind::Config, format!("{}: {e}", Self::option(POOL))))
     }
 }
 
@@ -319,10 +309,9 @@ fn repeated_family(addresses: &[IpAddr]) -> Option<IpAddr> {
 }
 
 fn invalid(key: &str, text: &str, expected: &str) -> Error {
-    Error::worded(ErrorKind::Config, |w| {
-        let option = ClusterNetwork::option(key, w);
-        format!("invalid value `{text}` for {option}: expected {expected}")
-    })
+    let option = ClusterNetwork::option(key);
+    let message = format!("invalid value `{text}` for {option}: expected {expected}");
+    Error::message(ErrorKind::Config, message)
 }
 
 #[cfg(test)]

@@ -275,13 +275,10 @@ fn in_use(path: &Path, pid: &str) -> Error {
     } else {
         "stop it, or choose another directory with `data_dir`"
     };
-    Error::worded(Kind, |w| {
-        let remedy = w.pick(
-            remedy,
-            "stop it, or choose another directory with --data-dir",
-        );
-        format!("{} is in use by {holder}: {remedy}", path.display())
-    })
+    Error::message(
+        Kind,
+        format!("{} is in use by {holder}: {remedy}", path.display()),
+    )
 }
 
 /// Returns the run directory under `temp`, which all users share, and creates its parent.
@@ -387,20 +384,18 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
 
 /// Formats an I/O error in the data directory, with a remedy if there is one.
 pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Error {
-    Error::worded(Kind, |w| {
-        let option = w.pick("`data_dir`", "--data-dir");
-        let hint = match e.kind() {
-            ErrorKind::PermissionDenied => {
-                format!(": choose a directory that you own with {option}, or run as root")
-            }
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-                format!(": free some space, or choose another disk with {option}")
-            }
-            ErrorKind::ReadOnlyFilesystem => format!(": choose a writable directory with {option}"),
-            _ => String::new(),
-        };
-        format!("{}: {e}{hint}", path.display())
-    })
+    let hint = match e.kind() {
+        ErrorKind::PermissionDenied => {
+            ": choose a directory that you own with `data_dir`, or run as root"
+        }
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            ": free some space, or choose another disk with `data_dir`"
+        }
+        ErrorKind::ReadOnlyFilesystem => ": choose a writable directory with `data_dir`",
+        _ => "",
+    };
+    let message = format!("{}: {e}{hint}", path.display());
+    Error::message(Kind, message)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The error returned when a part of a cluster fails to start, or an operation on it fails.
 
+pub(crate) use crate::command_line::Wording;
 use luthier_env::error_chain;
 use std::{fmt, sync::Arc};
 
@@ -59,14 +60,6 @@ pub enum ErrorKind {
     Snapshot,
     /// A server could not be added to the cluster, promoted or removed.
     Member,
-}
-
-/// The reader of a message, who knows a setting either as a builder's method or as a flag.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Wording {
-    #[default]
-    Library,
-    CommandLine,
 }
 
 #[allow(dead_code, reason = "which helpers are used depends on the features")]
@@ -188,7 +181,7 @@ impl Error {
     /// builders' methods.
     #[doc(hidden)]
     pub fn command_line_message(&self) -> String {
-        self.text(Wording::CommandLine)
+        Wording::CommandLine.apply(self.text(Wording::CommandLine))
     }
 }
 

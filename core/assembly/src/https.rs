@@ -123,10 +123,10 @@ impl Pki {
             if e.kind() == pki::ErrorKind::Clock {
                 return certificate_error(e);
             }
-            Error::worded(ErrorKind::Certificate, |w| {
-                let (option, why) = (w.pick("`with_tls_san`", "--tls-san"), error_chain(&e));
-                format!("cannot issue the server's certificate (check {option}): {why}")
-            })
+            let why = error_chain(&e);
+            let message =
+                format!("cannot issue the server's certificate (check `with_tls_san`): {why}");
+            Error::message(ErrorKind::Certificate, message)
         })
     }
 
@@ -320,22 +320,19 @@ impl ReservedPort {
 
 fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
     let (ip, port) = (address.ip(), address.port());
-    Error::worded(ErrorKind::Listen, |w| {
-        let option = w.pick("`listen`", "--https-listen-port");
-        match error.kind() {
-            io::ErrorKind::AddrInUse => {
-                format!("port {port} is in use: choose another with {option}, or stop its listener")
-            }
-            io::ErrorKind::PermissionDenied => {
-                format!("port {port} requires root: choose one above 1023 with {option}")
-            }
-            io::ErrorKind::AddrNotAvailable => format!(
-                "{ip} is not an address of this machine: choose another with {}",
-                w.pick("`listen`", "--bind-address")
-            ),
-            _ => format!("cannot listen on {ip} port {port}: {error}"),
+    let message = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            format!("port {port} is in use: choose another with `listen`, or stop its listener")
         }
-    })
+        io::ErrorKind::PermissionDenied => {
+            format!("port {port} requires root: choose one above 1023 with `listen`")
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            format!("{ip} is not an address of this machine: choose another with `listen`")
+        }
+        _ => format!("cannot listen on {ip} port {port}: {error}"),
+    };
+    Error::message(ErrorKind::Listen, message)
 }
 
 #[cfg(test)]

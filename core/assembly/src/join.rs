@@ -5,7 +5,6 @@ pub(crate) mod server_list;
 
 use crate::{
     Error, ErrorKind,
-    error::Wording,
     remote::{ClusterGuard, Failover},
 };
 use k8s_openapi::{
@@ -289,7 +288,7 @@ impl Join {
             .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
             .collect();
         let node = &self.node;
-        let message = |w: Wording| match names.first() {
+        let message = match names.first() {
             None => "it has no certificate yet: give a token".to_owned(),
             Some(_) if names.contains(node) => format!(
                 "its certificate has expired or is damaged: run `kubectl delete node {node}` and \
@@ -297,11 +296,10 @@ impl Join {
             ),
             Some(other) => format!(
                 "it joined as node {other} and is now called {node}: keep the name with \
-                 {}--node-name {other}, or give a token to join as a new node",
-                w.pick("`with_name` or ", "")
+                 `with_name` or --node-name {other}, or give a token to join as a new node"
             ),
         };
-        Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
+        Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))
     }
 
     /// Verifies with a TLS handshake that the server's CA is the one `token` pins, and returns the
@@ -342,7 +340,7 @@ impl Join {
         let stored = self.load("node").ok().flatten();
         let stored = stored.filter(|stored| !is_expired(env, stored));
         let validity = stored.and_then(|stored| stored.validity().ok());
-        let message = |w: Wording| match validity {
+        let message = match validity {
             Some(validity) => format!(
                 "the server rejects the node's certificate, which is valid from {} until {}: \
                  compare the server's clock with this machine's, which shows {}",
@@ -350,12 +348,11 @@ impl Join {
                 expiry::timestamp(validity.until),
                 expiry::timestamp(env.wall())
             ),
-            None => format!(
-                "the token is wrong or has expired: make a new one with {}`luthier token create`",
-                w.pick("`ControlPlane::join_token` or ", "")
-            ),
+            None => "the token is wrong or has expired: make a new one with \
+                `ControlPlane::join_token` or `luthier token create`"
+                .to_owned(),
         };
-        Error::new(ErrorKind::Join, Error::worded(ErrorKind::Join, message))
+        Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))
     }
 
     async fn request_certificate(
@@ -446,10 +443,12 @@ pub(crate) fn check_authority(pki_dir: &std::path::Path, token: &JoinToken) -> R
     let dir = pki_dir.display();
     match token.pins(&own) {
         Ok(true) => Ok(()),
-        Ok(false) => Err(Error::worded(ErrorKind::Join, |w| {
-            let option = w.pick("`data_dir`", "--data-dir");
-            format!("{dir} has the keys of another cluster: choose a new directory with {option}")
-        })),
+        Ok(false) => {
+            let message = format!(
+                "{dir} has the keys of another cluster: choose a new directory with `data_dir`"
+            );
+            Err(Error::message(ErrorKind::Join, message))
+        }
         Err(e) => {
             let message = format!(
                 "{dir}/authority.pem is damaged: {}. To recover, remove {dir}/authority.pem",

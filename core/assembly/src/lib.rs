@@ -16,6 +16,7 @@ pub mod admin;
 mod cluster_network;
 #[cfg(feature = "net-cni")]
 pub mod cni;
+mod command_line;
 mod compaction;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod compat;

@@ -27,7 +27,6 @@ pub use settings::{Event, NetworkKind};
 use crate::{
     ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{Claim, remove_file},
-    error::Wording,
     machine::{latest::Latest, node_name},
 };
 use ipnet::IpNet;
@@ -238,12 +237,11 @@ impl Worker {
         let Context { env, settings, .. } = &cx;
         let is_foreign = |ip: &&IpAddr| std::net::UdpSocket::bind((**ip, 0)).is_err();
         for address in cx.addresses.iter().filter(is_foreign) {
-            warn!(
-                "{} {} is not an address of this machine: logs, exec and node ports work only if it \
-                 is forwarded here",
-                settings.wording.pick("the node's address", "--node-ip"),
-                address
+            let warning = format!(
+                "the node's address {address} is not an address of this machine: logs, exec and \
+                 node ports work only if it is forwarded here"
             );
+            warn!("{}", settings.wording.apply(warning));
         }
         // From now on, because the kubelet of an agent that starts offline waits for its server.
         let of_kubelet = NodeAddresses::new(cx.addresses.clone())
@@ -485,7 +483,7 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
         IpAddr::V4(_) => [0; 4].into(),
         IpAddr::V6(_) => [0; 16].into(),
     };
-    if settings.kubelet_port.is_none() && settings.wording == Wording::CommandLine {
+    if settings.kubelet_port.is_none() && settings.prefers_standard_port {
         match TcpListener::bind((any, STANDARD_KUBELET_PORT)).await {
             Ok(listener) => return Ok(listener),
             // Several nodes on one machine are normal.
@@ -503,16 +501,14 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
 }
 
 fn kubelet_error(error: &luthier_kubelet::Error, data: &DataDir) -> Error {
-    Error::worded(ErrorKind::Node, |w| {
-        let hint = match error.kind() {
-            luthier_kubelet::ErrorKind::NameTaken => format!(
-                " ({} sets the name). If this machine replaces that node, create the file {} to \
-                 keep the Node and its volumes",
-                w.pick("`with_name` or `local_worker`", "--node-name"),
-                data.join(node_name::TAKEOVER_FILE).display()
-            ),
-            _ => String::new(),
-        };
-        format!("{}{hint}", error_chain(error))
-    })
+    let hint = match error.kind() {
+        luthier_kubelet::ErrorKind::NameTaken => format!(
+            " (`with_name` or `local_worker` sets the name). If this machine replaces that node, \
+             create the file {} to keep the Node and its volumes",
+            data.join(node_name::TAKEOVER_FILE).display()
+        ),
+        _ => String::new(),
+    };
+    let message = format!("{}{hint}", error_chain(error));
+    Error::message(ErrorKind::Node, message)
 }

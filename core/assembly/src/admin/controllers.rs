@@ -31,9 +31,10 @@ pub async fn standalone_controllers(
 ) -> Result<ControlPlaneComponent, Error> {
     options.validate().map_err(|e| {
         let why = error_chain(&e);
-        Error::worded(ErrorKind::Config, |w| {
-            format!("{}{why}", w.pick("", "--controllers: "))
-        })
+        Error::message(
+            ErrorKind::Config,
+            format!("invalid controller options: {why}"),
+        )
     })?;
     let authority = signing_data_dir.map(signing_authority).transpose()?;
     let unanswered = |what, e| Error::message(ErrorKind::Request, format!("cannot {what}: {e}"));
@@ -48,10 +49,9 @@ pub async fn standalone_controllers(
     if let (Some(dir), Some(authority)) = (signing_data_dir, &authority) {
         let recorded = recorded.get(published::AUTHORITY);
         if recorded.is_some_and(|hash| *hash != authority.public_key_hash()) {
-            return Err(Error::worded(ErrorKind::Settings, |w| {
-                let (flag, dir) = (w.pick("", "--signing-data-dir: "), dir.display());
-                format!("{flag}{dir} contains the CA of another cluster")
-            }));
+            let dir = dir.display();
+            let message = format!("`signing_data_dir`: {dir} contains the CA of another cluster");
+            return Err(Error::message(ErrorKind::Settings, message));
         }
         options = options.with_root_ca(authority.certificate_pem());
     }
@@ -80,10 +80,13 @@ fn pod_ranges(
                 .map(parse)
                 .collect()
         }
-        Some(recorded) if recorded != text => Err(Error::worded(ErrorKind::Settings, |w| {
-            let (name, noun) = w.pick(("`cluster_cidrs`", "option"), ("--cluster-cidr", "flag"));
-            format!("{name} is {text}, but the cluster has recorded {recorded}: remove the {noun}")
-        })),
+        Some(recorded) if recorded != text => {
+            let message = format!(
+                "`cluster_cidrs` is {text}, but the cluster has recorded {recorded}: remove the \
+                 option"
+            );
+            Err(Error::message(ErrorKind::Settings, message))
+        }
         _ => Ok(given),
     }
 }
@@ -96,10 +99,9 @@ pub fn signing_authority(dir: &Path) -> Result<Arc<CertificateAuthority>, Error>
     let file = dir.join("pki").join(published::AUTHORITY);
     let invalid = |error: &dyn std::error::Error| {
         let (file, why) = (file.display(), error_chain(error));
-        Error::worded(ErrorKind::Certificate, |w| {
-            let flag = w.pick("", "--signing-data-dir: ");
-            format!("{flag}{file}: {why}; expected the data directory of a server")
-        })
+        let message =
+            format!("`signing_data_dir`: {file}: {why}; expected the data directory of a server");
+        Error::message(ErrorKind::Certificate, message)
     };
     let pem = std::fs::read_to_string(&file).map_err(|e| invalid(&e))?;
     let authority = CertificateAuthority::from_pem(&pem, &pem).map_err(|e| invalid(&e))?;

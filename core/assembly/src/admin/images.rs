@@ -38,10 +38,9 @@ impl Images {
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
         if !dir.is_dir() {
-            let error = Error::worded(ErrorKind::DataDir, |w| {
-                let (dir, remedy) = (dir.display(), w.pick("expected", "set --data-dir to"));
-                format!("{dir} is not a directory: {remedy} the node's data directory")
-            });
+            let dir = dir.display();
+            let message = format!("{dir} is not a directory: expected the node's data directory");
+            let error = Error::message(ErrorKind::DataDir, message);
             return Err(error.with_op("open"));
         }
         let store = ImageStore::open(dir.join("containers"));
@@ -133,10 +132,8 @@ impl Images {
         {
             return Ok(target.to_owned());
         }
-        let error = Error::worded(ErrorKind::Runtime, |w| {
-            let list = w.pick("Images::list", "luthier image list");
-            format!("no image {name}: see `{list}`")
-        });
+        let message = format!("no image {name}: see `Images::list`");
+        let error = Error::message(ErrorKind::Runtime, message);
         Err(error.with_op(OP))
     }
 }

@@ -135,28 +135,22 @@ fn require_raft(dir: &Path) -> Result<(), Error> {
     };
 
     let keys = dir.join("pki");
-    let error = Error::worded(ErrorKind::Member, |w| {
-        let (store, option) = match &choice {
-            Choice::Etcd(etcd) => (
-                etcd.to_string(),
-                w.pick("`with_datastore`", "--datastore-endpoint"),
-            ),
-            Choice::Custom => ("an application's own store".to_owned(), "store"),
-            Choice::Memory | Choice::Raft => {
-                return format!(
-                    "this server keeps its state in memory, which no other server can share: start \
-                     a cluster with {}",
-                    w.pick("`Datastore::Raft`", "--store raft")
-                );
-            }
-        };
-        format!(
-            "this cluster keeps its state in {store}, so a server needs no invitation: copy {} \
+    let refusal = |why: &str| Error::message(ErrorKind::Member, why).with_op(OP);
+    let (store, option) = match &choice {
+        Choice::Etcd(etcd) => (etcd.to_string(), "`with_datastore`"),
+        Choice::Custom => ("an application's own store".to_owned(), "store"),
+        Choice::Memory | Choice::Raft => {
+            let why = "this server keeps its state in memory, which no other server can share: \
+                start a cluster with `Datastore::Raft`";
+            return Err(refusal(why));
+        }
+    };
+    let why = format!(
+        "this cluster keeps its state in {store}, so a server needs no invitation: copy {} \
              into the new server's data directory, and start it with the same {option}",
-            keys.display()
-        )
-    });
-    Err(error.with_op(OP))
+        keys.display()
+    );
+    Err(refusal(&why))
 }
 
 async fn create<K>(client: &Client, object: Value) -> Result<(), Error>

@@ -221,13 +221,9 @@ impl Members {
         if !all.is_empty() {
             return Ok(all);
         }
-        let error = Error::worded(ErrorKind::Member, |w| {
-            let remedy = w.pick(
-                "call `invite_server` on a server that keeps its store in its data directory",
-                "run `luthier member add` on a server that uses --store raft",
-            );
-            format!("this cluster has no member list: {remedy} to create one")
-        });
+        let message = "this cluster has no member list: call `invite_server` on a server that \
+            keeps its store in its data directory to create one";
+        let error = Error::message(ErrorKind::Member, message);
         Err(error.with_op(op))
     }
 }
@@ -239,10 +235,8 @@ fn find<'a>(
 ) -> Result<&'a ConfigMap, Error> {
     let found = all.iter().find(|(member, _)| member.id == id);
     found.map(|(_, map)| map).ok_or_else(|| {
-        let error = Error::worded(ErrorKind::Member, |w| {
-            let list = w.pick("Members::list", "luthier member list");
-            format!("server {id} not found: see `{list}`")
-        });
+        let message = format!("server {id} not found: see `Members::list`");
+        let error = Error::message(ErrorKind::Member, message);
         error.with_op(op)
     })
 }

@@ -131,10 +131,9 @@ impl Snapshot {
     pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
         let max = MAX_BUMPED_REVISION.saturating_sub(self.status().revision.0);
         if count > max {
-            let error = Error::worded(ErrorKind::Config, |w| {
-                let what = w.pick("the count of `bump_revision`", "--bump-revision");
-                format!("{what} is too large: expected at most {max}")
-            });
+            let message =
+                format!("the count of `bump_revision` is too large: expected at most {max}");
+            let error = Error::message(ErrorKind::Config, message);
             return Err(error.with_op("restore"));
         }
         if count > 0 {
@@ -165,10 +164,9 @@ impl Snapshot {
 pub(super) fn check_vacant(data: &DataDir) -> Result<(), Error> {
     let store = data.join("store");
     if store.try_exists().map_err(|e| explain(&store, &e))? {
-        return Err(Error::worded(ErrorKind::DataDir, |w| {
-            let (store, flag) = (store.display(), w.pick("", " with --data-dir"));
-            format!("{store} exists: move it away, or choose another directory{flag}")
-        }));
+        let store = store.display();
+        let message = format!("{store} exists: move it away, or choose another `DataDir`");
+        return Err(Error::message(ErrorKind::DataDir, message));
     }
     Ok(())
 }

@@ -177,13 +177,13 @@ impl Starting {
         let ip = self.options.advertised_ip();
         let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(own_ip), at.port()));
         if own_ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
-            return Err(Error::worded(ErrorKind::Config, |w| {
+            return Err(Error::message(
+                ErrorKind::Config,
                 format!(
-                    "pods and agents would use the API at {}, but it listens on IPv4 only: {}",
-                    own_ip,
-                    w.pick("`listen` on `[::]`", "pass --bind-address ::")
-                )
-            }));
+                    "pods and agents would use the API at {own_ip}, but it listens on IPv4 only: \
+                     `listen` on `[::]`"
+                ),
+            ));
         }
         let shared = address.and_then(|own| state.settings.network.shared_address(own));
         let https = match port {
@@ -289,11 +289,8 @@ impl Starting {
         let (env, options) = (&self.env, &self.options);
         let quota = options.quota.unwrap_or(Some(store::DEFAULT_QUOTA_BYTES));
         if choice != Choice::Raft && options.quota.flatten().is_some() {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let library = "`with_quota_bytes` requires the Raft store";
-                w.pick(library, "--quota-backend-bytes requires --store raft")
-                    .into()
-            }));
+            let message = "`with_quota_bytes` requires the Raft store";
+            return Err(Error::message(ErrorKind::Config, message));
         }
         let mut remembered = Remembered::read(data, &choice, options)?;
         let join = peers::join(env, options, data).await?;

@@ -36,17 +36,15 @@ pub(crate) fn require_unexpired(authority: Validity, now: WallTime) -> Result<()
     if now < authority.until {
         return Ok(());
     }
-    Err(Error::worded(ErrorKind::Certificate, |w| {
+    Err(Error::message(
+        ErrorKind::Certificate,
         format!(
             "the cluster's certificate authority expired at {}, and this machine's clock shows {}. \
-             If the clock is right, move pki/authority.pem away on a server and start it with {}; \
-             all other machines then need the new authority",
+             If the clock is right, move pki/authority.pem away on a server and start it with \
+             `with_changed_setting(Setting::Keys)`; all other machines then need the new \
+             authority",
             timestamp(authority.until),
-            timestamp(now),
-            w.pick(
-                "`with_changed_setting(Setting::Keys)`",
-                "--change-setting keys"
-            )
-        )
-    }))
+            timestamp(now)
+        ),
+    ))
 }

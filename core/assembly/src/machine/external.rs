@@ -16,9 +16,10 @@ pub(crate) fn check(addresses: &[IpAddr], method: &str) -> Result<(), Error> {
         }),
     };
     fault.map_or(Ok(()), |fault| {
-        Err(Error::worded(ErrorKind::Config, |w| {
-            format!("{}: {fault}", w.pick(method, "--node-external-ip"))
-        }))
+        Err(Error::message(
+            ErrorKind::Config,
+            format!("{method}: {fault}"),
+        ))
     })
 }
 
@@ -47,7 +48,7 @@ mod tests {
             ("0.0.0.0", Some("cannot reach")),
         ] {
             let addresses = list.split_whitespace().map(|ip| ip.parse().unwrap());
-            let checked = check(&Vec::from_iter(addresses), "`method`");
+            let checked = check(&Vec::from_iter(addresses), "`with_external_address`");
             let message = checked.err().map(|error| error.command_line_message());
             assert_eq!(message.is_some(), fault.is_some(), "{list}");
             if let Some((message, fault)) = message.zip(fault) {

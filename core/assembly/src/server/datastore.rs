@@ -79,17 +79,14 @@ impl Choice {
             return Ok(requested.unwrap_or(Self::Raft));
         }
         let refuse = |old: &str| {
-            Err(Error::worded(ErrorKind::Settings, |w| {
+            Err(Error::message(
+                ErrorKind::Settings,
                 format!(
-                    "this server keeps its state in {old}, but {}; or to switch without copying \
-                     any data, {}",
-                    w.pick(
-                        "the builder selects another datastore. Remove that call",
-                        "the flags select another datastore. Remove them"
-                    ),
-                    Setting::Datastore.how_to_change(w)
-                )
-            }))
+                    "this server keeps its state in {old}, but the builder selects another \
+                     datastore. Remove that call; or to switch without copying any data, {}",
+                    Setting::Datastore.how_to_change()
+                ),
+            ))
         };
         match (Self::recorded(data.path())?, requested) {
             (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
@@ -97,14 +94,14 @@ impl Choice {
             (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
             (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
             (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
-            (Some(Self::Custom), _) => Err(Error::worded(ErrorKind::Settings, |w| {
+            (Some(Self::Custom), _) => Err(Error::message(
+                ErrorKind::Settings,
                 format!(
-                    "this server keeps its state in a store of the program that embeds it: {}; or \
-                     to switch without copying any data, {}",
-                    w.pick("pass that store to `with_store`", "run that program"),
-                    Setting::Datastore.how_to_change(w)
-                )
-            })),
+                    "this server keeps its state in a store of the program that embeds it: pass \
+                     that store to `with_store`; or to switch without copying any data, {}",
+                    Setting::Datastore.how_to_change()
+                ),
+            )),
             (Some(Self::Raft), Some(Self::Memory | Self::Etcd(_)))
             | (Some(Self::Raft) | None, Some(Self::Custom))
                 if data.has_store() =>
@@ -117,16 +114,11 @@ impl Choice {
                     && !data.has_store()
                     && !data.join(CLUSTER_ID_FILE).exists() =>
             {
-                Err(Error::worded(ErrorKind::Settings, |w| {
-                    format!(
-                        "this server previously used another datastore: {} to start an empty \
-                         cluster",
-                        w.pick(
-                            "pass it to `with_datastore`, or `Datastore::Raft`",
-                            "pass its --datastore-endpoint, or --store raft"
-                        )
-                    )
-                }))
+                Err(Error::message(
+                    ErrorKind::Settings,
+                    "this server previously used another datastore: pass it to `with_datastore`, \
+                     or `Datastore::Raft` to start an empty cluster",
+                ))
             }
             (_, requested) => Ok(requested.unwrap_or(Self::Raft)),
         }

@@ -6,7 +6,6 @@ use super::{Options, Setting, datastore::Choice, settings, store};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, remove_file},
-    error::Wording,
     remote::{
         ClusterGuard,
         guard::{Fault, POSITION_FILE, Refusal},
@@ -162,28 +161,29 @@ impl Remembered {
             Fault::OtherCluster => Setting::Datastore,
             Fault::WentBack => Setting::History,
         };
-        Error::worded(ErrorKind::Settings, |w| {
+        Error::message(
+            ErrorKind::Settings,
             format!(
-                "{} is not as this server left it: {}. {}. To go on with its data, which stops the \
-                 pods that it lacks, {} once",
+                "{} is not as this server left it: {cause}. {}. To go on with its data, which \
+                 stops the pods that it lacks, {} once",
                 self.store_name(),
-                cause,
-                self.remedy(w),
-                setting.how_to_change(w)
-            )
-        })
+                self.remedy(),
+                setting.how_to_change()
+            ),
+        )
     }
 
     fn lost(&self, fault: &str) -> Error {
-        Error::worded(ErrorKind::Settings, |w| {
+        Error::message(
+            ErrorKind::Settings,
             format!(
                 "{} {fault}, but this data directory remembers a cluster. {}. To give that cluster \
                  up and start an empty one, {} once",
                 self.store_name(),
-                self.remedy(w),
-                Setting::Datastore.how_to_change(w)
-            )
-        })
+                self.remedy(),
+                Setting::Datastore.how_to_change()
+            ),
+        )
     }
 
     fn store_name(&self) -> String {
@@ -195,13 +195,12 @@ impl Remembered {
         }
     }
 
-    fn remedy(&self, w: Wording) -> String {
+    fn remedy(&self) -> String {
         match &self.choice {
-            Choice::Raft | Choice::Memory => store::remedy(self.data.path(), w),
-            Choice::Etcd(_) => format!(
-                "Correct {}, or restore the etcd with `--bump-revision 1000000000 --mark-compacted`",
-                w.pick("the endpoints", "--datastore-endpoint")
-            ),
+            Choice::Raft | Choice::Memory => store::remedy(self.data.path()),
+            Choice::Etcd(_) => "Correct the endpoints, or restore the etcd with `--bump-revision \
+                1000000000 --mark-compacted`"
+                .to_owned(),
             Choice::Custom => "Pass the store of the last run to `with_store`".to_owned(),
         }
     }

@@ -28,16 +28,17 @@ pub(crate) fn open(env: &Env, dir: &Path) -> Result<PkiDir, Error> {
         if error.kind() == pki::ErrorKind::Clock {
             return certificate_error(error);
         }
-        Error::worded(ErrorKind::Certificate, |w| {
+        Error::message(
+            ErrorKind::Certificate,
             format!(
                 "cannot use the keys in {}: {}. Copy that directory from another server or a \
                  backup if {AUTHORITY}, {TOKEN_KEY} or {SEALING_KEY} is damaged; if that key is \
                  lost, move its file away and {}",
                 dir.display(),
                 error_chain(&error),
-                Setting::Keys.how_to_change(w)
-            )
-        })
+                Setting::Keys.how_to_change()
+            ),
+        )
     })
 }
 
@@ -60,15 +61,16 @@ pub(crate) fn missing(dir: &Path) -> Vec<&'static str> {
 
 /// Returns the error for a server whose key `files` differ from the cluster's.
 pub(crate) fn refusal(dir: &Path, files: &[&str]) -> Error {
-    Error::worded(ErrorKind::Settings, |w| {
+    Error::message(
+        ErrorKind::Settings,
         format!(
             "the store belongs to a cluster whose keys are not in {} ({}). Copy that directory \
              from another server or a backup; if the keys are lost, {}",
             dir.display(),
             files.join(", "),
-            Setting::Keys.how_to_change(w)
-        )
-    })
+            Setting::Keys.how_to_change()
+        ),
+    )
 }
 
 /// A guard that removes the files added to the `pki` directory unless [`Self::keep`] is called.

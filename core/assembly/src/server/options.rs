@@ -115,13 +115,11 @@ impl Options {
                 Requirement::Listen | Requirement::Peers if !listens => "`listen`",
                 Requirement::DataDirOrListen if !data && !listens => "`data_dir` or `listen`",
                 Requirement::Peers if !may_be_raft => {
-                    let library = format!(
+                    let why = format!(
                         "`{method}` requires the Raft store. Servers that share another store need \
                          only a copy of the first one's `pki` directory"
                     );
-                    return Err(Error::worded(ErrorKind::Config, |w| {
-                        w.pick(&*library, "--server requires --store raft").into()
-                    }));
+                    return conflict(&why);
                 }
                 Requirement::Join if self.join.is_none() => "`join`",
                 _ => continue,

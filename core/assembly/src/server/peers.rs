@@ -54,20 +54,12 @@ pub(crate) async fn join(
     if data.has_store() {
         return Ok(vec![]); // the store already has the membership
     }
-    let refusal = |library: &str, command_line: &str| {
-        Error::worded(ErrorKind::Join, |w| w.pick(library, command_line).into())
-    };
+    let refusal = |why: &str| Error::message(ErrorKind::Join, why);
     let token = options.token.as_ref().ok_or_else(|| {
-        refusal(
-            "`join` requires `with_token`: call `invite_server` on an existing server",
-            "--server requires --token: run `luthier member add` on an existing server",
-        )
+        refusal("`join` requires `with_token`: call `invite_server` on an existing server")
     })?;
     let key = token.master_key().ok_or_else(|| {
-        refusal(
-            "this token is for agents: call `invite_server` on a server to get a server token",
-            "this token is for agents: run `luthier member add` on a server to get a server token",
-        )
+        refusal("this token is for agents: call `invite_server` on a server to get a server token")
     })?;
     let joining = Join::new(server, "master", vec![], &pki_dir);
     let (joining, authority) = joining.first_verified(env, token).await?;
@@ -268,12 +260,13 @@ impl PeerPort {
                 TcpTransport::bind_with_thread(&self.env, at, tls.map_err(certificate_error)?)
                     .await;
             transport.map_err(|e| {
-                Error::worded(ErrorKind::Listen, |w| {
+                Error::message(
+                    ErrorKind::Listen,
                     format!(
-                        "cannot listen for peers on {at}: {e}; restart the server with another {}",
-                        w.pick("port in `with_peer_port`", "--peer-port")
-                    )
-                })
+                        "cannot listen for peers on {at}: {e}; restart the server with another \
+                         port in `with_peer_port`"
+                    ),
+                )
             })
         };
         // The other members know this one by the port of its previous run.
@@ -311,13 +304,13 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
         Some(member) => ("a server of that cluster", member.clone()),
         None => return Ok(()),
     };
-    Err(Error::worded(ErrorKind::Join, |w| {
+    Err(Error::message(
+        ErrorKind::Join,
         format!(
-            "{server} is on another machine, but {whose} has the loopback address {address}: \
-             start it with an address of its network in {}",
-            w.pick("`with_node_ip`", "--node-ip")
-        )
-    }))
+            "{server} is on another machine, but {whose} has the loopback address {address}: start \
+             it with an address of its network in `with_node_ip`"
+        ),
+    ))
 }
 
 /// Keeps the member's peer address equal to the machine's, once the peer port is open.

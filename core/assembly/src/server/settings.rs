@@ -75,25 +75,19 @@ impl Setting {
         }
     }
 
-    /// Returns the method or the flag that gives the value.
-    fn option(self, w: Wording) -> String {
+    /// Returns the method that gives the value.
+    fn option(self) -> String {
         let name = self.name();
-        w.pick(
-            format!("`with_{}`", name.replace('-', "_")),
-            format!("--{name}"),
-        )
+        format!("`with_{}`", name.replace('-', "_"))
     }
 
-    /// Returns the call or the flag that overwrites the recorded value.
-    fn change(self, w: Wording) -> String {
-        w.pick(
-            format!("`with_changed_setting(Setting::{self:?})`"),
-            format!("--change-setting {}", self.name()),
-        )
+    /// Returns the call that overwrites the recorded value.
+    fn change(self) -> String {
+        format!("`with_changed_setting(Setting::{self:?})`")
     }
 
-    pub(super) fn how_to_change(self, w: Wording) -> String {
-        format!("{} {}", w.pick("call", "pass"), self.change(w))
+    pub(super) fn how_to_change(self) -> String {
+        format!("call {}", self.change())
     }
 }
 
@@ -261,12 +255,13 @@ impl Request {
             let (given, is_change) = (self.given.get(name), self.changes.contains(&setting));
             let (value, is_certain) = match (recorded.get(name), given, existing) {
                 (_, None, _) if is_change => {
-                    return Err(Error::worded(ErrorKind::Config, |w| {
-                        format!("{} requires {}", setting.change(w), setting.option(w))
-                    }));
+                    return Err(Error::message(
+                        ErrorKind::Config,
+                        format!("{} requires {}", setting.change(), setting.option()),
+                    ));
                 }
                 (Some(old), Some(new), _) if old != new && !is_change => {
-                    return Err(mismatch(setting, |w| setting.option(w), old, new));
+                    return Err(mismatch(setting, &setting.option(), old, new));
                 }
                 (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
                 // Earlier releases recorded nothing. A wrong guess would lock out the right value.
@@ -314,8 +309,8 @@ impl Request {
         for key in ClusterNetwork::keys() {
             match (recorded.get(key), self.given.get(key)) {
                 (Some(old), Some(new)) if old != new && !is_change => {
-                    let option = |w| ClusterNetwork::option(key, w);
-                    return Err(mismatch(Setting::Network, option, old, new));
+                    let option = ClusterNetwork::option(key);
+                    return Err(mismatch(Setting::Network, &option, old, new));
                 }
                 // The pods of other nodes would lose the address that their resolv.conf names.
                 (None, Some(new)) if key == cluster_network::DNS && !is_new && !is_change => {
@@ -332,20 +327,19 @@ impl Request {
                 (Some(old), None) if old == "true" => warn!(
                     "the cluster has recorded {}, which stays in force until --change-setting \
                      network (in a program: `Setting::Network`)",
-                    ClusterNetwork::option(key, Wording::CommandLine)
+                    Wording::CommandLine.apply(ClusterNetwork::option(key))
                 ),
                 (_, None) => {}
             }
         }
         unrecorded.extend(recorded.clone());
         ClusterNetwork::from_values(&unrecorded).map_err(|e| {
-            Error::worded(ErrorKind::Settings, |w| {
-                let how = Setting::Network.how_to_change(w);
-                format!(
-                    "{}. To replace what the cluster has recorded, {how}",
-                    e.text(w)
-                )
-            })
+            let how = Setting::Network.how_to_change();
+            let message = format!(
+                "{}. To replace what the cluster has recorded, {how}",
+                luthier_env::error_chain(&e)
+            );
+            Error::message(ErrorKind::Settings, message)
         })
     }
 }
@@ -395,33 +389,31 @@ impl Settings {
                 IpNet::V6(_) => node_prefix_bits.1,
             };
             if pods.prefix_len() > bits {
-                return Err(Error::worded(ErrorKind::Config, |w| {
-                    let option = Setting::ClusterCidr.option(w);
-                    format!("{option}: {pods} is smaller than the /{bits} that one node gets")
-                }));
+                let option = Setting::ClusterCidr.option();
+                let message =
+                    format!("{option}: {pods} is smaller than the /{bits} that one node gets");
+                return Err(Error::message(ErrorKind::Config, message));
             }
             let overlaps = |services: &&IpNet| pods.contains(*services) || services.contains(pods);
             if let Some(services) = self.services.iter().find(overlaps) {
-                return Err(Error::worded(ErrorKind::Config, |w| {
-                    let options = [Setting::ClusterCidr, Setting::ServiceCidr].map(|s| s.option(w));
-                    format!("{} {pods} overlaps {} {services}", options[0], options[1])
-                }));
+                let options = [Setting::ClusterCidr, Setting::ServiceCidr].map(Setting::option);
+                let message = format!("{} {pods} overlaps {} {services}", options[0], options[1]);
+                return Err(Error::message(ErrorKind::Config, message));
             }
         }
         Ok(())
     }
 }
 
-fn mismatch(setting: Setting, option: impl Fn(Wording) -> String, old: &str, new: &str) -> Error {
-    Error::worded(ErrorKind::Settings, |w| {
+fn mismatch(setting: Setting, option: &str, old: &str, new: &str) -> Error {
+    Error::message(
+        ErrorKind::Settings,
         format!(
-            "{} is {new}, but the cluster has recorded {old}. Remove the {}, or add {} to change \
-             the setting and then restart the other servers",
-            option(w),
-            w.pick("call", "flag"),
-            setting.change(w)
-        )
-    })
+            "{option} is {new}, but the cluster has recorded {old}. Remove the call, or add {} to \
+             change the setting and then restart the other servers",
+            setting.change()
+        ),
+    )
 }
 
 /// The Service range of an existing cluster, as inferred from its objects.
@@ -475,14 +467,15 @@ async fn check_api_address(store: &dyn Store, address: IpAddr) -> Result<(), Err
         return Ok(());
     }
 
-    Err(Error::worded(ErrorKind::Settings, |w| {
+    Err(Error::message(
+        ErrorKind::Settings,
         format!(
             "{}: the Service default/kubernetes needs the first address, {address}, which the \
              Service {holder} has. Choose another range, or start without the change and delete \
              that Service",
-            Setting::ServiceCidr.option(w)
-        )
-    }))
+            Setting::ServiceCidr.option()
+        ),
+    ))
 }
 
 async fn read_field(store: &dyn Store, key: &str, pointer: &str) -> Result<Option<String>, Error> {
@@ -583,8 +576,7 @@ fn node_ports(text: &str) -> Result<RangeInclusive<u16>, Error> {
 }
 
 fn invalid(setting: Setting, text: &str, expected: &str) -> Error {
-    Error::worded(ErrorKind::Config, |w| {
-        let option = setting.option(w);
-        format!("invalid value `{text}` for {option}: expected {expected}")
-    })
+    let option = setting.option();
+    let message = format!("invalid value `{text}` for {option}: expected {expected}");
+    Error::message(ErrorKind::Config, message)
 }

@@ -79,17 +79,12 @@ impl SnapshotSchedule {
             return Ok(None);
         }
         if !is_raft {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let library = "`with_snapshots` requires the Raft store";
-                w.pick(library, "the --etcd-snapshot flags require --store raft")
-                    .into()
-            }));
+            let message = "`with_snapshots` requires the Raft store";
+            return Err(Error::message(ErrorKind::Config, message));
         }
         let invalid = |why: &str| {
-            Error::worded(ErrorKind::Config, |w| {
-                let option = w.pick("`with_cron`", "--etcd-snapshot-schedule-cron");
-                format!("invalid value `{}` for {option}: {why}", self.cron)
-            })
+            let message = format!("invalid value `{}` for `with_cron`: {why}", self.cron);
+            Error::message(ErrorKind::Config, message)
         };
         let schedule = self
             .cron
@@ -104,13 +99,10 @@ impl SnapshotSchedule {
         if let Some(dir) = &self.dir {
             let writable = create(dir).and_then(|()| tempfile::tempfile_in(dir));
             writable.map_err(|e| {
-                Error::worded(ErrorKind::Snapshot, |w| {
-                    format!(
-                        "{} {}: {e}",
-                        w.pick("`with_dir`", "--etcd-snapshot-dir"),
-                        dir.display()
-                    )
-                })
+                Error::message(
+                    ErrorKind::Snapshot,
+                    format!("`with_dir` {}: {e}", dir.display()),
+                )
             })?;
         }
         if let Err(error) = record_dir(data, self.dir.as_deref()) {

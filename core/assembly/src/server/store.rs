@@ -3,7 +3,6 @@
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
-    error::Wording,
 };
 use luthier_env::{Env, RealDisk, error_chain};
 use luthier_store::{self as store, Limits, MemberRefusal};
@@ -47,15 +46,16 @@ pub(crate) async fn open(
     } else {
         let has_peers = |network: &Network| network.join.iter().any(|at| *at != network.address);
         if record.exists() && !network.as_ref().is_some_and(has_peers) {
-            return Err(Error::worded(ErrorKind::Store, |w| {
+            return Err(Error::message(
+                ErrorKind::Store,
                 format!(
                     "the store in {} is missing or incomplete, but this data directory remembers a \
                      cluster. {}. To start an empty store, remove {}",
                     dir.display(),
-                    remedy(data.path(), w),
+                    remedy(data.path()),
                     record.display()
-                )
-            }));
+                ),
+            ));
         }
         // The cluster that it joins may have got a new ID in a restore.
         remove_file(&record)?;
@@ -68,27 +68,22 @@ pub(crate) async fn open(
         }
     };
     let store = Arc::new(opened.map_err(|e| {
-        Error::worded(ErrorKind::Store, |w| {
-            let advice = match e.kind() {
-                store::ErrorKind::Foreign if options.cluster.is_some() => format!(
-                    ". If the whole store was replaced on purpose, remove {}",
-                    record.display()
-                ),
-                store::ErrorKind::Member(MemberRefusal::Removed) => format!(
-                    ". To rejoin, move {} away and start with {}",
-                    dir.display(),
-                    w.pick(
-                        "`join` and the token of a new invitation",
-                        "the flags that `luthier member add` or `etcdctl member add` prints"
-                    )
-                ),
-                store::ErrorKind::Corrupt => format!(". {}", remedy(data.path(), w)),
-                store::ErrorKind::Foreign => format!(". {}", remedy(data.path(), w)),
-                store::ErrorKind::Unsupported => ". Run the release that wrote it".to_owned(),
-                _ => String::new(),
-            };
-            format!("cannot open the store: {}{advice}", error_chain(&e))
-        })
+        let advice = match e.kind() {
+            store::ErrorKind::Foreign if options.cluster.is_some() => format!(
+                ". If the whole store was replaced on purpose, remove {}",
+                record.display()
+            ),
+            store::ErrorKind::Member(MemberRefusal::Removed) => format!(
+                ". To rejoin, move {} away and start with `join` and the token of a new invitation",
+                dir.display()
+            ),
+            store::ErrorKind::Corrupt => format!(". {}", remedy(data.path())),
+            store::ErrorKind::Foreign => format!(". {}", remedy(data.path())),
+            store::ErrorKind::Unsupported => ". Run the release that wrote it".to_owned(),
+            _ => String::new(),
+        };
+        let message = format!("cannot open the store: {}{advice}", error_chain(&e));
+        Error::message(ErrorKind::Store, message)
     })?);
     if let Err(why) = write_atomically(&record, &format!("{:x}\n", store.cluster())) {
         // Not fatal: on a full disk, only a running store can free space.
@@ -102,19 +97,11 @@ pub(crate) async fn open(
 }
 
 /// Returns the sentences that follow the report of a damaged or lost store in `dir`.
-pub(super) fn remedy(dir: &Path, w: Wording) -> String {
-    let join = w.pick(
-        "start with `join` and the token of a new invitation",
-        "start with the flags that `luthier member add` prints on another server",
-    );
-    let restore = w.pick(
-        "restore a `Backup` or a `Snapshot`".to_owned(),
-        format!(
-            "run `luthier backup restore BACKUP --data-dir {0}`, or pick a file from `luthier \
-             snapshot list` and run `luthier snapshot restore FILE --data-dir {0} \
-             --bump-revision 1000000000`",
-            dir.display()
-        ),
+pub(super) fn remedy(dir: &Path) -> String {
+    let join = "start with `join` and the token of a new invitation";
+    let restore = format!(
+        "restore a `Backup` or a `Snapshot` into `{}`",
+        dir.display()
     );
     let store = dir.join("store");
     let first = if store.exists() {
@@ -127,19 +114,19 @@ pub(super) fn remedy(dir: &Path, w: Wording) -> String {
 
 /// Converts a failure to read or recover the store in the data directory `dir`.
 pub(crate) fn offline_error(dir: &Path, cause: &store::Error) -> Error {
-    Error::worded(ErrorKind::Store, |w| match cause.kind() {
+    let message = match cause.kind() {
         store::ErrorKind::InUse => {
             let pid = DataDir::lock_holder(dir);
             let holder = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
             format!(
-                "the store in {} is in use by {holder}: stop that server first{}",
-                dir.display(),
-                w.pick("", ". `luthier status` shows the health of one that runs")
+                "the store in {} is in use by {holder}: first stop that server",
+                dir.display()
             )
         }
-        store::ErrorKind::Corrupt => format!("{}. {}", error_chain(cause), remedy(dir, w)),
+        store::ErrorKind::Corrupt => format!("{}. {}", error_chain(cause), remedy(dir)),
         _ => error_chain(cause),
-    })
+    };
+    Error::message(ErrorKind::Store, message)
 }
 
 /// Returns a function that converts the cause of a failure of the operation `op`.
@@ -161,13 +148,12 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
     let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
     let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
     if record.exists() && !store.join("identity").exists() {
-        let lost = Error::worded(ErrorKind::DataDir, |w| {
-            let store = store.display();
-            format!(
-                "the store in {store} is missing or incomplete. {}",
-                remedy(dir, w)
-            )
-        });
+        let store = store.display();
+        let message = format!(
+            "the store in {store} is missing or incomplete. {}",
+            remedy(dir)
+        );
+        let lost = Error::message(ErrorKind::DataDir, message);
         return Err(lost.with_op(OP));
     }
     if !store.is_dir() {

@@ -64,10 +64,11 @@ impl Given {
     pub(super) fn new(primary: Option<IpAddr>, secondary: Option<IpAddr>) -> Result<Self, Error> {
         match primary.zip(secondary) {
             Some((a, b)) if a.is_ipv6() == b.is_ipv6() => {
-                Err(Error::worded(ErrorKind::Config, |w| {
-                    let option = w.pick("`with_secondary_address`", "--node-ip");
-                    format!("{option}: {a} and {b} are of the same IP family; expected one of each")
-                }))
+                let message = format!(
+                    "`with_secondary_address`: {a} and {b} are of the same IP family; expected one \
+                     of each"
+                );
+                Err(Error::message(ErrorKind::Config, message))
             }
             _ => Ok(Self { primary, secondary }),
         }
@@ -78,13 +79,13 @@ impl Given {
         let mut given = self.primary.into_iter().chain(self.secondary);
         let is_remote = !servers.iter().any(|server| survey.has(*server));
         match given.find(IpAddr::is_loopback).zip(servers.first()) {
-            Some((own, server)) if is_remote => Err(Error::worded(ErrorKind::Config, |w| {
+            Some((own, server)) if is_remote => Err(Error::message(
+                ErrorKind::Config,
                 format!(
-                    "the server at {server} cannot reach the loopback address {own}: give {} an \
-                     address of this machine's network, or leave it out",
-                    w.pick("`with_address`", "--node-ip")
-                )
-            })),
+                    "the server at {server} cannot reach the loopback address {own}: give \
+                     `with_address` an address of this machine's network, or leave it out"
+                ),
+            )),
             _ => Ok(()),
         }
     }
@@ -163,13 +164,11 @@ impl Given {
 }
 
 fn no_address() -> Error {
-    Error::worded(ErrorKind::Config, |w| {
-        format!(
-            "this machine has no address at which the server could reach it: connect it to the \
-             server's network, or give its address with {}",
-            w.pick("`with_address`", "--node-ip")
-        )
-    })
+    Error::message(
+        ErrorKind::Config,
+        "this machine has no address at which the server could reach it: connect it to the \
+         server's network, or give its address with `with_address`",
+    )
 }
 
 impl Origin {
@@ -228,7 +227,7 @@ impl Addresses {
             misses = missing.map_or(0, |_| misses.saturating_add(1));
             // The Node has only the condition for an address that is forwarded here on purpose.
             match missing.filter(|ip| self.seen.contains(ip) || !self.is_given(*ip)) {
-                Some(ip) => check.failed(self.explain(ip, wording)),
+                Some(ip) => check.failed(wording.apply(self.explain(ip))),
                 None => check.passed(),
             }
             let lost = missing.filter(|_| misses >= SURVEYS_UNTIL_LOST);
@@ -278,7 +277,7 @@ impl Addresses {
     /// stays Ready, or its pods would leave their Services although they can reach each other.
     fn fault(&self, ip: IpAddr, is_agent: bool, wording: Wording) -> AddressFault {
         let is_primary = self.current.get()[0] == ip;
-        let message = self.explain(ip, wording);
+        let message = wording.apply(self.explain(ip));
         // An address that is followed is replaced as soon as the server is within reach again.
         if is_agent && is_primary && self.is_given(ip) && self.seen.contains(&ip) {
             AddressFault::Unreachable(message)
@@ -287,8 +286,8 @@ impl Addresses {
         }
     }
 
-    fn explain(&self, ip: IpAddr, wording: Wording) -> String {
-        let option = wording.pick("`with_address`", "--node-ip");
+    fn explain(&self, ip: IpAddr) -> String {
+        let option = "`with_address`";
         if !self.is_given(ip) {
             format!(
                 "this machine has lost the node's address {ip} and has no other: connect it to \

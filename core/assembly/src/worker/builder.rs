@@ -492,6 +492,8 @@ impl Builder {
     #[doc(hidden)]
     pub fn for_command_line(mut self) -> Self {
         self.settings.wording = Wording::CommandLine;
+        self.settings.prefers_standard_port = true;
+        self.settings.ignores_inapplicable = true;
         self
     }
 

@@ -74,9 +74,13 @@ pub(super) async fn access(
     let servers = server_list::resolve(&server);
     given.check(&servers, &Survey::take(&[]))?;
     let joined = join.run(env).await.map_err(|e| {
-        Error::worded(ErrorKind::Join, |w| {
-            format!("{} {server}: {}", w.pick("joining", "--server"), e.text(w))
-        })
+        Error::message(
+            ErrorKind::Join,
+            format!(
+                "cannot join the cluster at {server}: {}",
+                luthier_env::error_chain(&e)
+            ),
+        )
     })?;
     let node = join.node.clone();
     settings.report(Event::Joined { server, node });
@@ -190,13 +194,11 @@ fn domain(recorded: Option<&String>, settings: &Settings) -> String {
     if let Some((own, recorded)) = settings.domain.as_ref().zip(recorded)
         && own != recorded
     {
-        warn!(
-            "{} is {own}, but the cluster has recorded {recorded}: pods on this node use a \
-             different DNS domain from the rest of the cluster",
-            settings
-                .wording
-                .pick("`with_cluster_domain`", "--cluster-domain")
+        let warning = format!(
+            "`with_cluster_domain` is {own}, but the cluster has recorded {recorded}: pods on this \
+             node use a different DNS domain from the rest of the cluster"
         );
+        warn!("{}", settings.wording.apply(warning));
     }
     let domain = settings.domain.as_ref().or(recorded);
     domain

@@ -126,10 +126,11 @@ impl Local {
             && api.is_loopback()
             && !ips[0].is_loopback()
         {
-            warn!(
-                "pods cannot reach the API at {api}: listen on the node's address too, or pass {} {api}",
-                settings.wording.pick("`with_address`", "--node-ip")
+            let warning = format!(
+                "pods cannot reach the API at {api}: listen on the node's address too, or pass \
+                 `with_address` {api}"
             );
+            warn!("{}", settings.wording.apply(warning));
         }
         let external = settings.external_addresses.iter().map(IpAddr::to_string);
         let names = external.chain([name, "127.0.0.1"].map(str::to_owned));

@@ -31,7 +31,7 @@ use super::{
     runtime::Attachment,
     settings::{Settings, invalid},
 };
-use crate::{Error, ErrorKind, error::Wording};
+use crate::{Error, ErrorKind};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
@@ -140,34 +140,22 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
         Some(_) => None,
         None => Some(settings.network.unwrap_or(NetworkKind::Ptp)),
     };
-    let refuse = |method: &str, flag: &str, why: &dyn Fn(Wording) -> String| {
-        Err(Error::worded(ErrorKind::Config, |w| {
-            format!("{} {}", w.pick(method, flag), why(w))
-        }))
-    };
+    let refuse = |method: &str, why: &str| Err(invalid(format!("{method} {why}")));
     // With CRI, the directories are where the node installs its own plugin.
     let installs_plugin = settings.uses_cri() && kind != Some(NetworkKind::Host);
-    for (is_given, method, flag) in [
+    for (is_given, method) in [
         (
             settings.cni_conf_dir.is_some() && !installs_plugin,
             "`with_cni_conf_dir`",
-            "--cni-conf-dir",
         ),
         (
             !settings.cni_bin_dirs.is_empty() && !installs_plugin,
             "`with_cni_bin_dir`",
-            "--cni-bin-dir",
         ),
-        (
-            settings.cni_timeout.is_some(),
-            "`with_cni_timeout`",
-            "--cni-timeout",
-        ),
+        (settings.cni_timeout.is_some(), "`with_cni_timeout`"),
     ] {
         if is_given && kind != Some(NetworkKind::Cni) {
-            return refuse(method, flag, &|w| {
-                format!("requires {}", NetworkKind::Cni.option(w))
-            });
+            return refuse(method, "requires `NetworkKind::Cni`");
         }
     }
     if settings.cni_timeout.is_some_and(|limit| limit.is_zero()) {
@@ -179,15 +167,16 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
         ));
     }
     if settings.node_port_addresses.is_some() && settings.own_network().no_proxy {
-        return refuse("`with_node_port_addresses`", "--nodeport-addresses", &|w| {
-            let other = w.pick("`without_service_proxy`", "--disable-kube-proxy");
-            format!("conflicts with {other}: configure the program that serves node ports instead")
-        });
+        return refuse(
+            "`with_node_port_addresses`",
+            "conflicts with `without_service_proxy`: configure the program that serves node ports \
+             instead",
+        );
     }
     let why = match (settings.mtu, kind) {
         (Some(_), None | Some(NetworkKind::Host | NetworkKind::Cni)) => {
             "applies to the networks ptp, bridge and macvlan only; a plugin has its own setting"
-                .into()
+                .to_owned()
         }
         (Some(mtu), _) if !MTU_BYTES.contains(&mtu) => {
             format!(
@@ -198,7 +187,7 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
         }
         _ => return Ok(()),
     };
-    refuse("`with_mtu`", "--mtu", &|_| why.clone())
+    refuse("`with_mtu`", &why)
 }
 
 /// Rejects an MTU that is too small for the cluster's IP families.
@@ -206,10 +195,9 @@ fn check_mtu(cx: &Context) -> Result<(), Error> {
     let has_ipv6 = cx.access.ranges.pods.iter().any(|r| r.addr().is_ipv6());
     match cx.settings.mtu {
         Some(mtu) if has_ipv6 && mtu < MIN_IPV6_MTU_BYTES => {
-            Err(Error::worded(ErrorKind::Config, |w| {
-                let option = w.pick("`with_mtu`", "--mtu");
-                format!("{option} is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}")
-            }))
+            let message =
+                format!("`with_mtu` is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}");
+            Err(Error::message(ErrorKind::Config, message))
         }
         _ => Ok(()),
     }
@@ -225,15 +213,19 @@ fn obstacle(settings: &Settings, kind: NetworkKind, attachment: Attachment) -> O
     } else if !nix::unistd::geteuid().is_root() {
         "root"
     } else if attachment == Attachment::Impossible {
-        settings.wording.pick(ATTACHABLE_RUNTIME, "--runtime oci")
+        ATTACHABLE_RUNTIME
     } else {
         return None;
     };
-    Some(format!("a pod network requires {missing}"))
+    Some(
+        settings
+            .wording
+            .apply(format!("a pod network requires {missing}")),
+    )
 }
 
 fn kind_error(network: NetworkKind, kind: ErrorKind, why: &dyn std::fmt::Display) -> Error {
-    Error::worded(kind, |w| format!("{}: {why}", network.option(w)))
+    Error::message(kind, format!("{}: {why}", network.option()))
 }
 
 /// Returns the name of the Service dataplane, as `/proxyMode` reports it.
@@ -456,6 +448,9 @@ pub(super) async fn release_plugins(env: &luthier_env::Env, data: &crate::DataDi
 /// Removes the built-in network of an earlier run, whose nftables table would divert NodePorts.
 async fn remove_stale_network(cx: &Context) {
     if let Err(error) = purge(&cx.env, &cx.data).await {
-        warn!("{}", error.text(cx.settings.wording));
+        warn!(
+            "{}",
+            cx.settings.wording.apply(luthier_env::error_chain(&error))
+        );
     }
 }

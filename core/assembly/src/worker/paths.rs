@@ -107,7 +107,7 @@ impl StandardPaths {
         match take(env, Path::new(VAR), data).await {
             Ok(held) => Self::Held(held),
             Err(obstacle) => {
-                settings.note(obstacle.message(settings.wording));
+                settings.note(obstacle.message());
                 Self::Unavailable(obstacle)
             }
         }
@@ -136,7 +136,7 @@ impl StandardPaths {
             Self::Unavailable(obstacle) => conditions.report(
                 UNAVAILABLE,
                 obstacle.reason(),
-                Some(obstacle.message(wording)),
+                Some(wording.apply(obstacle.message())),
             ),
             _ => conditions.report(UNAVAILABLE, "", None),
         };
@@ -409,18 +409,13 @@ impl Obstacle {
         }
     }
 
-    fn message(&self, wording: Wording) -> String {
+    fn message(&self) -> String {
         let remedy = match self {
-            Self::OtherNode(_) => {
-                wording.pick("Purge that node", "Run `luthier down` for that node")
-            }
+            Self::OtherNode(_) => "Purge that node",
             Self::Occupied(_) => "Move that away if no other kubelet uses it",
             Self::Failed(_) => "Remove that cause",
         };
-        let option = wording.pick(
-            "remove `with_standard_paths`",
-            "pass --standard-paths=false",
-        );
+        let option = "remove `with_standard_paths`";
         format!(
             "this node does not use /var/lib/kubelet, /var/log/pods and /var/log/containers, so \
              storage drivers, device plugins and log collectors do not find its files: {self}. \

@@ -131,12 +131,13 @@ fn start_error(error: luthier_runtime::Error) -> Error {
 async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
     use luthier_runtime_docker::{DockerOptions, DockerRuntime};
     if !attached {
-        return Err(Error::worded(ErrorKind::Config, |w| {
+        return Err(Error::message(
+            ErrorKind::Config,
             format!(
                 "Docker requires a pod network, such as {}",
-                super::NetworkKind::Ptp.option(w)
-            )
-        }));
+                super::NetworkKind::Ptp.option()
+            ),
+        ));
     }
     let mut options =
         DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR)).with_endpoint(endpoint);

@@ -30,19 +30,9 @@ pub enum NetworkKind {
 }
 
 impl NetworkKind {
-    /// Returns the variant or the flag that selects this network.
-    pub(super) fn option(self, w: Wording) -> String {
-        let flag = match self {
-            Self::Ptp => "ptp",
-            Self::Host => "none",
-            Self::Bridge => "bridge",
-            Self::Macvlan => "macvlan",
-            Self::Cni => "cni",
-        };
-        w.pick(
-            format!("`NetworkKind::{self:?}`"),
-            format!("--network {flag}"),
-        )
+    /// Returns the variant that selects this network.
+    pub(super) fn option(self) -> String {
+        format!("`NetworkKind::{self:?}`")
     }
 }
 
@@ -118,7 +108,12 @@ pub(super) struct Settings {
     pub(super) storage_path: Option<PathBuf>,
     pub(super) wants_standard_paths: bool,
     pub(super) listeners: Vec<Box<dyn Fn(Event) + Send + Sync>>,
+    /// The terms in which notes, warnings and conditions name settings.
     pub(super) wording: Wording,
+    /// Whether the kubelet tries its standard port before a free one.
+    pub(super) prefers_standard_port: bool,
+    /// Whether the runtime's settings are ignored, and not rejected, where they cannot apply.
+    pub(super) ignores_inapplicable: bool,
 }
 
 impl Settings {
@@ -133,7 +128,7 @@ impl Settings {
     }
 
     pub(super) fn note(&self, text: impl Into<String>) {
-        self.report(Event::Note(text.into()));
+        self.report(Event::Note(self.wording.apply(text.into())));
     }
 
     /// Returns the runtimes that were given, the default first.

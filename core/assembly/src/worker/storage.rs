@@ -9,10 +9,11 @@ use luthier_core::{Options, Runner};
 pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<(), Error> {
     let root = match &cx.settings.storage_path {
         Some(path) if path.exists() && !path.is_dir() => {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let option = w.pick("`with_local_storage_path`", "--default-local-storage-path");
-                format!("{option}: {} is not a directory", path.display())
-            }));
+            let message = format!(
+                "`with_local_storage_path`: {} is not a directory",
+                path.display()
+            );
+            return Err(Error::message(ErrorKind::Config, message));
         }
         Some(path) => path.clone(),
         None => cx.data.join("storage"),

@@ -30,13 +30,12 @@ impl Listener {
         url: &str,
         tls: Option<&Arc<ServerConfig>>,
     ) -> Result<Self, Error> {
-        let (method, flag) = match purpose {
-            Purpose::Clients => ("`listen`", "--listen-client-urls"),
-            Purpose::Metrics => ("`listen_metrics`", "--listen-metrics-urls"),
+        let method = match purpose {
+            Purpose::Clients => "`EtcdBuilder::listen`",
+            Purpose::Metrics => "`listen_metrics`",
         };
-        let failed = |kind, why: &dyn Display| {
-            Error::worded(kind, |w| format!("{}: {url}: {why}", w.pick(method, flag)))
-        };
+        let failed =
+            |kind, why: &dyn Display| Error::message(kind, format!("{method}: {url}: {why}"));
         let invalid = |why: &str| Err(failed(ErrorKind::Config, &why));
         let Some((scheme, address)) = url.split_once("://") else {
             return invalid("expected a URL, such as http://localhost:2379");
@@ -45,10 +44,8 @@ impl Listener {
             ("http", _) => None,
             ("https", Some(tls)) => Some(tls.clone()),
             ("https", None) => {
-                return Err(Error::worded(ErrorKind::Config, |w| {
-                    let needs = w.pick("`with_tls`", "--cert-file and --key-file");
-                    format!("{}: {url}: https requires {needs}", w.pick(method, flag))
-                }));
+                let message = format!("{method}: {url}: https requires `with_tls`");
+                return Err(Error::message(ErrorKind::Config, message));
             }
             _ => return invalid("expected the scheme http:// or https://"),
         };
@@ -89,14 +86,11 @@ pub(super) fn tls(
     key: &Path,
     client_ca: Option<&Path>,
 ) -> Result<Arc<ServerConfig>, Error> {
-    let (method, flag) = ("`with_tls`", "--cert-file");
     let invalid = |cause: &dyn std::error::Error| {
         let why = error_chain(cause);
-        Error::worded(ErrorKind::Certificate, |w| {
-            format!("{}: {why}", w.pick(method, flag))
-        })
+        Error::message(ErrorKind::Certificate, format!("`with_tls`: {why}"))
     };
-    let identity = ServerIdentity::new(&credentials(method, flag, certificate, key)?);
+    let identity = ServerIdentity::new(&credentials("`with_tls`", certificate, key)?);
     let identity = identity.map_err(|e| invalid(&e))?;
     let tls = ServerConfig::builder_with_provider(pki::provider())
         .with_safe_default_protocol_versions()
@@ -105,10 +99,8 @@ pub(super) fn tls(
         None => tls.with_no_client_auth(),
         Some(file) => {
             let clients = pki::client_verifier(&read(file)?).map_err(|e| {
-                Error::worded(ErrorKind::Certificate, |w| {
-                    let setting = w.pick("`with_client_ca`", "--trusted-ca-file");
-                    format!("{setting}: {}: {}", file.display(), error_chain(&e))
-                })
+                let message = format!("`with_client_ca`: {}: {}", file.display(), error_chain(&e));
+                Error::message(ErrorKind::Certificate, message)
             })?;
             tls.with_client_cert_verifier(clients)
         }

@@ -10,12 +10,12 @@ use luthier_store_etcd::peer_address;
 use luthier_store_raft::{Network, TcpTransport, Tls};
 use std::{fmt::Display, net::SocketAddr, path::PathBuf, sync::Arc};
 
-/// A setting's name in the library and on the command line.
-type Setting = (&'static str, &'static str);
-
-const LISTEN: Setting = ("`EtcdPeers::new`", "--listen-peer-urls");
-const ADVERTISE: Setting = ("`with_advertised_url`", "--initial-advertise-peer-urls");
-const MEMBERS: Setting = ("`with_member`", "--initial-cluster");
+// The methods that errors name.
+const LISTEN: &str = "`EtcdPeers::new`";
+const ADVERTISE: &str = "`with_advertised_url`";
+const MEMBERS: &str = "`with_member`";
+const CERTIFICATE: &str = "the certificate of `EtcdPeers::with_tls`";
+const AUTHORITY: &str = "the CA of `EtcdPeers::with_tls`";
 
 /// The peer settings of an [`EtcdMember`](super::EtcdMember). Members always use mutual TLS.
 ///
@@ -170,32 +170,25 @@ impl EtcdPeers {
     }
 
     fn tls(&self, env: &Env) -> Result<Tls, Error> {
-        const METHOD: &str = "`EtcdPeers::with_tls`";
         let Some([certificate, key, trusted]) = &self.tls else {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let flags = "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
-                format!(
-                    "{} requires {}",
-                    w.pick("a peer URL", LISTEN.1),
-                    w.pick(METHOD, flags)
-                )
-            }));
+            let message = "a peer URL requires `EtcdPeers::with_tls`";
+            return Err(Error::message(ErrorKind::Config, message));
         };
-        let invalid = |flag, why| error(ErrorKind::Certificate, (METHOD, flag), why);
-        let own = credentials(METHOD, "--peer-cert-file", certificate, key)?;
+        let invalid = |setting, why| error(ErrorKind::Certificate, setting, why);
+        let own = credentials(CERTIFICATE, certificate, key)?;
         let identity = ServerIdentity::new(&own);
-        let identity = identity.map_err(|e| invalid("--peer-cert-file", error_chain(&e)))?;
+        let identity = identity.map_err(|e| invalid(CERTIFICATE, error_chain(&e)))?;
         let client = match &self.client {
             Some([certificate, key]) => {
-                let (method, flag) = ("`with_client_certificate`", "--peer-client-cert-file");
-                credentials(method, flag, certificate, key)?
+                let method = "`EtcdPeers::with_client_certificate`";
+                credentials(method, certificate, key)?
             }
             None => own,
         };
         let authority = read(trusted)?;
         let untrusted = |e: pki::Error| {
             let why = format!("{}: {}", trusted.display(), error_chain(&e));
-            invalid("--peer-trusted-ca-file", why)
+            invalid(AUTHORITY, why)
         };
         let server = pki::server_config(env, &identity, &authority).map_err(untrusted)?;
         let client = pki::client_config(env, &authority, Some(&client)).map_err(untrusted)?;
@@ -204,7 +197,7 @@ impl EtcdPeers {
     }
 }
 
-fn address(setting: Setting, url: &str) -> Result<&str, Error> {
+fn address<'a>(setting: &str, url: &'a str) -> Result<&'a str, Error> {
     peer_address(url.trim()).ok_or_else(|| {
         let why = format!(
             "expected one URL, such as https://10.0.0.1:2380, not `{url}`; members always use TLS"
@@ -213,6 +206,6 @@ fn address(setting: Setting, url: &str) -> Result<&str, Error> {
     })
 }
 
-fn error(kind: ErrorKind, (method, flag): Setting, why: String) -> Error {
-    Error::worded(kind, |w| format!("{}: {why}", w.pick(method, flag)))
+fn error(kind: ErrorKind, setting: &str, why: String) -> Error {
+    Error::message(kind, format!("{setting}: {why}"))
 }

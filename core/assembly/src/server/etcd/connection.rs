@@ -44,42 +44,34 @@ impl ExternalEtcd {
         let mut options = ClientOptions::new(&self.endpoints);
         if let Some(authority) = &self.cafile {
             let files = self.certfile.as_ref().zip(self.keyfile.as_ref());
-            let (method, flag) = ("`with_client_certificate`", "--datastore-certfile");
-            let client =
-                files.map(|(certificate, key)| credentials(method, flag, certificate, key));
+            let method = "`with_client_certificate`";
+            let client = files.map(|(certificate, key)| credentials(method, certificate, key));
             let client = client.transpose()?;
             let tls = pki::client_config(env, &read(authority)?, client.as_ref());
-            let tls =
-                tls.map_err(|e| bad_file("`with_ca_file`", "--datastore-cafile", authority, &e))?;
+            let tls = tls.map_err(|e| bad_file("`with_ca_file`", authority, &e))?;
             options = options.with_tls(Arc::new(tls));
         } else if self.endpoints.iter().any(|e| e.starts_with("https")) {
-            return Err(Error::worded(ErrorKind::Config, |w| {
-                let library = "an https endpoint of etcd requires `with_ca_file`";
-                let command_line = "--datastore-endpoint: https requires --datastore-cafile";
-                w.pick(library, command_line).into()
-            }));
+            let message = "an https endpoint of etcd requires `with_ca_file`";
+            return Err(Error::message(ErrorKind::Config, message));
         }
         if let Some((name, password)) = user {
             options = options.with_user(name, password);
         }
         EtcdStore::connect(env, options).await.map_err(|e| {
-            Error::worded(ErrorKind::Store, |w| {
-                let subject = w.pick("cannot connect to etcd", "--datastore-endpoint");
-                format!("{subject}: {}", error_chain(&e))
-            })
+            let message = format!("cannot connect to etcd: {}", error_chain(&e));
+            Error::message(ErrorKind::Store, message)
         })
     }
 }
 
-/// Loads a certificate and its private key from the PEM files that a `method` or `flag` gave.
+/// Loads a certificate and its private key from the PEM files that a builder's `method` gave.
 pub(crate) fn credentials(
     method: &str,
-    flag: &str,
     certificate: &Path,
     key: &Path,
 ) -> Result<Credentials, Error> {
     let loaded = Credentials::new(read(certificate)?, read(key)?);
-    loaded.map_err(|e| bad_file(method, flag, certificate, &e))
+    loaded.map_err(|e| bad_file(method, certificate, &e))
 }
 
 /// Reads a text file. The error names the path.
@@ -87,9 +79,8 @@ pub(crate) fn read(path: &Path) -> Result<String, Error> {
     fs::read_to_string(path).map_err(|e| explain(path, &e))
 }
 
-fn bad_file(method: &str, flag: &str, file: &Path, error: &pki::Error) -> Error {
-    Error::worded(ErrorKind::Certificate, |w| {
-        let (option, why) = (w.pick(method, flag), error_chain(error));
-        format!("{option}: {}: {why}", file.display())
-    })
+fn bad_file(method: &str, file: &Path, error: &pki::Error) -> Error {
+    let why = error_chain(error);
+    let message = format!("{method}: {}: {why}", file.display());
+    Error::message(ErrorKind::Certificate, message)
 }

@@ -131,7 +131,7 @@ async fn install(cx: &Context, plugin: &Plugin, runtime: &CriRuntime) -> Result<
         cx.settings.note(format!(
             "the node's network takes precedence over {}; to use that instead, pass {}",
             overridden.display(),
-            NetworkKind::Cni.option(cx.settings.wording)
+            NetworkKind::Cni.option()
         ));
     }
     let deadline = cx.env.now() + RELOAD_TIMEOUT;

@@ -100,12 +100,12 @@ pub(super) fn add(
 
 /// Returns the reason of the firewall's condition, and the end of its message.
 fn remedy(has_no_rules: bool, wording: Wording) -> (&'static str, String) {
-    let option = wording.pick("`without_firewall_rules`", "--disable-firewall-rules");
+    let option = "`without_firewall_rules`";
     let by_hand = "accept the traffic that docs/operate/firewalls.md lists";
     if has_no_rules {
         (
             "RulesDisabled",
-            format!("Start the node without {option}, or {by_hand}"),
+            wording.apply(format!("Start the node without {option}, or {by_hand}")),
         )
     } else {
         (

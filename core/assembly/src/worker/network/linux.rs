@@ -65,12 +65,10 @@ pub(super) async fn start(
     let opened = match open(cx, kind, id, node_dns.listening()).await {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
-            return Err(Error::worded(ErrorKind::Network, |w| {
-                format!(
-                    "{e}; `{}` removes the network",
-                    w.pick("Worker::purge", "luthier down")
-                )
-            }));
+            return Err(Error::message(
+                ErrorKind::Network,
+                format!("{e}; `Worker::purge` removes the network"),
+            ));
         }
         Err(e) if cx.settings.network.is_none() => {
             return Ok(Err(e.to_string()));

@@ -3,7 +3,6 @@
 use super::{Attachment, BuiltInRuntime, RuntimeKind, built_ins, missing_for};
 use crate::{
     Error, ErrorKind,
-    error::Wording,
     worker::settings::{Settings, invalid},
 };
 use luthier_apimachinery::name::is_label;
@@ -54,7 +53,7 @@ fn check_handlers(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), 
 /// Rejects options that none of the runtimes would use.
 fn check_options(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
     #[cfg(feature = "oci")]
-    if settings.wording == Wording::Library
+    if !settings.ignores_inapplicable
         && settings.registries.is_some()
         && settings.runtime.is_some()
         && !chosen.contains(&RuntimeKind::Oci.into())
@@ -73,10 +72,9 @@ fn check_options(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), E
         .iter()
         .any(|one| matches!(one, BuiltInRuntime::Docker(_)));
     if settings.pause_image.is_some() && !has_docker {
-        return Err(Error::worded(ErrorKind::Config, |w| {
-            let option = w.pick("`with_pause_image`", "--pause-image");
-            format!("{option} applies only to Docker: a CRI runtime has its own setting")
-        }));
+        let message =
+            "`with_pause_image` applies only to Docker: a CRI runtime has its own setting";
+        return Err(Error::message(ErrorKind::Config, message));
     }
     Ok(())
 }
@@ -86,7 +84,7 @@ fn check_machine(settings: &Settings, runtime: &BuiltInRuntime) -> Result<(), Er
         let error = |missing| invalid(format!("the runtime `{runtime}` requires {missing}"));
         return missing_for(runtime).map(error).map_or(Ok(()), Err);
     };
-    let is_strict = settings.wording == Wording::Library && settings.runtime.is_some();
+    let is_strict = !settings.ignores_inapplicable && settings.runtime.is_some();
     if is_strict && *kind == RuntimeKind::Oci {
         let allowed = || luthier_runtime::shim::may_isolate().err();
         let denied = || allowed().map(|e| format!("namespaces, which are not allowed here ({e})"));

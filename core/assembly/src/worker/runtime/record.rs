@@ -22,13 +22,11 @@ pub(super) fn check(data: &DataDir, chosen: &[BuiltInRuntime]) -> Result<(), Err
     else {
         return Ok(());
     };
-    Err(Error::worded(ErrorKind::Config, |w| {
-        let remedy = w.pick("`Worker::purge`", "`luthier down`");
-        format!(
-            "this node may still have pods in the runtime `{old}`: keep that runtime, or remove \
-             them with {remedy} first"
-        )
-    }))
+    let message = format!(
+        "this node may still have pods in the runtime `{old}`: keep that runtime, or remove them \
+         with `Worker::purge` first"
+    );
+    Err(Error::message(ErrorKind::Config, message))
 }
 
 pub(super) fn write(data: &DataDir, chosen: &[BuiltInRuntime]) -> Result<(), Error> {

@@ -1,0 +1,244 @@
+//! The translation of messages for the `luthier` binary.
+//!
+//! Every message is written once, and names a setting by its method. Only the tables here know
+//! which flag or command stands for it. Rows apply in order, so a text precedes its parts.
+
+/// The reader of a message, who knows a setting either as a builder's method or as a flag.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Wording {
+    #[default]
+    Library,
+    CommandLine,
+}
+
+impl Wording {
+    /// Returns `message` in this reader's terms. A second translation changes nothing.
+    pub(crate) fn apply(self, message: String) -> String {
+        if self == Self::Library {
+            return message;
+        }
+        let rows = PHRASES.iter().chain(NAMES);
+        rows.fold(message, |text, (from, to)| replace(&text, from, to))
+    }
+}
+
+/// Parts of sentences that change as a whole. `{}` stands for a value, which is kept.
+#[rustfmt::skip]
+const PHRASES: &[(&str, &str)] = &[
+    // The wording of whole remedies.
+    (
+        "restore a `Backup` or a `Snapshot` into `{}`",
+        "run `luthier backup restore BACKUP --data-dir {}`, or pick a file from `luthier snapshot \
+         list` and run `luthier snapshot restore FILE --data-dir {} --bump-revision 1000000000`",
+    ),
+    (
+        "To rejoin, move {} away and start with `join` and the token of a new invitation",
+        "To rejoin, move {} away and start with the flags that `luthier member add` or `etcdctl \
+         member add` prints",
+    ),
+    (
+        "`join` and the token of a new invitation",
+        "the flags that `luthier member add` prints on another server",
+    ),
+    (
+        "call `invite_server` on a server that keeps its store in its data directory",
+        "run `luthier member add` on a server that uses --store raft",
+    ),
+    ("call `invite_server`", "run `luthier member add`"),
+    ("`ControlPlane::join_token` or ", ""),
+    (
+        "first stop that server",
+        "stop that server first. `luthier status` shows the health of one that runs",
+    ),
+    (
+        "it is this process, so stop its other user, or give a control plane and a worker clones \
+         of one `DataDir`",
+        "stop it, or choose another directory with --data-dir",
+    ),
+    ("choose another `DataDir`", "choose another directory with --data-dir"),
+    ("not a directory: expected the node's", "not a directory: set --data-dir to the node's"),
+    ("Purge that node", "Run `luthier down` for that node"),
+    ("remove `with_standard_paths`", "pass --standard-paths=false"),
+    ("Remove the call, or add", "Remove the flag, or add"),
+    ("remove the option", "remove the flag"),
+    // Datastores.
+    (
+        "the builder selects another datastore. Remove that call",
+        "the flags select another datastore. Remove them",
+    ),
+    ("pass that store to `with_store`", "run that program"),
+    ("pass it to `with_datastore`", "pass its --datastore-endpoint"),
+    ("an https endpoint of etcd requires", "--datastore-endpoint: https requires"),
+    ("cannot connect to etcd: ", "--datastore-endpoint: "),
+    ("Correct the endpoints", "Correct --datastore-endpoint"),
+    ("`with_snapshots` requires the Raft store", "the --etcd-snapshot flags require --store raft"),
+    ("` requires the Raft store", "` requires --store raft"),
+    ("the count of `bump_revision`", "--bump-revision"),
+    // One method that stands for several flags.
+    ("`listen` on `[::]`", "pass --bind-address ::"),
+    ("machine: choose another with `listen`", "machine: choose another with --bind-address"),
+    ("with `listen`", "with --https-listen-port"),
+    ("https requires `with_tls`", "https requires --cert-file and --key-file"),
+    (
+        "a peer URL requires `EtcdPeers::with_tls`",
+        "--listen-peer-urls requires --peer-cert-file, --peer-key-file and \
+         --peer-trusted-ca-file",
+    ),
+    ("the certificate of `EtcdPeers::with_tls`", "--peer-cert-file"),
+    ("the CA of `EtcdPeers::with_tls`", "--peer-trusted-ca-file"),
+    // Other ways to name a setting.
+    ("invalid controller options: ", "--controllers: "),
+    ("cannot join the cluster at ", "--server "),
+    ("`join` requires", "--server requires"),
+    ("port in `with_peer_port`", "--peer-port"),
+    ("`with_name` or `local_worker`", "--node-name"),
+    ("`with_name` or --node-name", "--node-name"),
+    (
+        "the node's address {} is not an address of this machine: logs",
+        "--node-ip {} is not an address of this machine: logs",
+    ),
+    ("a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`", "--runtime oci"),
+];
+
+/// The flag or command for each item of the library that a message names.
+#[rustfmt::skip]
+const NAMES: &[(&str, &str)] = &[
+    // Servers.
+    ("call `with_changed_setting", "pass `with_changed_setting"),
+    ("`with_changed_setting(Setting::ServiceCidr)`", "--change-setting service-cidr"),
+    (
+        "`with_changed_setting(Setting::ServiceNodePortRange)`",
+        "--change-setting service-node-port-range",
+    ),
+    ("`with_changed_setting(Setting::ClusterCidr)`", "--change-setting cluster-cidr"),
+    ("`with_changed_setting(Setting::ClusterDomain)`", "--change-setting cluster-domain"),
+    ("`with_changed_setting(Setting::Keys)`", "--change-setting keys"),
+    ("`with_changed_setting(Setting::Datastore)`", "--change-setting datastore"),
+    ("`with_changed_setting(Setting::Network)`", "--change-setting network"),
+    ("`with_changed_setting(Setting::History)`", "--change-setting history"),
+    ("`with_service_cidr`", "--service-cidr"),
+    ("`with_service_node_port_range`", "--service-node-port-range"),
+    ("`with_cluster_cidr`", "--cluster-cidr"),
+    ("`with_cluster_domain`", "--cluster-domain"),
+    ("`with_tls_san`", "--tls-san"),
+    ("`with_token`", "--token"),
+    ("`with_node_ip`", "--node-ip"),
+    ("`with_node_external_ip`", "--node-external-ip"),
+    ("`with_peer_port`", "--peer-port"),
+    ("`with_cluster_init`", "--cluster-init"),
+    ("`data_dir`", "--data-dir"),
+    ("`cluster_cidrs`", "--cluster-cidr"),
+    ("`signing_data_dir`", "--signing-data-dir"),
+    ("`Datastore::Raft`", "--store raft"),
+    ("`with_datastore`", "--datastore-endpoint"),
+    ("`with_ca_file`", "--datastore-cafile"),
+    ("`with_client_certificate`", "--datastore-certfile"),
+    ("`with_quota_bytes`", "--quota-backend-bytes"),
+    ("`with_cron`", "--etcd-snapshot-schedule-cron"),
+    ("`with_dir`", "--etcd-snapshot-dir"),
+    // The cluster's network.
+    ("`ClusterNetwork::with_dns`", "--cluster-dns"),
+    ("`ClusterNetwork::with_overlay`", "--flannel-backend"),
+    ("`ClusterNetwork::without_service_proxy`", "--disable-kube-proxy"),
+    ("`ClusterNetwork::without_network_policy`", "--disable-network-policy"),
+    ("`ClusterNetwork::without_load_balancers`", "--disable servicelb"),
+    ("`ClusterNetwork::with_load_balancer_pool`", "--load-balancer-pool"),
+    ("`ClusterNetwork::with_virtual_ip`", "--virtual-ip"),
+    // Nodes.
+    ("`with_address`", "--node-ip"),
+    ("`with_secondary_address`", "--node-ip"),
+    ("`with_external_address`", "--node-external-ip"),
+    ("`with_local_storage_path`", "--default-local-storage-path"),
+    ("`with_node_port_addresses`", "--nodeport-addresses"),
+    ("`without_service_proxy`", "--disable-kube-proxy"),
+    ("`without_firewall_rules`", "--disable-firewall-rules"),
+    ("`NetworkKind::Ptp`", "--network ptp"),
+    ("`NetworkKind::Host`", "--network none"),
+    ("`NetworkKind::Bridge`", "--network bridge"),
+    ("`NetworkKind::Macvlan`", "--network macvlan"),
+    ("`NetworkKind::Cni`", "--network cni"),
+    ("`with_pause_image`", "--pause-image"),
+    ("`with_mtu`", "--mtu"),
+    ("`with_cni_conf_dir`", "--cni-conf-dir"),
+    ("`with_cni_bin_dir`", "--cni-bin-dir"),
+    ("`with_cni_timeout`", "--cni-timeout"),
+    // `luthier etcd`.
+    ("`EtcdBuilder::listen`", "--listen-client-urls"),
+    ("`listen_metrics`", "--listen-metrics-urls"),
+    ("`with_tls`", "--cert-file"),
+    ("`with_client_ca`", "--trusted-ca-file"),
+    ("`EtcdPeers::new`", "--listen-peer-urls"),
+    ("`EtcdPeers::with_client_certificate`", "--peer-client-cert-file"),
+    ("`with_advertised_url`", "--initial-advertise-peer-urls"),
+    ("`with_member`", "--initial-cluster"),
+    // Commands.
+    ("`Images::list`", "`luthier image list`"),
+    ("`Members::list`", "`luthier member list`"),
+    ("`Worker::purge`", "`luthier down`"),
+];
+
+fn replace(text: &str, from: &str, to: &str) -> String {
+    let Some((opening, closing)) = from.split_once("{}") else {
+        return text.replace(from, to);
+    };
+    let found = text.split_once(opening).and_then(|(before, rest)| {
+        let (value, after) = rest.split_once(closing)?;
+        Some(format!("{before}{}{after}", to.replace("{}", value)))
+    });
+    found.unwrap_or_else(|| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, path::Path};
+
+    /// Returns the other sources below `directory`, with each string literal on one line.
+    fn sources(directory: &Path) -> String {
+        let mut all = String::new();
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                all += &sources(&path);
+            } else if !path.ends_with("command_line.rs") {
+                let text = fs::read_to_string(path).unwrap();
+                all.extend(text.split("\\\n").map(str::trim_start));
+            }
+        }
+        all
+    }
+
+    #[test]
+    fn every_row_matches_a_text_of_this_crate() {
+        let sources = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+
+        let pieces = PHRASES.iter().flat_map(|(from, _)| from.split("{}"));
+        // Some names are put together at run time.
+        let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+        let words = NAMES.iter().flat_map(|(from, _)| from.split(is_separator));
+        for text in pieces.chain(words) {
+            assert!(sources.contains(text), "no message has {text:?}");
+        }
+    }
+
+    #[test]
+    fn second_translation_changes_nothing() {
+        for (from, _) in PHRASES.iter().chain(NAMES) {
+            let once = Wording::CommandLine.apply((*from).to_owned());
+            assert_ne!(once, *from);
+            assert_eq!(Wording::CommandLine.apply(once.clone()), once);
+        }
+    }
+
+    #[test]
+    fn value_inside_a_phrase_is_kept() {
+        let message = "Or restore a `Backup` or a `Snapshot` into `/my data`. Then `Worker::purge`";
+        let translated = Wording::CommandLine.apply(message.to_owned());
+
+        assert!(
+            translated.starts_with("Or run `luthier backup restore BACKUP --data-dir /my data`")
+        );
+        assert!(translated.ends_with("/my data --bump-revision 1000000000`. Then `luthier down`"));
+        assert_eq!(Wording::Library.apply(message.to_owned()), message);
+    }
+}
