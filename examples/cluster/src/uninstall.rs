@@ -8,6 +8,7 @@ use crate::{
     unit::{self, Unit, systemctl},
 };
 use luthier::DataDir;
+use luthier_fstree::MountTable;
 use std::{
     fs,
     io::ErrorKind::{DirectoryNotEmpty, ResourceBusy},
@@ -98,8 +99,9 @@ fn data_dir(args: &Uninstall, unit: Option<&Unit>) -> Outcome<PathBuf> {
 /// Deletes a data directory. One that is a mount point, or has files of the user's, stays.
 fn remove_data(data: &DataDir) -> Outcome {
     let path = data.path();
-    let mounts = fs::read("/proc/self/mountinfo").context("/proc/self/mountinfo")?;
-    if let Some(mount) = mount_below(&String::from_utf8_lossy(&mounts), path) {
+    let mounts = MountTable::read().context("cannot read the table of mounts")?;
+    if let Some(mount) = mounts.within(path).find(|mount| mount.point != path) {
+        let mount = mount.point.display();
         return Err(format!(
             "{mount} is a mount point, and may hold files from elsewhere: unmount it, and run this \
              command again"
@@ -143,14 +145,4 @@ fn remove_data(data: &DataDir) -> Outcome {
 /// Removes a file or a tree, if it exists. It follows no link.
 fn remove(path: &Path) -> Outcome {
     luthier_fstree::remove(path).context(path.display())
-}
-
-/// Returns the first mount point inside `directory`, as mountinfo spells it.
-fn mount_below<'a>(mountinfo: &'a str, directory: &Path) -> Option<&'a str> {
-    let mut prefix = directory.join("").to_string_lossy().into_owned();
-    for character in ['\\', ' ', '\t', '\n'] {
-        prefix = prefix.replace(character, &format!("\\{:03o}", u32::from(character)));
-    }
-    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    points.find(|point| point.starts_with(&prefix))
 }
