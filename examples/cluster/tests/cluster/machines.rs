@@ -6,6 +6,7 @@ mod addresses;
 mod doctor;
 mod firewalls;
 mod links;
+mod nat;
 mod overlayfs;
 
 use crate::{

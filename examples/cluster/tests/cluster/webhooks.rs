@@ -1,27 +1,48 @@
 //! The example operator with webhooks, in a pod on another node than the API server's.
 
 use crate::testbed::Testbed;
-use luthier_lab::Image;
+use luthier_lab::{Image, Topology};
 use std::path::Path;
 
 #[test]
 fn operator_behind_a_service_validates_converts_and_fails_closed_without_its_pod() {
+    let Some(testbed) = Testbed::new(2, &["openssl"]) else {
+        return;
+    };
+    // The server calls the pod over the pod network.
+    check_operator(testbed, |testbed| {
+        let started = testbed.cluster.start_all_with(&[], &["--disable-tunnels"]);
+        started.unwrap();
+        testbed.sh("kubectl cordon node-0");
+    });
+}
+
+#[test]
+fn server_without_a_node_calls_webhooks_on_an_agent_behind_nat() {
+    let Some(testbed) = Testbed::with(2, Topology::Nat, &["openssl"]) else {
+        return;
+    };
+    check_operator(testbed, |testbed| {
+        testbed.cluster.start(0, &["--disable-agent"]).unwrap();
+        testbed.cluster.start(1, &[]).unwrap();
+    });
+}
+
+/// Deploys the operator in the cluster that `start` starts, and uses both of its webhooks.
+fn check_operator(mut testbed: Testbed, start: impl FnOnce(&mut Testbed)) {
     let program =
         Path::new(env!("CARGO_BIN_EXE_luthier")).with_file_name("luthier-example-webhooks");
     let Some(program) = program.to_str().filter(|_| program.exists()) else {
         return eprintln!("SKIPPED the example with webhooks: its package was not built");
-    };
-    let Some(mut testbed) = Testbed::new(2, &["openssl"]) else {
-        return;
     };
     let image = Image::busybox().unwrap().with_program(program).unwrap();
     testbed.push(
         "timers:1",
         &image.with_command(&["/bin/luthier-example-webhooks"]),
     );
-    testbed.cluster.start_all(&[]).unwrap();
+    start(&mut testbed);
     testbed.file("timers.yaml", include_str!("../../../webhooks/timers.yaml"));
-    testbed.sh(r#"kubectl cordon node-0
+    testbed.sh(r#"
         openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=timers \
             -addext subjectAltName=DNS:timers.default.svc
         kubectl create secret tls timers --cert tls.crt --key tls.key
