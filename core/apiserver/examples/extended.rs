@@ -47,7 +47,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
 
     let [admin, reviewer] = [Identity::admin(), Identity::new("reviewer")]
         .map(|user| Api::<Release>::all(api.client(user)));
-    let (image, approved) = ("shop:1".into(), false);
+    let image = "shop:1".into();
+    let approved = false;
     let release = Release::new("shop", ReleaseSpec { image, approved });
     let (post, patch) = Default::default();
     admin.create(&post, &release).await?;

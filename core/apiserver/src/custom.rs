@@ -110,7 +110,8 @@ pub(crate) fn resources(definition: &Tree) -> Result<Vec<Resource>, String> {
 
 /// Returns the plural and group of each kind whose definition is being deleted.
 pub(crate) fn terminating(cx: &Context) -> Vec<(String, String)> {
-    let (view, mut found) = (cx.view(), Vec::new());
+    let view = cx.view();
+    let mut found = Vec::new();
     for definition in view.resource(GROUP, PLURAL).iter() {
         if definition.is_terminating()
             && let Some((plural, group)) = definition.name().split_once('.')
@@ -127,7 +128,8 @@ pub(crate) fn is_terminating(cx: &Context, kind: &Kind) -> bool {
     if !kind.custom {
         return false;
     }
-    let (view, name) = (cx.view(), format!("{}.{}", kind.plural, kind.group));
+    let view = cx.view();
+    let name = format!("{}.{}", kind.plural, kind.group);
     let definition = view.get(GROUP, PLURAL, "", &name);
     definition.is_some_and(|definition| definition.is_terminating())
         && has_stored_definition(cx, &kind.group, &kind.plural)

@@ -52,7 +52,8 @@ impl Builder {
 
     async fn start(mut self) -> Result<ApiServer, BuildError> {
         self.check()?;
-        let (env, advertised) = (self.env.clone(), self.publishable_address());
+        let env = self.env.clone();
+        let advertised = self.publishable_address();
         let authenticator = self
             .authenticator
             .take()
@@ -228,7 +229,8 @@ impl Builder {
     }
 
     fn publishable_address(&self) -> Option<SocketAddr> {
-        let (address, range) = (self.advertised?, self.ranges.addresses);
+        let address = self.advertised?;
+        let range = self.ranges.addresses;
         let fits = address.is_ipv4() == range.addr().is_ipv4();
         if !fits {
             tracing::warn!(%address, %range, "the advertised address is not published: the service range is of another family");

@@ -106,7 +106,8 @@ fn record_requestor(_: &Context, write: &Write<'_>, new: &mut Tree) {
     if write.old.is_some() {
         return;
     }
-    let (user, spec) = (&write.request.identity, new.object_at(new.root(), "spec"));
+    let user = &write.request.identity;
+    let spec = new.object_at(new.root(), "spec");
     new.set(spec, "username", &user.name);
     new.set(spec, "uid", &user.uid);
     let groups = new.set(spec, "groups", tree::Value::Array);

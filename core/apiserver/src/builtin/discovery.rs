@@ -173,7 +173,8 @@ fn validate_endpoint(endpoint: &Field<'_>, errors: &mut Errors) {
     errors.optional_format(&endpoint.get("hostname"), name::label);
     let lists = ["hints.forZones", "hints.forNodes"].into_iter();
     for (path, rule) in lists.zip([name::label_value, name::subdomain]) {
-        let (hints, mut names) = (endpoint.dig(path), BTreeSet::new());
+        let hints = endpoint.dig(path);
+        let mut names = BTreeSet::new();
         if hints.len() > MAX_HINTS {
             return errors.too_many(&hints, MAX_HINTS);
         }

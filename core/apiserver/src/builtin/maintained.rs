@@ -76,7 +76,8 @@ async fn run(
 ) {
     let check = cx.env.check("built-in-objects", subject, Impact::Advisory);
     let (mut is_first, mut delay) = (true, MIN_RETRY_DELAY);
-    let (mut rounds, mut counted_since) = (0, cx.env.now());
+    let mut rounds = 0;
+    let mut counted_since = cx.env.now();
     loop {
         let watchers = watch(&cx, &watched);
         let steps = plan(&cx, is_first);

@@ -33,7 +33,8 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     errors.immutable(new, old, &["handler"]);
     pod::overhead(&new.dig("overhead.podFixed").called("overhead"), errors);
     metadata::labels(&new.dig("scheduling.nodeSelector"), errors);
-    let (list, mut seen) = (new.dig("scheduling.tolerations"), BTreeSet::new());
+    let list = new.dig("scheduling.tolerations");
+    let mut seen = BTreeSet::new();
     pod::tolerations(&list, errors);
     for toleration in list.items() {
         if !seen.insert(

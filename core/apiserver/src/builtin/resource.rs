@@ -34,7 +34,8 @@ fn distinct<'a>(
     key: Option<&str>,
     errors: &mut Errors,
 ) -> Vec<Field<'a>> {
-    let (items, mut seen) = (errors.bounded(list, max_items), BTreeSet::new());
+    let items = errors.bounded(list, max_items);
+    let mut seen = BTreeSet::new();
     for item in &items {
         let key = key.map_or(*item, |key| item.get(key));
         if !seen.insert(key.string()) {

@@ -115,7 +115,8 @@ impl Strategy for Rules {
     }
 
     fn warnings(&self, write: &Write<'_>, new: &Tree) -> Vec<String> {
-        let (old, mut warnings) = (write.old.map(Field::root), Vec::new());
+        let old = write.old.map(Field::root);
+        let mut warnings = Vec::new();
         (self.warnings)(&Field::root(new), old.as_ref(), &mut warnings);
         warnings
     }

@@ -19,7 +19,8 @@ pub(super) fn is_valid_selector(selector: &Field<'_>, errors: &mut Errors) -> bo
 
 /// Requires that `spec.selector` selects the template. An absent selector selects nothing.
 pub(super) fn selects_template(spec: &Field<'_>, errors: &mut Errors) {
-    let (selector, labels) = (spec.get("selector"), spec.dig("template.metadata.labels"));
+    let selector = spec.get("selector");
+    let labels = spec.dig("template.metadata.labels");
     if !selector.exists() || !selector::selects(&selector, &labels) {
         errors.invalid(&labels, "`selector` does not match template `labels`");
     }

@@ -102,7 +102,8 @@ impl Definitions {
     }
 
     fn entry(&self, object: &Arc<Object>, previous: Option<&Entry>) -> Entry {
-        let (definition, reserved) = (object.tree(), self.reserved.kinds());
+        let definition = object.tree();
+        let reserved = self.reserved.kinds();
         let root = Json::root(&definition);
         let previous = previous.filter(|previous| previous.object.uid() == object.uid());
         if let (None, Some(collision)) = (previous, reserved::collision(&definition, reserved)) {
@@ -209,7 +210,8 @@ impl State {
     fn replace(&mut self, name: &str, new: Option<Arc<Entry>>) {
         let group_of = |entry: &Entry| Json::root(&entry.summary).text("spec.group").into_owned();
         if let Some(old) = self.entries.remove(name) {
-            let (group, before) = (group_of(&old), Json::root(&old.summary));
+            let group = group_of(&old);
+            let before = Json::root(&old.summary);
             self.held.remove(&old.summary);
             self.waiting.remove(&(group.clone(), name.to_owned()));
             if !new

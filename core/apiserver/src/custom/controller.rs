@@ -122,7 +122,8 @@ async fn finalize(cx: &Arc<Context>, definitions: &Definitions, entry: &Entry) -
         conditions::set(definition, TERMINATING, true, cause, now);
     })
     .await?;
-    let (view, root) = (cx.storage.fresh().await?, Json::root(&entry.summary));
+    let view = cx.storage.fresh().await?;
+    let root = Json::root(&entry.summary);
     // Another server may have finished, and the name may be in use again.
     let current = view.get(GROUP, PLURAL, "", entry.object.name());
     if current.is_none_or(|current| current.uid() != entry.object.uid()) {
@@ -231,7 +232,8 @@ async fn write(
     entry: &Entry,
     change: &(dyn Fn(&mut Tree, &str) + Sync),
 ) -> Result<()> {
-    let (mut changed, now) = (entry.summary.clone(), cx.time());
+    let mut changed = entry.summary.clone();
+    let now = cx.time();
     change(&mut changed, &now);
     if changed.equal(changed.root(), &entry.summary, entry.summary.root()) {
         return Ok(());

@@ -76,7 +76,8 @@ impl Webhook {
         objects: &[&mut Tree],
     ) -> Result<Tree, String> {
         let (target, version) = self.client.as_ref()?;
-        let (uid, api_version) = (cx.uid(), format!("{GROUP}/{version}"));
+        let uid = cx.uid();
+        let api_version = format!("{GROUP}/{version}");
         let body = request(&api_version, &uid, desired, objects);
         let max_bytes = body.len() * MAX_GROWTH_FACTOR + MAX_OBJECT_BYTES;
         let body = self
@@ -88,7 +89,9 @@ impl Webhook {
             Tree::parse(body).map_err(|error| format!("the response is not JSON: {error}"))?;
         let root = Json::root(&review);
         // A review of v1beta1 need not repeat its type and the UID.
-        let (is_strict, kind, of) = (version == "v1", root.text("kind"), root.text("apiVersion"));
+        let is_strict = version == "v1";
+        let kind = root.text("kind");
+        let of = root.text("apiVersion");
         if is_strict && (kind != "ConversionReview" || of != api_version) {
             return Err(format!(
                 "expected webhook response of {api_version}, Kind=ConversionReview, got {of}, Kind={kind}"

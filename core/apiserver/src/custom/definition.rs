@@ -74,7 +74,8 @@ impl Strategy for DefinitionStrategy {
     }
 
     fn validate(&self, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
-        let (root, mut errors) = (Field::root(new), Errors::default());
+        let root = Field::root(new);
+        let mut errors = Errors::default();
         let (spec, status) = (root.get("spec"), root.get("status"));
         if write.old.is_none() {
             name(&root, &mut errors);

@@ -41,7 +41,8 @@ pub(super) fn resolve<'a>(
 
 /// Reads `'NAME']`, and returns the name and the text after it.
 fn quoted(text: &str) -> Option<(String, &str)> {
-    let (mut chars, mut name) = (text.strip_prefix('\'')?.chars(), String::new());
+    let mut chars = text.strip_prefix('\'')?.chars();
+    let mut name = String::new();
     loop {
         name.push(match chars.next()? {
             '\'' => return Some((name, chars.as_str().strip_prefix(']')?)),

@@ -203,7 +203,8 @@ fn accepted_keys(definition: &Tree) -> impl Iterator<Item = Key> {
 }
 
 fn keys(definition: &Tree, names: &str, field: &str) -> Vec<Key> {
-    let (root, path) = (Json::root(definition), format!("{names}.{field}"));
+    let root = Json::root(definition);
+    let path = format!("{names}.{field}");
     let all = root
         .texts(&path)
         .into_iter()

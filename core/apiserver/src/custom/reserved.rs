@@ -79,7 +79,8 @@ pub(super) fn collision(definition: &Tree, reserved: &Table) -> Option<Collision
 /// a built-in resource or of another definition.
 pub(super) fn has_own_prefix(definition: &Tree, reserved: &Table) -> bool {
     let text = |path: &[&str]| definition.text(definition.root(), path);
-    let (group, plural) = (text(&["spec", "group"]), text(&["spec", "names", "plural"]));
+    let group = text(&["spec", "group"]);
+    let plural = text(&["spec", "names", "plural"]);
     let name = text(&["metadata", "name"]);
     // The core group is stored under "core", which the dot rules out.
     name.split_once('.') == Some((&plural, &group))

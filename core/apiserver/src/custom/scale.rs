@@ -10,7 +10,8 @@ use luthier_object::tree::{Kind as Form, Tree};
 pub(super) fn check(paths: &ScalePaths, status_only: bool, new: &Tree) -> Vec<FieldError> {
     // A parent that is no object ends the search, as a fault of the field.
     let find = |path: &[String]| {
-        let (field, mut at) = (format!(".{}", path.join(".")), new.root());
+        let field = format!(".{}", path.join("."));
+        let mut at = new.root();
         for step in path {
             match new.kind(at) {
                 Form::Object => at = new.get(at, step)?,

@@ -142,7 +142,8 @@ impl Version {
         old: Option<&Tree>,
         warn: &mut dyn FnMut(String),
     ) -> Vec<FieldError> {
-        let (root, path) = (Place::root(self.check(), new, old), Path::Root(""));
+        let root = Place::root(self.check(), new, old);
+        let path = Path::Root("");
         let mut errors = if is_status {
             root.field("status")
                 .map(|status| check::values(status, "status"))

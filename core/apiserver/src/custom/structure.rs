@@ -156,7 +156,8 @@ impl Reader {
         let open = in_open_list || schema.flag(PRESERVES);
         let embedded = schema.flag(EMBEDDED) && !is_root;
         let atomic = schema.text(MAP_TYPE) == "atomic";
-        let (is_resource, values) = (is_root || embedded, schema.object("additionalProperties"));
+        let is_resource = is_root || embedded;
+        let values = schema.object("additionalProperties");
         // Under `additionalProperties: false` a field is not pruned either: validation rejects it.
         let is_map = schema.get("additionalProperties").is_some();
         let additional = (open || is_map).then(|| self.member(values, false));

@@ -274,7 +274,8 @@ fn errors_and_their_paths_are_bounded() {
         r#"{"type":"object","properties":{"spec":{"type":"object","additionalProperties":{
             "type":"array","items":{"type":"string"}}}}}"#,
     );
-    let (key, items) = ("k".repeat(100_000), ["1"; 10_000].join(","));
+    let key = "k".repeat(100_000);
+    let items = ["1"; 10_000].join(",");
     let (_, _, errors) = read(&kind, &format!(r#"{{"spec":{{"{key}":[{items}]}}}}"#));
     assert_eq!(errors.len(), luthier_object::limits::MAX_CAUSES);
     assert!(errors.iter().all(|error| error.len() < 2_000));

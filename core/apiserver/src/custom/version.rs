@@ -82,7 +82,8 @@ pub fn kinds(definition: &Tree) -> Vec<Kind> {
 /// Returns a resource for each served version. `source` is the text of the definition, and
 /// `is_stored` whether the definition is an object of the API.
 pub(super) fn resources(definition: &Tree, source: &Bytes, is_stored: bool) -> Vec<Resource> {
-    let (mut served, mut stored) = (Vec::new(), None);
+    let mut served = Vec::new();
+    let mut stored = None;
     let mut unserved = Vec::new();
     for version in versions(definition) {
         let kind = Arc::new(kind(version, source));

@@ -37,12 +37,14 @@ pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 /// Passes a response on to the client. After an upgrade both connections are joined, byte for
 /// byte.
 pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) -> ApiResponse {
-    let (code, headers) = (response.status(), end_to_end_headers(response.headers()));
+    let code = response.status();
+    let headers = end_to_end_headers(response.headers());
     if code != StatusCode::SWITCHING_PROTOCOLS {
         let chunks = chunks(response.into_body()).take_until(input.closing.cancelled());
         return api_response(code, &headers, Body::stream(chunks));
     }
-    let (near, far) = (input.upgrade.clone(), hyper::upgrade::on(&mut response));
+    let near = input.upgrade.clone();
+    let far = hyper::upgrade::on(&mut response);
     let closing = input.closing.clone();
     let slot = input.slot.0.clone();
     let clock = env.clone();

@@ -102,7 +102,8 @@ impl<'a> Attributes<'a> {
     /// Returns the 403 for this action.
     pub(crate) fn forbidden(&self, reason: &str) -> Status {
         let info = self.info;
-        let (user, verb) = (go_quote(&self.user.name), &info.verb);
+        let user = go_quote(&self.user.name);
+        let verb = &info.verb;
         let action = if info.is_resource {
             let resource = match info.subresource.as_str() {
                 "" => info.resource.clone(),
@@ -205,7 +206,8 @@ impl Context {
 
     /// Returns the decision, and if no authorizer had an opinion, the first of their errors.
     pub(crate) async fn decide(&self, attributes: &Attributes<'_>) -> (Decision, Option<String>) {
-        let (mut reasons, mut error) = (Vec::new(), None);
+        let mut reasons = Vec::new();
+        let mut error = None;
         for authorizer in &self.authorizers {
             let decision = match authorizer.try_now(attributes) {
                 Some(decision) => Ok(decision),

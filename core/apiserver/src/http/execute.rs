@@ -54,7 +54,9 @@ pub(super) struct Exchange<'a> {
 
 impl Exchange<'_> {
     pub(super) async fn run(&mut self, request: Request) -> Result<ApiResponse> {
-        let (cx, router, info) = (self.cx, &*self.peer.router, &request.info);
+        let cx = self.cx;
+        let router = &*self.peer.router;
+        let info = &request.info;
         let backend = router.settings.aggregator.backend(cx, info);
         let resource = if backend.is_none() && info.is_resource {
             route::find(cx, info, &self.head.method)
@@ -70,10 +72,8 @@ impl Exchange<'_> {
             self.deadline = Deadline::new(self.deadline.start, request.query.some("timeout"))?;
         }
         // A write takes its seats once its body has arrived, so that a stalled one holds none.
-        let (deadline, is_read) = (
-            self.deadline,
-            matches!(self.head.method, Method::GET | Method::HEAD),
-        );
+        let deadline = self.deadline;
+        let is_read = matches!(self.head.method, Method::GET | Method::HEAD);
         if !is_stream && (is_read || !info.is_resource) {
             self.take_seats().await?;
         }
@@ -262,10 +262,8 @@ impl Exchange<'_> {
     }
 
     fn input(&self, body: Bytes) -> Input {
-        let (method, upgrade) = (
-            self.head.method.clone(),
-            self.head.extensions.get().cloned(),
-        );
+        let method = self.head.method.clone();
+        let upgrade = self.head.extensions.get().cloned();
         Input {
             method,
             body,
@@ -311,7 +309,8 @@ impl Exchange<'_> {
     }
 
     async fn write(&mut self, call: &Arc<Call>) -> Result<Reply> {
-        let (env, deadline) = (&self.cx.env, self.deadline);
+        let env = &self.cx.env;
+        let deadline = self.deadline;
         let (input, received) = self.receive(&call.request.info).await?;
         let stored = stored_bytes(call);
         let weight = body_weight(&call.request, &input.body);
@@ -496,7 +495,8 @@ struct Unfinished<'a> {
 
 impl Unfinished<'_> {
     fn spawn(&mut self) -> impl Future<Output = Result<Reply>> + Unpin + use<> {
-        let (env, longest) = (self.env.clone(), Deadline::longest(self.deadline.start));
+        let env = self.env.clone();
+        let longest = Deadline::longest(self.deadline.start);
         let work = self.work.take().expect("a write is spawned before it ends");
         let work = work.in_current_span();
         let task = self.env.spawn("apiserver/write", async move {

@@ -114,10 +114,8 @@ async fn stalled_body_is_rejected_with_408_at_its_timeout() {
 async fn watch_is_exempt_from_the_request_timeout() {
     let (_api, server) = start().await;
     let line = format!("GET {MAPS}?watch=1&timeout=1s&timeoutSeconds=200");
-    let (start, watch) = (
-        server.cx.env.now(),
-        send(&server, "a", &line, Bytes::new(), false),
-    );
+    let start = server.cx.env.now();
+    let watch = send(&server, "a", &line, Bytes::new(), false);
     watch.await.unwrap().collect().await.unwrap();
     assert_eq!((server.cx.env.now() - start).as_secs(), 200);
 }
@@ -125,7 +123,8 @@ async fn watch_is_exempt_from_the_request_timeout() {
 #[tokio::test(start_paused = true)]
 async fn large_bodies_in_flight_get_429_and_other_requests_go_on() {
     let (_api, server) = start().await;
-    let (line, large) = (format!("POST {MAPS}"), Bytes::from(vec![b' '; 2 << 20]));
+    let line = format!("POST {MAPS}");
+    let large = Bytes::from(vec![b' '; 2 << 20]);
     let flood: Vec<_> = (0..100)
         .map(|_| send(&server, "a", &line, large.clone(), true))
         .collect();

@@ -112,7 +112,8 @@ pub(super) async fn respond(
 }
 
 async fn publish(router: &Router, request: &Request, parts: &[&str]) -> ApiResponse {
-    let (cx, aggregator) = (&*router.cx, &router.settings.aggregator);
+    let cx = &*router.cx;
+    let aggregator = &router.settings.aggregator;
     let mut remote = openapi::Remote {
         paths: aggregator.paths(cx),
         ..Default::default()

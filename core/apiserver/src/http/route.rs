@@ -38,7 +38,8 @@ pub(super) fn find(cx: &Context, info: &Info, method: &Method) -> Result<Option<
     let Some(resource) = cx.catalog.get(&info.group, &info.version, &info.resource) else {
         return missing(is_builtin_group(cx, &info.group));
     };
-    let (kind, subresource) = (&resource.kind, resource.subresource(&info.subresource));
+    let kind = &resource.kind;
+    let subresource = resource.subresource(&info.subresource);
     let is_unknown = !info.subresource.is_empty() && subresource.is_none();
     let lacks_namespace = kind.namespaced && info.namespace.is_empty();
     let reads_many = matches!(&*info.verb, "list" | "watch");

@@ -190,7 +190,8 @@ async fn shake_hands(tls: &ServerTls, stream: TcpStream) -> std::io::Result<TlsS
 
 /// Serves one connection. Its type is erased, so that hyper's server is compiled once.
 pub(super) async fn converse(peer: Peer, stream: Box<dyn Duplex>, mounts: Arc<[Mount]>) {
-    let (env, closing) = (peer.router.cx.env.clone(), peer.closing.clone());
+    let env = peer.router.cx.env.clone();
+    let closing = peer.closing.clone();
     // A silent client gets no buffers, and the wait for it is bounded.
     let mut stream = BufReader::with_capacity(PREFACE.len(), Yielding::new(stream));
     let begun = luthier_env::select! {

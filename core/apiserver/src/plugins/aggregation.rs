@@ -203,7 +203,8 @@ impl Aggregator {
 impl Service {
     fn read(object: &Arc<Object>, old: Option<&Self>) -> Self {
         let tree = object.tree();
-        let (root, spec) = (Field::root(&tree), Field::root(&tree).peek("spec"));
+        let root = Field::root(&tree);
+        let spec = Field::root(&tree).peek("spec");
         let condition = root
             .peek("status.conditions")
             .each()

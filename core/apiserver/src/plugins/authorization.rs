@@ -210,7 +210,9 @@ impl Authorizer {
     }
 
     fn evaluate(&self, attributes: &Attributes<'_>) -> extend::Decision {
-        let (user, info, state) = (attributes.user, attributes.info, self.state());
+        let user = attributes.user;
+        let info = attributes.info;
+        let state = self.state();
         let mut reasons = Vec::new();
         let is_allowed_as_node =
             self.node_of(user)

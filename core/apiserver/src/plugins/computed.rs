@@ -121,7 +121,9 @@ struct Getter {
 #[async_impl]
 impl Handler for Getter {
     async fn call(&self, cx: &Arc<Context>, request: &Request, _: Input) -> Result<Outcome> {
-        let (source, namespace, name) = (&self.source, &request.info.namespace, &request.info.name);
+        let source = &self.source;
+        let namespace = &request.info.namespace;
+        let name = &request.info.name;
         let client = cx.client(source.reader())?;
         let found = source
             .get(client, namespace, name)

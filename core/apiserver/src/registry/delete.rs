@@ -333,12 +333,11 @@ impl Call {
 
     /// Decides what a deletion does to an object as it is now.
     fn step(&self, old: &Tree, options: &DeleteOptions) -> Result<Step> {
-        let (strategy, mut new) = (self.strategy()?, old.clone());
+        let strategy = self.strategy()?;
+        let mut new = old.clone();
         let at = metadata(&mut new);
-        let (is_first, granted) = (
-            !is_terminating(old),
-            number(old, "deletionGracePeriodSeconds"),
-        );
+        let is_first = !is_terminating(old);
+        let granted = number(old, "deletionGracePeriodSeconds");
         let deletion = strategy.deletion(old, options);
         match deletion {
             // The deletion of a CustomResourceDefinition only marks it.

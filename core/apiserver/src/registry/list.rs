@@ -190,7 +190,8 @@ impl Call {
     }
 
     async fn source(&self, options: &ListOptions) -> Result<Source> {
-        let (storage, resource) = (&self.cx.storage, &self.resource.collection);
+        let storage = &self.cx.storage;
+        let resource = &self.resource.collection;
         let (least, is_exact) = match &options.next {
             Some(token) => (token.revision, true),
             None => (options.version, options.exact),
@@ -232,7 +233,8 @@ impl Call {
     }
 
     async fn select(&self, source: &Source, options: &ListOptions) -> Result<Selection> {
-        let (selector, namespace) = (&options.selector, self.namespace());
+        let selector = &options.selector;
+        let namespace = self.namespace();
         let scope = self.scope(selector);
         let labels = self.required_labels(selector);
         let mut start = key_of(

@@ -147,7 +147,8 @@ impl Call {
     /// Rejects an object whose name is not the one in the request's path.
     pub(super) fn match_name(&self, new: &mut Tree) -> Result<()> {
         let at = metadata(new);
-        let (given, wanted) = (text(new, at, "name"), self.name());
+        let given = text(new, at, "name");
+        let wanted = self.name();
         if given.is_empty() {
             return Err(Status::bad_request(format!(
                 "the name of the object ({wanted} based on URL) was undeterminable: name must be provided"

@@ -176,7 +176,8 @@ impl Call {
     /// Encodes an object of the requested version for the store. No limits apply, so that every
     /// stored object can be marked for deletion.
     pub(super) async fn encode(&self, name: &str, tree: &Tree) -> Result<Encoded> {
-        let (resource, key) = (&self.resource, key_of(self.namespace(), name));
+        let resource = &self.resource;
+        let key = key_of(self.namespace(), name);
         let encoded = if resource.is_storage_version() {
             Encoded::new(&resource.collection, &key, tree)
         } else {
@@ -198,7 +199,8 @@ impl Call {
 
     /// Returns the object of a dry run without what a custom kind's storage version would lose.
     pub(super) async fn as_read_back(&self, mut tree: Tree) -> Result<Tree> {
-        let (resource, trees) = (&self.resource, std::slice::from_mut(&mut tree));
+        let resource = &self.resource;
+        let trees = std::slice::from_mut(&mut tree);
         if self.kind.custom && !resource.is_storage_version() {
             resource.convert(&self.cx, &resource.stored, trees).await?;
             resource.convert_stored(&self.cx, trees).await?;
@@ -260,7 +262,8 @@ impl Call {
 
     fn validate(&self, review: &Review<'_>, new: &Tree) -> Result<()> {
         super::scale::check_replicas(self, new)?;
-        let (mut errors, mut name) = (self.new_faults(review, new), review.name);
+        let mut errors = self.new_faults(review, new);
+        let mut name = review.name;
         if errors.is_empty() && review.old.is_none() && name.len() > MAX_NAME_BYTES {
             errors.push(FieldError::too_long("metadata.name", MAX_NAME_BYTES));
             name = "";

@@ -15,7 +15,8 @@ const MAX_CONVERTED_OBJECTS: usize = 256;
 
 impl Call {
     pub(crate) async fn get(&self) -> Result<Reply> {
-        let (query, name) = (&self.request.query, self.name());
+        let query = &self.request.query;
+        let name = self.name();
         if query.is_on("export") {
             let why = "the export parameter, deprecated since v1.14, is no longer supported";
             return Err(Status::bad_request(why));

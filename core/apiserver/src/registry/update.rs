@@ -164,7 +164,8 @@ impl Call {
     async fn write(&self, change: &dyn Change) -> Result<Written> {
         let name = self.name();
         let mut old = self.cached(name);
-        let (mut is_newest, mut attempts) = (false, Attempts::default());
+        let mut is_newest = false;
+        let mut attempts = Attempts::default();
         loop {
             attempts.count()?;
             let revision = old.as_deref().map_or(0, Object::revision);

@@ -84,7 +84,8 @@ impl Call {
     }
 
     async fn position(&self, options: &ListOptions, revision: u64) -> Result<Position> {
-        let (storage, resource) = (&self.cx.storage, &self.resource.collection);
+        let storage = &self.cx.storage;
+        let resource = &self.resource.collection;
         let scope = self.scope(&options.selector);
         if !options.initial && revision > 0 {
             let watcher = storage.cache.watch_after(resource, scope, revision);
@@ -196,7 +197,8 @@ impl Watch {
             if call.kind.custom && self.last_revision.is_none() {
                 self.last_revision = call.last_revision().await?;
             }
-            let (now, last) = (env.now(), self.last_revision.unwrap_or(u64::MAX));
+            let now = env.now();
+            let last = self.last_revision.unwrap_or(u64::MAX);
             self.is_over = now >= self.end_at || revision >= last;
             if !changes.is_empty() || self.last_revision.is_some() {
                 changes.retain(|change| *since < change.revision && change.revision <= last);
@@ -223,7 +225,8 @@ impl Watch {
         let Some((all, start)) = &mut position.initial else {
             return Ok(None);
         };
-        let (mut objects, mut bytes) = (Vec::new(), 0);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
         let labels = call.required_labels(&self.selector);
         for object in all.candidates(&call.scope(&self.selector), &labels, start) {
             objects.push(object.clone());

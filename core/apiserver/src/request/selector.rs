@@ -188,7 +188,9 @@ impl fmt::Display for Selector {
     /// Formats the label selector as it is written in a request.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, r) in self.labels.iter().enumerate() {
-            let (comma, key, values) = (if i > 0 { "," } else { "" }, &r.key, r.values.join(","));
+            let comma = if i > 0 { "," } else { "" };
+            let key = &r.key;
+            let values = r.values.join(",");
             match r.is {
                 Operator::Equals => write!(f, "{comma}{key}={values}"),
                 Operator::In => write!(f, "{comma}{key} in ({values})"),
@@ -207,7 +209,8 @@ impl Requirement {
     fn matches(&self, value: Option<&str>) -> bool {
         let listed = |v: &str| self.values.binary_search_by(|x| x.as_str().cmp(v)).is_ok();
         let compared = |v: &str| {
-            let (a, b) = (v.parse::<i64>().ok()?, self.values.first()?.parse().ok()?);
+            let a = v.parse::<i64>().ok()?;
+            let b = self.values.first()?.parse().ok()?;
             Some(a.cmp(&b))
         };
         match (self.is, value) {

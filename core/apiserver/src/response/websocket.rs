@@ -115,7 +115,8 @@ impl Handshake {
         closing: Cancel,
         messages: impl Stream<Item = Message> + Send + 'static,
     ) -> ApiResponse {
-        let (upgrade, timer) = (self.upgrade, env.clone());
+        let upgrade = self.upgrade;
+        let timer = env.clone();
         let work = async move {
             let Ok(connection) = upgrade.await else {
                 return; // the client left before the response
@@ -143,7 +144,8 @@ impl Handshake {
                 () = send_all => {}
             }
             let close = async {
-                let (code, reason) = (CloseCode::Normal, "".into());
+                let code = CloseCode::Normal;
+                let reason = "".into();
                 if sink
                     .send(Message::Close(Some(CloseFrame { code, reason })))
                     .await

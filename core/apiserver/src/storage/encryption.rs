@@ -210,7 +210,8 @@ mod tests {
         }
         let plain = || Encryptor::new(Env::simulated(1), &[1; 32]);
         let rotated = plain().with_key_source(Arc::new(Rotated));
-        let (old, new) = (plain().seal(b"k", b"old"), rotated.seal(b"k", b"new"));
+        let old = plain().seal(b"k", b"old");
+        let new = rotated.seal(b"k", b"new");
         assert_eq!(Encryptor::key_id_of(&new), Some("r1"));
         assert_eq!(rotated.unseal(b"k", &old).unwrap(), "old");
         assert_eq!(rotated.unseal(b"k", &new).unwrap(), "new");

@@ -113,7 +113,8 @@ impl fmt::Display for Metrics {
 }
 
 fn of_store(store: &StoreStatus) -> MetricSet {
-    let (help, bytes) = ("Size of the state, including history", store.bytes as f64);
+    let help = "Size of the state, including history";
+    let bytes = store.bytes as f64;
     let labels = [("storage_cluster_id", "etcd-0")];
     MetricSet::default()
         .with_gauge("apiserver_storage_size_bytes", help, [(labels, bytes)])
@@ -123,7 +124,8 @@ fn of_store(store: &StoreStatus) -> MetricSet {
 #[rustfmt::skip]
 fn of_member(status: &ClusterStatus) -> MetricSet {
     let one = |value: u64| [([], value as f64)];
-    let (leader, syncs) = (status.leader(), &status.log_syncs);
+    let leader = status.leader();
+    let syncs = &status.log_syncs;
     let syncs = Histogram::from_counts(SYNC_BOUNDS_SECONDS, &syncs.buckets, syncs.sum.as_secs_f64());
     of_store(&status.store)
         .with_gauge("etcd_server_has_leader", "1 if this member has a leader", one(leader.is_some().into()))

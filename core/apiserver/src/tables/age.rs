@@ -13,7 +13,8 @@ pub(crate) fn since(time: Option<&str>, now: Timestamp) -> String {
 /// Formats seconds in at most two units, with less precision for longer durations.
 pub(crate) fn human(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
-    let (days, years) = (hours / 24, hours / 24 / 365);
+    let days = hours / 24;
+    let years = hours / 24 / 365;
     let two = |whole: i64, unit: char, rest: i64, smaller: char| match rest {
         0 => format!("{whole}{unit}"),
         rest => format!("{whole}{unit}{rest}{smaller}"),

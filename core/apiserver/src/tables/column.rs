@@ -135,7 +135,8 @@ impl Column {
             return None;
         };
         let mut parts = field.split('.');
-        let (short, version) = (parts.next(), parts.next()?);
+        let short = parts.next();
+        let version = parts.next()?;
         let kind = kinds
             .iter()
             .find(|kind| kind.group.split('.').next() == short);

@@ -133,7 +133,8 @@ fn word(text: &str) -> (&str, &str) {
 
 /// Reads a string up to its closing quote, and returns it with the text after that.
 fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut chars, mut value) = (text.chars(), String::new());
+    let mut chars = text.chars();
+    let mut value = String::new();
     loop {
         value.push(match chars.next()? {
             c if c == quote => return Some((value, chars.as_str())),
@@ -226,7 +227,8 @@ impl<'a> Search<'a> {
     }
 
     fn step(&mut self, step: &'a Step, at: NodeId, out: &mut Vec<NodeId>) -> Option<()> {
-        let (tree, count) = (self.tree, self.tree.len(at));
+        let tree = self.tree;
+        let count = self.tree.len(at);
         self.visits += 1 + count;
         let mut children = std::iter::successors(tree.first(at), |child| tree.next(*child));
         match (step, tree.kind(at)) {

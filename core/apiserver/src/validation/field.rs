@@ -74,7 +74,8 @@ impl<'a> Field<'a> {
 
     /// Like [`dig`](Self::dig), but the result can outlive `self`, and its whole path is `path`.
     pub(crate) fn peek(&self, path: &'a str) -> Self {
-        let (mut at, mut rest) = (self.at, path);
+        let mut at = self.at;
+        let mut rest = path;
         while let Some(parent) = at.filter(|_| !rest.is_empty()) {
             let end = rest.bytes().position(|b| b == b'.').unwrap_or(rest.len());
             at = self.tree.get(parent, &rest[..end]);

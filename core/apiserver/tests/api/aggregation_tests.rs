@@ -81,7 +81,8 @@ async fn register(api: &ApiServer, port: u16) {
 async fn until_status(api: &ApiServer, text: &str) {
     let line =
         format!("GET {SERVICES}?watch=1&timeoutSeconds=60&fieldSelector=metadata.name=v1.x.test");
-    let (mut events, mut seen) = (open(api, &line, &[], "").await, String::new());
+    let mut events = open(api, &line, &[], "").await;
+    let mut seen = String::new();
     while !seen.contains(text) {
         let frame = events
             .frame()
@@ -92,7 +93,8 @@ async fn until_status(api: &ApiServer, text: &str) {
 }
 
 async fn in_process() -> (ApiServer, LocalServices) {
-    let (env, local) = (Env::simulated(1), LocalServices::default());
+    let env = Env::simulated(1);
+    let local = LocalServices::default();
     let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
     let api = builder
         .with_local_services(local.clone())
@@ -111,7 +113,8 @@ async fn in_process() -> (ApiServer, LocalServices) {
 
 #[tokio::test(start_paused = true)]
 async fn redirect_of_the_discovery_check_is_not_followed() {
-    let (env, local) = (Env::simulated(1), LocalServices::default());
+    let env = Env::simulated(1);
+    let local = LocalServices::default();
     let redirect = |_: Request<kube::client::Body>| {
         let response = Response::builder().status(302).header("location", "/moved");
         std::future::ready(response.body(Body::full("")))
@@ -285,10 +288,8 @@ async fn backend_on_a_socket_is_verified_and_accepts_the_published_front_proxy_c
     let tls =
         luthier_pki::server_config(&env, &ServerIdentity::new(&serving).unwrap(), trusted).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, connections) = (
-        listener.local_addr().unwrap().port(),
-        Arc::new(Mutex::new(Vec::new())),
-    );
+    let port = listener.local_addr().unwrap().port();
+    let connections = Arc::new(Mutex::new(Vec::new()));
     let accepted = connections.clone();
     env.clone()
         .spawn("backend", async move {

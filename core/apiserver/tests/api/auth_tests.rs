@@ -181,7 +181,8 @@ async fn cached_token_is_rejected_once_its_pod_or_account_is_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn token_bound_to_a_secret_is_rejected_once_the_secret_is_deleted() {
-    let (api, secrets) = (server().await, "/api/v1/namespaces/default/secrets");
+    let api = server().await;
+    let secrets = "/api/v1/namespaces/default/secrets";
     let secret = "metadata: {name: s, annotations: {kubernetes.io/service-account.name: p}}\n\
                   type: kubernetes.io/service-account-token";
     write(&api, &format!("POST {secrets}"), yaml(secret)).await;
@@ -216,16 +217,15 @@ async fn modified_token_or_wrong_audience_is_rejected() {
     );
     assert_eq!(holder(&api, &elsewhere).await, None);
     holder(&api, &good).await.unwrap();
-    let (signed, signature) = (
-        good.rsplit_once('.').unwrap().0,
-        elsewhere.rsplit_once('.').unwrap().1,
-    );
+    let signed = good.rsplit_once('.').unwrap().0;
+    let signature = elsewhere.rsplit_once('.').unwrap().1;
     assert_eq!(holder(&api, &format!("{signed}.{signature}")).await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn bootstrap_token_authenticates_until_an_expiration_that_must_be_well_formed() {
-    let (api, secrets) = (simulated().await, "/api/v1/namespaces/kube-system/secrets");
+    let api = simulated().await;
+    let secrets = "/api/v1/namespaces/kube-system/secrets";
     let secret = "
         metadata: {name: bootstrap-token-abcdef}
         type: bootstrap.kubernetes.io/token
@@ -272,10 +272,8 @@ async fn bootstrap_token_authenticates_until_an_expiration_that_must_be_well_for
 
 #[tokio::test(start_paused = true)]
 async fn impersonation_sets_the_user_or_reports_the_first_missing_permission() {
-    let (api, line) = (
-        simulated().await,
-        "POST /apis/authentication.k8s.io/v1/selfsubjectreviews",
-    );
+    let api = simulated().await;
+    let line = "POST /apis/authentication.k8s.io/v1/selfsubjectreviews";
     let headers = [
         ("impersonate-user", "ann"),
         ("impersonate-group", "dev"),

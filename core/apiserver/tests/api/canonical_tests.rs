@@ -155,7 +155,8 @@ fn by_every_route(kind: &Kind, text: &str) -> Vec<Tree> {
         api_version: kind.api_version(),
         subresource: String::new(),
     };
-    let (config, now) = (sent.bytes().into(), "2026-01-01T00:00:00Z");
+    let config = sent.bytes().into();
+    let now = "2026-01-01T00:00:00Z";
     let results = [
         read("application/json", text.into()),
         read("application/yaml", sent.bytes()),
@@ -173,7 +174,8 @@ fn by_every_route(kind: &Kind, text: &str) -> Vec<Tree> {
 
 /// Returns how many routes accepted the object that a seed gives.
 fn check_seed(seed: u64) -> usize {
-    let (table, mut accepted) = (Table::builtin(), 0);
+    let table = Table::builtin();
+    let mut accepted = 0;
     let mut rng = Env::simulated(seed).rng("objects");
     for ([group, version, plural], decode) in kinds() {
         let kind = table.resource(group, version, plural).unwrap();
@@ -283,7 +285,8 @@ async fn condition_without_a_time_is_decodable_by_typed_clients() {
 #[tokio::test(start_paused = true)]
 async fn yaml_is_valid_in_responses_and_must_be_text_in_requests() {
     let api = simulated().await;
-    let (line, yaml) = (format!("POST {MAPS}?dryRun=All"), "application/yaml");
+    let line = format!("POST {MAPS}?dryRun=All");
+    let yaml = "application/yaml";
     let headers = [("content-type", yaml), ("accept", yaml)];
     let text = "\u{feff}metadata: {name: a}\ndata: {a: b}\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();

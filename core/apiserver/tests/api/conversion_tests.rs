@@ -40,11 +40,9 @@ type Calls = Arc<Mutex<Vec<usize>>>;
 
 /// Starts a server with [`two_versions`] and their webhook.
 async fn started() -> (ApiServer, Calls) {
-    let (env, services, calls) = (
-        Env::simulated(1),
-        LocalServices::default(),
-        Calls::default(),
-    );
+    let env = Env::simulated(1);
+    let services = LocalServices::default();
+    let calls = Calls::default();
     let seen = calls.clone();
     services.insert_service(
         "default",
@@ -195,10 +193,12 @@ async fn faulty_webhook_is_named_in_the_error_and_nothing_is_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn definition_is_established_once_its_placeholder_bundle_is_replaced() {
-    let (api, mut placeholder) = (simulated().await, two_versions());
+    let api = simulated().await;
+    let mut placeholder = two_versions();
     placeholder["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"] = "eA==".into();
     install(&api, placeholder.clone()).await;
-    let (name, mut patch) = ("foos.example.com", placeholder.clone());
+    let name = "foos.example.com";
+    let mut patch = placeholder.clone();
     assert_eq!(
         condition(&api, name, "Established").await,
         "False InvalidCABundle"
@@ -265,10 +265,8 @@ async fn object_in_a_former_storage_version_can_be_collected_without_the_webhook
     let listed = send(&api, &line, &[("accept", METADATA_LIST)], "").await;
     assert_eq!(json_of(&listed)["items"][0]["metadata"]["name"], "a");
     write(&api, &format!("DELETE {FOOS_V2}"), json!({})).await;
-    let (line, headers) = (
-        format!("PATCH {FOOS_V2}/a"),
-        [("accept", METADATA), ("content-type", MERGE)],
-    );
+    let line = format!("PATCH {FOOS_V2}/a");
+    let headers = [("accept", METADATA), ("content-type", MERGE)];
     let patch = json!({"metadata": {"finalizers": ["example.com/b"]}});
     let patched = send(&api, &line, &headers, patch.to_string()).await;
     assert_eq!(patched.status(), 200, "{patched:?}");

@@ -428,10 +428,8 @@ async fn changed_schema_is_published_and_defaults_stored_objects() {
     write(&api, &format!("POST {FOOS}"), foo("a")).await;
     assert_eq!(published_spec(&api).await, json!({"type": "integer"}));
     for maximum in [8, 9] {
-        let (index, schema) = (
-            get(&api, "/openapi/v3").await,
-            json!({"type": "integer", "default": 7, "maximum": maximum}),
-        );
+        let index = get(&api, "/openapi/v3").await;
+        let schema = json!({"type": "integer", "default": 7, "maximum": maximum});
         write(
             &api,
             &format!("PATCH {DEFINITIONS}/foos.example.com"),
@@ -447,10 +445,8 @@ async fn changed_schema_is_published_and_defaults_stored_objects() {
 #[tokio::test(start_paused = true)]
 async fn null_member_is_defaulted_dropped_or_rejected() {
     let api = simulated().await;
-    let (plain, defaulted) = (
-        json!({"type": "integer"}),
-        json!({"type": "integer", "default": 1}),
-    );
+    let plain = json!({"type": "integer"});
+    let defaulted = json!({"type": "integer", "default": 1});
     let map = |values: &Value| json!({"type": "object", "additionalProperties": values});
     let list = |items: &Value| json!({"type": "array", "items": items});
     let properties =

@@ -87,7 +87,8 @@ async fn service_gets_an_address_of_each_family_that_it_asks_for() {
         ),
     ] {
         let api = server(ranges).await.unwrap();
-        let (line, body) = (format!("POST {SERVICES}"), service("a", spec).to_string());
+        let line = format!("POST {SERVICES}");
+        let body = service("a", spec).to_string();
         let headers = [("content-type", "application/json")];
         let response = send(&api, &line, &headers, body.clone()).await;
         match expected {

@@ -229,7 +229,8 @@ async fn response_names_the_first_schema_that_matches() {
 #[tokio::test(start_paused = true)]
 async fn suggested_object_is_restored_unless_its_annotation_is_false_and_a_mandatory_one_is_fixed()
 {
-    let (api, path) = (simulated().await, format!("{SCHEMAS}/probes"));
+    let api = simulated().await;
+    let path = format!("{SCHEMAS}/probes");
     let patch = |owned| {
         json!({
             "metadata": {"annotations": {"apf.kubernetes.io/autoupdate-spec": owned}},
@@ -248,10 +249,8 @@ async fn suggested_object_is_restored_unless_its_annotation_is_false_and_a_manda
             precedence
         );
     }
-    let (revision, merge) = (
-        api.server().view().revision(),
-        [("content-type", "application/merge-patch+json")],
-    );
+    let revision = api.server().view().revision();
+    let merge = [("content-type", "application/merge-patch+json")];
     let response = send(
         &api,
         &format!("PATCH {SCHEMAS}/exempt"),

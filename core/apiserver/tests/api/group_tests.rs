@@ -157,7 +157,8 @@ async fn autoscaler_keeps_its_metrics_and_behavior_through_version_1() {
 
 #[tokio::test(start_paused = true)]
 async fn job_status_with_malformed_or_overlapping_indexes_is_rejected() {
-    let (api, jobs) = (simulated().await, "/apis/batch/v1/namespaces/default/jobs");
+    let api = simulated().await;
+    let jobs = "/apis/batch/v1/namespaces/default/jobs";
     let spec = r#"{"completionMode":"Indexed","completions":9,"backoffLimitPerIndex":1,
         "template":{"spec":{"restartPolicy":"Never","containers":[{"name":"c","image":"i"}]}}}"#;
     create(&api, jobs, spec).await;

@@ -197,10 +197,8 @@ async fn hook_sees_scale_by_default_and_status_only_if_selected() {
         .admit(small)
         .with_admission(stamp.with_subresources(["status"]));
     let api = api.build().await.unwrap();
-    let (all, labels) = (
-        "/apis/apps/v1/namespaces/default/deployments",
-        json!({"a": "b"}),
-    );
+    let all = "/apis/apps/v1/namespaces/default/deployments";
+    let labels = json!({"a": "b"});
     let template = json!({"metadata": {"labels": labels}, "spec": pod("")["spec"]});
     let spec = json!({"selector": {"matchLabels": labels}, "template": template});
     let new = json!({"metadata": {"name": "d"}, "spec": spec});
@@ -282,10 +280,8 @@ async fn async_hook_reads_the_api_is_limited_in_time_and_precedes_quota() {
         Ok(())
     });
     let api = builder().with_admission(hook).build().await.unwrap();
-    let (quotas, one) = (
-        "/api/v1/namespaces/default/resourcequotas",
-        json!({"configmaps": "1"}),
-    );
+    let quotas = "/api/v1/namespaces/default/resourcequotas";
+    let one = json!({"configmaps": "1"});
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": one}});
     write(&api, &format!("POST {quotas}"), quota).await;
     let status = json!({"status": {"hard": one, "used": {"configmaps": "0"}}});

@@ -19,7 +19,8 @@ async fn oversized_inputs_are_rejected_with_a_short_4xx_that_names_the_limit() {
     for input in inputs::all() {
         let line = format!("{} {}", input.method, input.path);
         let response = send(&api, &line, &[("content-type", input.media)], input.body).await;
-        let (code, text) = (response.status(), String::from_utf8_lossy(response.body()));
+        let code = response.status();
+        let text = String::from_utf8_lossy(response.body());
         if code != input.code || !text.contains(input.message) || text.len() > 256 << 10 {
             faults.push(format!(
                 "{}: {code}, {} bytes: {text:.400}",

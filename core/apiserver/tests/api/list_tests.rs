@@ -86,7 +86,8 @@ async fn selectors_match_or_are_rejected_as_in_kubernetes() {
 #[tokio::test(start_paused = true)]
 async fn pages_keep_their_revision_from_the_cache_and_from_the_store() {
     for reads_store in [false, true] {
-        let (api, mut last) = (simulated().await, Value::Null);
+        let api = simulated().await;
+        let mut last = Value::Null;
         for name in ["a", "b", "c", "d", "e"] {
             last = create(&api, name, 1).await;
         }
@@ -128,7 +129,8 @@ async fn streamed_list_is_the_same_in_json_protobuf_and_gzip() {
     // The second list in protobuf uses the sizes that the first one measured.
     for media in ["*/*", PROTOBUF, PROTOBUF] {
         let headers = [("accept", media), ("accept-encoding", "br, gzip")];
-        let (response, mut plain) = (send(&api, &line, &headers, "").await, Vec::new());
+        let response = send(&api, &line, &headers, "").await;
+        let mut plain = Vec::new();
         assert_eq!(response.headers()["content-encoding"], "gzip");
         flate2::read::GzDecoder::new(&response.body()[..])
             .read_to_end(&mut plain)

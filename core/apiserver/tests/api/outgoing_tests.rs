@@ -103,7 +103,9 @@ impl Hook {
     async fn proxy(&self) -> (String, Log) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (log, env, port) = (Log::default(), self.env.clone(), self.port);
+        let log = Log::default();
+        let env = self.env.clone();
+        let port = self.port;
         let lines = log.clone();
         let accept = async move {
             while let Ok((mut near, _)) = listener.accept().await {

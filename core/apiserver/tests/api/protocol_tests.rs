@@ -454,7 +454,8 @@ async fn immutable_secret_of_the_first_release_is_served_normalised_and_can_be_l
     let key = "/registry/core/secrets/default/s";
     api.server().store.put(key, STORED).await.unwrap();
     let secrets = "/api/v1/namespaces/default/secrets";
-    let (secret, data) = (format!("{secrets}/s"), json!({"a": "YWJjZGVm", "b": ""}));
+    let secret = format!("{secrets}/s");
+    let data = json!({"a": "YWJjZGVm", "b": ""});
     assert_eq!(get(&api, &secret).await["data"], data);
     assert_eq!(get(&api, secrets).await["items"][0]["data"], data);
     let binary = send(&api, &format!("GET {secret}"), &[("accept", PROTOBUF)], "").await;

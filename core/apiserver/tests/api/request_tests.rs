@@ -310,7 +310,8 @@ async fn custom_resource_without_its_kind_or_version_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn discovery_omits_the_writes_of_a_terminating_definition() {
-    let (api, mut held) = (simulated().await, foo("a"));
+    let api = simulated().await;
+    let mut held = foo("a");
     define(&api, anything()).await;
     held["metadata"]["finalizers"] = json!(["example.com/a"]);
     write(&api, &format!("POST {FOOS}"), held).await;
@@ -346,7 +347,8 @@ async fn withdrawn_server_is_live_but_not_ready() {
 
 #[tokio::test(start_paused = true)]
 async fn delete_options_of_an_unknown_media_type_are_never_ignored() {
-    let (api, map) = (simulated().await, json!({"metadata": {"name": "a"}}));
+    let api = simulated().await;
+    let map = json!({"metadata": {"name": "a"}});
     write(&api, &format!("POST {MAPS}"), map).await;
     let form = [("content-type", "application/x-www-form-urlencoded")];
     for (body, code) in [

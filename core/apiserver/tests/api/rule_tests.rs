@@ -145,7 +145,8 @@ async fn update_is_compared_with_the_old_value_and_excused_where_unchanged() {
 #[tokio::test(start_paused = true)]
 async fn stored_rule_that_does_not_compile_rejects_its_values_until_it_is_corrected() {
     let api = started_with(with_rule(r#"SPEC "rule":"self.z > 0""#)).await;
-    let (line, object) = (format!("POST {FOOS}"), foo_with("a", parse("{}")));
+    let line = format!("POST {FOOS}");
+    let object = foo_with("a", parse("{}"));
     let message = message(&attempt(&api, &line, &object).await);
     assert!(
         message.contains(r#"correct the rule "self.z > 0""#),

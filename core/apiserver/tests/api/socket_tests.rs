@@ -273,7 +273,8 @@ async fn watch_ends_at_server_shutdown() {
 
 #[tokio::test]
 async fn request_headers_name_the_user_only_with_an_allowed_certificate_of_the_proxy_ca() {
-    let (env, file) = (Env::real(), tempfile::NamedTempFile::new().unwrap());
+    let env = Env::real();
+    let file = tempfile::NamedTempFile::new().unwrap();
     // It has the name of the cluster's CA.
     let proxies = CertificateAuthority::create(&env, "test").unwrap();
     std::fs::write(&file, proxies.certificate_pem()).unwrap();

@@ -81,7 +81,8 @@ async fn application(env: &Env, secure: bool) -> u16 {
     let shown = ServerIdentity::new(&shown).unwrap();
     let tls = luthier_pki::server_config(env, &shown, authority.certificate_pem()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, tasks) = (listener.local_addr().unwrap().port(), env.clone());
+    let port = listener.local_addr().unwrap().port();
+    let tasks = env.clone();
     let accept = async move {
         while let Ok((stream, _)) = listener.accept().await {
             let acceptor = tokio_rustls::TlsAcceptor::from(tls.clone());
@@ -114,7 +115,8 @@ async fn cluster() -> (ApiServer, SocketAddr) {
     let status = json!({"status": {"podIP": "127.0.0.1", "podIPs": [{"ip": "127.0.0.1"}]}});
     write(&api, &format!("PATCH {PODS}/p/status"), status).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, served) = (listener.local_addr().unwrap(), api.clone());
+    let address = listener.local_addr().unwrap();
+    let served = api.clone();
     let serve = async move { served.serve(listener, None, Cancel::new()).await };
     env.spawn("serve", serve).detach();
     (api, address)
@@ -153,7 +155,8 @@ async fn connect(
 #[tokio::test]
 async fn watch_over_websocket_sends_a_message_for_each_event_and_answers_pings() {
     let (_api, address) = cluster().await;
-    let (path, admin) = ("/api/v1/namespaces?watch=1", ("admin", "any"));
+    let path = "/api/v1/namespaces?watch=1";
+    let admin = ("admin", "any");
     let mut socket = connect(address, path, admin, "*/*").await.unwrap();
     for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
         let Message::Text(text) = socket.next().await.unwrap().unwrap() else {
@@ -176,7 +179,8 @@ async fn watch_over_websocket_sends_a_message_for_each_event_and_answers_pings()
 #[tokio::test]
 async fn logs_over_websocket_are_binary_or_base64_and_end_with_a_close_frame() {
     let (_api, address) = cluster().await;
-    let (path, log) = (format!("{PODS}/p/log"), "GET /containerLogs/default/p/c");
+    let path = format!("{PODS}/p/log");
+    let log = "GET /containerLogs/default/p/c";
     let encoded = base64::engine::general_purpose::STANDARD.encode(log);
     for (protocol, wanted) in [
         ("binary.k8s.io", [Message::binary(""), Message::binary(log)]),

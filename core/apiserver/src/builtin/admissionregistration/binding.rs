@@ -26,7 +26,8 @@ pub(super) fn validate_mutating(spec: &Field<'_>, _: Option<&Field<'_>>, errors:
 
 pub(super) fn validate_validating(spec: &Field<'_>, _: Option<&Field<'_>>, errors: &mut Errors) {
     shared(spec, errors);
-    let (actions, mut seen) = (spec.get("validationActions"), BTreeSet::new());
+    let actions = spec.get("validationActions");
+    let mut seen = BTreeSet::new();
     for action in actions.items() {
         errors.optional_one_of(&action, &["Audit", "Deny", "Warn"]);
         if !seen.insert(action.text()) {

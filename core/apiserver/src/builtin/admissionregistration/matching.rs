@@ -14,7 +14,8 @@ pub(super) fn match_resources(all: &Field<'_>, errors: &mut Errors) {
     selectors(all, errors);
     for rules in [all.get("resourceRules"), all.get("excludeResourceRules")] {
         for named in rules.items() {
-            let (names, mut seen) = (named.get("resourceNames"), BTreeSet::new());
+            let names = named.get("resourceNames");
+            let mut seen = BTreeSet::new();
             for name in names.items() {
                 errors.format(&name, name::path_segment);
                 if !seen.insert(name.text()) {
@@ -92,7 +93,8 @@ fn wildcard_alone(list: &Field<'_>, what: &str, errors: &mut Errors) {
 /// Rejects entries that a wildcard covers. As in Kubernetes, only an earlier wildcard counts.
 fn resources(resources: &Field<'_>, errors: &mut Errors) {
     errors.require(resources);
-    let (mut seen, mut ends_in_plain_name) = (BTreeSet::new(), false);
+    let mut seen = BTreeSet::new();
+    let mut ends_in_plain_name = false;
     for item in resources.items() {
         let text = item.text();
         if let Some((resource, subresource)) = text.split_once('/') {

@@ -35,7 +35,8 @@ impl Admission for ParamAccess {
         let Some(object) = new else {
             return Ok(());
         };
-        let (new, old) = (Field::root(object), review.old.map(Field::root));
+        let new = Field::root(object);
+        let old = review.old.map(Field::root);
         let changes = |path| is_changed(&new, old.as_ref(), path);
         let (kind, reference) = (new.peek("spec.paramKind"), new.peek("spec.paramRef"));
         let (field, info) = if kind.exists() && changes("spec.paramKind") {

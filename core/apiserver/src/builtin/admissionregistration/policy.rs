@@ -48,19 +48,19 @@ pub(super) fn validate_mutating(spec: &Field<'_>, old: Option<&Field<'_>>, error
     if old.is_some_and(|old| spec.same(old)) {
         return;
     }
-    let (compiler, mutations) = (shared(spec, old, errors), spec.get("mutations"));
+    let compiler = shared(spec, old, errors);
+    let mutations = spec.get("mutations");
     matching::mutable_operations(&spec.get("matchConstraints"), errors);
     if mutations.is_empty() {
         errors.required(&mutations, "mutations must contain at least one item");
     }
     for mutation in mutations.items() {
-        let (chosen, types) = (mutation.get("patchType"), PATCHES.map(|(name, ..)| name));
+        let chosen = mutation.get("patchType");
+        let types = PATCHES.map(|(name, ..)| name);
         errors.one_of(&chosen, &types);
         for (name, field, role) in PATCHES.into_iter().filter(|_| chosen.is_in(&types)) {
-            let (patch, when) = (
-                mutation.get(field),
-                format!("be specified when patchType is {}", chosen.text()),
-            );
+            let patch = mutation.get(field);
+            let when = format!("be specified when patchType is {}", chosen.text());
             match (chosen.is(name), patch.exists()) {
                 (true, true) => compiler.validate(&patch.get("expression"), role, errors),
                 (true, false) => errors.required(&patch, &format!("must {when}")),

@@ -78,7 +78,8 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     if !is_changed(new, old, "spec") {
         return;
     }
-    let (name, spec) = (new.dig("metadata.name"), new.get("spec"));
+    let name = new.dig("metadata.name");
+    let spec = new.get("spec");
     if old.is_none() && name.text().len() > MAX_NAME_BYTES {
         errors.invalid(
             &name,

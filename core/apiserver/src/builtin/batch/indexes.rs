@@ -4,7 +4,8 @@
 
 /// Returns the number of indexes, which must ascend and be below `completions`.
 pub(super) fn count(text: &str, completions: i64) -> Result<i64, String> {
-    let (mut total, mut previous) = (0, -1);
+    let mut total = 0;
+    let mut previous = -1;
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (first, last) = interval(part, completions)?;
         if first <= previous {

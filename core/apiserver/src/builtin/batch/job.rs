@@ -148,12 +148,14 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     if !is_changed(new, old, "spec") {
         return;
     }
-    let (spec, before) = (new.get("spec"), old.map(|old| old.get("spec")));
+    let spec = new.get("spec");
+    let before = old.map(|old| old.get("spec"));
     if spec.get("selector").exists() && !spec.get("manualSelector").flag() {
         validate_generated_selector(new, old, errors);
     }
     validate_spec(&spec, before.as_ref(), errors);
-    let (job, completions) = (new.dig("metadata.name"), spec.get("completions").int());
+    let job = new.dig("metadata.name");
+    let completions = spec.get("completions").int();
     let host = format!("{}-{}", job.text(), completions - 1);
     if job_spec::is_indexed(&spec) && completions > 0 && !name::is_label(&host) {
         errors.invalid(
@@ -191,9 +193,11 @@ fn validate_generated_selector(new: &Field<'_>, old: Option<&Field<'_>>, errors:
     } else {
         &LABELS[..2]
     };
-    let (labels, mut generated) = (new.dig(PATH), Tree::object());
+    let labels = new.dig(PATH);
+    let mut generated = Tree::object();
     for (key, source) in required {
-        let (path, value) = (format!("{PATH}[{key}]"), new.dig(source).string());
+        let path = format!("{PATH}[{key}]");
+        let value = new.dig(source).string();
         let label = labels.get(key).called(&path);
         if !label.exists() {
             errors.required(&label, &format!("must be {value:?}"));

@@ -129,7 +129,8 @@ fn validate_exit_codes(pod: &Field<'_>, codes: &Field<'_>, errors: &mut Errors) 
             "must name a container or init container of the template",
         );
     }
-    let (values, mut seen) = (codes.get("values"), BTreeSet::new());
+    let values = codes.get("values");
+    let mut seen = BTreeSet::new();
     if values.is_empty() || !values.items().map(|value| value.int()).is_sorted() {
         errors.invalid(&values, "must be one or more codes in ascending order");
     }

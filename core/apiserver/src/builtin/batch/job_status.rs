@@ -85,7 +85,8 @@ impl Change<'_> {
                 errors.invalid_as(&count, count.int(), "must not decrease");
             }
         }
-        let (uncounted, mut seen) = (new.get("uncountedTerminatedPods"), BTreeSet::new());
+        let uncounted = new.get("uncountedTerminatedPods");
+        let mut seen = BTreeSet::new();
         let (succeeded, failed) = (uncounted.get("succeeded"), uncounted.get("failed"));
         for uid in succeeded.items().chain(failed.items()) {
             if uid.is_empty() {

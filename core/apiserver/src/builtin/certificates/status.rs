@@ -72,7 +72,8 @@ fn set_times(cx: &Context, write: &Write<'_>, new: &mut Tree) {
 }
 
 fn validate_conditions(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
-    let (list, mut seen) = (new.dig("status.conditions"), BTreeSet::new());
+    let list = new.dig("status.conditions");
+    let mut seen = BTreeSet::new();
     for condition in list.items() {
         let kind = condition.get("type");
         errors.require(&kind);

@@ -48,7 +48,8 @@ pub(super) fn options(info: &Info) -> Tree {
 
 impl Connection<'_> {
     pub(super) async fn proxy(&self, to: Proxied, options: &Tree) -> Result<ApiResponse> {
-        let (method, body) = (&self.input.method, self.input.body.clone());
+        let method = &self.input.method;
+        let body = self.input.body.clone();
         let target = self.proxy_target(to).await?;
         let (prefix, sent) = split_path(&self.request.info);
         // The client's escapes are kept, unless admission has changed the path.
@@ -122,7 +123,8 @@ impl Connection<'_> {
         if !is_complete || media.trim() != "text/html" || !matches!(encoding, "" | "gzip") {
             return Ok(self.relay(response));
         }
-        let (gzipped, mut headers) = (encoding == "gzip", end_to_end_headers(response.headers()));
+        let gzipped = encoding == "gzip";
+        let mut headers = end_to_end_headers(response.headers());
 
         let buffer = self.pages.of(self.namespace()).acquire_owned();
         let Ok(Ok(buffer)) = self.cx.env.timeout(HTML_TIMEOUT, buffer).await else {

@@ -127,7 +127,8 @@ impl Advertiser {
 
     /// Publishes the address and repairs the objects, until [`withdraw`](Self::withdraw).
     pub(crate) async fn run(&self) {
-        let (cache, env) = (&self.cx.storage.cache, &self.cx.env);
+        let cache = &self.cx.storage.cache;
+        let env = &self.cx.env;
         let own = || Scope::Object(format!("{NAMESPACE}/{NAME}").into());
         let watch = |resource, scope| cache.watch_from_now(resource, scope).1;
         let masters = watch(MASTERS, Scope::All);
@@ -213,8 +214,10 @@ impl Advertiser {
 
     /// Renews the lease when that is due, and writes the key if it is missing.
     async fn register(&self, state: &mut State) -> Result<()> {
-        let (cx, name) = (&self.cx, state.address.to_string());
-        let (store, now) = (&cx.storage.store, cx.env.now());
+        let cx = &self.cx;
+        let name = state.address.to_string();
+        let store = &cx.storage.store;
+        let now = cx.env.now();
         if let (Some(leases), Some(lease)) = (store.leases(), state.lease)
             && state.renew_at.is_none_or(|at| at <= now)
         {

@@ -63,7 +63,8 @@ impl Handler for Binder {
 
 /// Rejects labels and annotations with which the pod could never be updated again.
 fn check_metadata(pod: &Field<'_>, name: &str) -> Result<()> {
-    let (metadata, mut errors) = (pod.get("metadata"), Errors::default());
+    let metadata = pod.get("metadata");
+    let mut errors = Errors::default();
     validation::metadata::labels(&metadata.get("labels"), &mut errors);
     validation::metadata::annotations(&metadata.get("annotations"), &mut errors);
     if errors.0.is_empty() {
@@ -74,7 +75,8 @@ fn check_metadata(pod: &Field<'_>, name: &str) -> Result<()> {
 }
 
 fn validate(binding: &Field<'_>) -> Result<()> {
-    let (kind, mut errors) = (binding.dig("target.kind"), Errors::default());
+    let kind = binding.dig("target.kind");
+    let mut errors = Errors::default();
     if !kind.is_empty() && !kind.is("Node") {
         errors.not_supported(&kind, &["Node", "<empty>"]);
     }
@@ -134,7 +136,8 @@ fn check(pod: &Field<'_>) -> std::result::Result<(), String> {
 }
 
 fn assign(pod: &mut Tree, binding: &Tree, now: &str) {
-    let (at, spec) = (metadata(pod), pod.object_at(pod.root(), "spec"));
+    let at = metadata(pod);
+    let spec = pod.object_at(pod.root(), "spec");
     pod.set(
         spec,
         "nodeName",

@@ -109,9 +109,11 @@ fn validate_subsets(object: &Field<'_>, loopback: bool, errors: &mut Errors) {
 }
 
 fn addresses_cell(row: Row<'_>) -> String {
-    let (mut shown, mut count) = (Vec::new(), 0);
+    let mut shown = Vec::new();
+    let mut count = 0;
     for subset in row.items("subsets") {
-        let (ips, ports) = (subset.each("addresses", "ip"), subset.each("ports", "port"));
+        let ips = subset.each("addresses", "ip");
+        let ports = subset.each("ports", "port");
         count += ips.len() * ports.len().max(1);
         if ports.is_empty() {
             shown.extend(ips.iter().take(3).cloned());

@@ -120,7 +120,8 @@ fn validate(new: &Field<'_>, old: Option<&Field<'_>>, strict: bool, errors: &mut
     let object = new.get(about);
     let about = object.get("namespace");
     let about = about.called("involvedObject.namespace");
-    let (theirs, ours) = (about.text(), metadata.get("namespace").text());
+    let theirs = about.text();
+    let ours = metadata.get("namespace").text();
     let timed = new.get("eventTime").exists();
     let fits = if theirs.is_empty() {
         matches!(&*ours, "" | "default") || timed && ours == "kube-system"

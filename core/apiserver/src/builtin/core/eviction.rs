@@ -130,7 +130,8 @@ async fn spend(budget: &Call, pod: &Tree, dry_run: bool) -> Result<()> {
     let name = budget.name();
     let at = pod.path(&["metadata", "name"]).and_then(|at| pod.str(at));
     let evicted = at.unwrap_or_default().into_owned();
-    let (now, ready) = (budget.cx.time(), is_ready(pod));
+    let now = budget.cx.time();
+    let ready = is_ready(pod);
     let change = |tree: &mut Tree| -> Result<()> {
         let number = |tree: &Tree, path: &[&str]| {
             let at = tree.path(path);

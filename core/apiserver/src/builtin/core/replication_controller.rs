@@ -44,7 +44,8 @@ const COLUMNS: &[Column] = &[
 fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     errors.not_negative(&spec.get("minReadySeconds"));
     errors.not_negative(&spec.get("replicas"));
-    let (selector, labels) = (spec.get("selector"), spec.dig("template.metadata.labels"));
+    let selector = spec.get("selector");
+    let labels = spec.dig("template.metadata.labels");
     errors.require(&selector);
     if !spec.get("template").exists() {
         return errors.required(&spec.get("template"), "");

@@ -113,7 +113,8 @@ impl Strategy for Services {
     }
 
     fn validate(&self, write: &Write<'_>, new: &Tree) -> Vec<FieldError> {
-        let (old, mut errors) = (write.old.map(Field::root), Errors::default());
+        let old = write.old.map(Field::root);
+        let mut errors = Errors::default();
         validation::validate(
             &Field::root(new),
             old.as_ref(),
@@ -146,7 +147,8 @@ impl Strategy for Services {
 }
 
 fn warnings(service: &Field<'_>) -> Vec<String> {
-    let (spec, mut all) = (service.get("spec"), Vec::new());
+    let spec = service.get("spec");
+    let mut all = Vec::new();
     if service.peek("metadata.annotations").key(HINTS).exists() {
         all.push(format!(
             "annotation {HINTS} is deprecated, please use {MODE} instead"
@@ -164,10 +166,8 @@ fn warnings(service: &Field<'_>) -> Vec<String> {
     for range in spec.get("loadBalancerSourceRanges").items() {
         range_warnings(&range, &mut all);
     }
-    let (is_headless, is_alias) = (
-        spec.get("clusterIP").is("None"),
-        spec.get("type").is("ExternalName"),
-    );
+    let is_headless = spec.get("clusterIP").is("None");
+    let is_alias = spec.get("type").is("ExternalName");
     let texts = [
         (
             is_headless && !balancer.is_empty(),

@@ -299,7 +299,8 @@ fn validate_change(spec: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
         );
     }
     errors.unchanged(&spec.peek("volumeMode"), &old.get("volumeMode"));
-    let (affinity, before) = (spec.peek("nodeAffinity"), old.get("nodeAffinity"));
+    let affinity = spec.peek("nodeAffinity");
+    let before = old.get("nodeAffinity");
     if before.exists() && !affinity.same(&before) {
         let renamed = with_successors(old.position().0, spec.position().0);
         errors.unchanged(&affinity, &Field::root(&renamed).dig("spec.nodeAffinity"));

@@ -52,7 +52,8 @@ pub(super) fn validate(object: &Field<'_>, _: Option<&Field<'_>>, errors: &mut E
             format!("annotation '{RESERVED_ANNOTATION}' is forbidden"),
         );
     }
-    let (name, spec) = (object.peek("metadata.name").text(), object.get("spec"));
+    let name = object.peek("metadata.name").text();
+    let spec = object.get("spec");
     let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
     if (name == "exempt") != kind.is("Exempt") {
         errors.invalid(&kind, "must be 'Exempt' if and only if `name` is 'exempt'");

@@ -108,7 +108,8 @@ fn validate_path(entry: &Field<'_>, errors: &mut Errors) {
         return errors.required(&kind, "");
     }
     errors.optional_one_of(&kind, &["Exact", "ImplementationSpecific", "Prefix"]);
-    let (text, is_literal) = (path.text(), matches!(&*kind.text(), "Exact" | "Prefix"));
+    let text = path.text();
+    let is_literal = matches!(&*kind.text(), "Exact" | "Prefix");
     let is_pattern = kind.text() == "ImplementationSpecific" && !text.is_empty();
     if (is_literal || is_pattern) && !text.starts_with('/') {
         errors.invalid(&path, "must start with a slash");

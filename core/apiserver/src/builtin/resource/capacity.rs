@@ -34,7 +34,8 @@ fn validate_values(list: &Field<'_>, default: i128, capacity: i128, errors: &mut
             errors.invalid(&value, "must not be below the previous value");
         }
     }
-    let (values, mut seen) = (errors.bounded(list, MAX_VALID_VALUES), BTreeSet::new());
+    let values = errors.bounded(list, MAX_VALID_VALUES);
+    let mut seen = BTreeSet::new();
     for value in &values {
         if value.nano() > Some(capacity) {
             errors.invalid(value, ABOVE_CAPACITY);

@@ -43,7 +43,8 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
 
 pub(super) fn validate_selectors(list: &Field<'_>, errors: &mut Errors) {
     for selector in errors.bounded(list, MAX_ITEMS) {
-        let (cel, expression) = (selector.get("cel"), selector.dig("cel.expression"));
+        let cel = selector.get("cel");
+        let expression = selector.dig("cel.expression");
         if !cel.exists() {
             errors.required(&cel, "");
         } else if expression.text().len() > MAX_EXPRESSION_BYTES {

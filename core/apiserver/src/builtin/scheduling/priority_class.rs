@@ -35,7 +35,8 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
-    let (name, value) = (new.dig("metadata.name"), new.get("value"));
+    let name = new.dig("metadata.name");
+    let value = new.get("value");
     if old.is_some() {
         if is_changed(new, old, "value") {
             errors.forbidden(&value, "field is immutable");

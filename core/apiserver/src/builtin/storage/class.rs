@@ -84,7 +84,8 @@ fn validate_topologies(terms: &Field<'_>, errors: &mut Errors) {
     // Kubernetes counts an empty term as a duplicate of every term.
     let mut counts = BTreeMap::from([(BTreeMap::new(), terms.len())]);
     for term in terms.items() {
-        let (list, mut labels) = (term.get("matchLabelExpressions"), BTreeMap::new());
+        let list = term.get("matchLabelExpressions");
+        let mut labels = BTreeMap::new();
         for requirement in list.items() {
             let (key, values) = (requirement.get("key"), requirement.get("values"));
             errors.format(&key, name::qualified);

@@ -61,7 +61,8 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
         &spec.get("fsGroupPolicy"),
         &["File", "None", "ReadWriteOnceWithFSType"],
     );
-    let (requests, mut audiences) = (spec.get("tokenRequests"), BTreeSet::new());
+    let requests = spec.get("tokenRequests");
+    let mut audiences = BTreeSet::new();
     for request in requests.items() {
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
         if audiences.insert(audience.string()) {

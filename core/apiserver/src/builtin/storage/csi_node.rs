@@ -33,7 +33,8 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
-    let (drivers, before) = (spec.get("drivers"), old.map(|old| old.get("drivers")));
+    let drivers = spec.get("drivers");
+    let before = old.map(|old| old.get("drivers"));
     let before = before.iter().flat_map(Field::items);
     let before = BTreeMap::from_iter(before.map(|driver| (driver.get("name").string(), driver)));
     let mut names = BTreeSet::new();
@@ -46,7 +47,8 @@ fn validate(spec: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
             errors.invalid(&id, format!("must have at most {MAX_NODE_ID_BYTES} bytes"));
         }
         errors.not_negative(&driver.dig("allocatable.count"));
-        let (path, mut keys) = (driver.path(), BTreeSet::new());
+        let path = driver.path();
+        let mut keys = BTreeSet::new();
         for key in driver.get("topologyKeys").items() {
             let key = key.called(&path);
             errors.require(&key);

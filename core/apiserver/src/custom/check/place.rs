@@ -172,7 +172,8 @@ impl<'a> Place<'a> {
         {
             return self.tree.equal(self.at, old, there);
         }
-        let (mut visited, mut is_same) = (0, self.tree.len(self.at) == old.len(there));
+        let mut visited = 0;
+        let mut is_same = self.tree.len(self.at) == old.len(there);
         self.children(&Path::Root(""), |_| true, &mut |child, _| {
             visited += 1;
             is_same = is_same && child.is_unchanged();

@@ -94,7 +94,8 @@ impl Walk<'_> {
         if self.is_full() || place.is_unchanged() && !is_type_field() {
             return;
         }
-        let (form, limits) = (place.tree.kind(place.at), place.check.limits.as_deref());
+        let form = place.tree.kind(place.at);
+        let limits = place.check.limits.as_deref();
         self.score += match form {
             Form::Null => 1,
             Form::Bool => 4,
@@ -127,7 +128,8 @@ impl Walk<'_> {
         }: Place<'_>,
         path: &Path<'_>,
     ) {
-        let (found, format) = (type_of(tree, at), format_of(check));
+        let found = type_of(tree, at);
+        let format = format_of(check);
         let fits = match (&*check.types, found) {
             (wanted, _) if wanted == found => true,
             ("number", "integer")
@@ -194,7 +196,8 @@ impl Walk<'_> {
         place: Place<'_>,
         path: &Path<'_>,
     ) -> (usize, Vec<FieldError>) {
-        let (mut holding, mut best) = (0, (Vec::new(), 0));
+        let mut holding = 0;
+        let mut best = (Vec::new(), 0);
         for check in checks {
             let (errors, score) = self.attempt(check, place, path);
             let holds = errors.is_empty();

@@ -89,15 +89,13 @@ impl Defaults<'_> {
         is_resource: bool,
         path: &str,
     ) -> Vec<FieldError> {
-        let (place, mut errors) = (
-            Place {
-                check,
-                tree,
-                at,
-                old: None,
-            },
-            Vec::new(),
-        );
+        let place = Place {
+            check,
+            tree,
+            at,
+            old: None,
+        };
+        let mut errors = Vec::new();
         if is_resource && tree.kind(at) == Form::Object {
             errors = embedded::check(tree, at, path);
         }

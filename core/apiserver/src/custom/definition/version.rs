@@ -69,7 +69,8 @@ pub(super) fn columns(columns: &Field<'_>, errors: &mut Errors) {
             errors.required(&column.get("name"), "");
         }
         for (field, allowed) in [("type", COLUMN_TYPES), ("format", COLUMN_FORMATS)] {
-            let (value, why) = (column.get(field), format!("must be one of {allowed}"));
+            let value = column.get(field);
+            let why = format!("must be one of {allowed}");
             if value.is_empty() {
                 if field == "type" {
                     errors.required(&value, &why);
@@ -78,7 +79,8 @@ pub(super) fn columns(columns: &Field<'_>, errors: &mut Errors) {
                 errors.invalid(&value, why);
             }
         }
-        let (path, field) = (column.get("jsonPath"), column.path() + ".JSONPath");
+        let path = column.get("jsonPath");
+        let field = column.path() + ".JSONPath";
         if path.is_empty() {
             errors.push(FieldError::required(field, ""));
         } else if !path.text().starts_with('.') {

@@ -124,7 +124,8 @@ impl Requests {
         let (mut served_seconds, mut long_running) = (vec![], vec![]);
         let (mut reads, mut writes) = (0.0, 0.0);
         for series in &series {
-            let (labels, counts) = (series.labels(), lock(&series.counts).clone());
+            let labels = series.labels();
+            let counts = lock(&series.counts).clone();
             match series.verb {
                 "WATCH" | "CONNECT" => long_running.push((labels, counts.in_flight as f64)),
                 "GET" | "LIST" => reads += counts.in_flight as f64,

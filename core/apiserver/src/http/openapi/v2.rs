@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 /// keeps its local schema. A document that is malformed or incomplete is left out, because clients
 /// would reject the whole.
 pub(super) fn aggregated(remote: &Remote, mut defined: BTreeSet<String>, dialect: Dialect) -> Part {
-    let (mut writer, mut seen) = (Writer::new(dialect), BTreeSet::new());
+    let mut writer = Writer::new(dialect);
+    let mut seen = BTreeSet::new();
     let is_aggregated = |path: &str| {
         remote
             .paths

@@ -49,7 +49,8 @@ pub(super) fn respond(
     link: Link,
 ) -> Result<ApiResponse> {
     encoder.format.pretty = false; // an event is one line
-    let (call, media) = (encoder.call.clone(), encoder.format.media);
+    let call = encoder.call.clone();
+    let media = encoder.format.media;
     let headers = &call.request.headers;
     let handshake = websocket::is_requested(headers)
         .then(|| Handshake::new(headers, link.upgrade, websocket::protocols(headers).next()))
@@ -190,7 +191,8 @@ impl Events {
 
     /// Returns an object of the watched kind that has only a `resourceVersion`.
     fn bookmark(&self, revision: u64, ends_initial: bool) -> Result<Tree> {
-        let (kind, mut tree) = (&self.encoder.call.kind, Tree::object());
+        let kind = &self.encoder.call.kind;
+        let mut tree = Tree::object();
         let root = tree.root();
         tree.set(root, "kind", &*kind.kind);
         tree.set(root, "apiVersion", &kind.api_version());
@@ -224,7 +226,8 @@ fn messages(media: Media, events: &Bytes) -> Vec<Message> {
         let lines = String::from_utf8_lossy(events);
         return lines.split_inclusive('\n').map(Message::text).collect();
     }
-    let (mut all, mut rest) = (Vec::new(), events.clone());
+    let mut all = Vec::new();
+    let mut rest = events.clone();
     while let Some(length) = rest.first_chunk() {
         let frame = rest.split_to(4 + u32::from_be_bytes(*length) as usize);
         all.push(Message::Binary(frame.slice(4..)));

@@ -67,7 +67,8 @@ impl Encoder {
     ) -> Result<ApiResponse> {
         let items = self.items(mem::take(&mut list.objects)).await?;
         offload::stage().await;
-        let (is_custom, is_whole) = (self.call.kind.custom, self.format.shape == Shape::Whole);
+        let is_custom = self.call.kind.custom;
+        let is_whole = self.format.shape == Shape::Whole;
         if self.format.media == Media::Protobuf && is_whole && !is_custom {
             return Ok(self.protobuf_chunks(&list, items, messages).await.respond());
         }
@@ -122,7 +123,8 @@ impl Encoder {
             items
                 .sort_by_cached_key(|item| Row::new(&item.tree(), Default::default()).number(path));
         }
-        let (kind, mut head) = (&self.call.kind, Vec::new());
+        let kind = &self.call.kind;
+        let mut head = Vec::new();
         match self.format.shape {
             Shape::Whole => open(&kind.list_kind, &kind.api_version(), &mut head),
             Shape::Metadata => open("PartialObjectMetadataList", self.meta_version, &mut head),
@@ -190,7 +192,9 @@ impl Encoder {
                 offload::stage().await;
             }
         }
-        let (kind, mut names, mut head) = (&self.call.kind, Vec::new(), b"k8s\0".to_vec());
+        let kind = &self.call.kind;
+        let mut names = Vec::new();
+        let mut head = b"k8s\0".to_vec();
         field::bytes(1, kind.api_version().as_bytes(), &mut names);
         field::bytes(2, kind.list_kind.as_bytes(), &mut names);
         field::bytes(1, &names, &mut head);

@@ -82,7 +82,8 @@ impl Messages {
     }
 
     fn expire_later(self: &Arc<Self>, env: &Env) {
-        let (messages, clock) = (Arc::downgrade(self), env.clone());
+        let messages = Arc::downgrade(self);
+        let clock = env.clone();
         let expire = async move {
             clock.sleep(RETENTION).await;
             let expired = messages.upgrade().map(|m| mem::take(&mut *m.lock()));
@@ -119,7 +120,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn message_is_kept_for_its_version_until_the_retention_ends() {
-        let (env, messages) = (Env::simulated(1), Arc::new(Messages::default()));
+        let env = Env::simulated(1);
+        let messages = Arc::new(Messages::default());
         let kinds = Table::builtin();
         let kind = kinds.resource("", "v1", "configmaps").unwrap();
         let versions = [config_map(1, 10), config_map(2, 10)];
@@ -138,7 +140,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn object_beyond_the_limit_is_measured_once_and_not_kept() {
-        let (env, messages) = (Env::simulated(1), Arc::new(Messages::default()));
+        let env = Env::simulated(1);
+        let messages = Arc::new(Messages::default());
         let kinds = Table::builtin();
         let kind = kinds.resource("", "v1", "configmaps").unwrap();
         messages.lock().bytes = MAX_KEPT_BYTES - 1500;

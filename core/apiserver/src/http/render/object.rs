@@ -67,7 +67,8 @@ impl Item {
 impl Encoder {
     /// Encodes one object. A Table without columns continues an earlier one.
     pub(super) fn object(&self, item: &Item, has_columns: bool) -> Result<Vec<u8>> {
-        let (kind, mut out) = (&self.call.kind, Vec::with_capacity(item.size_hint()));
+        let kind = &self.call.kind;
+        let mut out = Vec::with_capacity(item.size_hint());
         match (self.format.shape, self.format.media, item) {
             (Shape::Whole, Media::Protobuf, Item::Tree(tree)) => return protobuf::any(kind, tree),
             (Shape::Whole, Media::Protobuf, Item::Stored(object, revision)) if !kind.custom => {
@@ -132,7 +133,8 @@ impl Encoder {
     }
 
     pub(super) fn write_row(&self, item: &Item, out: &mut Vec<u8>) {
-        let (printer, tree) = (self.printer(), item.tree());
+        let printer = self.printer();
+        let tree = item.tree();
         let now = Timestamp::from_nanosecond(self.call.cx.env.wall().0.into());
         out.extend_from_slice(br#"{"cells":"#);
         out.extend_from_slice(&printer.cells(&tree, now.unwrap_or_default()));

@@ -58,7 +58,8 @@ pub(crate) struct Remote {
 
 impl Remote {
     pub(crate) fn from_kubeconfig(path: &Path, dialer: Arc<Dialer>, health: Check) -> Result<Self> {
-        let (config, folder) = (file::read(path)?, path.parent().unwrap_or(path));
+        let config = file::read(path)?;
+        let folder = path.parent().unwrap_or(path);
         let config = Setting::root(&config);
         let context = entry(&config, "context", &config.get("current-context"))?;
         let cluster = entry(&config, "cluster", &context.get("cluster"))?;
@@ -211,7 +212,8 @@ fn read_cluster(cluster: &Setting<'_>, folder: &Path) -> Result<Target> {
 
 /// Returns the PEM in `FIELD-data`, or in the file that `FIELD` names.
 fn pem(parent: &Setting<'_>, field: &str, folder: &Path) -> Result<String> {
-    let (name, data) = (parent.get(field), parent.get(&format!("{field}-data")));
+    let name = parent.get(field);
+    let data = parent.get(&format!("{field}-data"));
     match (name.text()?, data.text()?) {
         ("", encoded) => {
             let bytes = STANDARD.decode(String::from_iter(encoded.split_whitespace()));

@@ -27,7 +27,8 @@ async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Some(old) = write.old else {
         return Ok(());
     };
-    let (who, verb) = (&write.request.identity, &write.request.info.verb);
+    let who = &write.request.identity;
+    let verb = &write.request.info.verb;
     let authorize = |verb: &str, subresource: &str, namespace: &str, name: &str| {
         let what = Info {
             verb: verb.into(),

@@ -290,7 +290,8 @@ fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
         return Ok(());
     };
     let refuse = |why: String| Err(forbidden(write, Some(new), why));
-    let (old, source) = (write.old, ["spec", "configSource"]);
+    let old = write.old;
+    let source = ["spec", "configSource"];
     if new.path(&source).is_some() && !old.is_some_and(|old| same(old, new, &source)) {
         return refuse(format!(
             "node {quoted} is not allowed to set a configSource"
@@ -314,7 +315,8 @@ fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
             .map(|(k, v)| (k.to_owned(), tree.str(v).unwrap_or_default().into_owned()))
             .collect()
     };
-    let (now, before) = (labels(new), old.map(labels).unwrap_or_default());
+    let now = labels(new);
+    let before = old.map(labels).unwrap_or_default();
     let changed: BTreeSet<&str> = now
         .symmetric_difference(&before)
         .map(|(key, _)| key.as_str())

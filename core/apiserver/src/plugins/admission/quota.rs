@@ -109,7 +109,9 @@ async fn commit(
     mut quota: Arc<Object>,
     mut charged: Tree,
 ) -> Result<()> {
-    let (mut attempts, claims, key) = (Attempts::default(), Claims::default(), quota.key().clone());
+    let mut attempts = Attempts::default();
+    let claims = Claims::default();
+    let key = quota.key().clone();
     loop {
         attempts.count()?;
         let encoded = Encoded::new(COLLECTION, &key, &charged)
@@ -137,7 +139,9 @@ async fn commit(
 
 /// Returns the quota with the write's usage added, or `None` if the write uses none of it.
 fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Result<Option<Tree>> {
-    let (mut quota, name, view) = (stored.tree(), stored.name(), cx.view());
+    let mut quota = stored.tree();
+    let name = stored.name();
+    let view = cx.view();
     let reject = |why: String| Err(forbidden(write, Some(new), why));
     let [mut hard, used] =
         ["hard", "used"].map(|field| quantities(&quota, quota.root(), &["status", field]));
@@ -163,7 +167,8 @@ fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Resul
     }
     requested.retain(|resource, amount| amount.nano() > 0 && hard.contains_key(resource));
     let status = quota.object_at(quota.root(), "status");
-    let (at, mut exceeded) = (quota.object_at(status, "used"), Vec::new());
+    let at = quota.object_at(status, "used");
+    let mut exceeded = Vec::new();
     for (resource, amount) in &requested {
         let total = used[resource].plus(amount);
         quota.set(at, resource, &*total.to_string());

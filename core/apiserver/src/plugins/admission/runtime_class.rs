@@ -124,7 +124,8 @@ fn apply(class: &Tree, pod: &mut Tree) -> std::result::Result<(), String> {
 
 /// Removes each toleration that another one covers. Of equal ones, the first stays.
 fn remove_redundant(pod: &mut Tree, list: NodeId) {
-    let (all, mut kept) = (Vec::from_iter(pod.items(list)), Vec::new());
+    let all = Vec::from_iter(pod.items(list));
+    let mut kept = Vec::new();
     for (index, &one) in all.iter().enumerate() {
         let is_equal = |other| pod.equal(one, pod, other);
         let by_earlier = kept

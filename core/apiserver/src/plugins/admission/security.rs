@@ -110,7 +110,8 @@ fn parse_policy(label: &dyn Fn(&str) -> Option<String>) -> (Policy, Vec<FieldErr
         errors.push(FieldError::invalid(path, value, why));
     };
     let mut rule = |mode: &str, unknown: Level| {
-        let (named, since) = (label(mode), label(&format!("{mode}-version")));
+        let named = label(mode);
+        let since = label(&format!("{mode}-version"));
         let found = named.as_deref().map(|text| {
             level(text).ok_or_else(|| {
                 complain(
@@ -288,7 +289,8 @@ async fn check_namespace(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<
         ));
     }
     if !found.is_empty() {
-        let (name, rule) = (go_quote(write.name), go_quote(&is.text()));
+        let name = go_quote(write.name);
+        let rule = go_quote(&is.text());
         write.request.warn(format!(
             "existing pods in namespace {name} violate the new PodSecurity enforce level {rule}"
         ));

@@ -440,7 +440,8 @@ impl Pod<'_> {
         let names = self.containers(bad);
         let values = self.other_values(&field, &["", "Default"]);
         (!names.is_empty()).then(|| {
-            let (who, what) = (named("container", &names), quoted(&values));
+            let who = named("container", &names);
+            let what = quoted(&values);
             let detail = format!("{who} must not set securityContext.procMount to {what}");
             ("procMount", detail)
         })

@@ -27,7 +27,8 @@ impl Aggregator {
         peer: Option<IpAddr>,
         input: Input,
     ) -> Result<ApiResponse> {
-        let (name, path) = (backend.name(), &request.info.path);
+        let name = backend.name();
+        let path = &request.info.path;
         let unavailable = |cause: String| {
             Status::new(
                 503,

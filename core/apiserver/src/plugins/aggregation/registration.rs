@@ -67,7 +67,8 @@ pub(super) fn plan(cx: &Context, services: &Services, is_first: bool) -> Vec<Ste
         } else if is_managed
             && (service.backend.is_some() || service.priorities != priorities(group, version))
         {
-            let (mut object, wanted) = (service.object.tree(), local(group, version, ""));
+            let mut object = service.object.tree();
+            let wanted = local(group, version, "");
             let root = object.root();
             restore(&mut object, root, &wanted, wanted.root(), "spec");
             steps.push(Step::Update(PATH, object));

@@ -101,7 +101,8 @@ impl AuditLog {
             .create(true)
             .mode(0o600)
             .open(&self.path)?;
-        let (size, mut last) = (file.metadata()?.len(), *b"\n");
+        let size = file.metadata()?.len();
+        let mut last = *b"\n";
         if size > 0 {
             file.read_at(&mut last, size - 1)?;
         }

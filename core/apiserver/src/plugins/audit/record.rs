@@ -89,7 +89,8 @@ impl Record {
 
     /// Records the body of a write. One that cannot be decoded is left out.
     pub(crate) fn request_body(&self, kind: &Kind, request: &Request, body: &Bytes) {
-        let (event, verb) = (&mut *self.event(), &*request.info.verb);
+        let event = &mut *self.event();
+        let verb = &*request.info.verb;
         // The name of a new object is only in the body.
         if body.is_empty() || event.extent.level < Level::Request && verb != "create" {
             return;
@@ -141,7 +142,8 @@ impl Record {
 
     /// Records the Status that is the response.
     pub(crate) fn failed(&self, status: &Status) {
-        let (mut event, mut json) = (self.event(), status.to_json());
+        let mut event = self.event();
+        let mut json = status.to_json();
         if event.extent.level == Level::RequestResponse {
             event.set("responseObject", &json);
         }
@@ -237,7 +239,8 @@ impl Event {
         if self.extent.omits_stage[stage as usize] {
             return;
         }
-        let (root, tree) = (self.tree.root(), &mut self.tree);
+        let root = self.tree.root();
+        let tree = &mut self.tree;
         tree.set(root, "stage", STAGES[stage as usize]);
         tree.set(root, "stageTimestamp", &*self.sink.time());
         for (key, value) in self.request.iter().flat_map(Request::annotations) {

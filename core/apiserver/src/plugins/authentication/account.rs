@@ -128,7 +128,8 @@ impl Verified {
                     object
                 }
                 (Some(object), true) if object.uid() != wanted.uid => {
-                    let (uid, claim) = (object.uid(), &wanted.uid);
+                    let uid = object.uid();
+                    let claim = &wanted.uid;
                     return Err(format!(
                         "service account UID ({uid}) does not match claim ({claim})"
                     ));
@@ -155,11 +156,10 @@ impl Authenticator {
         let claims =
             jwt::verify(&self.key, token).filter(|claims| claims["iss"] == *self.issuer)?;
         let audiences = jwt::strings(&claims["aud"]).filter(|all| !all.is_empty())?;
-        let (own, until) = (&claims["kubernetes.io"], claims["exp"].as_u64()?);
-        let (namespace, account) = (
-            own["namespace"].as_str()?,
-            ObjectRef::read(&own["serviceaccount"])?,
-        );
+        let own = &claims["kubernetes.io"];
+        let until = claims["exp"].as_u64()?;
+        let namespace = own["namespace"].as_str()?;
+        let account = ObjectRef::read(&own["serviceaccount"])?;
         let (pod, node) = (ObjectRef::read(&own["pod"]), ObjectRef::read(&own["node"]));
         let objects = [
             ("/serviceaccounts", namespace, Some(account.clone())),

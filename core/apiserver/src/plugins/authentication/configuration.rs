@@ -34,7 +34,8 @@ pub(crate) fn install(
         Setting::root(config).fields(["apiVersion", "kind", "jwt", "anonymous"])?;
     kind.one_of(&[KIND])?;
     version.one_of(&VERSIONS)?;
-    let (entries, mut urls) = (jwt.items()?, Vec::new());
+    let entries = jwt.items()?;
+    let mut urls = Vec::new();
     jwt.require(
         entries.len() <= MAX_ISSUERS,
         &format!("has more than {MAX_ISSUERS} issuers"),
@@ -64,7 +65,8 @@ pub(crate) fn reject_anonymous(extensions: &mut Extensions) {
 /// Returns `None` if anonymous requests are not limited.
 fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>> {
     let [enabled, conditions] = anonymous.fields(["enabled", "conditions"])?;
-    let (is_enabled, mut paths) = (enabled.flag()?.unwrap_or(!anonymous.exists()), Vec::new());
+    let is_enabled = enabled.flag()?.unwrap_or(!anonymous.exists());
+    let mut paths = Vec::new();
     for condition in conditions.items()? {
         condition.only(&["path"])?;
         paths.push(condition.get("path").required_text()?.to_owned());

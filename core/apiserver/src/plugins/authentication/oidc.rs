@@ -136,10 +136,8 @@ impl Issuer {
 
     /// Returns the user, and the time for which that may be cached.
     async fn verify(&self, cx: &Context, token: &Token<'_>) -> Result<(Identity, Duration)> {
-        let (algorithm, claims) = (
-            token.header["alg"].as_str().unwrap_or_default(),
-            &token.claims,
-        );
+        let algorithm = token.header["alg"].as_str().unwrap_or_default();
+        let claims = &token.claims;
         keys::check_algorithm(algorithm)?;
         if !self.algorithms.is_empty() && !self.algorithms.iter().any(|name| name == algorithm) {
             return Err(format!(

@@ -48,10 +48,8 @@ impl Authenticator for TokenWebhook {
         let Some(token) = credentials.token else {
             return Ok(None);
         };
-        let (version, spec) = (
-            format!("{GROUP}/{}", self.version),
-            json!({"token": token, "audiences": wanted}),
-        );
+        let version = format!("{GROUP}/{}", self.version);
+        let spec = json!({"token": token, "audiences": wanted});
         let review =
             json!({"kind": "TokenReview", "apiVersion": version, "metadata": {}, "spec": spec});
         let (review, now) = (Bytes::from(review.to_string()), cx.env.now());

@@ -75,7 +75,8 @@ impl AccessSpec {
             return Err(status);
         }
         let spec = spec.unwrap_or(review.root());
-        let (mut info, namespace) = (asked(review, spec), &request.info.namespace);
+        let mut info = asked(review, spec);
+        let namespace = &request.info.namespace;
         if kind == "LocalSubjectAccessReview" && info.namespace != *namespace {
             return Err(Status::bad_request(format!(
                 "spec.resourceAttributes.namespace must match namespace: {namespace}"

@@ -49,7 +49,8 @@ pub(super) fn read(review: &Tree, which: &str, ignored: &mut Vec<String>) -> Str
 }
 
 fn term(review: &Tree, at: NodeId, which: &str) -> Option<String> {
-    let (key, values) = (review.text(at, &["key"]), strings(review, at, "values"));
+    let key = review.text(at, &["key"]);
+    let values = strings(review, at, "values");
     let escape = |value: &str| {
         value
             .replace('\\', r"\\")
@@ -74,10 +75,8 @@ pub(super) fn validate(review: &Tree) -> Vec<FieldError> {
     let Some(at) = review.path(&["spec", "resourceAttributes"]) else {
         return Vec::new();
     };
-    let (attributes, mut errors) = (
-        Field::at(review, at, "spec.resourceAttributes"),
-        Errors::default(),
-    );
+    let attributes = Field::at(review, at, "spec.resourceAttributes");
+    let mut errors = Errors::default();
     for which in [FIELDS, LABELS] {
         let selector = attributes.get(which);
         let (raw, requirements) = (selector.get("rawSelector"), selector.get("requirements"));

@@ -38,10 +38,8 @@ impl Authorizer for AccessWebhook {
         cx: &Context,
         attributes: &Attributes<'_>,
     ) -> Result<Decision, String> {
-        let (review, now) = (
-            Bytes::from(self.review(attributes).to_string()),
-            cx.env.now(),
-        );
+        let review = Bytes::from(self.review(attributes).to_string());
+        let now = cx.env.now();
         if let Some((since, decision)) = self.cache.get(&review).as_deref() {
             let ttl = if decision.is_allowed() {
                 self.accepted_ttl

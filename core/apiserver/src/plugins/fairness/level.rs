@@ -63,7 +63,8 @@ impl Ticket {
         patience: Duration,
     ) -> std::result::Result<Seats, Rejection> {
         let Schema { level, counts, .. } = &*self.schema;
-        let (arrived_at, mut turn) = (level.env.now(), None);
+        let arrived_at = level.env.now();
+        let mut turn = None;
         let waker = || {
             let (sender, receiver) = oneshot::channel();
             turn = Some(receiver);
@@ -76,7 +77,8 @@ impl Ticket {
             origin,
             seated_at: None,
         };
-        let (was_queued, mut now) = (turn.is_some(), arrived_at);
+        let was_queued = turn.is_some();
+        let mut now = arrived_at;
         if let Some(turn) = turn {
             lock(counts).waiting += 1;
             level

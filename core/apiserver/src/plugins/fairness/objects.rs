@@ -39,7 +39,8 @@ pub(crate) async fn start(cx: &Arc<Context>) {
 }
 
 fn plan(cx: &Context) -> Vec<Step> {
-    let (view, mut steps) = (cx.view(), Vec::new());
+    let view = cx.view();
+    let mut steps = Vec::new();
     for (path, all) in [
         (LEVEL_PATH, &defaults::LEVELS),
         (SCHEMA_PATH, &defaults::SCHEMAS),

@@ -249,7 +249,8 @@ impl<W> Queues<W> {
 fn deal(mut hash: u64, queuing: Queuing) -> Vec<usize> {
     let mut hand = Vec::with_capacity(queuing.hand_size);
     for remaining in (1..=queuing.queues as u64).rev().take(queuing.hand_size) {
-        let (mut index, mut position) = ((hash % remaining) as usize, 0);
+        let mut index = (hash % remaining) as usize;
+        let mut position = 0;
         hash /= remaining;
         while hand.get(position).is_some_and(|dealt| *dealt <= index) {
             (index, position) = (index + 1, position + 1);
@@ -302,7 +303,8 @@ mod tests {
             level.enter(1, 1, Origin::Remote, || 0).unwrap_err(),
             Rejection::QueueFull
         );
-        let (mut running, mut millis) = (0, [0_u64; 2]);
+        let mut running = 0;
+        let mut millis = [0_u64; 2];
         for _ in 0..100 {
             let flow = running as usize % 2;
             let took = [5, 50][flow];

@@ -92,7 +92,8 @@ impl Scraper {
 
     /// Starts the scrapes that are due, and returns those in progress.
     fn refresh(self: &Arc<Self>, cx: &Arc<Context>, names: &BTreeSet<String>) -> Vec<Scrape> {
-        let (now, mut nodes) = (cx.env.now(), self.lock());
+        let now = cx.env.now();
+        let mut nodes = self.lock();
         nodes.retain(|_, node| {
             node.last.take_if(|(at, _)| now - *at >= MAX_RESULT_AGE);
             node.last.is_some() || node.running.is_some()

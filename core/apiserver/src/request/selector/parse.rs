@@ -229,7 +229,8 @@ pub(super) fn parse_fields(text: &str) -> Result<Vec<(String, bool, String)>, St
                 "invalid selector: '{text}'; can't understand '{term}'"
             ));
         };
-        let (name, value) = (&term[..i], &term[i + op.len()..]);
+        let name = &term[..i];
+        let value = &term[i + op.len()..];
         let value = unescape(value)?;
         if name.is_empty() && value.is_empty() {
             continue;

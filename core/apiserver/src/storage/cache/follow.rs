@@ -121,7 +121,9 @@ async fn changes(storage: &Storage, after: Revision) -> luthier_store::Error {
     };
     loop {
         let mut next = stream.next().await;
-        let (mut pending, mut revision, mut bytes) = (Vec::new(), 0, 0);
+        let mut pending = Vec::new();
+        let mut revision = 0;
+        let mut bytes = 0;
         for left in (0..MAX_BATCH_COMMITS).rev() {
             match next {
                 Some(Ok(changes)) => {
@@ -225,7 +227,8 @@ async fn decode_all(
 
 /// Reloads all objects. Watches that have missed changes expire.
 async fn load(storage: &Storage) -> luthier_store::Result<Revision> {
-    let (mut kvs, mut at) = (Vec::new(), None);
+    let mut kvs = Vec::new();
+    let mut at = None;
     let mut keys = KeyRange::prefix(ROOT);
     loop {
         let mut request = RangeRequest::new(keys.clone()).with_limit(10_000);

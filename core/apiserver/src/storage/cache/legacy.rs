@@ -110,7 +110,8 @@ pub(super) fn make_decodable(resource: &str, object: &mut Tree) -> bool {
 
 /// Cuts each `fieldsV1` to the depth that may be stored, and returns whether one changed.
 fn cut_managed_fields(object: &mut Tree) -> bool {
-    let (mut all, mut changed) = (Vec::new(), false);
+    let mut all = Vec::new();
+    let mut changed = false;
     let path = ["metadata", "managedFields", EACH, "fieldsV1"];
     find(object, object.root(), &path, &mut all);
     for at in all {

@@ -37,7 +37,8 @@ impl<'a> Scanner<'a> {
         &mut self,
         visit: &mut dyn FnMut(&mut Self, &'a [u8], Span) -> Option<()>,
     ) -> Option<Span> {
-        let (text, start) = (self.text, self.at as u32);
+        let text = self.text;
+        let start = self.at as u32;
         if !text.get(self.at..)?.starts_with(b"{\"") {
             return self.skip();
         }
@@ -67,7 +68,9 @@ impl<'a> Scanner<'a> {
 
     /// Passes a value.
     pub(super) fn skip(&mut self) -> Option<Span> {
-        let (text, start, mut at) = (self.text, self.at as u32, self.at);
+        let text = self.text;
+        let start = self.at as u32;
+        let mut at = self.at;
         loop {
             match *text.get(at)? {
                 b'"' => at = self.string(at)?,

@@ -23,7 +23,8 @@ struct Peer(Arc<Mutex<(Value, Vec<Value>)>>, bool);
 
 impl Peer {
     async fn start(&self, access: Access) -> Result<ApiServer, String> {
-        let (services, peer) = (LocalServices::default(), self.clone());
+        let services = LocalServices::default();
+        let peer = self.clone();
         services.insert_url(
             URL,
             tower::service_fn(move |request| peer.clone().serve(request)),
@@ -113,12 +114,11 @@ async fn assert_rejected(api: &ApiServer, token: &str, cause: &str) {
 /// OpenSSL made the signatures in the file.
 #[tokio::test(start_paused = true)]
 async fn id_token_is_accepted_only_with_a_configured_algorithm_and_its_own_signature() {
-    let (peer, text) = (Peer::default(), include_str!("signatures.json"));
+    let peer = Peer::default();
+    let text = include_str!("signatures.json");
     peer.responds(text);
-    let (tokens, oidc) = (
-        yaml(text)["tokens"].as_object().unwrap().clone(),
-        Oidc::new(URL, "k"),
-    );
+    let tokens = yaml(text)["tokens"].as_object().unwrap().clone();
+    let oidc = Oidc::new(URL, "k");
     let by_default = peer
         .start(Access::default().with_oidc(oidc.clone()))
         .await
@@ -156,10 +156,8 @@ async fn id_token_is_accepted_only_with_a_configured_algorithm_and_its_own_signa
 #[tokio::test(start_paused = true)]
 async fn id_token_with_a_wrong_claim_is_rejected() {
     let peer = Peer::default();
-    let (key, oidc) = (
-        peer.rotate(),
-        Oidc::new(URL, "k").with_signing_algorithms(["ES256"]),
-    );
+    let key = peer.rotate();
+    let oidc = Oidc::new(URL, "k").with_signing_algorithms(["ES256"]);
     let oidc = oidc
         .with_username_claim("email")
         .with_groups_claim("groups", "idp:")
@@ -210,7 +208,8 @@ async fn issuer_whose_keys_have_moved_is_followed() {
 
 #[tokio::test(start_paused = true)]
 async fn issuers_keys_follow_a_rotation_and_outlast_an_outage() {
-    let (peer, config) = (Peer::default(), file(CONFIG));
+    let peer = Peer::default();
+    let config = file(CONFIG);
     peer.responds("{}");
     let api = peer
         .start(Access::default().with_authentication_config(config.path()))
@@ -242,7 +241,8 @@ async fn issuers_keys_follow_a_rotation_and_outlast_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn authentication_configuration_maps_claims_and_enforces_its_rules() {
-    let (peer, config) = (Peer::default(), file(CONFIG));
+    let peer = Peer::default();
+    let config = file(CONFIG);
     let key = peer.rotate();
     let api = peer
         .start(Access::default().with_authentication_config(config.path()))
@@ -343,7 +343,8 @@ async fn anonymous_auth_is_set_by_the_option_or_the_file_but_not_both() {
 
 #[tokio::test(start_paused = true)]
 async fn error_of_a_token_webhook_that_repeats_the_token_is_not_quoted() {
-    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let peer = Peer::default();
+    let config = file(KUBECONFIG);
     let access = Access::default().with_authentication_webhook(ReviewWebhook::new(config.path()));
     let api = peer.start(access).await.unwrap();
     peer.responds("cannot read s3cret");
@@ -356,7 +357,8 @@ async fn error_of_a_token_webhook_that_repeats_the_token_is_not_quoted() {
 
 #[tokio::test(start_paused = true)]
 async fn token_webhook_is_cached_held_to_audiences_and_fails_closed() {
-    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let peer = Peer::default();
+    let config = file(KUBECONFIG);
     let api = peer
         .start(Access::default().with_authentication_webhook(ReviewWebhook::new(config.path())))
         .await
@@ -386,7 +388,8 @@ async fn token_webhook_is_cached_held_to_audiences_and_fails_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn authorization_webhook_decides_after_rbac_is_cached_and_fails_closed() {
-    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let peer = Peer::default();
+    let config = file(KUBECONFIG);
     let api = peer
         .start(Access::default().with_authorization_webhook(ReviewWebhook::new(config.path())))
         .await
@@ -449,7 +452,8 @@ async fn authorization_webhook_decides_after_rbac_is_cached_and_fails_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_oidc_setting_is_named_by_its_flag() {
-    let (valid, pem) = (|| Oidc::new(URL, "k"), file("no certificate"));
+    let valid = || Oidc::new(URL, "k");
+    let pem = file("no certificate");
     for (oidc, flag) in [
         (Oidc::new("http://idp.test", "k"), "issuer-url"),
         (Oidc::new(URL, ""), "client-id"),
@@ -465,7 +469,8 @@ async fn invalid_oidc_setting_is_named_by_its_flag() {
 
 #[tokio::test(start_paused = true)]
 async fn mistyped_response_of_a_token_webhook_authenticates_no_user() {
-    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let peer = Peer::default();
+    let config = file(KUBECONFIG);
     let access = Access::default().with_authentication_webhook(ReviewWebhook::new(config.path()));
     let api = peer.start(access).await.unwrap();
 
@@ -482,7 +487,8 @@ async fn mistyped_response_of_a_token_webhook_authenticates_no_user() {
 
 #[tokio::test(start_paused = true)]
 async fn authorization_webhook_that_fails_or_mistypes_its_response_allows_nothing() {
-    let (peer, config) = (Peer::default(), file(KUBECONFIG));
+    let peer = Peer::default();
+    let config = file(KUBECONFIG);
     let access = Access::default().with_authorization_webhook(ReviewWebhook::new(config.path()));
     let api = peer.start(access).await.unwrap();
 

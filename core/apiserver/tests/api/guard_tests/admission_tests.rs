@@ -47,7 +47,8 @@ async fn pod_security_rejects_host_programs_and_warns_of_templates() {
             json!({"metadata": {"labels": labels}}),
         )
         .await;
-        let (create, other) = (format!("POST {PODS}"), json!([{"name": "d", "image": "i"}]));
+        let create = format!("POST {PODS}");
+        let other = json!([{"name": "d", "image": "i"}]);
         for (line, body) in [
             (&create, pod("a", json!({"containers": host}))),
             (
@@ -71,10 +72,8 @@ async fn pod_security_rejects_host_programs_and_warns_of_templates() {
         }
         let template =
             json!({"metadata": {"name": "t"}, "template": {"spec": {"containers": host}}});
-        let (line, json) = (
-            format!("POST {OWN}/podtemplates"),
-            [("content-type", "application/json")],
-        );
+        let line = format!("POST {OWN}/podtemplates");
+        let json = [("content-type", "application/json")];
         let response = send(&api, &line, &json, template.to_string()).await;
         assert_eq!(response.status(), 201);
         assert!(
@@ -226,7 +225,8 @@ async fn claim_status_needs_the_binding_and_driver_permissions() {
 
 #[tokio::test(start_paused = true)]
 async fn terminating_namespace_gets_no_tokens_or_evictions() {
-    let (api, doomed) = (server().await, "/api/v1/namespaces/doomed");
+    let api = server().await;
+    let doomed = "/api/v1/namespaces/doomed";
     write(
         &api,
         "POST /api/v1/namespaces",

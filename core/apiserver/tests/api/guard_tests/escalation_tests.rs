@@ -95,7 +95,8 @@ fn signing_request(template: &CertificateTemplate, signer: &str) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn certificate_for_administrators_raft_peers_or_another_node_cannot_be_requested() {
-    let (api, line) = (server().await, format!("POST {REQUESTS}?dryRun=All"));
+    let api = server().await;
+    let line = format!("POST {REQUESTS}?dryRun=All");
     for (group, code) in [
         ("system:masters", 403),
         ("luthier:masters", 403),

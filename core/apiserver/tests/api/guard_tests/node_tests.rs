@@ -173,7 +173,8 @@ async fn rejected_eviction_leaves_the_budget_and_the_pod_unchanged() {
 
 #[tokio::test(start_paused = true)]
 async fn node_cannot_change_its_pod_range_through_either_field() {
-    let (api, line) = (server().await, "PATCH /api/v1/nodes/n");
+    let api = server().await;
+    let line = "PATCH /api/v1/nodes/n";
     let node = |range: &str| json!({"metadata": {"name": "n"}, "spec": {"podCIDR": range}});
     let (own, other) = ("10.42.0.0/24", "10.42.1.0/24");
     expect(&api, NODE, "POST /api/v1/nodes", node("no range"), 422).await;

@@ -72,7 +72,8 @@ async fn default_toleration_seconds_are_configurable() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_creates_cannot_exceed_a_quota() {
-    let (api, line) = (server().await, format!("POST {PODS}"));
+    let api = server().await;
+    let line = format!("POST {PODS}");
     admission_tests::quota(&api, "q", json!({"hard": {"pods": "12"}})).await;
     let pods = Vec::from_iter((0..30).map(|index| pod(&format!("p{index}"), json!({}))));
     let results =

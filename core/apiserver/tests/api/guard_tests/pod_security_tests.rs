@@ -23,7 +23,8 @@ async fn expect_message(api: &ApiServer, line: &str, body: Value, code: u16, par
 
 #[tokio::test(start_paused = true)]
 async fn privileged_host_path_and_host_namespaces_are_admitted_only_below_baseline() {
-    let (api, create) = (server().await, format!("POST {PODS}?dryRun=All"));
+    let api = server().await;
+    let create = format!("POST {PODS}?dryRun=All");
     write(&api, &format!("POST {PODS}"), pod("old", json!({}))).await;
     let debug = format!("PATCH {PODS}/old/ephemeralcontainers?dryRun=All");
     let privileged = containers(json!({"privileged": true}));
@@ -76,10 +77,12 @@ async fn privileged_host_path_and_host_namespaces_are_admitted_only_below_baseli
 
 #[tokio::test(start_paused = true)]
 async fn windows_pod_cannot_set_the_linux_fields_that_restricted_skips_for_it() {
-    let (api, create) = (server().await, format!("POST {PODS}"));
+    let api = server().await;
+    let create = format!("POST {PODS}");
     enforce(&api, "restricted", "latest").await;
     let windows = |context: Value| {
-        let (os, shared) = (json!({"name": "windows"}), json!({"runAsNonRoot": true}));
+        let os = json!({"name": "windows"});
+        let shared = json!({"runAsNonRoot": true});
         pod(
             "p",
             json!({"os": os, "securityContext": shared, "containers": containers(context)}),
@@ -115,7 +118,8 @@ async fn windows_pod_cannot_set_the_linux_fields_that_restricted_skips_for_it() 
 
 #[tokio::test(start_paused = true)]
 async fn profile_annotation_that_contradicts_its_field_is_rejected() {
-    let (api, create) = (server().await, format!("POST {PODS}?dryRun=All"));
+    let api = server().await;
+    let create = format!("POST {PODS}?dryRun=All");
     let seccomp = (
         "container.seccomp.security.alpha.kubernetes.io/c",
         "seccompProfile",

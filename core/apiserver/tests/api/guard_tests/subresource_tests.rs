@@ -114,7 +114,8 @@ async fn check_authorization(api: &ApiServer, sub: &Listed, path: &str) {
             continue;
         }
         // A body that no handler accepts, so that nothing is written or dialed.
-        let (line, body) = (format!("{method} {path}"), json!("x"));
+        let line = format!("{method} {path}");
+        let body = json!("x");
         for missing in &needed {
             let user = format!("without {missing} for {line}");
             let mut others = METHODS.map(|(verb, _)| verb).to_vec();
@@ -140,7 +141,8 @@ async fn stored(api: &ApiServer, path: &str) -> Value {
 
 /// Creates the object of a row on a new server, and returns its path.
 async fn seeded(sub: &Listed, row: &Value) -> (ApiServer, String) {
-    let (api, mut object) = (guarded().await, row["object"].clone());
+    let api = guarded().await;
+    let mut object = row["object"].clone();
     object["apiVersion"] = sub.api_version.as_str().into();
     object["kind"] = sub.kind.clone();
     let name = object["metadata"]["name"]
@@ -203,12 +205,11 @@ async fn every_subresource_is_authorized_admitted_masked_and_validated() {
 
 #[tokio::test(start_paused = true)]
 async fn finalize_changes_only_the_finalizers_of_a_namespace() {
-    let (api, line) = (server().await, "PUT /api/v1/namespaces/default/finalize");
+    let api = server().await;
+    let line = "PUT /api/v1/namespaces/default/finalize";
     let with = |finalizer: &str| {
-        let (spec, status) = (
-            json!({"finalizers": [finalizer]}),
-            json!({"phase": "Terminating"}),
-        );
+        let spec = json!({"finalizers": [finalizer]});
+        let status = json!({"phase": "Terminating"});
         json!({"metadata": {"name": "default"}, "spec": spec, "status": status})
     };
     expect(&api, ADMIN, line, with("not valid"), 422).await;

@@ -71,7 +71,8 @@ impl Links<'_> {
     /// Returns a page with its URL attributes rewritten and every other byte unchanged; `None` if
     /// that is too large.
     pub(super) fn html(&self, page: &[u8]) -> Option<Vec<u8>> {
-        let (mut out, mut copied) = (Vec::with_capacity(page.len() + 256), 0);
+        let mut out = Vec::with_capacity(page.len() + 256);
+        let mut copied = 0;
         let mut scanner = Scanner { page, at: 0 };
         while let Some(tag) = scanner.start_tag() {
             let element = URL_ATTRIBUTES.iter().find(|(name, _)| is(tag, name));

@@ -26,10 +26,8 @@ pub(super) enum Target {
 impl Connection<'_> {
     pub(super) async fn proxy_target(&self, to: Proxied) -> Result<Target> {
         let invalid = || {
-            let (what, id) = (
-                self.request.info.resource.trim_end_matches('s'),
-                go_quote(self.name()),
-            );
+            let what = self.request.info.resource.trim_end_matches('s');
+            let id = go_quote(self.name());
             Status::bad_request(format!(
                 "invalid {what} request {id}: expected [http:|https:]NAME[:PORT]"
             ))
@@ -100,7 +98,8 @@ impl Connection<'_> {
     /// Picks a random ready pod of a Service. `port` is the name or number of a service port.
     fn service_address(&self, name: &str, port: &str) -> Result<(Owner, SocketAddr)> {
         let unavailable = |why| Status::new(503, "ServiceUnavailable", why);
-        let (view, namespace) = (self.cx.view(), self.namespace());
+        let view = self.cx.view();
+        let namespace = self.namespace();
         let service = view.get("", "services", namespace, name);
         let service = service
             .ok_or_else(|| Status::not_found("", "services", name))?

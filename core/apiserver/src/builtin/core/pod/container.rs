@@ -44,10 +44,8 @@ pub(super) fn validate_all(scope: &Scope<'_>, errors: &mut Errors) {
     }
     for container in ephemeral.items() {
         ephemeral_container(&container, scope, errors);
-        let (name, target) = (
-            container.peek("name").text(),
-            container.get("targetContainerName"),
-        );
+        let name = container.peek("name").text();
+        let target = container.get("targetContainerName");
         if names.contains(&name) || !ephemeral_names.insert(name) {
             errors.duplicate(&container.get("name"));
         }

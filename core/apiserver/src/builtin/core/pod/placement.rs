@@ -65,10 +65,8 @@ fn label_keys(term: &Field<'_>, errors: &mut Errors) {
         return;
     }
     // A pod already has one expression for each key, so only a second use is a conflict.
-    let (keys, label) = (
-        matching.reported_at(term),
-        selector.get("matchLabels").indexed(),
-    );
+    let keys = matching.reported_at(term);
+    let label = selector.get("matchLabels").indexed();
     let (keys, mut used) = (
         BTreeMap::from_iter(keys.items().map(|key| (key.text(), key))),
         Seen::new(),

@@ -11,7 +11,8 @@ const MAX_COPIED_BYTES: usize = 128;
 
 pub(super) fn new_pod(cx: &Context, request: &Request, new: &mut Tree) {
     let spec = Field::root(new).peek("spec");
-    let (class, is_gated) = (qos_class(&spec), !spec.get("schedulingGates").is_empty());
+    let class = qos_class(&spec);
+    let is_gated = !spec.get("schedulingGates").is_empty();
     let status = new.object_at(new.root(), "status");
     new.set(status, "phase", "Pending");
     if is_gated {
@@ -48,7 +49,8 @@ fn merge_label_keys(new: &mut Tree) {
 }
 
 fn label_expressions(pod: &Field<'_>) -> Vec<(NodeId, &'static str, String, String)> {
-    let (label, mut found) = (pod.peek("metadata.labels").indexed(), Vec::new());
+    let label = pod.peek("metadata.labels").indexed();
+    let mut found = Vec::new();
     let mut collect = |term: &Field<'_>| {
         let (_, Some(selector)) = term.get("labelSelector").position() else {
             return;

@@ -78,10 +78,8 @@ fn handler(handler: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
             }
         }
         "sleep" => {
-            let (seconds, grace) = (
-                action.get("seconds").int(),
-                spec.get("terminationGracePeriodSeconds").int(),
-            );
+            let seconds = action.get("seconds").int();
+            let grace = spec.get("terminationGracePeriodSeconds").int();
             if !(0..=grace).contains(&seconds) {
                 errors.invalid_as(
                     &action,

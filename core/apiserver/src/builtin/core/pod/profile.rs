@@ -153,7 +153,9 @@ pub(super) fn app_armor_warnings(pod: &Field<'_>, warnings: &mut Vec<String>) {
 
 /// Copies the AppArmor annotations of a new pod to its containers' fields, with a warning.
 pub(super) fn adopt_app_armor(request: &Request, new: &mut Tree) {
-    let (pod, mut warnings, mut found) = (Field::root(new), Vec::new(), Vec::new());
+    let pod = Field::root(new);
+    let mut warnings = Vec::new();
+    let mut found = Vec::new();
     if pod.peek("spec.os.name").is("windows") {
         return;
     }

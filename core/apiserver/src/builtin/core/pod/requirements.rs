@@ -68,7 +68,8 @@ fn pod_resource_name(field: &Field<'_>, resource: &str, errors: &mut Errors) {
 }
 
 fn amounts(resources: &Field<'_>, limits: &Field<'_>, name_rule: NameRule, errors: &mut Errors) {
-    let (requests, limit_of) = (resources.get("requests"), limits.indexed());
+    let requests = resources.get("requests");
+    let limit_of = limits.indexed();
     let (mut has_huge_pages, mut has_base) = (false, false);
     for (resource, amount) in limits.entries().chain(requests.entries()) {
         name_rule(&amount, resource, errors);
@@ -109,7 +110,8 @@ fn claims(claims: &Field<'_>, scope: &Scope<'_>, errors: &mut Errors) {
     // The requests that are used of each claim. The empty one stands for all.
     let mut used: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for claim in claims.items() {
-        let (name, request) = (claim.get("name").reported_at(&claim), claim.get("request"));
+        let name = claim.get("name").reported_at(&claim);
+        let request = claim.get("request");
         if !errors.require(&name) {
             continue;
         }

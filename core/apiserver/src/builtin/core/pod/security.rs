@@ -98,7 +98,8 @@ pub(super) fn id(id: &Field<'_>, errors: &mut Errors) {
 fn sysctls(sysctls: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     let mut names = Seen::new();
     for sysctl in sysctls.items() {
-        let (name, text) = (sysctl.get("name"), sysctl.peek("name").text());
+        let name = sysctl.get("name");
+        let text = sysctl.peek("name").text();
         if let Some(shared) = host_namespace(&text).filter(|field| spec.get(field).flag()) {
             errors.invalid(
                 &name,

@@ -114,7 +114,9 @@ fn keep_condition_generations(new: &mut Tree, old: &Tree) {
 
 fn validate(new: &Field<'_>, old: Option<&Field<'_>>, errors: &mut Errors) {
     let Some(old) = old else { return };
-    let (spec, status, before) = (new.get("spec"), new.get("status"), old.get("status"));
+    let spec = new.get("spec");
+    let status = new.get("status");
+    let before = old.get("status");
     annotations::validate_update(new, old, errors);
     errors.ratchet(&status, Some(&before), &|status, errors| {
         content(status, &spec, errors);
@@ -174,7 +176,8 @@ fn content(status: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
 }
 
 fn addresses(list: &Field<'_>, errors: &mut Errors) {
-    let (mut per_family, mut is_readable) = ([0; 2], true);
+    let mut per_family = [0; 2];
+    let mut is_readable = true;
     for item in list.items() {
         match address::address(&item.get("ip").reported_at(&item), errors) {
             Some(address) => per_family[usize::from(address.is_ipv6())] += 1,
@@ -217,10 +220,8 @@ fn restarts(new: &Field<'_>, old: &Field<'_>, spec: &Field<'_>, list: &str, erro
             .map(|status| status.peek("name").text()),
     );
     for was in old.items().filter(has_ended) {
-        let (name, code) = (
-            was.peek("name").text(),
-            was.peek("state.terminated.exitCode").int(),
-        );
+        let name = was.peek("name").text();
+        let code = was.peek("state.terminated.exitCode").int();
         let container = containers.get(&*name).filter(|_| !is_ephemeral);
         if live.contains(&*name)
             && !container.is_some_and(|container| is_restarted(container, spec, code))
@@ -251,7 +252,8 @@ fn is_restarted(container: &Field<'_>, spec: &Field<'_>, exit_code: i64) -> bool
 }
 
 fn claims(statuses: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
-    let (declared, mut names) = (Seen::of(spec.get("resourceClaims"), "name"), Seen::new());
+    let declared = Seen::of(spec.get("resourceClaims"), "name");
+    let mut names = Seen::new();
     for status in statuses.items() {
         let name = status.get("name");
         if !declared.contains(&name.text()) {
@@ -290,7 +292,8 @@ fn resource_names(containers: &Field<'_>) -> BTreeMap<String, BTreeSet<String>> 
 fn extended_claim(claim: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
     let mut known = resource_names(&spec.get("initContainers"));
     known.append(&mut resource_names(&spec.get("containers")));
-    let (mappings, mut seen) = (claim.get("requestMappings"), BTreeSet::new());
+    let mappings = claim.get("requestMappings");
+    let mut seen = BTreeSet::new();
     errors.require(&mappings);
     for mapping in mappings.items() {
         let fields =
@@ -325,7 +328,8 @@ fn user(user: &Field<'_>, spec: &Field<'_>, errors: &mut Errors) {
 
 fn resource_health(statuses: &Field<'_>, known: Option<&BTreeSet<String>>, errors: &mut Errors) {
     for status in statuses.items() {
-        let (name, mut ids) = (status.get("name"), BTreeSet::new());
+        let name = status.get("name");
+        let mut ids = BTreeSet::new();
         if known.is_some_and(|known| !known.contains(&*name.text())) {
             errors.invalid(
                 &name,

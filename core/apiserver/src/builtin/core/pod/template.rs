@@ -77,7 +77,8 @@ pub(crate) fn validate_with_claims(
 }
 
 fn with_claims(template: &Field<'_>, claims: &[String]) -> Tree {
-    let (mut copy, mut names) = (Tree::object(), BTreeSet::new());
+    let mut copy = Tree::object();
+    let mut names = BTreeSet::new();
     let claims = Vec::from_iter(claims.iter().filter(|claim| names.insert(*claim)));
     if let (tree, Some(at)) = template.position() {
         copy.replace_with(copy.root(), tree, at);

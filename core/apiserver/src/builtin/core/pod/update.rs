@@ -37,10 +37,8 @@ pub(super) fn spec(new: &Field<'_>, old: &Field<'_>, errors: &mut Errors) {
             container::trimmed_image(&container, errors);
         }
     }
-    let (deadline, before) = (
-        new.get("activeDeadlineSeconds"),
-        old.get("activeDeadlineSeconds").number(),
-    );
+    let deadline = new.get("activeDeadlineSeconds");
+    let before = old.get("activeDeadlineSeconds").number();
     let most = before.unwrap_or(i32::MAX.into());
     if !(0..=most).contains(&deadline.int()) {
         return errors.invalid(

@@ -59,7 +59,8 @@ pub(super) fn validate<'a>(
     };
     let pod = metadata.map(|metadata| metadata.peek("name").text());
     for volume in list.items() {
-        let (count, name) = (errors.0.len(), volume.get("name"));
+        let count = errors.0.len();
+        let name = volume.get("name");
         one_source(&volume, pod.as_deref(), errors);
         errors.required_format(&name, name::label);
         if volumes.valid.contains(&name.text()) {
@@ -180,7 +181,8 @@ fn downward_files(source: &Field<'_>, errors: &mut Errors) {
 }
 
 fn projected(volume: &Field<'_>, errors: &mut Errors) {
-    let (sources, mut paths) = (volume.get("sources"), Seen::new());
+    let sources = volume.get("sources");
+    let mut paths = Seen::new();
     for source in sources.items() {
         for (kind, _) in source.entries() {
             let part = source.get(kind);
@@ -213,10 +215,8 @@ fn projected(volume: &Field<'_>, errors: &mut Errors) {
 }
 
 fn ephemeral(volume: &Field<'_>, pod: &str, errors: &mut Errors) {
-    let (name, template) = (
-        volume.get("name"),
-        volume.dig("ephemeral.volumeClaimTemplate"),
-    );
+    let name = volume.get("name");
+    let template = volume.dig("ephemeral.volumeClaimTemplate");
     let metadata = template.get("metadata");
     for (key, _) in metadata.entries() {
         let field = metadata.get_as(key, if key == "uid" { "uID" } else { key });

@@ -57,7 +57,8 @@ pub(super) fn of_pod(new: &Field<'_>, old: Option<&Field<'_>>, warnings: &mut Ve
 
 /// Adds the warnings that pods and templates share.
 pub(super) fn of_content(pod: &Field<'_>, warnings: &mut Vec<String>) {
-    let (spec, annotations) = (pod.get("spec"), pod.dig("metadata.annotations"));
+    let spec = pod.get("spec");
+    let annotations = pod.dig("metadata.annotations");
     placement(&spec, warnings);
     for (key, field) in OBSOLETE_ANNOTATIONS {
         if let Some(annotation) = annotations.key(key).present() {
@@ -248,7 +249,8 @@ fn ports(spec: &Field<'_>, warnings: &mut Vec<String>) {
             .each()
             .zip(container.get("ports").items())
         {
-            let (host, is_everywhere) = (port.get("hostPort").int(), port.get("hostIP").is_empty());
+            let host = port.get("hostPort").int();
+            let is_everywhere = port.get("hostIP").is_empty();
             if host == 0 && !is_everywhere {
                 warn(&field, "hostIP has no effect without hostPort", warnings);
             }

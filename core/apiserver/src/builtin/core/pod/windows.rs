@@ -57,7 +57,9 @@ pub(super) fn operating_system(spec: &Field<'_>, errors: &mut Errors) {
 }
 
 pub(super) fn host_processes(spec: &Field<'_>, errors: &mut Errors) {
-    let (of_pod, mut any, mut all) = (spec.peek(HOST_PROCESS), false, true);
+    let of_pod = spec.peek(HOST_PROCESS);
+    let mut any = false;
+    let mut all = true;
     each_container(spec, &mut |container| {
         let own = container.dig(HOST_PROCESS);
         if of_pod.exists() && own.exists() && own.flag() != of_pod.flag() {

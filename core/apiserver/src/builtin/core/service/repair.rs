@@ -127,7 +127,8 @@ pub(super) fn missing_owner(view: &View, reserved: &Object) -> Option<(String, u
     let Some(service) = view.collection(SERVICES).get_key(&key) else {
         return Some((key, 0));
     };
-    let (tree, wanted) = (service.tree(), address::parse(reserved.name()));
+    let tree = service.tree();
+    let wanted = address::parse(reserved.name());
     let is_held = Field::root(&tree)
         .peek("spec.clusterIPs")
         .each()

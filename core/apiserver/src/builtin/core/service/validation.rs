@@ -52,7 +52,8 @@ pub(super) fn validate(
     }
     let spec = new.get("spec");
     let kind = spec.get("type").text();
-    let (headless, balanced) = (is_headless(&spec), kind == "LoadBalancer");
+    let headless = is_headless(&spec);
+    let balanced = kind == "LoadBalancer";
     let (ports, addresses) = (spec.get("ports"), spec.get("clusterIPs"));
     if ports.is_empty() && !headless && kind != "ExternalName" {
         errors.required(&ports, "");
@@ -295,12 +296,10 @@ fn source_ranges(
     errors: &mut Errors,
 ) {
     let annotations = service.dig("metadata.annotations");
-    let (ranges, annotation) = (
-        service
-            .peek("spec.loadBalancerSourceRanges")
-            .called("spec.LoadBalancerSourceRanges"),
-        annotations.key(RANGES),
-    );
+    let ranges = service
+        .peek("spec.loadBalancerSourceRanges")
+        .called("spec.LoadBalancerSourceRanges");
+    let annotation = annotations.key(RANGES);
     let used = if ranges.is_empty() {
         &annotation
     } else {

@@ -414,14 +414,12 @@ fn needed<'v>(
     variables: &'v Variables,
     expressions: &[&Expression],
 ) -> Vec<&'v (String, Expression)> {
-    let (mut open, mut found) = (
-        BTreeSet::from_iter(
-            expressions
-                .iter()
-                .flat_map(|one| one.variables.iter().copied()),
-        ),
-        Vec::new(),
+    let mut open = BTreeSet::from_iter(
+        expressions
+            .iter()
+            .flat_map(|one| one.variables.iter().copied()),
     );
+    let mut found = Vec::new();
     while let Some(index) = open.pop_last() {
         open.extend(&variables[index].1.variables);
         found.push(&variables[index]);

@@ -58,9 +58,11 @@ impl Admission for MutatingPolicies {
     ) -> Result<(), Status> {
         let Some(new) = new else { return Ok(()) };
         let (invocations, mut denials) = self.0.select(cx, review, Some(new)).await;
-        let (mut repeats, mut has_run) = (Repeats::resume(Owner::Policies, pass, Some(new)), false);
+        let mut repeats = Repeats::resume(Owner::Policies, pass, Some(new));
+        let mut has_run = false;
         for invocation in &invocations {
-            let (policy, parameter) = (&invocation.policy, invocation.parameter.as_ref());
+            let policy = &invocation.policy;
+            let parameter = invocation.parameter.as_ref();
             let name = parameter
                 .map(|tree| tree.text(tree.root(), &["metadata", "name"]))
                 .unwrap_or_default();
@@ -254,7 +256,8 @@ fn rejection(review: &Review<'_>, new: &Tree, denials: &[Denial]) -> Option<Stat
         }
         None => format!("policy {} denied request: {message}", go_quote(policy)),
     };
-    let (first, mut status) = (denials.first()?, forbidden(review, Some(new), ""));
+    let first = denials.first()?;
+    let mut status = forbidden(review, Some(new), "");
     status.message = describe(first);
     if !first.reason.is_empty() {
         status.reason = "Invalid";

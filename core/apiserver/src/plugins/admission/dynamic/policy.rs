@@ -328,7 +328,8 @@ impl ParameterRef {
         kind: &Kind,
         namespace: &str,
     ) -> crate::extend::Result<Vec<Tree>> {
-        let (resource, view) = (served(cx, kind)?, cx.view());
+        let resource = served(cx, kind)?;
+        let view = cx.view();
         let collection = view.collection(&resource.collection);
         let mut found = match (&*self.name, namespace) {
             ("", "") => Vec::from_iter(collection.iter().cloned()),

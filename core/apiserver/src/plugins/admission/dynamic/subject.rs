@@ -136,7 +136,8 @@ impl<'a> Subject<'a> {
         new: &Tree,
         validation: Validation,
     ) -> Result<Option<Tree>> {
-        let (review, kind) = (self.review, self.kind());
+        let review = self.review;
+        let kind = self.kind();
         if review.operation != Operation::Connect {
             changed = body::read(kind, None, changed.bytes().into(), validation, &mut |_| {})?;
             if self.is_whole() {

@@ -68,17 +68,15 @@ async fn check_all(cx: &Arc<Context>) -> Result<()> {
     let number =
         |policy: &Tree, path: &[&str]| policy.path(path).and_then(|at| policy.i64(at)).unwrap_or(0);
     let generation = |policy: &Tree| number(policy, &["metadata", "generation"]);
-    let (policies, mut result) = (
-        Vec::from_iter(
-            cx.storage
-                .fresh()
-                .await?
-                .resource(GROUP, PLURAL)
-                .iter()
-                .cloned(),
-        ),
-        Ok(()),
+    let policies = Vec::from_iter(
+        cx.storage
+            .fresh()
+            .await?
+            .resource(GROUP, PLURAL)
+            .iter()
+            .cloned(),
     );
+    let mut result = Ok(());
     for stored in policies {
         let policy = stored.tree();
         if generation(&policy) <= number(&policy, &["status", "observedGeneration"]) {

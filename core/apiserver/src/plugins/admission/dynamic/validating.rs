@@ -202,11 +202,9 @@ fn message(validation: &Validation, computed: &Value) -> String {
 
 /// Warns of a failure and audits it, as its binding asks. Returns whether the binding denies.
 fn report(request: &Request, invocation: &Invocation, index: usize, message: &str) -> bool {
-    let (policy, binding, actions) = (
-        &invocation.policy.name,
-        &invocation.binding.name,
-        &invocation.binding.actions,
-    );
+    let policy = &invocation.policy.name;
+    let binding = &invocation.binding.name;
+    let actions = &invocation.binding.actions;
     let asks = |action| actions.iter().any(|other| other == action);
     if asks("Warn") {
         request.warn(format!(

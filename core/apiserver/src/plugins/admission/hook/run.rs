@@ -198,7 +198,8 @@ async fn call(
         object: match write.operation {
             Operation::Connect => {
                 // A mutating webhook may have changed these.
-                let (mut options, admitted) = (connect_options(write), json_of(object)?);
+                let mut options = connect_options(write);
+                let admitted = json_of(object)?;
                 for name in ["command", "container"] {
                     let is_set = options.get(name).or(admitted.get(name)).is_some();
                     if is_set && matches!(write.subresource, "exec" | "attach") {

@@ -39,7 +39,8 @@ const SOURCE_REFERENCES: [(&str, &str); 3] = [
 /// would give the node access to that object.
 pub(super) fn check(cx: &Context, write: &Write<'_>, pod: &Tree, node: &str) -> Result<()> {
     let refuse = |why: String| Err(forbidden(write, Some(pod), why));
-    let (root, quoted) = (pod.root(), go_quote(node));
+    let root = pod.root();
+    let quoted = go_quote(node);
     if pod
         .path(&["metadata", "annotations", "kubernetes.io/config.mirror"])
         .is_none()

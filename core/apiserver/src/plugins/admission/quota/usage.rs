@@ -248,10 +248,8 @@ fn charged_pod(view: &View, claim: &Tree) -> Option<Tree> {
         (claim.text(claim.root(), &mark) == "true")
             .then(|| ["name", "uid"].map(|field| claim.text(at, &[field]).into_owned()))
     };
-    let (own, namespace) = (
-        owner(claim)?,
-        claim.text(claim.root(), &["metadata", "namespace"]),
-    );
+    let own = owner(claim)?;
+    let namespace = claim.text(claim.root(), &["metadata", "namespace"]);
     let pod = view
         .get("", "pods", &namespace, &own[0])
         .filter(|pod| pod.uid() == own[1])?;

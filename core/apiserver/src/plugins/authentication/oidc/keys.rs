@@ -124,7 +124,8 @@ impl KeySet {
 
     /// Verifies a signature. If no key fits, it waits for a fetch that starts after the call.
     pub(super) async fn verify(&self, cx: &Context, token: &Token<'_>) -> Result<()> {
-        let (started, end) = (self.state().started, cx.env.now() + FETCH_TIMEOUT);
+        let started = self.state().started;
+        let end = cx.env.now() + FETCH_TIMEOUT;
         loop {
             let fetched = self.fetched.notified();
             let (keys, is_fresh) = {
@@ -179,7 +180,8 @@ impl KeySet {
     }
 
     async fn fetch(&self, cx: &Context) -> Result<Arc<[Value]>> {
-        let (url, issuer) = (&self.discovery_url, &*self.issuer);
+        let url = &self.discovery_url;
+        let issuer = &*self.issuer;
         let discovery = self.get(cx, url).await?;
         if discovery["issuer"] != issuer {
             return Err(format!(
@@ -230,7 +232,8 @@ fn verify_with(key: &Value, token: &Token<'_>) -> Option<()> {
         ))
     };
     let uncompressed = || Some([vec![4], bytes("x")?, bytes("y")?].concat());
-    let (message, signature) = (token.signed.as_bytes(), &token.signature);
+    let message = token.signed.as_bytes();
+    let signature = &token.signature;
     match ALGORITHMS
         .iter()
         .find(|(name, _)| token.header["alg"] == *name)?

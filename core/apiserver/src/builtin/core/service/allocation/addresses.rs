@@ -79,7 +79,8 @@ pub(super) fn families(
     let lists = [("clusterIPs", "cluster IP"), ("ipFamilies", "IP family")];
     if let Some((old, old_spec)) = before {
         for (field, what) in lists {
-            let (is, was) = (texts(new, spec, field), texts(old, old_spec, field));
+            let is = texts(new, spec, field);
+            let was = texts(old, old_spec, field);
             let keep = was.first().filter(|_| is.len() > 1 && is == was);
             if let Some(first) = keep.filter(|_| policy == "SingleStack") {
                 let all = new.set(spec, field, Value::Array);
@@ -283,7 +284,8 @@ pub(in crate::builtin::core::service) fn address_object(
 
 /// Returns the revision of a reservation that another write of this Service has not completed.
 fn unfinished(allocator: &Allocator<'_>, address: IpAddr) -> Option<u64> {
-    let (view, write) = (allocator.cx.view(), allocator.write);
+    let view = allocator.cx.view();
+    let write = allocator.write;
     let reserved = view.collection(ADDRESSES).get("", &address.to_string())?;
     let (service, _) = missing_owner(&view, reserved)?;
     (service == key_of(write.namespace, write.name)).then(|| reserved.revision())

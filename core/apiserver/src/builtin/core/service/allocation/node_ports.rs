@@ -102,10 +102,8 @@ struct Ports<'a> {
 impl Ports<'_> {
     /// Claims the requested node port, or a free one.
     fn take(&mut self, wanted: Option<i64>) -> std::result::Result<i64, String> {
-        let (view, range) = (
-            self.allocator.cx.view(),
-            &self.allocator.settings.ranges.ports,
-        );
+        let view = self.allocator.cx.view();
+        let range = &self.allocator.settings.ranges.ports;
         let (first, last) = (i64::from(*range.start()), i64::from(*range.end()));
         let is_free = |port: &i64| {
             !self.owned.contains(port)
