@@ -84,7 +84,8 @@ pub async fn lead(
         );
         let _ends_term = CancelOnDrop(term.lost.clone());
         let stop = cancel.child();
-        let (lost, stop_when_lost) = (term.lost.clone(), stop.clone());
+        let lost = term.lost.clone();
+        let stop_when_lost = stop.clone();
         let guard = env.spawn("lost leadership", async move {
             lost.cancelled().await;
             stop_when_lost.cancel();

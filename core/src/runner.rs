@@ -213,7 +213,8 @@ impl Runner {
         async move {
             let instrumentation = Instrumentation { observer, metrics };
             // Services stop after the loops, which may need them while shutting down.
-            let (stop_loops, stop_services) = (cancel.child(), Cancel::new());
+            let stop_loops = cancel.child();
+            let stop_services = Cancel::new();
             let start = |parts: Vec<(&'static str, StartFn)>,
                          cancel: &Cancel|
              -> Vec<(&'static str, AbortOnDrop)> {
@@ -403,8 +404,9 @@ impl<K: Key> LoopState<K> {
             slot,
             children: self.children.clone(),
         };
-        let (control, limit, started_at) =
-            (self.control.clone(), self.options.limit, self.env.now());
+        let control = self.control.clone();
+        let limit = self.options.limit;
+        let started_at = self.env.now();
         let waited = started_at - self.queue.ready_since(slot);
         let measured = self.recorder.start(waited);
 
@@ -599,12 +601,12 @@ mod tests {
     }
 
     fn harness() -> Harness {
-        let (env, stop, metrics) = (Env::simulated(1), Cancel::new(), Metrics::default());
-        let (commands, done, peak_concurrency) = (
-            Arc::new(MemoryCache::synced()),
-            Arc::new(MemoryCache::synced()),
-            Arc::default(),
-        );
+        let env = Env::simulated(1);
+        let stop = Cancel::new();
+        let metrics = Metrics::default();
+        let commands = Arc::new(MemoryCache::synced());
+        let done = Arc::new(MemoryCache::synced());
+        let peak_concurrency = Arc::default();
         let mut runner = Runner::new(env.clone());
         let actor = ScriptedLoop {
             commands: commands.clone(),

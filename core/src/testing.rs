@@ -224,7 +224,8 @@ async fn is_idempotent<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
 async fn tolerates_missing_object<F: Fixture>(env: &Env, f: &F) -> Result<(), String> {
     let harness = Harness::open(env, f, None).await;
     harness.settle().await?;
-    let (before, key) = (f.state().await, f.nobody());
+    let before = f.state().await;
+    let key = f.nobody();
     harness.reconcile_again(std::slice::from_ref(&key)).await?;
     if let Some(Attempts {
         error: Some(message),
@@ -290,7 +291,8 @@ impl<'a, F: Fixture> Harness<'a, F> {
             attempt_log: attempt_log.clone(),
             drop_at,
         };
-        let (mut runner, stop) = (Runner::new(env.clone()), Cancel::new());
+        let mut runner = Runner::new(env.clone());
+        let stop = Cancel::new();
         runner.add(watched, Options::default());
         env.spawn("loop on trial", runner.run(stop.clone()))
             .detach();

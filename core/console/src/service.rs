@@ -144,7 +144,8 @@ impl Console {
         if let Some(name) = path.strip_prefix("assets/") {
             return response::asset(name).ok_or_else(pages::not_found);
         }
-        let (logins, env) = (&self.logins, &self.logins.anonymous.env);
+        let logins = &self.logins;
+        let env = &self.logins.anonymous.env;
         let params = Params::parse(request.uri.query().unwrap_or("").as_bytes())?;
         match path {
             "links" if is_post => return logins.serve_link(request).await,

@@ -129,7 +129,8 @@ pub(crate) struct Secrets(AtomicU64);
 impl Secrets {
     /// Returns 160 random bits.
     pub(crate) fn next(&self, env: &Env) -> String {
-        let (mut bytes, number) = ([0; 20], self.0.fetch_add(1, Relaxed));
+        let mut bytes = [0; 20];
+        let number = self.0.fetch_add(1, Relaxed);
         env.secret(&format!("console/{number}"), &mut bytes);
         hex(bytes)
     }

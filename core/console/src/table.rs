@@ -179,7 +179,8 @@ impl Query {
 
     /// Reads no further than the page requires, and keeps no row that comes after it.
     pub(crate) async fn run(&self, cx: &Context, collection: &str) -> Result<Table> {
-        let (mut table, mut cursor) = (Table::default(), Cursor::new(collection));
+        let mut table = Table::default();
+        let mut cursor = Cursor::new(collection);
         let end = self.skip.saturating_add(self.take);
         let needs_all = !self.words.is_empty() || self.filter.is_some() || !self.sort.is_empty();
         cursor.chunk_rows = end.clamp(1, CHUNK_ROWS);

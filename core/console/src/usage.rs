@@ -59,7 +59,8 @@ impl History {
             .replace(Arc::downgrade(session))
             .is_none()
         {
-            let (history, env) = (self.clone(), session.api.env.clone());
+            let history = self.clone();
+            let env = session.api.env.clone();
             let sampling = async move {
                 loop {
                     env.sleep(SAMPLE_INTERVAL).await;
@@ -84,7 +85,8 @@ impl History {
     async fn sample(&self, api: &Api) -> Result<BTreeMap<String, Samples>> {
         let list = api.get(&format!("{METRICS}/nodes")).await?;
         let mut nodes = lock(&self.nodes);
-        let (now, mut reporting) = (api.env.now(), BTreeMap::new());
+        let now = api.env.now();
+        let mut reporting = BTreeMap::new();
         nodes.retain(|_, samples| {
             samples.retain(|(at, _)| now - *at <= HISTORY_LENGTH);
             !samples.is_empty()

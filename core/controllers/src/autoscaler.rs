@@ -205,8 +205,10 @@ impl AutoscalerController {
         scale: &Scale,
         report: &mut Report<'_>,
     ) -> Option<(i32, String)> {
-        let (spec, current) = (&report.autoscaler.spec, replicas_of(scale));
-        let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+        let spec = &report.autoscaler.spec;
+        let current = replicas_of(scale);
+        let min = spec.min_replicas.unwrap_or(1);
+        let max = spec.max_replicas;
         if current == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             report.set(SCALING_ACTIVE, false, "ScalingDisabled", message);
@@ -340,7 +342,8 @@ impl AutoscalerController {
 
     /// Finds a resource by group and kind. As in Kubernetes, the version is ignored.
     async fn resource_of(&self, object: &CrossVersionObjectReference) -> Outcome<ApiResource> {
-        let (now, cached) = (self.env.now(), lock(&self.kinds).clone());
+        let now = self.env.now();
+        let cached = lock(&self.kinds).clone();
         let kinds = match cached {
             Some((at, kinds)) if now - at < MAX_DISCOVERY_AGE => kinds,
             _ => {
@@ -350,10 +353,8 @@ impl AutoscalerController {
                 kinds
             }
         };
-        let (group, kind) = (
-            group_of(object.api_version.as_deref().unwrap_or("")),
-            &object.kind,
-        );
+        let group = group_of(object.api_version.as_deref().unwrap_or(""));
+        let kind = &object.kind;
         let mut resources = kinds.iter().map(|served| &served.resource);
         let found = resources
             .find(|r| r.group == group && r.kind == *kind)
@@ -378,7 +379,8 @@ impl AutoscalerController {
 /// Writes a replica count. A conflict is retried only while the count that the decision was based
 /// on still holds, so that a concurrent scale to zero is not undone.
 async fn rescale(api: &Api<DynamicObject>, mut scale: Scale, desired: i32) -> Outcome<()> {
-    let (name, basis) = (scale.name_any(), (scale.uid(), replicas_of(&scale)));
+    let name = scale.name_any();
+    let basis = (scale.uid(), replicas_of(&scale));
     for _ in 0..MAX_SCALE_ATTEMPTS {
         scale.spec.get_or_insert_default().replicas = Some(desired);
         match api.replace_scale(&name, &post_params(), &scale).await {

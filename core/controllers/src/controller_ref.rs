@@ -71,7 +71,8 @@ pub(crate) fn find<P: Kind + Selects, C: Kind>(
         let controlled: BTreeSet<_> = controlled.map(|c| &c.meta().uid).collect();
         orphans.retain(|c| !controlled.contains(&c.meta().uid));
     }
-    let (uid, terminating) = (meta.uid.as_deref(), meta.deletion_timestamp.is_some());
+    let uid = meta.uid.as_deref();
+    let terminating = meta.deletion_timestamp.is_some();
     classify(uid.unwrap_or(""), selector, terminating, owned, orphans)
 }
 

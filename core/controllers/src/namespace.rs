@@ -271,7 +271,8 @@ impl Blockers {
             (
                 "NamespaceDeletionDiscoveryFailure",
                 (!self.undiscovered.is_empty()).then(|| {
-                    let (n, all) = (self.undiscovered.len(), self.undiscovered.join(", "));
+                    let n = self.undiscovered.len();
+                    let all = self.undiscovered.join(", ");
                     let message = format!("Discovery failed for some groups, {n} failing: {all}");
                     ("DiscoveryFailed", message)
                 }),
@@ -291,7 +292,8 @@ impl Blockers {
             (
                 "NamespaceDeletionContentFailure",
                 (!self.failures.is_empty()).then(|| {
-                    let (n, all) = (self.failures.len(), self.failures.join(", "));
+                    let n = self.failures.len();
+                    let all = self.failures.join(", ");
                     let message =
                         format!("Failed to delete all resource types, {n} remaining: {all}");
                     ("ContentDeletionFailed", message)

@@ -260,7 +260,8 @@ impl PodControl {
         }
         let mut certain = self.expectations.begin(parent.key);
         let (mut created_count, mut highest, mut first_error, mut stop) = (0, 0, None, false);
-        let (mut rest, mut size) = (&mut pods[..], 1);
+        let mut rest = &mut pods[..];
+        let mut size = 1;
         while !rest.is_empty() && !stop {
             let (batch, later) = rest.split_at_mut(size.min(rest.len()));
             self.assign_names(env, parent.key, batch);
@@ -386,7 +387,8 @@ impl PodControl {
         if pods.is_empty() {
             return Ok(());
         }
-        let (mut highest, mut certain) = (0, self.expectations.begin(parent.key));
+        let mut highest = 0;
+        let mut certain = self.expectations.begin(parent.key);
         let results = join_all(
             pods.iter()
                 .map(|p| self.writer.delete(&**p, DeleteOptions::because(reason))),

@@ -470,7 +470,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
     ("ephemeral-volume-controller", |cx, runner, name| {
         let (pods, claims) = (cx.informers.all(), cx.informers.all());
-        let (writer, recorder) = (cx.writer(), cx.recorder(name));
+        let writer = cx.writer();
+        let recorder = cx.recorder(name);
         add(
             runner,
             EphemeralVolumeController {
@@ -496,7 +497,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     (
         "legacy-serviceaccount-token-cleaner-controller",
         |cx, runner, _| {
-            let (secrets, writer) = (cx.informers.fields(TOKEN_SECRETS), cx.writer());
+            let secrets = cx.informers.fields(TOKEN_SECRETS);
+            let writer = cx.writer();
             add(runner, LegacyTokenCleaner { secrets, writer });
         },
     ),
@@ -518,7 +520,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         add(runner, ttl);
     }),
     ("service-cidr-controller", |cx, runner, _| {
-        let (cidrs, writer) = (cx.informers.optional(), cx.writer());
+        let cidrs = cx.informers.optional();
+        let writer = cx.writer();
         add(runner, ServiceCidrController { cidrs, writer });
     }),
     ("device-taint-eviction-controller", |cx, runner, name| {

@@ -227,7 +227,8 @@ impl StatefulSetController {
             .await;
         // Use slow-start batches, so that a set whose pods are rejected does not get all its
         // claims.
-        let (mut rest, mut size) = (&plan.create[..], 1);
+        let mut rest = &plan.create[..];
+        let mut size = 1;
         while !rest.is_empty() && result.is_ok() {
             let (batch, later) = rest.split_at(size.min(rest.len()));
             let mut pods = vec![];

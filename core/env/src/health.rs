@@ -152,7 +152,8 @@ impl Health {
     pub fn metrics(&self) -> BTreeMap<&'static str, CheckMetrics> {
         let registry = self.lock();
         let groups = registry.groups.iter().map(|(name, group)| {
-            let (failing, failures) = (group.reported().count(), group.total);
+            let failing = group.reported().count();
+            let failures = group.total;
             (*name, CheckMetrics { failing, failures })
         });
         groups.collect()
@@ -195,7 +196,8 @@ impl Health {
             let mut excluded = parameters().filter(|(key, _)| *key == "exclude");
             excluded.any(|(_, other)| registry.resolve(other) == registry.resolve(name))
         };
-        let (mut text, mut failed) = (String::new(), false);
+        let mut text = String::new();
+        let mut failed = false;
         for (name, failure) in checks {
             text += &match failure {
                 _ if is_excluded(name) => {

@@ -97,7 +97,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transition_time_moves_only_with_the_status() {
-        let (env, mut object, mut all) = (Env::simulated(1), Deployment::default(), vec![]);
+        let env = Env::simulated(1);
+        let mut object = Deployment::default();
+        let mut all = vec![];
         for (status, reason, message, generation, changed, moved) in [
             (Some(false), "A", "a", 1, true, true),
             (Some(false), "A", "a", 1, false, false),
@@ -123,7 +125,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn removal_keeps_other_types() {
-        let (env, object, mut all) = (Env::simulated(1), Deployment::default(), vec![]);
+        let env = Env::simulated(1);
+        let object = Deployment::default();
+        let mut all = vec![];
         for type_ in ["A", "B"] {
             set(&mut all, new(&env, &object, type_, true, "Done", ""));
         }

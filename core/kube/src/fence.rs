@@ -19,7 +19,8 @@ pub fn fenced(client: Client, term: &Leadership) -> Client {
     let text = format!("{};{};{}", term.lease, term.holder, term.transitions);
     let header =
         HeaderValue::from_str(&text).expect("lease and holder names should be printable ASCII");
-    let (namespace, lost) = (client.default_namespace().to_owned(), term.lost.clone());
+    let namespace = client.default_namespace().to_owned();
+    let lost = term.lost.clone();
     let service = service_fn(move |mut request: Request<Body>| {
         let (client, header, lost) = (client.clone(), header.clone(), lost.clone());
         async move {

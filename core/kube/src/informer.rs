@@ -191,7 +191,8 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
     }
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
-        let (observed, watch) = (self.objects.observed(version), self.watch.clone());
+        let observed = self.objects.observed(version);
+        let watch = self.watch.clone();
         let env = self.env.clone();
         Box::pin(async move {
             if watch.lost_version.load(Relaxed) == 0 {

@@ -201,7 +201,8 @@ impl LeaseElector {
         leadership: Leadership,
     ) {
         let lost = leadership.lost;
-        let (renew_interval, mut deadline) = (self.term / 5, acquired_at + self.term * 2 / 3);
+        let renew_interval = self.term / 5;
+        let mut deadline = acquired_at + self.term * 2 / 3;
         while !lost.is_cancelled() {
             // A slow request may have used most of the term.
             let pause = renew_interval

@@ -89,7 +89,8 @@ impl Monitoring {
     /// Returns the HTTP status and the text for a path with an optional query, without a socket.
     pub fn respond(&self, target: &str) -> (u16, String) {
         let (mut path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (health, sources) = (self.env.health(), lock(&self.sources).clone());
+        let health = self.env.health();
+        let sources = lock(&self.sources).clone();
         if path == "/metrics" {
             let mut text = String::new();
             for metrics in &sources.metrics {

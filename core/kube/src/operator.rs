@@ -104,7 +104,8 @@ impl fmt::Debug for Operator {
 impl Operator {
     /// Creates an operator without loops, election or port.
     pub fn new(env: Env, client: Client) -> Self {
-        let (metrics, phase) = (Metrics::default(), Arc::new(Mutex::new(Phase::Starting)));
+        let metrics = Metrics::default();
+        let phase = Arc::new(Mutex::new(Phase::Starting));
         let (counters, current) = (metrics.clone(), phase.clone());
         let monitoring = Monitoring::new(&env)
             .with_metrics(move || counters.to_string())

@@ -151,7 +151,8 @@ mod tests {
     }
 
     fn wakes(predicate: fn(&ConfigMap, &ConfigMap) -> bool, changes: Option<&Value>) -> bool {
-        let (cache, key) = (Arc::new(MemoryCache::synced()), ObjectKey::new("", "a"));
+        let cache = Arc::new(MemoryCache::synced());
+        let key = ObjectKey::new("", "a");
         let mut deltas = (cache.clone() as Objects<_>).when(predicate).subscribe();
         let mut next = || deltas.next().now_or_never().flatten();
         assert!(matches!(next(), Some(Delta::Synced)));

@@ -163,7 +163,8 @@ impl Reflector {
             .watch(progress.version.as_deref(), timeout)?;
         let response = self.client.request_stream(request);
         let mut body = pin!(with_timeout(&self.env, RESPONSE_TIMEOUT, response).await?);
-        let (started_at, mut line) = (self.env.now(), Vec::new());
+        let started_at = self.env.now();
+        let mut line = Vec::new();
         loop {
             let is_recovering = progress.failures > 0 && !progress.was_silent;
             let limit = match initial_keys {
@@ -296,7 +297,8 @@ impl Reflector {
         let mut continue_token = None;
         loop {
             let request = self.collection.list(continue_token)?;
-            let (client, mut bytes) = (&self.client, Vec::new());
+            let client = &self.client;
+            let mut bytes = Vec::new();
             let read = async {
                 let mut body = pin!(client.request_stream(request).await?);
                 body.read_to_end(&mut bytes)

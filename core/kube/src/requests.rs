@@ -40,7 +40,8 @@ impl<'a> Target<'a> {
     }
 
     pub(crate) async fn apply(&self, manager: &str, object: &Value) -> Result<String, Error> {
-        let (params, patch) = (PatchParams::apply(manager).force(), Patch::Apply(object));
+        let params = PatchParams::apply(manager).force();
+        let patch = Patch::Apply(object);
         let request = self.collection.patch(self.name, &params, &patch);
         self.send("patch", request).await
     }
@@ -50,7 +51,8 @@ impl<'a> Target<'a> {
         manager: &str,
         object: &Value,
     ) -> Result<String, Error> {
-        let (params, patch) = (PatchParams::apply(manager).force(), Patch::Apply(object));
+        let params = PatchParams::apply(manager).force();
+        let patch = Patch::Apply(object);
         let collection = &self.collection;
         let request = collection.patch_subresource("status", self.name, &params, &patch);
         self.send("patch_status", request).await

@@ -204,7 +204,8 @@ impl Writer {
         self.sink.complete(keys);
         self.undecodable.retain(|key, _| keys.contains(key));
         if 0 < version && version < self.version {
-            let (watch, before) = (&self.name, self.version);
+            let watch = &self.name;
+            let before = self.version;
             tracing::warn!(
                 watch,
                 "the server went back from version {before} to {version}"

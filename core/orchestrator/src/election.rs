@@ -148,7 +148,8 @@ enum Campaign {
 #[async_trait]
 impl Elector for StoreElector {
     async fn elected(&self) -> Leadership {
-        let (env, mut session) = (&self.session.env, self.session.clone());
+        let env = &self.session.env;
+        let mut session = self.session.clone();
         let check = env.check("election", &*session.key, Impact::Unhealthy);
         let created = loop {
             // Two thirds of the TTL remain after an attempt, so a term never starts expired.
@@ -190,7 +191,8 @@ impl Elector for StoreElector {
 
 /// Renews a term until it ends. Dropping `end` cancels it, also if the node is killed.
 async fn renew(mut session: Session, current: Compare, end: CancelOnDrop, check: Check) {
-    let (env, interval) = (session.env.clone(), session.interval());
+    let env = session.env.clone();
+    let interval = session.interval();
     let mut delay = interval;
     loop {
         let deadline = session.deadline;

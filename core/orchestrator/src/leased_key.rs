@@ -150,10 +150,13 @@ struct Keeper {
 
 impl Keeper {
     async fn run(mut self, release: Cancel) -> Result<()> {
-        let (env, shared) = (self.session.env.clone(), self.shared.clone());
-        let (interval, mut delay) = (self.session.interval(), Duration::ZERO);
+        let env = self.session.env.clone();
+        let shared = self.shared.clone();
+        let interval = self.session.interval();
+        let mut delay = Duration::ZERO;
         loop {
-            let (deadline, registered) = (self.session.deadline, self.registration.is_some());
+            let deadline = self.session.deadline;
+            let registered = self.registration.is_some();
             let renewal = async {
                 let _ = env.timeout(delay, shared.value_changed.notified()).await;
                 within(&env, interval, "renew", self.renew()).await

@@ -161,7 +161,8 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     /// Applies the changes of the mirrors, and turns the next decisions into unsettled writes.
     /// Returns whether there was anything to decide.
     fn plan(&self, env: &Env) -> bool {
-        let (state, now) = (&mut *lock(&self.state), env.now());
+        let state = &mut *lock(&self.state);
+        let now = env.now();
         while let Some(Some(delta)) = state.host_changes.next().now_or_never() {
             state.planner.host_changed(now, delta);
         }
@@ -222,14 +223,16 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         };
         let results = join_all(txns.into_iter().map(|txn| self.workloads.store.txn(txn))).await;
 
-        let (mut unknown, mut latest) = (Ok(()), Revision::default());
+        let mut unknown = Ok(());
+        let mut latest = Revision::default();
         let was_stale = {
             let state = &mut *lock(&self.state);
             for (unsettled, result) in std::mem::take(&mut state.unsettled)
                 .into_iter()
                 .zip(results)
             {
-                let (write, repeated) = (&unsettled.write, unsettled.sent > 1);
+                let write = &unsettled.write;
+                let repeated = unsettled.sent > 1;
                 match result {
                     Ok(response) if response.succeeded => {
                         latest = latest.max(response.revision);

@@ -170,7 +170,8 @@ impl Network {
 
     /// Returns the current properties of the link from `from` to `to`.
     pub fn link(&self, from: &str, to: &str) -> Link {
-        let (state, ends) = (self.lock(), (from.to_owned(), to.to_owned()));
+        let state = self.lock();
+        let ends = (from.to_owned(), to.to_owned());
         let mut link = state.links.get(&ends).cloned().unwrap_or_default();
         link.cut |= from != to && (state.isolated.contains(from) || state.isolated.contains(to));
         link
@@ -359,7 +360,8 @@ mod tests {
     #[test]
     fn isolated_node_reaches_no_other_until_it_rejoins() {
         run(1, async |sim| {
-            let (network, changed) = (&sim.network, sim.network.changed());
+            let network = &sim.network;
+            let changed = sim.network.changed();
             network.isolate("a");
             changed.await;
             assert!(network.call("new", "a", async {}).await.is_err());

@@ -43,7 +43,8 @@ impl<'a> Watchdog<'a> {
     /// Waits until the thread ends, or until its clock has stood still for the limit. In that case
     /// it fails the simulation, which ends as soon as the running task yields.
     pub(crate) fn watch(&mut self) -> Option<Failure> {
-        let (mut clock, mut stalled) = (None, Duration::ZERO);
+        let mut clock = None;
+        let mut stalled = Duration::ZERO;
         while stalled <= self.limit() {
             let spent = self.sample()?;
             let now = Some(self.monitor.elapsed());

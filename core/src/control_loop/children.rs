@@ -34,7 +34,8 @@ impl Children {
             return false;
         }
         let id = self.started.fetch_add(1, Ordering::Relaxed);
-        let (ended, end) = (self.ended.clone(), (cx.slot, name.clone(), id));
+        let ended = self.ended.clone();
+        let end = (cx.slot, name.clone(), id);
         let child = async move {
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 tracing::error!(child = end.1, "child task panicked");

@@ -64,7 +64,8 @@ fn rule(text: &str) -> Result<Rule, String> {
     };
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [minutes, hours, days, months, weekdays] = fields[..] else {
-        let (count, all) = (fields.len(), fields.join(" "));
+        let count = fields.len();
+        let all = fields.join(" ");
         return Err(format!("expected exactly 5 fields, found {count}: [{all}]"));
     };
     Ok(Rule::Calendar(Calendar {

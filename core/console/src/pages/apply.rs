@@ -207,7 +207,8 @@ async fn apply(
 }
 
 pub(super) async fn edit(object: &Object<'_>) -> Result<Page> {
-    let (cx, mut report) = (object.cx, Report::default());
+    let cx = object.cx;
+    let mut report = Report::default();
     prepare_form(cx).await?;
     let (mut text, mut base) = text_and_base(cx, object.kind, &object.value)?;
     if cx.is_post() {

@@ -45,7 +45,8 @@ pub(super) async fn kinds(cx: &Context) -> Result<Page> {
 }
 
 pub(super) async fn page(cx: &Context, id: &str) -> Result<Page> {
-    let (kind, params) = (cx.kinds().await?.by_id(id)?, &cx.params);
+    let kind = cx.kinds().await?.by_id(id)?;
+    let params = &cx.params;
     let namespace = if kind.is_namespaced {
         params.get("namespace").trim()
     } else {
@@ -266,7 +267,8 @@ pub(super) fn offset(cx: &Context, page_size: usize) -> usize {
 
 pub(super) fn pager(cx: &Context, page_size: usize, total: usize) -> Markup {
     let skipped = offset(cx, page_size);
-    let (page, last) = (skipped / page_size + 1, total.div_ceil(page_size));
+    let page = skipped / page_size + 1;
+    let last = total.div_ceil(page_size);
     let to = |page: usize| cx.params.with("page", page.to_string()).url(cx.path());
     html! {
         nav.toolbar aria-label="Pages" {

@@ -161,7 +161,8 @@ fn is_ready(node: &Value) -> bool {
 
 async fn placement(cx: &Context, shown: &[Value]) -> Result<Placement> {
     let shown = Vec::from_iter(shown.iter().map(|node| node.text("/metadata/name")));
-    let (mut placement, mut cursor) = (Placement::new(), Cursor::new("/api/v1/pods"));
+    let mut placement = Placement::new();
+    let mut cursor = Cursor::new("/api/v1/pods");
     while let Some(rows) = cursor.next(cx).await? {
         for row in rows {
             let [node, status, ready] =

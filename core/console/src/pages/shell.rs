@@ -72,7 +72,8 @@ pub(super) async fn input(cx: &Context) -> Result<Response> {
 }
 
 pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
-    let (cx, env) = (pod.cx, &pod.cx.api.env);
+    let cx = pod.cx;
+    let env = &pod.cx.api.env;
     let size = requested_size(cx).ok_or_else(|| Error::invalid("rows and columns are required"))?;
     let screen = cx.memory.share.charge();
     screen.grow_to(size.bytes())?;
@@ -83,7 +84,8 @@ pub(super) async fn run(pod: &Object<'_>, output: &Output) -> Result<String> {
     lock(&cx.session.shells).insert(id.clone(), sender.clone());
     output.send(json!({ "shell": id })).await;
 
-    let (terminal, changed) = (Mutex::new(Terminal::new(size)), Notify::new());
+    let terminal = Mutex::new(Terminal::new(size));
+    let changed = Notify::new();
     let frame = || json!({ "screen": lock(&terminal).frame() });
     let lost = || Error::new(502, "The connection to the container was lost.");
     let write = async {

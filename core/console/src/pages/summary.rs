@@ -21,7 +21,8 @@ use serde_json::Value;
 const MAX_PODS: usize = 25;
 
 pub(super) async fn tab(object: &Object<'_>) -> Result<Markup> {
-    let (cx, value) = (object.cx, &object.value);
+    let cx = object.cx;
+    let value = &object.value;
     let mut parts = Vec::new();
     // Each reference costs a request, which a pod that is ready does not need.
     if object.kind.id != "pods" || object.tone() != Some("good") {

@@ -400,7 +400,8 @@ async fn apply_writes_only_the_previewed_text_and_every_kind_is_listed() {
 #[tokio::test(start_paused = true)]
 async fn edit_of_an_object_that_changed_meanwhile_needs_a_new_preview() {
     const EDIT: &str = "/r/configmaps/default/m/edit";
-    let (f, path) = (Fixture::new().await, format!("{MAPS}/m"));
+    let f = Fixture::new().await;
+    let path = format!("{MAPS}/m");
     let map = |data| json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "m" }, "data": data });
     f.call("POST", MAPS, map(json!({ "old": "a" }))).await;
     let yaml = map(json!({ "mine": "b" })).to_string();

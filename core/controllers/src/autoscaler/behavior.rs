@@ -112,7 +112,8 @@ impl History {
                 current.saturating_add(self.allowance(spec, Direction::Up, now, current)),
             ),
         };
-        let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+        let min = spec.min_replicas.unwrap_or(1);
+        let max = spec.max_replicas;
         let (replicas, limit) = match stable {
             n if n > ceiling && ceiling < max => (ceiling, Some(UP_LIMIT)),
             n if n > max => (max, Some(TOO_MANY)),

@@ -54,7 +54,8 @@ impl Evaluator<'_> {
                 .env
                 .timeout(METRIC_TIMEOUT, self.evaluate(spec))
         })));
-        let (mut highest, mut failures) = (None::<(i32, String)>, vec![]);
+        let mut highest = None::<(i32, String)>;
+        let mut failures = vec![];
         for (spec, result) in specs.iter().zip(results.await) {
             let status = match result
                 .unwrap_or_else(|_| Err(format!("no response within {METRIC_TIMEOUT:?}")))
@@ -175,7 +176,8 @@ impl Evaluator<'_> {
     }
 
     async fn object(&self, source: &ObjectMetricSource) -> Outcome<Proposal> {
-        let (object, name) = (&source.described_object, &source.metric.name);
+        let object = &source.described_object;
+        let name = &source.metric.name;
         let failed = |cause| {
             format!(
                 "unable to get metric {name} of {} {}: {cause}",

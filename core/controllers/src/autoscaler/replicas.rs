@@ -94,7 +94,8 @@ impl Calculator<'_> {
                 Some(v) => loads.push((i128::from(v.value), request)),
             }
         }
-        let (measured, level) = (loads.len(), target.level(&loads)?);
+        let measured = loads.len();
+        let level = target.level(&loads)?;
         let is_rising = level.ratio > 1.0;
         if is_rising {
             loads.extend(

@@ -158,10 +158,8 @@ impl CsrApprover {
 
     /// Returns the approval message, or `None` if the request cannot be approved automatically.
     async fn approval(&self, request: &CertificateSigningRequest) -> Result<Option<&'static str>> {
-        let (signer, usages) = (
-            &request.spec.signer_name,
-            request.spec.usages.as_deref().unwrap_or(&[]),
-        );
+        let signer = &request.spec.signer_name;
+        let usages = request.spec.usages.as_deref().unwrap_or(&[]);
         let csr = is_pending(request).then(|| parse_csr(request)).flatten();
         let Some(csr) = csr.filter(|a| check(signer, a, usages).is_ok()) else {
             return Ok(None);

@@ -41,7 +41,8 @@ pub(super) fn latest(
         return (missed > 0).then(|| (add_seconds(last, passed(now) * interval), missed));
     }
     let next = |after| schedule.next(after, zone).filter(|t| *t <= now);
-    let (mut found, mut missed) = (next(oldest)?, 1);
+    let mut found = next(oldest)?;
+    let mut missed = 1;
     while missed <= MAX_MISSED {
         let Some(later) = next(found) else {
             return Some((found, missed));
@@ -85,7 +86,8 @@ mod tests {
 
     #[test]
     fn interval_counts_from_the_last_run_not_from_the_reconcile() {
-        let (schedule, last) = ("@every 1h".parse().unwrap(), time("2026-03-01T10:00"));
+        let schedule = "@every 1h".parse().unwrap();
+        let last = time("2026-03-01T10:00");
         let next = upcoming(&schedule, &TimeZone::UTC, last, time("2026-03-01T10:30"));
         assert_eq!(next, Some(time("2026-03-01T11:00")));
     }

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn unavailable_old_pods_are_scaled_down_first() {
-        let (new, old) = (set(3, 0, 9), [set(4, 4, 1), set(6, 2, 2)]);
+        let new = set(3, 0, 9);
+        let old = [set(4, 4, 1), set(6, 2, 2)];
         let mut sizes = [4, 6];
         scale_down_old(limits(10, 3, 2), &new, &old, &mut sizes);
         assert_eq!(sizes, [4, 4]);

@@ -243,7 +243,9 @@ mod tests {
     proptest! {
         #[test]
         fn every_endpoint_is_in_exactly_one_slice(steps in prop::collection::vec((prop::collection::btree_set(0..60u32, 0..60), 1..3i32), 1..8)) {
-            let (template, mut slices, mut next) = (EndpointSlice::default(), vec![], 0);
+            let template = EndpointSlice::default();
+            let mut slices = vec![];
+            let mut next = 0;
             for (ids, port) in steps {
                 let wanted = groups(&ids, port);
                 slices = apply(slices.clone(), pack(&template, wanted.clone(), &slices, 7), &mut next);

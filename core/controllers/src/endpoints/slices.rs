@@ -218,7 +218,8 @@ fn endpoint(
     addresses: Vec<String>,
 ) -> Endpoint {
     let spec = service.spec.as_ref();
-    let (serving, terminating) = (is_ready(pod), pod.metadata.deletion_timestamp.is_some());
+    let serving = is_ready(pod);
+    let terminating = pod.metadata.deletion_timestamp.is_some();
     let publish_not_ready = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);
     let ready = publish_not_ready || (serving && !terminating);
     let distribution = spec.and_then(|s| s.traffic_distribution.as_deref());

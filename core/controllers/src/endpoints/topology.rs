@@ -40,7 +40,8 @@ pub(super) fn is_requested(service: &Service) -> bool {
 pub(super) fn cpu_by_zone(nodes: &[Arc<Node>]) -> ZoneCpu {
     let mut zones = ZoneCpu::new();
     for node in nodes {
-        let (labels, status) = (node.labels(), node.status.as_ref());
+        let labels = node.labels();
+        let status = node.status.as_ref();
         let mut conditions = status
             .into_iter()
             .flat_map(|s| s.conditions.iter().flatten());
@@ -87,7 +88,8 @@ fn assign(endpoints: &[String], cpu: &ZoneCpu) -> Option<Vec<String>> {
     if cpu.len() < 2 || endpoints.is_empty() {
         return None;
     }
-    let (count, total) = (endpoints.len() as i128, cpu.values().sum::<i128>());
+    let count = endpoints.len() as i128;
+    let total = cpu.values().sum::<i128>();
     let divisor = total * MAX_LOAD_PERCENT;
     let minimum = |cpu: i128| (count * cpu * 100 + divisor - 1) / divisor;
     let mut shares: BTreeMap<&String, i128> = cpu.iter().map(|(z, c)| (z, minimum(*c))).collect();

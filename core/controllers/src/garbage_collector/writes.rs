@@ -110,7 +110,8 @@ impl GarbageCollector {
         change: impl Fn(&ObjectMeta) -> Option<Value>,
     ) -> Result<()> {
         let key = object.key();
-        let (api, params) = (self.api(&object.served, &key), patch_params());
+        let api = self.api(&object.served, &key);
+        let params = patch_params();
         let mut meta = object.meta().clone();
         for _ in 0..=MAX_CONFLICT_RETRIES {
             let Some(mut fields) = change(&meta) else {

@@ -227,7 +227,8 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Time
     }
 
     for pod in pods.iter().filter(|p| is_tracked(p)) {
-        let (has_succeeded, has_failed) = (phase(pod) == "Succeeded", summary.has_failed(pod));
+        let has_succeeded = phase(pod) == "Succeeded";
+        let has_failed = summary.has_failed(pod);
         let kept = index(pod)
             .and_then(|i| awaiting.get(&i))
             .is_some_and(|p| uid(p) == uid(pod));

@@ -147,7 +147,9 @@ impl ControlLoop for LocalDirectories {
             return Ok(Next::After(RETRY_INTERVAL));
         }
         // Use a child task, because removing a large volume can exceed the reconcile timeout.
-        let (env, root, name) = (cx.env.clone(), self.root.clone(), volume.clone());
+        let env = cx.env.clone();
+        let root = self.root.clone();
+        let name = volume.clone();
         let (finished, volume) = (self.finished.clone(), volume.clone());
         cx.child("disk", async move {
             let work = task.work.clone();

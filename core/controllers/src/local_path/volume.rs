@@ -24,7 +24,8 @@ pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
 
 /// Returns `<volume>_<namespace>_<claim>`. The volume's name alone makes it unique.
 pub(super) fn directory_name(claim: &PersistentVolumeClaim) -> String {
-    let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    let namespace = claim.namespace().unwrap_or_default();
+    let name = claim.name_any();
     let full = format!("{}_{namespace}_{name}", volume_name(claim));
     full.chars().take(MAX_FILE_NAME_BYTES).collect()
 }

@@ -338,10 +338,8 @@ impl NodeLifecycleController {
     async fn set_taints(&self, cx: &Ctx, node: &Node, evict: fn(&Node) -> bool) -> Result<()> {
         let at = api_time(now(&cx.env));
         let change = |node: &Node| {
-            let (old, new) = (
-                taints::taints_of(node),
-                desired_taints(node, evict(node), &at),
-            );
+            let old = taints::taints_of(node);
+            let new = desired_taints(node, evict(node), &at);
             let same = old.len() == new.len() && new.iter().all(|taint| old.contains(taint));
             (!same).then_some(new)
         };
@@ -408,7 +406,9 @@ impl NodeLifecycleController {
         let first = limiters.is_none();
         let limiters = limiters.get_or_insert_default();
         limiters.retain(|zone, _| unready.contains_key(zone));
-        let (now, mut taint, mut untaint) = (cx.env.now(), vec![], vec![]);
+        let now = cx.env.now();
+        let mut taint = vec![];
+        let mut untaint = vec![];
         for (zone, unready) in unready {
             let (interval, expected) = (actual.interval(&zone), expected.interval(&zone));
             let limiter = limiters.entry(zone).or_default();

@@ -87,10 +87,8 @@ impl ControlLoop for TtlController {
 
         let names = Vec::from_iter(nodes.iter().map(|node| node.name_any()));
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { ANNOTATION: seconds } } }));
-        let (api, params) = (
-            Api::<Node>::all(self.writer.client().clone()),
-            patch_params(),
-        );
+        let api = Api::<Node>::all(self.writer.client().clone());
+        let params = patch_params();
         let writes = Vec::from_iter(names.iter().map(|name| {
             tracing::debug!(
                 node = name,

@@ -198,7 +198,8 @@ impl TokensController {
         });
         let namespace = secret.namespace().unwrap_or_default();
         let api = Api::<ServiceAccount>::namespaced(self.writer.client().clone(), &namespace);
-        let (name, params) = (account.name_any(), PostParams::default());
+        let name = account.name_any();
+        let params = PostParams::default();
         let response =
             api.create_subresource::<Value, TokenRequest>("token", &name, &params, &request);
         let op = "request a token for";

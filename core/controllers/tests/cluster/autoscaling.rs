@@ -45,10 +45,8 @@ async fn respond(env: &Env, client: &Client, totals: &Totals, uri: &str) -> Opti
         .unwrap()
         .items;
     let items = pods.iter().map(|pod| {
-        let (name, value) = (
-            json!({"name": pod.name_any()}),
-            format!("{}m", total / pods.len()),
-        );
+        let name = json!({"name": pod.name_any()});
+        let value = format!("{}m", total / pods.len());
         json!({
             "metadata": name, "timestamp": luthier_kube::time(env.wall()), "window": "10s",
             "containers": [{"name": "app", "usage": {"cpu": value, "memory": "3Mi"}}],

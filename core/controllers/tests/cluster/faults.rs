@@ -64,7 +64,8 @@ impl FaultyCluster {
 
     /// Runs controllers on another clock.
     pub fn run_in(&self, env: Env, options: Options) -> Cancel {
-        let (client, cancel) = (self.faulty_client(), Cancel::new());
+        let client = self.faulty_client();
+        let cancel = Cancel::new();
         let informers = Informers::new(env.clone(), client.clone());
         let context = ControllerContext::new(env.clone(), client, informers).with_options(options);
         let mut runner = Runner::new(env.clone());

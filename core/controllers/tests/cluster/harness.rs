@@ -255,7 +255,8 @@ async fn run_pods(client: Client, env: Env, pods: Objects<Pod>, nodes: Objects<N
             continue;
         };
         let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap());
-        let (name, status) = (pod.name_any(), pod.status.clone().unwrap_or_default());
+        let name = pod.name_any();
+        let status = pod.status.clone().unwrap_or_default();
         let ready: Vec<String> = nodes
             .list()
             .iter()

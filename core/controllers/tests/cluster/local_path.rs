@@ -43,7 +43,8 @@ impl Cluster {
             .patch("n0", &params, &Patch::Merge(labels))
             .await
             .unwrap();
-        let (dir, volumes) = (tempfile::tempdir().unwrap(), Api::all(w.client.clone()));
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Api::all(w.client.clone());
         Self {
             w,
             dir,
@@ -60,7 +61,8 @@ impl Cluster {
     fn start_node(&self) -> Cancel {
         let identity = Identity::new("system:node:n0").group("system:nodes");
         let informers = Informers::new(self.w.env.clone(), self.w.server.client(identity));
-        let (mut runner, stop) = (Runner::new(self.w.env.clone()), Cancel::new());
+        let mut runner = Runner::new(self.w.env.clone());
+        let stop = Cancel::new();
         let directories = LocalDirectories::new(&informers, "n0", self.root());
         runner.add(directories, luthier_core::Options::default());
         self.w.env.spawn("node", runner.run(stop.clone())).detach();

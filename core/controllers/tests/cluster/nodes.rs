@@ -54,7 +54,8 @@ async fn pods_of_a_failed_node_are_replaced_when_their_toleration_expires() {
 #[tokio::test(start_paused = true)]
 async fn node_that_fails_within_100_ms_of_a_zone_pass_is_tainted_when_the_interval_ends() {
     let w = TestCluster::start(3).await;
-    let (nodes, params) = (Api::<Node>::all(w.client.clone()), PatchParams::default());
+    let nodes = Api::<Node>::all(w.client.clone());
+    let params = PatchParams::default();
     // In a zone of its own, n1 does not wait for the rate limit that the taint of n0 starts.
     let labels = json!({ "topology.kubernetes.io/zone": "b" });
     let zone = Patch::Merge(json!({ "metadata": { "labels": labels } }));

@@ -84,7 +84,8 @@ async fn quota_reserved_by_admission_is_kept_until_its_object_can_appear() {
     let quota = json!({ "metadata": { "name": "all" }, "spec": { "hard": { "pods": "1" } } });
     w.create::<ResourceQuota>(quota).await;
     w.env.sleep(Duration::from_secs(10)).await;
-    let (quotas, params) = (w.api::<ResourceQuota>(), Default::default());
+    let quotas = w.api::<ResourceQuota>();
+    let params = Default::default();
     let reserve = kube::api::Patch::Merge(json!({ "status": { "used": { "pods": "1" } } }));
     quotas.patch_status("all", &params, &reserve).await.unwrap();
     for (wait, expected) in [(500, "1"), (5000, "0")] {

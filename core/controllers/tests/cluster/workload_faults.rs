@@ -61,7 +61,8 @@ impl Faults {
                 let creates = request.method() == Method::POST && path.ends_with("/pods");
                 let fault = faults.create.lock().unwrap().take_if(|_| creates);
                 if let Some(fault) = fault {
-                    let (head, body) = (request.uri().clone(), request.body().try_clone().unwrap());
+                    let head = request.uri().clone();
+                    let body = request.body().try_clone().unwrap();
                     let copy = Request::post(head).header("content-type", "application/json");
                     let (copy, inner) = (copy.body(body).unwrap(), inner.clone());
                     if matches!(fault, Fault::ArriveLate) {
@@ -104,7 +105,8 @@ impl Faults {
 
 /// Starts a cluster in which the faults affect the controllers but not the node.
 async fn start_with(options: Options) -> (TestCluster, Arc<Faults>, ControllerContext) {
-    let (faults, mut kept) = (Arc::<Faults>::default(), None);
+    let faults = Arc::<Faults>::default();
+    let mut kept = None;
     let world = TestCluster::with(1, |context| {
         let client = faults.client(context.env.clone(), context.client);
         let informers = Informers::new(context.env.clone(), client.clone());
@@ -179,7 +181,8 @@ async fn new_leader_with_a_stale_pod_cache_creates_no_second_pod() {
     let (w, faults, context) = start_with(others).await;
     let context = context.with_options(Options::default().with_controllers(["job-controller"]));
     let lead = || {
-        let (mut runner, term) = (Runner::new(w.env.clone()), Cancel::new());
+        let mut runner = Runner::new(w.env.clone());
+        let term = Cancel::new();
         register(&mut runner, &context);
         w.env.spawn("term", runner.run(term.clone())).detach();
         term

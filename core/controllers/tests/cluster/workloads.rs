@@ -35,10 +35,8 @@ pub fn deployment(name: &str, replicas: i32) -> Value {
 
 /// Returns whether the rollout is complete, by the criteria of `kubectl rollout status`.
 pub fn rolled_out(d: &Deployment) -> bool {
-    let (spec, status) = (
-        d.spec.clone().unwrap(),
-        d.status.clone().unwrap_or_default(),
-    );
+    let spec = d.spec.clone().unwrap();
+    let status = d.status.clone().unwrap_or_default();
     status.observed_generation >= d.metadata.generation
         && status.updated_replicas.unwrap_or(0) == spec.replicas.unwrap()
         && status.replicas.unwrap_or(0) == spec.replicas.unwrap()

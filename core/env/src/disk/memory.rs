@@ -159,7 +159,8 @@ impl Content {
     fn after_crash(&self, rng: &mut Rng) -> Self {
         let mut found = self.synced.clone();
         for sector in &self.dirty {
-            let (from, to) = (sector * SECTOR_BYTES, (sector + 1) * SECTOR_BYTES);
+            let from = sector * SECTOR_BYTES;
+            let to = (sector + 1) * SECTOR_BYTES;
             if rng.below(2) == 0 {
                 let data = &self.current[from.min(self.current.len())..to.min(self.current.len())];
                 found.resize(found.len().max(from + data.len()), 0);
@@ -240,7 +241,8 @@ impl DiskFile for MemoryFile {
     }
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
         MemoryDisk::before_mutation(&self.faults)?;
-        let (from, to) = (at as usize, at as usize + data.len());
+        let from = at as usize;
+        let to = at as usize + data.len();
         let mut content = lock(&self.content);
         if to > content.current.len() && lock(&self.faults).full {
             return Err(io::ErrorKind::StorageFull.into());
@@ -263,10 +265,8 @@ impl DiskFile for MemoryFile {
         } = &mut *content;
         synced.resize(current.len(), 0);
         for sector in std::mem::take(dirty) {
-            let (from, to) = (
-                sector * SECTOR_BYTES,
-                ((sector + 1) * SECTOR_BYTES).min(current.len()),
-            );
+            let from = sector * SECTOR_BYTES;
+            let to = ((sector + 1) * SECTOR_BYTES).min(current.len());
             synced[from..to].copy_from_slice(&current[from..to]);
         }
         Ok(())

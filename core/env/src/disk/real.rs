@@ -185,10 +185,8 @@ mod tests {
     #[test]
     fn read_only_disk_rejects_changes_and_respects_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let (writer, reader) = (
-            RealDisk::new(&dir).unwrap(),
-            RealDisk::read_only(dir.path()),
-        );
+        let writer = RealDisk::new(&dir).unwrap();
+        let reader = RealDisk::read_only(dir.path());
         writer.create("a").unwrap().write(0, b"one").unwrap();
         reader.lock().unwrap();
         assert!(reader.open("a").unwrap().write(0, b"two").is_err());

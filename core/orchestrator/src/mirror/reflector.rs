@@ -128,7 +128,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         let mut page = self
             .range(RangeRequest::new(self.keys()).with_limit(PAGE_KEYS))
             .await?;
-        let (revision, mut all) = (page.revision, vec![]);
+        let revision = page.revision;
+        let mut all = vec![];
         loop {
             all.append(&mut page.kvs);
             let Some(last) = all.last().filter(|_| page.more) else {

@@ -332,7 +332,8 @@ fn peer_process(stream: &UnixStream) -> u32 {
     unsafe {
         let mut peer: libc::ucred = std::mem::zeroed();
         let mut length = size_of_val(&peer) as libc::socklen_t;
-        let (fd, value) = (stream.as_raw_fd(), (&raw mut peer).cast());
+        let fd = stream.as_raw_fd();
+        let value = (&raw mut peer).cast();
         libc::getsockopt(
             fd,
             libc::SOL_SOCKET,

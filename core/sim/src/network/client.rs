@@ -29,7 +29,8 @@ impl Network {
     /// ```
     pub fn client(&self, from: &str, to: &str, client: Client) -> Client {
         let namespace = client.default_namespace().to_owned();
-        let (outbound, inbound) = (self.new_route(from, to), self.new_route(to, from));
+        let outbound = self.new_route(from, to);
+        let inbound = self.new_route(to, from);
         let service = service_fn(move |request: Request<Body>| {
             let (client, outbound, inbound) = (client.clone(), outbound.clone(), inbound.clone());
             async move {
