@@ -238,7 +238,8 @@ pub fn check_type(kind: &Kind, object: &Tree) -> Result<()> {
     if errors.is_empty() {
         return Ok(());
     }
-    let (own, name) = (text(&["kind"]), text(&["metadata", "name"]));
+    let own = text(&["kind"]);
+    let name = text(&["metadata", "name"]);
     Err(Status::invalid(&kind.group, &own, &name, errors))
 }
 

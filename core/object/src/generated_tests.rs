@@ -135,7 +135,8 @@ fn for_each_stored(check: fn(&Kind, u32, Tree)) {
 #[test]
 fn skipping_unchanged_values_does_not_change_the_result_of_a_patch() {
     for_each_stored(|kind, seed, old| {
-        let (mut new, mut change) = (old.clone(), Generator::object(kind, seed + 100));
+        let mut new = old.clone();
+        let mut change = Generator::object(kind, seed + 100);
         // Small patches leave the most to skip.
         for at in Vec::from_iter(change.members(change.root())) {
             change.retain(at, |tree, child| tree.key_hash(child) % (seed + 1) == 0);

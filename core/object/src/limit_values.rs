@@ -44,6 +44,7 @@ pub fn abridged(text: &str, max_bytes: usize) -> std::borrow::Cow<'_, str> {
     let half = max_bytes.saturating_sub(GAP.len()) / 2;
     let end = (0..=half).rfind(|at| text.is_char_boundary(*at));
     let start = (text.len() - half..=text.len()).find(|at| text.is_char_boundary(*at));
-    let (head, tail) = (end.unwrap_or(0), start.unwrap_or(text.len()));
+    let head = end.unwrap_or(0);
+    let tail = start.unwrap_or(text.len());
     [&text[..head], GAP, &text[tail..]].concat().into()
 }

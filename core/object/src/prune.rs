@@ -77,14 +77,17 @@ enum Step {
 impl Prune<'_> {
     /// Prunes a value. It has no type if it is inside a value of the wrong type.
     fn value(&mut self, tree: &mut Tree, at: NodeId, of: Option<TypeId>) -> Result<(), String> {
-        let (shape, form) = (of.map(|of| self.schema.shape(of)), tree.kind(at));
+        let shape = of.map(|of| self.schema.shape(of));
+        let form = tree.kind(at);
         if matches!(
             (shape, form),
             (Some(Shape::Any), _) | (Some(Shape::Struct { open: true, .. }), Form::Array)
         ) {
             return Ok(());
         }
-        let (mut next, mut index, mut gone) = (tree.first(at), 0, Vec::new());
+        let mut next = tree.first(at);
+        let mut index = 0;
+        let mut gone = Vec::new();
         while let Some(child) = next {
             next = tree.next(child);
             self.path.push(if form == Form::Array {

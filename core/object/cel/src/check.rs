@@ -96,10 +96,9 @@ impl<'a> Checker<'a> {
                 args,
                 ..
             } => {
-                let (signatures, outer) = (
-                    Vec::from_iter(function.overloads.iter().map(|own| own.signatures)),
-                    self.is_in_format,
-                );
+                let signatures =
+                    Vec::from_iter(function.overloads.iter().map(|own| own.signatures));
+                let outer = self.is_in_format;
                 self.calls.push((function, args));
                 self.is_in_format |= function.name == "format";
                 let result = self.call(node, function.name, &signatures, *is_method, args);
@@ -268,10 +267,8 @@ impl<'a> Checker<'a> {
             );
         };
         for (field, value, is_optional) in fields {
-            let (found, wanted) = (
-                self.member(value, *is_optional),
-                self.field(value, &declaration, field),
-            );
+            let found = self.member(value, *is_optional);
+            let wanted = self.field(value, &declaration, field);
             if !self.inference.fits(&wanted, &found) {
                 self.fail(value, format!("expected type of field '{field}' is '{wanted}' but provided type is '{found}'"));
             }
@@ -280,11 +277,9 @@ impl<'a> Checker<'a> {
     }
 
     fn comprehension(&mut self, own: &'a Loop) -> Type {
-        let (range, accumulator, depth) = (
-            self.node(&own.range),
-            self.node(&own.initial),
-            self.locals.len(),
-        );
+        let range = self.node(&own.range);
+        let accumulator = self.node(&own.initial);
+        let depth = self.locals.len();
         let (first, second) = match &range {
             Type::List(items) if own.has_two_variables => (Type::Int, Type::clone(items)),
             Type::List(items) => (Type::clone(items), Type::Dyn),

@@ -111,10 +111,8 @@ impl CompileError {
         for Issue { offset, message } in issues.into_iter().take(MAX_ISSUES) {
             let before = &source[..source.floor_char_boundary(offset)];
             let start = before.rfind('\n').map_or(0, |end| end + 1);
-            let (line, column) = (
-                before.matches('\n').count() + 1,
-                before[start..].chars().count(),
-            );
+            let line = before.matches('\n').count() + 1;
+            let column = before[start..].chars().count();
             let _ = write!(text, "\nERROR: <input>:{line}:{}: {message}", column + 1);
             let snippet = source[start..].lines().next().unwrap_or_default();
             if snippet.len() <= MAX_SNIPPET_BYTES {

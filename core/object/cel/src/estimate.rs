@@ -248,11 +248,9 @@ impl<'a> Estimator<'a> {
     }
 
     fn comprehension(&mut self, own: &Loop) -> Estimate<'a> {
-        let (range, initial, depth) = (
-            self.node(&own.range),
-            self.node(&own.initial),
-            self.locals.len(),
-        );
+        let range = self.node(&own.range);
+        let initial = self.node(&own.initial);
+        let depth = self.locals.len();
         let (keys, values) = range.entries.unzip();
         let key = Estimate {
             origin: self.descend(range.origin, &|of| of.values().map(|_| Origin::Key(of))),

@@ -216,7 +216,8 @@ impl<'a> Evaluator<'a, '_> {
 
     /// Runs a loop whose accumulator is the local at `base`.
     fn fold(&mut self, own: &'a Loop, base: usize) -> Evaluated<'a> {
-        let (range, before) = (self.value(&own.range)?, self.meter.spent);
+        let range = self.value(&own.range)?;
+        let before = self.meter.spent;
         let initial = self.value(&own.initial)?;
         if own.repeats_initial {
             if let Value::Optional(Some(_)) = initial {

@@ -191,7 +191,8 @@ pub fn parse_duration(text: &str) -> Option<i64> {
     if let Ok(duration) = luthier_apimachinery::duration::parse(text) {
         return duration.as_nanos().try_into().ok();
     }
-    let (mut rest, mut total) = (text, None::<i64>);
+    let mut rest = text;
+    let mut total = None::<i64>;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
         let number = &rest[start..];
         rest = number.trim_start_matches(|c: char| c.is_ascii_digit());

@@ -109,7 +109,8 @@ impl Meter {
         at: NodeId,
         name: &str,
     ) -> Result<Option<NodeId>, Error> {
-        let (wanted, mut next) = (hash(name.as_bytes()), tree.first(at));
+        let wanted = hash(name.as_bytes());
+        let mut next = tree.first(at);
         for _ in 0..MAX_SCANNED_CHILDREN {
             match next {
                 Some(field) if tree.key_hash(field) != wanted || tree.key(field) != name => {

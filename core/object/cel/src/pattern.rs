@@ -111,7 +111,9 @@ impl Pattern {
     pub(crate) fn find_all(&self, text: &str, limit: usize) -> Result<Vec<String>, &str> {
         let (regex, alphabet) = self.compiled()?;
         // The reduced text has one character for each of the original.
-        let (reduced, mut original, mut end) = (alphabet.reduce(text), text.chars(), 0);
+        let reduced = alphabet.reduce(text);
+        let mut original = text.chars();
+        let mut end = 0;
         let matches = regex.find_iter(&reduced).take(limit).map(|found| {
             let gap = reduced[end..found.start()].chars().count();
             end = found.end();

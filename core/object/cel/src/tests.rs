@@ -115,7 +115,8 @@ fn estimated_and_actual_costs_equal_those_of_kubernetes() {
         ("has({'a': 1}.a)", 30, 1),
         ("dyn([3, 1, 2]).sort()[0] == 1", 42, 4),
     ] {
-        let (program, mut budget) = (environment.compile(source).unwrap(), Budget::new(1000));
+        let program = environment.compile(source).unwrap();
+        let mut budget = Budget::new(1000);
         program.evaluate(&[], &mut budget).unwrap();
         assert_eq!(
             (program.max_cost(), 1000 - budget.remaining()),

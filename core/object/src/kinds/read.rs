@@ -104,10 +104,8 @@ impl Types {
     }
 
     fn define(&mut self, head: &'static str, fields: Vec<Field>) {
-        let (id, atomic) = (
-            self.names[first_word(head)],
-            attribute(head, "map=") == Some("atomic"),
-        );
+        let id = self.names[first_word(head)];
+        let atomic = attribute(head, "map=") == Some("atomic");
         // A published default that equals the zero value has no effect.
         let news = |field: &&Field| {
             field.pointer

@@ -34,7 +34,8 @@ impl<'a> Changes<'a> {
 
     /// Computes the changes that affect ownership, in a write through `subresource`.
     pub(super) fn owned(kind: &Kind, subresource: &str, old: &'a Tree, new: &'a Tree) -> Self {
-        let (mut changes, scope) = (Self::between(kind, old, new), Scope::of(kind, subresource));
+        let mut changes = Self::between(kind, old, new);
+        let scope = Scope::of(kind, subresource);
         for set in [&mut changes.written, &mut changes.removed] {
             scope.restrict(set);
             strip(set);
@@ -98,7 +99,9 @@ fn compare_fields<'a>(
     old: TypedValue<'a>,
     new: TypedValue<'a>,
 ) -> Changes<'a> {
-    let (mut changes, mut in_old, mut shared) = (Changes::default(), Finder::new(old), 0);
+    let mut changes = Changes::default();
+    let mut in_old = Finder::new(old);
+    let mut shared = 0;
     for at in new.tree.members(new.at) {
         let is = TypedValue { at, ..new };
         let was = in_old.find(is);

@@ -101,7 +101,8 @@ impl Walk<'_> {
         if self.errors.len() < MAX_CAUSES {
             let path = abridged(&self.path[1..], MAX_PATH_BYTES);
             let detail = format!("{path} in body must be of type {wanted}: \"null\"");
-            let (kind, shown) = (FieldErrorKind::TypeInvalid, Some("null".into()));
+            let kind = FieldErrorKind::TypeInvalid;
+            let shown = Some("null".into());
             self.errors.push(FieldError::new(kind, path, shown, detail));
         }
     }

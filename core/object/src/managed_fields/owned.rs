@@ -39,7 +39,8 @@ struct Owned<'s, 'a> {
 
 impl<'a> Owned<'_, 'a> {
     fn value(&mut self, of: TypeId, granular: bool, value: TypedValue<'a>) -> Set<'a> {
-        let (schema, form) = (self.schema, value.form());
+        let schema = self.schema;
+        let form = value.form();
         if form == Form::Null {
             return Set::default();
         }
@@ -92,7 +93,8 @@ impl<'a> Owned<'_, 'a> {
     }
 
     fn items(&mut self, item: TypeId, list: &ListKind, value: TypedValue<'a>) -> Set<'a> {
-        let (mut set, mut seen) = (Set::default(), BTreeSet::new());
+        let mut set = Set::default();
+        let mut seen = BTreeSet::new();
         for (index, child) in value.items().enumerate() {
             let element = match key_of(self.schema, item, list, child) {
                 Ok(element) => element,

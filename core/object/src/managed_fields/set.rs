@@ -142,7 +142,8 @@ impl<'a> Set<'a> {
 
     /// Returns the set at an offset, and the offset after it.
     fn parse_at(text: &'a str, mut at: usize) -> Option<(Self, usize)> {
-        let (bytes, mut set) = (text.as_bytes(), Self::default());
+        let bytes = text.as_bytes();
+        let mut set = Self::default();
         match bytes.get(at..at + 2)? {
             b"{}" => return Some((Self::leaf(), at + 2)),
             b"nu" => return Some((Self::leaf(), at + "null".len())),

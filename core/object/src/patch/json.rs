@@ -224,7 +224,8 @@ impl Run<'_> {
     }
 
     fn apply_to_root(&mut self, op: &str, value: NodeId) -> Result<bool> {
-        let (root, patch) = (self.object.root(), self.patch);
+        let root = self.object.root();
+        let patch = self.patch;
         match op {
             "replace" if patch.kind(value) == Kind::Object => {
                 self.object.replace_with(root, patch, value);
@@ -271,7 +272,8 @@ impl Run<'_> {
     fn locate(&self, path: &str) -> Result<Location> {
         let unescape = |part: &str| part.replace("~1", "/").replace("~0", "~");
         let (parents, last) = path.rsplit_once('/').ok_or_else(rejected)?;
-        let (mut parent, mut depth) = (self.object.root(), 1);
+        let mut parent = self.object.root();
+        let mut depth = 1;
         for part in parents.split('/').skip(1) {
             parent = self.child(parent, &unescape(part))?.ok_or_else(rejected)?;
             depth += 1;

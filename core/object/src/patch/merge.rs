@@ -29,7 +29,8 @@ fn merge_at(object: &mut Tree, at: NodeId, patch: &Tree, from: NodeId) {
     if object.kind(at) != Kind::Object {
         object.replace(at, Value::Object);
     }
-    let (index, mut removed) = (FieldIndex::new(object, at), Vec::new());
+    let index = FieldIndex::new(object, at);
+    let mut removed = Vec::new();
     for (name, value) in patch.fields(from) {
         if patch.is_null(value) {
             removed.extend(index.get(object, name));

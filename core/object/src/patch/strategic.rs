@@ -72,7 +72,8 @@ impl<'a> Merge<'a> {
         self.budget.spend(object.len(at) * INDEX_STEPS)?;
         self.retain_keys(object, at, from)?;
         let ordered = self.ordered_lists(object, at, of, from)?;
-        let (index, mut removed) = (FieldIndex::new(object, at), Vec::new());
+        let index = FieldIndex::new(object, at);
+        let mut removed = Vec::new();
         for (name, value) in patch.fields(from) {
             if name == RETAIN_KEYS || name.starts_with(ORDER) || ordered.contains(name) {
                 continue;
@@ -181,12 +182,14 @@ impl<'a> Merge<'a> {
     ) -> Result<BTreeSet<&'a str>> {
         let patch = self.patch;
         let mut done = BTreeSet::new();
-        let (fields, sent_fields) = (FieldIndex::new(object, at), FieldIndex::new(patch, from));
+        let fields = FieldIndex::new(object, at);
+        let sent_fields = FieldIndex::new(patch, from);
         for (directive, order) in patch.fields(from) {
             let Some(name) = directive.strip_prefix(ORDER) else {
                 continue;
             };
-            let (there, sent) = (fields.get(object, name), sent_fields.get(patch, name));
+            let there = fields.get(object, name);
+            let sent = sent_fields.get(patch, name);
             for (found, kind) in [
                 (go_kind(patch, order), patch.kind(order)),
                 there.map_or(("", Kind::Array), |there| {

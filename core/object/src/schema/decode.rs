@@ -304,7 +304,8 @@ impl<'a> Walk<'a> {
                 Ok(())
             }
             (Shape::List { item, .. }, Form::Array) => {
-                let (mut next, mut index) = (tree.first(at), 0);
+                let mut next = tree.first(at);
+                let mut index = 0;
                 while let Some(child) = next {
                     self.path.push(Step::Item(index));
                     self.value(tree, child, *item, None)?;
@@ -372,7 +373,8 @@ impl<'a> Walk<'a> {
 
     fn object(&mut self, tree: &mut Tree, at: NodeId, of: TypeId) -> Result<(), String> {
         let schema = self.schema;
-        let (kept, mut always_count) = (self.unknown.len(), 0);
+        let kept = self.unknown.len();
+        let mut always_count = 0;
         let mut next = tree.first(at);
         while let Some(child) = next {
             next = tree.next(child);

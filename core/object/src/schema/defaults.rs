@@ -52,7 +52,8 @@ pub enum DefaultValue {
 /// A default is copied into every item of a list. This stops once the defaults alone are larger
 /// than an object may be, so that the object is rejected for its size.
 pub fn fill(schema: &Schema, root: TypeId, tree: &mut Tree) {
-    let (at, max_added) = (tree.root(), tree.added_bytes() + 2 * MAX_OBJECT_BYTES);
+    let at = tree.root();
+    let max_added = tree.added_bytes() + 2 * MAX_OBJECT_BYTES;
     fill_at(schema, root, tree, at, max_added);
 }
 

@@ -150,7 +150,8 @@ fn write_duration(total: SignedDuration) -> String {
             _ => fraction(i64::from(nanos / 1_000_000), nanos % 1_000_000, 6) + "ms",
         };
     }
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     let mut text = String::new();
     if hours > 0 {
         text += &format!("{hours}h");

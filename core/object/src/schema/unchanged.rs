@@ -47,7 +47,8 @@ impl Schema {
         if tree.has_same_text(at, old, was) {
             return self.set_passed(pass, of, tree, at);
         }
-        let (mut next, mut beside) = (tree.first(at), old.first(was));
+        let mut next = tree.first(at);
+        let mut beside = old.first(was);
         while let Some(child) = next {
             let pair = match self.shape(of) {
                 Shape::List { item, .. } => Some(*item).zip(beside),

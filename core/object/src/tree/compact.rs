@@ -90,9 +90,11 @@ impl Parser<'_> {
             return None;
         }
         self.deepest = self.deepest.max(depth);
-        let (text, id) = (self.text, self.tree.nodes.len() as u32 - 1);
+        let text = self.text;
+        let id = self.tree.nodes.len() as u32 - 1;
         let closing = if text[start] == b'{' { b'}' } else { b']' };
-        let (mut at, mut last) = (start + 1, NONE);
+        let mut at = start + 1;
+        let mut last = NONE;
         // One bit for each key. Only keys that share a bit can be duplicates.
         let (mut seen, mut shared) = (0u64, 0u64);
         while last != NONE || *text.get(at)? != closing {
@@ -165,7 +167,8 @@ impl Parser<'_> {
             Mode::Canonical => depth == ENTRY_DEPTH && nodes[list.parent as usize].hash == METADATA,
             mode => mode == Mode::Entries,
         };
-        let (count, added) = (nodes.len(), self.tree.added.len());
+        let count = nodes.len();
+        let added = self.tree.added.len();
         let end = if is_trusted {
             scan::fields_v1_end(self.text, start)
         } else {

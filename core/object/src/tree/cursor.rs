@@ -45,7 +45,8 @@ impl Tree {
 
     /// Returns the position of a field, or the end if it is missing.
     pub(crate) fn seek_field(&self, parent: NodeId, name: &str) -> Cursor {
-        let (nodes, wanted) = (self.nodes.as_slice(), hash(name.as_bytes()));
+        let nodes = self.nodes.as_slice();
+        let wanted = hash(name.as_bytes());
         let (mut before, mut steps) = (NONE, 0);
         let mut here = self.first(parent).map_or(NONE, |first| first.0);
         while here != NONE {

@@ -234,7 +234,8 @@ impl Tree {
 
     /// Removes a field or item from its parent.
     pub fn unlink(&mut self, parent: NodeId, child: NodeId) {
-        let (mut before, mut here) = (NONE, self.first(parent));
+        let mut before = NONE;
+        let mut here = self.first(parent);
         while let Some(at) = here {
             if at == child {
                 return self.unlink_after(parent, before, child);
@@ -252,7 +253,8 @@ impl Tree {
 
     /// Keeps the fields or items for which `keep` holds.
     pub fn retain(&mut self, at: NodeId, mut keep: impl FnMut(&Self, NodeId) -> bool) {
-        let (mut before, mut here) = (NONE, self.first(at));
+        let mut before = NONE;
+        let mut here = self.first(at);
         while let Some(child) = here {
             here = self.next(child);
             if keep(self, child) {
@@ -328,7 +330,8 @@ impl Tree {
     }
 
     pub(super) fn new_string(&mut self, value: &str) -> Node {
-        let (before, start) = (self.added.len(), self.append(""));
+        let before = self.added.len();
+        let start = self.append("");
         text::escape_into(value, &mut self.added);
         let len = self.added.len() - before;
         let form = if len == value.len() {

@@ -9,11 +9,13 @@ impl Tree {
         if self.has_same_text(at, other, there) {
             return true;
         }
-        let (n, m) = (self.node(at), other.node(there));
+        let n = self.node(at);
+        let m = other.node(there);
         match (n.form, m.form) {
             (Form::Object, Form::Object) => self.equal_objects(at, other, there),
             (Form::Array, Form::Array) => {
-                let (mut a, mut b) = (self.first(at), other.first(there));
+                let mut a = self.first(at);
+                let mut b = other.first(there);
                 while let (Some(x), Some(y)) = (a, b) {
                     if !self.equal(x, other, y) {
                         return false;
@@ -44,7 +46,9 @@ impl Tree {
     }
 
     fn equal_objects(&self, at: NodeId, other: &Self, there: NodeId) -> bool {
-        let (mut a, mut b, mut ours) = (self.first(at), other.first(there), 0);
+        let mut a = self.first(at);
+        let mut b = other.first(there);
+        let mut ours = 0;
         let mut index = None;
         while let Some(x) = a {
             // Mostly both sides have one order, and the field is the next one.
@@ -73,7 +77,8 @@ impl Tree {
     /// Returns whether two nodes are known to be written alike, without visiting their children.
     #[inline]
     pub(crate) fn has_same_text(&self, at: NodeId, other: &Self, there: NodeId) -> bool {
-        let (n, m) = (self.node(at), other.node(there));
+        let n = self.node(at);
+        let m = other.node(there);
         (n.form, n.len) == (m.form, m.len)
             && n.has_text()
             && is_same(self.span(n.start, n.len), other.span(m.start, m.len))

@@ -18,7 +18,9 @@ pub(crate) struct Measure<'a> {
 
 impl<'a> Measure<'a> {
     pub(crate) fn of(text: &'a [u8]) -> Self {
-        let (mut found, mut depth, mut i) = (Self::default(), 0, 0);
+        let mut found = Self::default();
+        let mut depth = 0;
+        let mut i = 0;
         while let Some(byte) = text.get(i) {
             let start = i;
             i += 1;

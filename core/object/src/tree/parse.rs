@@ -219,7 +219,8 @@ impl<'a> Parser<'a> {
 
     /// Reads a string, and rewrites it if its escapes are not the canonical ones.
     fn string_value(&mut self) -> Result<(Form, u32, u32), SyntaxError> {
-        let (start, before) = (self.i + 1, self.irregularities);
+        let start = self.i + 1;
+        let before = self.irregularities;
         let escaped = self.string()?;
         let written = &self.s[start..self.i - 1];
         if self.irregularities == before {
@@ -261,10 +262,8 @@ impl<'a> Parser<'a> {
             }
             self.hashes.truncate(open.hashes);
         }
-        let (end, is_compact) = (
-            self.address(self.i),
-            self.irregularities == open.irregularities,
-        );
+        let end = self.address(self.i);
+        let is_compact = self.irregularities == open.irregularities;
         let node = &mut self.tree.nodes[open.node as usize];
         if is_compact {
             node.len = end - node.start;
@@ -283,7 +282,8 @@ impl<'a> Parser<'a> {
     /// Keeps the last of the fields that share a name.
     #[cold]
     fn drop_duplicates(&mut self, open: &Open) {
-        let (object, tree) = (NodeId(open.node), &*self.tree);
+        let object = NodeId(open.node);
+        let tree = &*self.tree;
         let room = MAX_PROBLEMS.saturating_sub(tree.duplicates.len());
         // The last field of each name, and whether it had a predecessor.
         let mut seen: BTreeMap<&str, (NodeId, bool)> = BTreeMap::new();

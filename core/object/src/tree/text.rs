@@ -8,7 +8,8 @@ pub const fn hash(name: &[u8]) -> u32 {
         let h = (h ^ word).wrapping_mul(0xff51_afd7_ed55_8ccd);
         h ^ h >> 32
     }
-    let (mut h, mut rest) = (0x9E37_79B9_7F4A_7C15 ^ name.len() as u64, name);
+    let mut h = 0x9E37_79B9_7F4A_7C15 ^ name.len() as u64;
+    let mut rest = name;
     while let Some((word, after)) = rest.split_first_chunk() {
         (h, rest) = (mix(h, u64::from_le_bytes(*word)), after);
     }

@@ -112,10 +112,8 @@ fn check_message(name: &str, json: &str, raw: &[u8]) {
         .types()
         .find(|(_, of)| of.name.ends_with(name))
         .unwrap();
-    let (tree, message) = (
-        Tree::parse(json.to_owned().into()).unwrap(),
-        protobuf::envelope("", "", raw),
-    );
+    let tree = Tree::parse(json.to_owned().into()).unwrap();
+    let message = protobuf::envelope("", "", raw);
     assert_eq!(
         to_protobuf(schema, of, &tree, tree.root()),
         message,

@@ -71,7 +71,8 @@ fn convert(
                 text.to_mut().insert(at, ' ');
             }
             _ => {
-                let (line, info) = (error.marker().line(), error.info());
+                let line = error.marker().line();
+                let info = error.info();
                 return Err(format!("yaml: line {line}: {}", known(&info, &text)));
             }
         }

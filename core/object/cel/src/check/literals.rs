@@ -32,7 +32,8 @@ pub(super) fn fault(
                 },
             ],
         ) => {
-            let (text, count) = (template.literal()?.as_str()?, items.len());
+            let text = template.literal()?.as_str()?;
+            let count = items.len();
             let clauses = text.replace("%%", "").matches('%').count();
             if clauses != count {
                 let message = format!(

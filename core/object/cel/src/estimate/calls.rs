@@ -32,10 +32,8 @@ impl<'a> Call<'_, 'a> {
                         (Type::List(_), _) | (_, Type::List(_))
                     ) =>
             {
-                let (size, entries) = (
-                    sum([first, second]),
-                    self.estimates[0].entries_with(self.estimates[1]),
-                );
+                let size = sum([first, second]);
+                let entries = self.estimates[0].entries_with(self.estimates[1]);
                 return Estimate {
                     entries,
                     ..Estimate::of(if is_text { traverse(size) } else { 1 }, Some(size))

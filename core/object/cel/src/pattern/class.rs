@@ -110,7 +110,8 @@ impl Class {
     }
 
     pub(super) fn negated(&self) -> Self {
-        let (mut gaps, mut next) = (Vec::new(), 0);
+        let mut gaps = Vec::new();
+        let mut next = 0;
         for &(first, last) in &self.0 {
             if next < first {
                 gaps.push((next, first - 1));

@@ -309,7 +309,9 @@ impl<'a> Parser<'a> {
     }
 
     fn set_flags(&mut self, start: &'a str) -> Result<(), String> {
-        let (mut flags, mut value, mut complete) = (self.flags, true, true);
+        let mut flags = self.flags;
+        let mut value = true;
+        let mut complete = true;
         loop {
             match self.next() {
                 Some('i') => flags.fold_case = value,
@@ -478,7 +480,8 @@ impl<'a> Parser<'a> {
     /// Reads what follows `[`. There are no nested classes and no set operators in Go.
     fn bracket(&mut self, start: &'a str) -> Result<(), String> {
         let negated = self.eat("^");
-        let (mut ranges, mut first) = (Vec::new(), true);
+        let mut ranges = Vec::new();
+        let mut first = true;
         while std::mem::take(&mut first) || !self.eat("]") {
             let member = match self.posix_class()? {
                 Some(class) => class,

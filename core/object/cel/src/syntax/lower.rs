@@ -58,7 +58,8 @@ impl Lowering<'_> {
             .positions
             .as_ref()
             .map_or(0, |positions| positions.offset(parsed.id));
-        let (id, issue) = (self.nodes, |message| Issue { offset, message });
+        let id = self.nodes;
+        let issue = |message| Issue { offset, message };
         (self.nodes, self.depth) = (id + 1, self.depth + 1);
         if self.depth > MAX_DEPTH {
             return Err(issue(too_deep()));
@@ -138,7 +139,8 @@ impl Lowering<'_> {
         if let Some(name) = qualified.filter(|name| library::function(name).is_some()) {
             (call.func_name, call.target) = (name, None);
         }
-        let (is_method, mut args) = (call.target.is_some(), Vec::new());
+        let is_method = call.target.is_some();
+        let mut args = Vec::new();
         for arg in call
             .target
             .map(|target| *target)
@@ -153,7 +155,8 @@ impl Lowering<'_> {
 
     fn comprehension(&mut self, parsed: ast::ComprehensionExpr) -> Lowered<Expr> {
         let (range, initial) = (self.node(parsed.iter_range)?, self.node(parsed.accu_init)?);
-        let (base, has_two_variables) = (self.locals.len(), parsed.iter_var2.is_some());
+        let base = self.locals.len();
+        let has_two_variables = parsed.iter_var2.is_some();
         let repeats_initial = parsed.accu_var == macros::OPTIONAL;
         self.locals.extend([parsed.accu_var, parsed.iter_var]);
         self.locals.extend(parsed.iter_var2);

@@ -60,7 +60,8 @@ impl Build {
         if first == second {
             return Err(format!("duplicate variable name: {first}"));
         }
-        let (body, mut filter) = (args.pop().unwrap_or_default(), args.pop());
+        let body = args.pop().unwrap_or_default();
+        let mut filter = args.pop();
         let sum = || self.name(ACCUMULATOR);
         let number = |n: i64| self.node(Expr::Literal(LiteralValue::Int(n.into())));
         let empty_map = self.node(Expr::Map(MapExpr::default()));

@@ -63,7 +63,9 @@ struct Levels {
 /// such as `a ? b : c ? …` would overflow its stack.
 fn check_tokens(source: &str) -> Result<(), (usize, String)> {
     use TokenKind::*;
-    let (mut lexer, mut outer, mut levels) = (Lexer::new(source), Vec::new(), Levels::default());
+    let mut lexer = Lexer::new(source);
+    let mut outer = Vec::new();
+    let mut levels = Levels::default();
     let mut previous = TokEnd;
     loop {
         let token = lexer.lex();

@@ -179,7 +179,8 @@ impl Reader<'_> {
     }
 
     fn entry(&mut self, of: TypeId, entry: &[u8], map: NodeId) -> Result<(), String> {
-        let (mut key, mut value) = (Cow::Borrowed(""), None);
+        let mut key = Cow::Borrowed("");
+        let mut value = None;
         for part in Parts(entry) {
             match part? {
                 (1, Part::Bytes(text)) => key = String::from_utf8_lossy(text),
@@ -231,7 +232,9 @@ impl Reader<'_> {
     }
 
     fn either(&mut self, union: Union, message: &[u8], at: NodeId) -> Result<(), String> {
-        let (mut schema, mut allows, mut items) = (None, false, Vec::new());
+        let mut schema = None;
+        let mut allows = false;
+        let mut items = Vec::new();
         for part in Parts(message) {
             match (union, part?) {
                 (Union::Bool, (1, Part::Number(number))) => allows = number != 0,
@@ -273,7 +276,8 @@ fn double(value: f64) -> Value<'static> {
 
 /// Reads a message that JSON has as one value: a time, a quantity, embedded JSON.
 fn scalar(shape: &Shape, message: &[u8], tree: &mut Tree, at: NodeId) -> Result<(), String> {
-    let (mut numbers, mut text) = ([0i64; 4], &[][..]);
+    let mut numbers = [0i64; 4];
+    let mut text = &[][..];
     for part in Parts(message) {
         match part? {
             (field @ 1..4, Part::Number(number)) => numbers[field as usize] = number as i64,

@@ -64,7 +64,8 @@ impl Transcoder<'_> {
             return Some(at + 2);
         }
         // The inline messages that are open: their numbers, and their offsets in the output.
-        let (mut within, mut inline) = (0, [None; 2]);
+        let mut within = 0;
+        let mut inline = [None; 2];
         loop {
             let rest = text.get(at + 2..)?;
             let len = scan::plain_end(rest, 0);

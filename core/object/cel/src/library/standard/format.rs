@@ -12,7 +12,9 @@ const MAX_PRECISION: usize = 1000;
 const SUPERSCRIPTS: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
 
 pub(super) fn format(template: &str, arguments: &List<'_>, meter: &mut Meter) -> Result<String> {
-    let (mut out, mut chars, mut index) = (String::new(), template.chars().peekable(), 0);
+    let mut out = String::new();
+    let mut chars = template.chars().peekable();
+    let mut index = 0;
     while let Some(c) = chars.next() {
         if c != '%' || chars.next_if_eq(&'%').is_some() {
             out.push(c);
@@ -87,10 +89,8 @@ fn unsupported(verb: char, value: &Value<'_>) -> Error {
 
 fn fixed(number: f64, precision: usize) -> String {
     let mut text = format!("{number:.precision$}");
-    let (first, mut end) = (
-        usize::from(text.starts_with('-')),
-        text.find('.').unwrap_or(text.len()),
-    );
+    let first = usize::from(text.starts_with('-'));
+    let mut end = text.find('.').unwrap_or(text.len());
     while end > first + 3 {
         end -= 3;
         text.insert(end, ',');
