@@ -65,7 +65,9 @@ pub fn fuzz<E: ToString>(
         assert!(is_new(input).is_some(), "{name} panics at {}", hex(input));
     }
     let mut rng = Rng::new(seconds.map_or(1, |_| RandomState::new().hash_one(name)));
-    let (started, used, mut rounds) = (Instant::now(), cpu_seconds(), 0);
+    let started = Instant::now();
+    let used = cpu_seconds();
+    let mut rounds = 0;
     while seconds.map_or(rounds < MUTATIONS_PER_RUN, |s| {
         started.elapsed().as_secs() < s
     }) {

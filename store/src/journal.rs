@@ -131,7 +131,9 @@ fn record(kind: u8, body: &[u8]) -> Bytes {
 }
 
 async fn read(journal: &mut impl Journal) -> Result<(State, u64)> {
-    let (mut chunks, mut state, mut length) = (vec![], None, 0);
+    let mut chunks = vec![];
+    let mut state = None;
+    let mut length = 0;
     let mut each = |mut r: Bytes| {
         let whole = r.clone();
         length += whole.len() as u64;
@@ -220,7 +222,8 @@ impl<J: Journal> Writer<J> {
     }
 
     async fn rewrite(&mut self) -> Result<()> {
-        let (state, mut length) = (self.machine.state(), 0);
+        let state = self.machine.state();
+        let mut length = 0;
         let mut records = state.save().map(|chunk| {
             length += chunk.len() as u64;
             record(STATE_TAG, &chunk)

@@ -355,7 +355,8 @@ impl<S: Sequencer> Inner<S> {
     /// Returns the status of a lease, without its keys.
     fn lease_status(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
         let stored = self.machine.read(|state| state.leases.get(&id).copied());
-        let (mut expiry, now) = (self.expiry(), self.env.now());
+        let mut expiry = self.expiry();
+        let now = self.env.now();
         if let Some(lease) = &stored
             && self.sequencer.leads().is_some()
         {
@@ -616,7 +617,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn regranted_lease_id_is_unaffected_by_late_expiry_of_the_old_lease() {
         for fails in [false, true] {
-            let (env, machine, id) = (Env::simulated(1), StateMachine::default(), LeaseId(7));
+            let env = Env::simulated(1);
+            let machine = StateMachine::default();
+            let id = LeaseId(7);
             let sequencer = SlowExpirer(machine.clone(), env.clone(), fails.into());
             let store = LocalStore::with(&env, machine, sequencer, Limits::default());
             store.grant(SECOND, Some(id)).await.unwrap();

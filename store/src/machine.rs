@@ -84,7 +84,8 @@ impl StateMachine {
             return self.state().apply(command);
         }
         let mut core = self.lock();
-        let (before, end) = (core.state.revision, core.state.versions.history().end());
+        let before = core.state.revision;
+        let end = core.state.versions.history().end();
         let response = core.state.apply(command);
         let wake = core.publish(before);
         let added = core.state.versions.history().end() - end;
@@ -114,7 +115,8 @@ impl StateMachine {
         if let Some(e) = &core.closed {
             return Err(e.clone());
         }
-        let (now, oldest) = (core.state.revision, core.oldest_for(&request));
+        let now = core.state.revision;
+        let oldest = core.oldest_for(&request);
         let after = request.after.unwrap_or(now);
         if after < oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
@@ -218,7 +220,8 @@ impl StateMachine {
     /// Returns the old state, because dropping a large one is slow.
     pub fn replace(&self, state: State) -> State {
         let mut core = self.lock();
-        let (before, oldest) = (core.state.revision, state.compacted);
+        let before = core.state.revision;
+        let oldest = state.compacted;
         let former = std::mem::replace(&mut core.state, state);
         let mut wake = core.watchers.mark_unsynced(before, oldest);
         wake.extend(core.publish(before.max(oldest)));
@@ -298,7 +301,9 @@ impl Watch {
             self.ready.extend(kept.iter().cloned());
             (self.revision_without_prev, from) = (from, from.next());
         }
-        let (mut seen, mut bytes, mut last) = (0, 0, Revision(0));
+        let mut seen = 0;
+        let mut bytes = 0;
+        let mut last = Revision(0);
         for change in core.state.versions.history().since(from) {
             let at = change.revision();
             if at != last && (seen >= WATCH_BATCH_LIMITS.0 || bytes >= WATCH_BATCH_LIMITS.1) {
@@ -344,10 +349,8 @@ impl Watch {
     /// Returns the next buffered revision. Events are built here, outside the lock.
     fn take(&mut self) -> Option<Changes> {
         while let Some(at) = self.ready.front().map(Change::revision) {
-            let (mut events, prev) = (
-                Vec::with_capacity(1),
-                self.request.prev && at != self.revision_without_prev,
-            );
+            let mut events = Vec::with_capacity(1);
+            let prev = self.request.prev && at != self.revision_without_prev;
             while let Some(change) = self.ready.pop_front_if(|c| c.revision() == at) {
                 events.extend(change.events(&self.request.keys, prev));
             }

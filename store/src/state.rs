@@ -330,7 +330,8 @@ impl State {
     }
 
     pub(crate) fn delete(&mut self, delete: &Delete, at: Revision) -> OpResponse {
-        let (mut count, mut prev) = (0, vec![]);
+        let mut count = 0;
+        let mut prev = vec![];
         for page in self.versions.delete(&delete.keys, at) {
             self.revision = at;
             count += page.records().len() as u64;

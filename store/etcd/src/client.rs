@@ -259,7 +259,8 @@ impl Shared {
     where
         F: Future<Output = RpcResult<T>>,
     {
-        let (mut left, mut logged_in) = (self.options.endpoints.len(), false);
+        let mut left = self.options.endpoints.len();
+        let mut logged_in = false;
         loop {
             let connection = self.channel.connect(self.options.timeout).await;
             let connection = connection.map_err(|reason| from_status(reason.into(), op, false))?;
@@ -366,7 +367,8 @@ impl Shared {
         if !self.is_compacted(known.max(1)).await? {
             return Ok(Revision(known));
         }
-        let (mut compacted, mut readable) = (known.max(1), self.revision().await?.0);
+        let mut compacted = known.max(1);
+        let mut readable = self.revision().await?.0;
         while readable > compacted + 1 {
             let middle = compacted + (readable - compacted) / 2;
             if self.is_compacted(middle).await? {

@@ -9,10 +9,8 @@ use std::{sync::Arc, time::Duration};
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
 async fn main() -> Result<()> {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir_in(".").expect("the working directory is not writable"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir_in(".").expect("the working directory is not writable");
     let raft = Arc::new(RaftStore::open(&env, dir.path(), Options::default()).await?);
     let stores: [(&str, Arc<dyn Store>); 2] = [
         ("memory", Arc::new(MemoryStore::new(&env))),

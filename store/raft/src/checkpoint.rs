@@ -194,7 +194,8 @@ impl PendingCheckpoint {
     /// Loads the state in the background, which verifies the whole file.
     pub(crate) async fn read(&self, env: &Env, files: &DataDir) -> Result<State> {
         let (_, mut chunks) = ChunkReader::open(&*self.disk, self.cluster, &self.name)?;
-        let (mut loader, mut more) = (Loader::default(), true);
+        let mut loader = Loader::default();
+        let mut more = true;
         while more {
             files
                 .check_cancelled()
@@ -303,7 +304,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_checkpoint_leaves_no_file_and_no_lock() {
-        let (disk, shutdown) = (MemoryDisk::new(), luthier_env::Cancel::new());
+        let disk = MemoryDisk::new();
+        let shutdown = luthier_env::Cancel::new();
         let files = DataDir {
             disk: Arc::new(disk.clone()),
             cluster: 5,

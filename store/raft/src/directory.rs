@@ -142,7 +142,8 @@ pub(crate) fn load(
         retained_bytes,
         rng,
     )?;
-    let (start, mut log) = (node.hard().encode_to_vec(), found.log);
+    let start = node.hard().encode_to_vec();
+    let mut log = found.log;
     // Records in an earlier segment would count as superseded at the next start.
     while log.newest() < found.first_segment {
         let next = log.next(options.segment, start.len())(&true.into()).map_err(failed)?;
@@ -222,7 +223,8 @@ impl DataDirReport {
         let disk: Arc<dyn Disk> = Arc::new(OverlayDisk::new(disk));
         let mut found = find(&disk, &Options::default())?;
         let newest = found.log.newest().max(found.first_segment);
-        let (known, last) = (found.entries.hard.commit, found.entries.last());
+        let known = found.entries.hard.commit;
+        let last = found.entries.last();
         found.entries.hard.commit = known.max(last);
         let mut node = Node::new(found.member, found.metadata, found.entries, 0, Rng::new(0))?;
         let mut inputs = vec![];

@@ -166,7 +166,8 @@ impl Entries {
 
     /// Resets the log after a snapshot from the leader, keeping the term, vote and incarnation.
     pub(crate) fn reset(&mut self, metadata: &SnapshotMetadata) {
-        let (hard, incarnation) = (self.hard.clone(), self.incarnation);
+        let hard = self.hard.clone();
+        let incarnation = self.incarnation;
         *self = Self::after(metadata);
         self.incarnation = incarnation;
         self.hard.term = hard.term;

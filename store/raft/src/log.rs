@@ -157,7 +157,8 @@ fn read(data: &[u8], at: usize) -> ReadResult {
     if u32_at(head, 16) != crc32fast::hash(&head[..16]) {
         return ReadResult::Corrupt(None);
     }
-    let (length, revision) = (u32_at(head, 0) as usize, Revision(u64_at(head, 4)));
+    let length = u32_at(head, 0) as usize;
+    let revision = Revision(u64_at(head, 4));
     let Some(sectors) = sectors.get(..framed_len(length) as usize) else {
         return ReadResult::Corrupt(Some(revision));
     };
@@ -197,8 +198,10 @@ impl Wal {
             .map_err(|e| io_error("open", &name(1), e))?;
             numbers.push(1);
         }
-        let (mut full, mut active) = (VecDeque::new(), None::<Segment>);
-        let (mut newest, mut last_index) = (Revision(0), 0);
+        let mut full = VecDeque::new();
+        let mut active = None::<Segment>;
+        let mut newest = Revision(0);
+        let mut last_index = 0;
         let mut data = Vec::new();
         for number in numbers {
             let name = name(number);
@@ -322,7 +325,9 @@ impl Wal {
         size: u64,
         length: usize,
     ) -> impl FnOnce(&AtomicBool) -> io::Result<Box<dyn DiskFile>> + Send + 'static {
-        let (disk, cluster, number) = (self.disk.clone(), self.cluster, self.active.number + 1);
+        let disk = self.disk.clone();
+        let cluster = self.cluster;
+        let number = self.active.number + 1;
         let size = size.max(Self::needs(length));
         move |awaited| create_segment(&*disk, cluster, number, size, awaited)
     }

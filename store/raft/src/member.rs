@@ -238,7 +238,8 @@ impl Member {
     }
 
     fn propose(&mut self, proposal: Proposal) -> Input {
-        let (ticket, encoded) = (self.ticket(), proposal.encoded.clone());
+        let ticket = self.ticket();
+        let encoded = proposal.encoded.clone();
         self.waiting.insert(ticket, proposal);
         Input::Propose(ticket, encoded)
     }

@@ -144,7 +144,8 @@ impl Proposals {
         if !self.pending.iter().any(&matches) {
             return vec![];
         }
-        let (mut removed, mut sent) = (vec![], 0);
+        let mut removed = vec![];
+        let mut sent = 0;
         let all = std::mem::take(&mut self.pending);
         for (i, p) in all.into_iter().enumerate() {
             if matches(&p) {

@@ -169,9 +169,11 @@ impl RaftStore {
         let loaded = loaded.await;
         let (files, node, log, machine) =
             loaded.map_err(|e| Error::new(ErrorKind::Corrupt, "open").with_source(e))??;
-        let (cluster, member) = (files.cluster, node.id());
+        let cluster = files.cluster;
+        let member = node.id();
         let alone = Arc::new(AtomicBool::new(node.alone()));
-        let (connected, leads) = (network.is_some(), Arc::new(AtomicBool::new(false)));
+        let connected = network.is_some();
+        let leads = Arc::new(AtomicBool::new(false));
         let (requests, request_receiver) = mpsc::channel(1024);
         let term = Arc::new(AtomicU64::new(node.term()));
         let (done, task_results) = mpsc::unbounded_channel();

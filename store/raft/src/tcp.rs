@@ -341,7 +341,8 @@ async fn run_sender(
     address: String,
     mut messages: mpsc::Receiver<PeerMessage>,
 ) {
-    let (mut batch, mut warned) = (Vec::new(), false);
+    let mut batch = Vec::new();
+    let mut warned = false;
     // The other members may still have a quorum, so one lost peer fails no health endpoint.
     let new_check = || {
         env.check(

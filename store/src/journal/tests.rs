@@ -34,7 +34,8 @@ async fn opened(env: &Env, list: &MemoryJournal) -> JournalStore {
 
 #[tokio::test(start_paused = true)]
 async fn long_journal_is_replaced_by_a_snapshot_and_reopens() {
-    let (env, list) = (Env::simulated(1), MemoryJournal::default());
+    let env = Env::simulated(1);
+    let list = MemoryJournal::default();
     let store = opened(&env, &list).await;
     let large = vec![7u8; 1 << 20];
     for i in 0..40 {
@@ -59,7 +60,8 @@ async fn long_journal_is_replaced_by_a_snapshot_and_reopens() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_append_stops_writes_but_not_reads() {
-    let (env, list) = (Env::simulated(1), MemoryJournal::default());
+    let env = Env::simulated(1);
+    let list = MemoryJournal::default();
     let store = opened(&env, &list).await;
     store.put("a", "1").await.expect("write failed");
     list.0.lock().unwrap().1 = true;

@@ -102,7 +102,8 @@ mod tests {
             let put = Put::new(format!("k{n}"), "");
             state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
         }
-        let (keys, before) = (KeyRange::prefix("k"), state.status());
+        let keys = KeyRange::prefix("k");
+        let before = state.status();
         let all = || RangeRequest::new(keys.clone());
         let compare = Compare::new(keys.clone(), CompareOp::Greater, CompareTarget::Version(0));
         for (read, most) in [

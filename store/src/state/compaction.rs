@@ -30,7 +30,8 @@ impl State {
     /// large.
     fn changes_without_prev(&self, revision: Revision) -> Option<Arc<[Change]>> {
         let changes = self.versions.history().since(revision);
-        let (mut retained, mut room) = (vec![], MAX_RETAINED_KEY_BYTES);
+        let mut retained = vec![];
+        let mut room = MAX_RETAINED_KEY_BYTES;
         for change in changes.take_while(|c| c.revision() == revision) {
             for record in change.affected() {
                 room = room.checked_sub(record.key().len() as u64 + OVERHEAD_BYTES)?;

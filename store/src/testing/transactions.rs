@@ -136,7 +136,8 @@ pub(super) async fn every_figure_of_a_key_can_be_compared(f: &dyn Fixture) -> Ou
     let s = f.open().await;
     let created = put(&s, "k", "m").await;
     let modified = put(&s, "k", "m").await;
-    let (less, more) = (Revision(created.0 - 1), modified.next());
+    let less = Revision(created.0 - 1);
+    let more = modified.next();
     for (below, same, above) in [
         (
             CompareTarget::Created(less),

@@ -52,7 +52,8 @@ pub async fn updates(
     }
     let end = env.now() + time;
     let client = async |n: usize| {
-        let (mut latencies, mut next) = (vec![], n);
+        let mut latencies = vec![];
+        let mut next = n;
         while env.now() < end {
             let key = name(next % keys.max(1));
             next += clients;

@@ -37,7 +37,8 @@ impl State {
         let mut entries = self.entries().peekable();
         let chunks = std::iter::from_fn(move || {
             entries.peek()?;
-            let (mut size, mut kvs) = (0, vec![]);
+            let mut size = 0;
+            let mut kvs = vec![];
             while size < TARGET_CHUNK_BYTES
                 && let Some(kv) = entries.next()
             {
@@ -199,7 +200,8 @@ impl Loader {
     }
 
     fn restore(&mut self, kv: Kv) -> Result<()> {
-        let (state, at) = (&mut self.state, Revision(kv.modified));
+        let state = &mut self.state;
+        let at = Revision(kv.modified);
         let old = state.versions.live().get(&kv.key).map(Record::meta);
         // Expect each key as of the compacted revision once, then the later changes in order.
         let consistent = if at <= state.compacted {
@@ -278,7 +280,8 @@ struct CompactedChange {
 
 impl CompactedChange {
     fn change_in(self, state: &State) -> Result<Change> {
-        let (keys, at) = (KeyRange::One(self.key), state.compacted);
+        let keys = KeyRange::One(self.key);
+        let at = state.compacted;
         match state.versions.at(&keys, at).next() {
             Some(new) if self.put && new.modified() == at => Ok(Change::Put(new.clone(), None)),
             None if !self.put => Ok(tombstone(keys.start(), at)),

@@ -406,7 +406,8 @@ impl Store for FaultyStore {
 
     async fn watch(&self, mut request: WatchRequest) -> Result<WatchStream> {
         inject(self.watch, &mut request);
-        let (inner, changes) = (self.inner().clone(), self.changes);
+        let inner = self.inner().clone();
+        let changes = self.changes;
         let watch = if self.watches_late {
             let late = async move {
                 inner

@@ -22,7 +22,8 @@ pub(crate) async fn serial(env: &Env, report: &mut Report) -> BenchResult {
     if !report.wants(NAME) {
         return Ok(());
     }
-    let (dir, mut rng) = (temp_dir()?, Rng::new(1));
+    let dir = temp_dir()?;
+    let mut rng = Rng::new(1);
     let store = RaftStore::open(env, dir.path(), Options::default()).await?;
     let (mut ours, mut bare) = (vec![], vec![]);
     let mut syncs = bare_syncs()?;
@@ -114,7 +115,8 @@ async fn rate(
     time: Duration,
     mut step: impl AsyncFnMut() -> BenchResult,
 ) -> BenchResult<f64> {
-    let (start, mut done) = (env.now(), 0);
+    let start = env.now();
+    let mut done = 0;
     while env.now() < start + time {
         step().await?;
         done += 1;

@@ -77,7 +77,8 @@ async fn rates(env: &Env, report: &mut Report) -> BenchResult {
         let (mut rates, mut costs) = <([Vec<f64>; 3], [Vec<f64>; 3])>::default();
         for _ in 0..report.rounds {
             for (n, server) in servers.iter().enumerate() {
-                let (cpu, start) = (server.cpu()?, env.now());
+                let cpu = server.cpu()?;
+                let start = env.now();
                 let rate = (row.run)(env, server).await?;
                 costs[n]
                     .push((server.cpu()? - cpu) / (rate * (env.now() - start).as_secs_f64()) * 1e6);

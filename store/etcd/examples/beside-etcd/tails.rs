@@ -55,7 +55,9 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> BenchResult {
     }
     let bench = Bench::start(env).await?;
     for (name, work) in rows {
-        let (mut during, mut control, mut took) = (vec![], vec![], Duration::ZERO);
+        let mut during = vec![];
+        let mut control = vec![];
+        let mut took = Duration::ZERO;
         // One round of the other rows is long enough for a p99.9.
         let rounds = if work == Work::Compaction {
             report.rounds
@@ -65,7 +67,8 @@ pub(crate) async fn measure(env: &Env, report: &mut Report) -> BenchResult {
         for _ in 0..rounds {
             bench.prepare(work).await?;
             control.extend(bench.write_during(bench.spin()).await?);
-            let (start, other) = (env.now(), temp_dir()?);
+            let start = env.now();
+            let other = temp_dir()?;
             during.extend(bench.write_during(bench.run(work, &other)).await?);
             took += (env.now() - start) / rounds;
             bench.remove_others().await?;
@@ -186,7 +189,8 @@ impl Bench {
         let writer = |n| {
             let (env, store, stop) = (self.env.clone(), self.store.clone(), stop.clone());
             self.env.spawn("writer", async move {
-                let (mut took, mut rng) = (vec![], luthier_env::Rng::new(n));
+                let mut took = vec![];
+                let mut rng = luthier_env::Rng::new(n);
                 while !stop.is_cancelled() {
                     let start = env.now();
                     store

@@ -253,7 +253,8 @@ impl Inner {
         if let Some(connection) = &state.connection {
             return (state.connection_id, connection.clone());
         }
-        let (inner, first) = (self.clone(), state.endpoint);
+        let inner = self.clone();
+        let first = state.endpoint;
         let connection = async move { inner.connect(first).await }.boxed().shared();
         state.connection_id += 1;
         state.connection = Some(connection.clone());
@@ -336,7 +337,8 @@ impl Inner {
         &self,
         stream: impl Socket,
     ) -> Result<http2::SendRequest<Body>, Box<dyn StdError + Send + Sync>> {
-        let (streams, socket) = (StreamExecutor::default(), Corked::new(stream));
+        let streams = StreamExecutor::default();
+        let socket = Corked::new(stream);
         let (requests, connection) = http2::Builder::new(streams.clone())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)

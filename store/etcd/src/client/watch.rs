@@ -207,7 +207,8 @@ impl Watch {
 
     fn lost_history(&self, kind: ErrorKind) -> Error {
         self.shared.compacted.store(0, Ordering::Release);
-        let (endpoints, seen) = (self.shared.options.endpoints.join(", "), self.seen);
+        let endpoints = self.shared.options.endpoints.join(", ");
+        let seen = self.seen;
         let lost = format!("etcd at {endpoints} went back in time and has lost revision {seen}");
         tracing::warn!("{lost}");
         Error::new(kind, "watch").with_subject(format!("({lost})"))

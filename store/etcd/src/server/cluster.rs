@@ -64,7 +64,8 @@ impl ServerState {
     }
 
     async fn members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
-        let (cluster, own) = (self.cluster().await?, &self.options.member);
+        let cluster = self.cluster().await?;
+        let own = &self.options.member;
         let to_proto = |m: MemberStatus| {
             if m.address.is_empty() {
                 // A member that never had peers has no stored name or URLs.

@@ -202,7 +202,8 @@ impl Reader {
         }
         let seen = feed.entries.partition_point(|e| e.revision <= after);
         feed.entries.range_mut(seen..).for_each(|e| e.unread += 1);
-        let (id, entry) = (feed.next_reader, feed.first + seen);
+        let id = feed.next_reader;
+        let entry = feed.first + seen;
         feed.next_reader += 1;
         feed.cursors.insert(id, Cursor { entry, after });
         drop(feed);
@@ -258,7 +259,8 @@ impl Feed {
             return;
         }
         self.pause = None;
-        let (full, entries) = (self.bytes + MAX_PULL_BYTES, self.entries.len());
+        let full = self.bytes + MAX_PULL_BYTES;
+        let entries = self.entries.len();
         for _ in 0..MAX_PULL_REVISIONS {
             let Ok(changes) = &mut self.changes else {
                 break;
@@ -377,7 +379,8 @@ impl Feed {
     /// The most advanced reader is never dropped.
     fn trim(&mut self) {
         while let Some(oldest) = self.entries.front() {
-            let (revision, size) = (oldest.revision, oldest.size());
+            let revision = oldest.revision;
+            let size = oldest.size();
             if oldest.unread > 0 {
                 // Exclude the oldest entry, so that one large revision does not drop a reader.
                 let total_bytes = self.feeds.bytes.load(Ordering::Relaxed);

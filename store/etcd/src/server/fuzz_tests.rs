@@ -62,7 +62,8 @@ async fn call(core: Arc<ServerState>, method: &str, messages: &[u8]) -> http::Re
 async fn outcome(method: &str, messages: &[u8]) -> String {
     let core = server().await;
     let (head, mut body) = call(core.clone(), method, messages).await.into_parts();
-    let (mut last, mut outcome) = (head.headers, method.to_owned());
+    let mut last = head.headers;
+    let mut outcome = method.to_owned();
     let read = async {
         while let Some(frame) = body.frame().await {
             match frame.unwrap().into_trailers() {

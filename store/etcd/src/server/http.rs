@@ -85,7 +85,8 @@ pub(super) async fn serve<S: Socket>(
         luthier_env::Impact::Advisory,
     );
     let accepting = accepting.with_grace(Duration::ZERO);
-    let (closing, warnings) = (Cancel::new(), Arc::new(Semaphore::new(1)));
+    let closing = Cancel::new();
+    let warnings = Arc::new(Semaphore::new(1));
     let (alive, mut ended) = tokio::sync::mpsc::channel::<Infallible>(1);
     loop {
         let accepted = luthier_env::select! {
@@ -148,7 +149,8 @@ async fn serve_connection(
     if !has_data {
         return;
     }
-    let (streams, socket) = (StreamExecutor::default(), Corked::new(stream));
+    let streams = StreamExecutor::default();
+    let socket = Corked::new(stream);
     let mut builder = auto::Builder::new(streams.clone());
     builder
         .http1()

@@ -284,7 +284,8 @@ impl RangeChunks {
             wanted.min(256)
         };
         // Spawned, so that an unread stream does not hold a scan permit.
-        let (core, page) = (self.core.clone(), request.clone());
+        let core = self.core.clone();
+        let page = request.clone();
         let read = async move { core.page(page).await };
         let found = self.core.env.spawn("etcd/range", read).await;
         let mut found = found.map_err(|e| Status::unavailable(e.to_string()))??;

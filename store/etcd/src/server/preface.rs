@@ -300,7 +300,8 @@ mod tests {
         let request = frame(1, 4, b"\x83\x40\x01x\x01y\x41\x04host\x86");
         let seed = [PREFACE, &frame(4, 0, &[0; 6]), &request].concat();
         luthier_fuzz::fuzz("preface", vec![seed], |bytes| -> io::Result<_> {
-            let (mut reader, mut got) = (PrefaceReader::new(bytes), vec![]);
+            let mut reader = PrefaceReader::new(bytes);
+            let mut got = vec![];
             futures::FutureExt::now_or_never(reader.read_to_end(&mut got))
                 .expect("a slice never blocks")?;
             assert!(

@@ -50,7 +50,8 @@ fn nested(
         txn.when.push(compare(c)?);
     }
     let branch = |requests: Vec<proto::RequestOp>| {
-        let (mut ops, mut post_processing) = (Vec::with_capacity(requests.len()), BTreeMap::new());
+        let mut ops = Vec::with_capacity(requests.len());
+        let mut post_processing = BTreeMap::new();
         for request in requests {
             let (op, step) = op(request, max_ops, levels)?;
             post_processing.extend(step.map(|step| (ops.len(), step)));

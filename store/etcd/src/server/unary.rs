@@ -57,8 +57,10 @@ async fn read(
     core: &ServerState,
     mut body: impl hyper::body::Body<Data = Bytes, Error: ToString> + Unpin,
 ) -> Result<Bytes, Status> {
-    let (limit, mut buffer) = (core.options.request + GRPC_OVERHEAD_BYTES, BytesMut::new());
-    let (mut reservations, mut deadline) = (vec![], None);
+    let limit = core.options.request + GRPC_OVERHEAD_BYTES;
+    let mut buffer = BytesMut::new();
+    let mut reservations = vec![];
+    let mut deadline = None;
     loop {
         let timeout = OptionFuture::from(deadline.as_mut());
         let frame = luthier_env::select! {

@@ -334,7 +334,8 @@ impl WatchStream {
     }
 
     fn send_events(&mut self, id: i64, revision: Revision, mut events: Bytes) {
-        let (mut response, limit) = (self.response(id, revision), self.core.options.request);
+        let mut response = self.response(id, revision);
+        let limit = self.core.options.request;
         let Some(watch) = self.watches.get_mut(&id) else {
             return; // The watch has been canceled.
         };

@@ -445,7 +445,8 @@ async fn repeatedly_ended_watch_backs_off_exponentially() {
     let (env, (opened, mut receiver)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
     let faulty = Faulty(MemoryStore::new(&env), Fault::EndsWatches(opened));
     let server = serve_with(&env, faulty, ServerOptions::default(), None).await;
-    let (client, began) = (server.connect().await, env.now());
+    let client = server.connect().await;
+    let began = env.now();
     let mut watch = client
         .watch(WatchRequest::new("k"))
         .await
@@ -507,7 +508,8 @@ async fn lease_keep_alive_does_not_leak_streams() {
 
 #[tokio::test]
 async fn caught_up_watch_reports_progress_without_the_server() {
-    let (env, store) = (Env::real(), MemoryStore::new(&Env::real()));
+    let env = Env::real();
+    let store = MemoryStore::new(&Env::real());
     let written = store.put("k", "v").await.expect("the write succeeds");
     let server = serve_with(
         &env,
@@ -536,7 +538,8 @@ async fn caught_up_watch_reports_progress_without_the_server() {
 
 #[tokio::test]
 async fn write_skips_endpoint_with_stalled_tls_handshake() {
-    let (env, server) = (Env::real(), serve(ServerOptions::default()).await);
+    let env = Env::real();
+    let server = serve(ServerOptions::default()).await;
     let (listener, address) = listen().await;
     let proxy = proxy(&env, listener, server.address.clone()).await;
     let (_mute, second) = listen().await;

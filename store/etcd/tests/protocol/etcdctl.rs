@@ -191,7 +191,8 @@ async fn compare(version: &str) {
     let ours = serve(ServerOptions::default().with_member(member)).await;
     let theirs = Etcd::start(&etcd);
     theirs.ready(&etcdctl);
-    let (url, same) = (ours.url(), etcdctl.clone());
+    let url = ours.url();
+    let same = etcdctl.clone();
     let (outputs, expected) = tokio::join!(
         ours.env.blocking(move || transcript(&same, &url)),
         ours.env.blocking(move || transcript(&etcdctl, &theirs.url)),

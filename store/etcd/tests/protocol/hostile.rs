@@ -46,7 +46,8 @@ async fn record_client_traffic(s: &TestServer) -> Vec<u8> {
         listener.local_addr().expect("the listener has an address")
     );
     let sent = Arc::new(Mutex::new(vec![]));
-    let (to, keep) = (s.address.clone(), sent.clone());
+    let to = s.address.clone();
+    let keep = sent.clone();
     let record = async move {
         let (client, _) = listener
             .accept()

@@ -84,7 +84,8 @@ impl Member {
         let (Some(network), Some(peer)) = (&self.network, known) else {
             return drop(self.done.send(TaskResult::Sent(to, false)));
         };
-        let (term, index) = (self.node.term(), metadata.index);
+        let term = self.node.term();
+        let index = metadata.index;
         tracing::info!(to, index, "sending a snapshot");
         let snapshot_transfer = SnapshotTransfer {
             network: network.clone(),
@@ -100,7 +101,8 @@ impl Member {
             return; // the previous transfer's result triggers a new one
         }
         self.node.pin(true);
-        let (env, state) = (self.env.clone(), self.machine.state().stream(&self.env));
+        let env = self.env.clone();
+        let state = self.machine.state().stream(&self.env);
         let work = async move {
             TaskResult::Sent(to, snapshot_transfer.send(env, state, ack_receiver).await)
         };

@@ -133,10 +133,8 @@ impl Member {
         work: impl Future<Output = TaskResult> + Send + 'static,
         lost: impl FnOnce(Error) -> TaskResult + Send + 'static,
     ) -> Task<()> {
-        let (running, done) = (
-            self.env.thread(format!("store {name}"), work),
-            self.done.clone(),
-        );
+        let running = self.env.thread(format!("store {name}"), work);
+        let done = self.done.clone();
         self.env.spawn("store report", async move {
             let lost = |e| lost(Error::new(ErrorKind::Unavailable, name).with_source(e));
             let _ = done.send(running.await.unwrap_or_else(lost));
@@ -164,7 +162,8 @@ impl Member {
     /// Returns whether a checkpoint is due: the WAL is at least as large as the state, and either
     /// exceeds its limit or has old segments on a full disk.
     fn checkpoint_is_due(&self) -> bool {
-        let (length, bytes) = (self.log.length(), || self.machine.status().bytes);
+        let length = self.log.length();
+        let bytes = || self.machine.status().bytes;
         let needs_space = self.disk_full && self.log.oldest() < self.log.newest();
         self.node.metadata().index > self.checkpointed
             && (needs_space || length >= self.options.log)
@@ -180,8 +179,11 @@ impl Member {
         {
             return;
         }
-        let (metadata, segment) = (self.node.metadata().clone(), self.log.oldest());
-        let (files, state, index) = (self.files.clone(), self.machine.state(), metadata.index);
+        let metadata = self.node.metadata().clone();
+        let segment = self.log.oldest();
+        let files = self.files.clone();
+        let state = self.machine.state();
+        let index = metadata.index;
         let bytes = state.status().bytes;
         let write =
             checkpoint::write_in_background(self.env.clone(), files, metadata, segment, state);
@@ -221,7 +223,8 @@ impl Member {
     /// Deletes the files that a checkpoint at `index` supersedes.
     pub(super) fn sweep(&mut self, index: u64) {
         self.log.release(index);
-        let (disk, oldest) = (self.files.disk.clone(), self.log.oldest());
+        let disk = self.files.disk.clone();
+        let oldest = self.log.oldest();
         let earlier = OptionFuture::from(self.sweep.take());
         let remove = async move {
             earlier.await;

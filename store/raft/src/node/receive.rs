@@ -65,7 +65,8 @@ impl Node {
         if self.appended.0 != self.term() {
             self.appended = (self.term(), BTreeSet::new());
         }
-        let (mut ids, mut new) = (BTreeSet::new(), vec![]);
+        let mut ids = BTreeSet::new();
+        let mut new = vec![];
         for (proposal_id, entry) in self.forwarded.drain(..) {
             if !self.metadata.has_passed(proposal_id)
                 && !self.appended.1.contains(&proposal_id)

@@ -275,7 +275,8 @@ fn fuzz_peer_messages() {
     // Returns a cluster after an election, a write, a read and a membership change, with the
     // messages that it exchanged.
     let busy = || {
-        let (mut m, mut sent) = (TestCluster::new(1), vec![]);
+        let mut m = TestCluster::new(1);
+        let mut sent = vec![];
         let peer = Peer {
             id: 3,
             address: "c".into(),
@@ -302,7 +303,8 @@ fn fuzz_peer_messages() {
     };
     luthier_fuzz::fuzz("letter", busy().1, |bytes| -> Result<_> {
         let message = PeerMessage::decode(Bytes::copy_from_slice(bytes))?;
-        let (mut m, kind) = (busy().0, message.raft.as_ref().and_then(|r| r.kind()));
+        let mut m = busy().0;
+        let kind = message.raft.as_ref().and_then(|r| r.kind());
         m.step(message.to.clamp(1, 3), Input::Letter(Box::new(message)));
         m.tick();
         m.tick();

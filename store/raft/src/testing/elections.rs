@@ -20,7 +20,8 @@ impl Elections {
         let Some(raft) = &message.raft else {
             return Ok(());
         };
-        let (term, from) = (raft.term, message.from);
+        let term = raft.term;
+        let from = message.from;
         match raft.kind() {
             Some(MessageType::MsgRequestVote) => self.vote(term, from, from),
             Some(MessageType::MsgAppend) => match *self.leaders.entry(term).or_insert(from) {

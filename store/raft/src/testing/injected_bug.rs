@@ -96,7 +96,8 @@ fn apply_twice(disk: &Arc<dyn Disk>) -> Option<()> {
     for (_, command) in node.step([]).committed {
         let _ = machine.apply(&Command::decode(command).ok()?);
     }
-    let (segment, state) = (checkpoint::segment_of(&newest), machine.state());
+    let segment = checkpoint::segment_of(&newest);
+    let state = machine.state();
     checkpoint::write(disk, files.cluster, &metadata, segment, &state).ok()
 }
 

@@ -50,7 +50,8 @@ impl Model {
 
     /// Applies a transaction.
     pub(super) fn txn(&mut self, t: &Txn) -> TxnResponse {
-        let (mut map, mut events) = (self.now().clone(), vec![]);
+        let mut map = self.now().clone();
+        let mut events = vec![];
         let next = self.revision().next();
         let mut response = run(t, &mut map, next, &mut events);
         if !events.is_empty() {

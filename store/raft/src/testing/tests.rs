@@ -254,7 +254,8 @@ fn write_without_a_new_revision_is_a_violation() {
 #[test]
 fn read_may_be_rejected_only_for_a_compacted_revision() {
     let may_be_refused = |at| {
-        let (mut history, oldest) = (changes().0, Revision(3));
+        let mut history = changes().0;
+        let oldest = Revision(3);
         let read = Request::Range(RangeRequest::new("a").with_revision(Revision(at)));
         let rejected = Response::Refused(Error::new(ErrorKind::Compacted { oldest }, "range"));
         history.compactions.push((7, oldest));

@@ -34,7 +34,8 @@ impl Transport for RecordingTransport {
 /// Delivers `messages` to a single-member cluster with ID 1. Returns the messages that it sends,
 /// and whether it then has the key from [`snapshot`].
 async fn reaction(messages: Vec<PeerMessage>) -> (Vec<PeerMessage>, bool) {
-    let (env, transport) = (Env::simulated(1), Arc::new(RecordingTransport::default()));
+    let env = Env::simulated(1);
+    let transport = Arc::new(RecordingTransport::default());
     let options = Options::default()
         .with_log(8 << 10, 32 << 10)
         .with_cluster(CLUSTER);

@@ -41,12 +41,10 @@ async fn each_kind_of_damage_has_a_specific_error() {
     use ErrorKind::{Corrupt, Foreign, Unavailable};
     let env = Env::simulated(1);
     let (whole, other) = (populated_disk(&env, 7).await, populated_disk(&env, 8).await);
-    let (logs, state) = (
-        files(&whole, "log-"),
-        files(&whole, "state-")
-            .pop()
-            .expect("there is no checkpoint"),
-    );
+    let logs = files(&whole, "log-");
+    let state = files(&whole, "state-")
+        .pop()
+        .expect("there is no checkpoint");
     let [.., older, last, _made_ahead] = &logs[..] else {
         panic!("{logs:?}");
     };
@@ -113,10 +111,8 @@ async fn each_kind_of_damage_has_a_specific_error() {
 
 #[tokio::test]
 async fn unfinished_checkpoint_is_not_corruption() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let store = RaftStore::open(&env, dir.path(), super::small())
         .await
         .expect("failed to create the store");
@@ -135,10 +131,8 @@ async fn unfinished_checkpoint_is_not_corruption() {
 /// Each recovery moves the start of the WAL one segment later.
 #[tokio::test]
 async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<()> {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let open = || RaftStore::open(&env, dir.path(), super::small());
     open().await?.close().await;
     for _ in 0..2 {
@@ -157,7 +151,8 @@ async fn what_is_written_after_two_recoveries_stays() -> luthier_store::Result<(
 /// reads as corruption.
 #[tokio::test(start_paused = true)]
 async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let (observed, (sender, undone)) = (disk.clone(), std::sync::mpsc::channel());
     disk.observe(move || {
         let oldest = files(&observed, "log-")
@@ -183,15 +178,15 @@ async fn the_removal_of_a_segment_lasts_before_the_next_begins() {
 /// Exactly one disk operation fails, as when file descriptors are briefly exhausted.
 #[tokio::test(start_paused = true)]
 async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
-    let (env, options) = (
-        Env::simulated(1),
-        Options::default().with_log(4 << 10, 16 << 10),
-    );
+    let env = Env::simulated(1);
+    let options = Options::default().with_log(4 << 10, 16 << 10);
     for failing in 0..300 {
-        let (disk, mut acknowledged) = (MemoryDisk::new(), Revision(1));
+        let disk = MemoryDisk::new();
+        let mut acknowledged = Revision(1);
         let open = || RaftStore::open_on(&env, Arc::new(disk.clone()), options);
         let store = open().await.unwrap();
-        let (observed, mut steps) = (disk.clone(), 0..);
+        let observed = disk.clone();
+        let mut steps = 0..;
         disk.observe(move || {
             observed.fail((steps.next() == Some(failing)).then_some(io::ErrorKind::Other));
         });
@@ -210,13 +205,12 @@ async fn a_passing_error_in_the_removal_of_segments_leaves_no_gap() {
 /// must sync them before it depends on them.
 #[tokio::test(start_paused = true)]
 async fn a_power_cut_after_a_kill_and_a_restart_loses_nothing() {
-    let (env, options) = (
-        Env::simulated(1),
-        Options::default().with_log(4 << 10, 1 << 20),
-    );
+    let env = Env::simulated(1);
+    let options = Options::default().with_log(4 << 10, 1 << 20);
     let open = |disk: &MemoryDisk| RaftStore::open_on(&env, Arc::new(disk.clone()), options);
     for (kill, cut) in (0..60).flat_map(|kill| [1, 2, 3, 4, 30].map(|cut| (kill, cut))) {
-        let (disk, mut acknowledged) = (MemoryDisk::new(), Revision(1));
+        let disk = MemoryDisk::new();
+        let mut acknowledged = Revision(1);
         for steps in [kill, cut] {
             disk.fail_after(steps, io::ErrorKind::Other);
             let Ok(store) = open(&disk).await else {

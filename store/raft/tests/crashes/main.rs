@@ -115,7 +115,8 @@ async fn acknowledged_writes_survive_power_loss_at_random_times() {
 #[tokio::test(start_paused = true)]
 async fn crash_before_any_disk_operation_loses_nothing() {
     let tiny = Options::default().with_log(4 << 10, 12 << 10);
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let acknowledged = Arc::new(Mutex::new(0u64));
     let left = Arc::new(Mutex::new(Vec::new()));
     let mut rng = Rng::new(1);
@@ -174,7 +175,8 @@ async fn crash_before_any_disk_operation_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn checkpoints_truncate_the_wal_and_preserve_history() {
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
         .expect("failed to create the store");
@@ -207,7 +209,8 @@ async fn checkpoints_truncate_the_wal_and_preserve_history() {
 
 #[tokio::test(start_paused = true)]
 async fn full_disk_rejects_puts_until_space_is_freed() {
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let options = Options::default().with_log(256 << 10, 8 << 20);
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), options)
         .await
@@ -235,7 +238,8 @@ async fn full_disk_rejects_puts_until_space_is_freed() {
 
 #[tokio::test(start_paused = true)]
 async fn disk_error_stops_writes_and_keeps_acknowledged_data() {
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
         .expect("failed to create the store");
@@ -279,10 +283,8 @@ async fn disk_error_stops_writes_and_keeps_acknowledged_data() {
 
 #[tokio::test]
 async fn directory_is_locked_to_one_store_and_bound_to_one_cluster() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let store = RaftStore::open(&env, dir.path(), small())
         .await
         .expect("failed to create the store");
@@ -331,10 +333,8 @@ async fn directory_is_locked_to_one_store_and_bound_to_one_cluster() {
 
 #[tokio::test]
 async fn backup_is_restored_as_a_new_cluster() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     let store = RaftStore::open(&env, &old, small())
         .await
@@ -382,7 +382,8 @@ async fn backup_is_restored_as_a_new_cluster() {
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_acknowledged_record_fails_open_and_names_its_revisions() {
-    let (env, disk) = (Env::simulated(1), MemoryDisk::new());
+    let env = Env::simulated(1);
+    let disk = MemoryDisk::new();
     let store = RaftStore::open_on(&env, Arc::new(disk.clone()), small())
         .await
         .expect("failed to create the store");
@@ -500,10 +501,8 @@ async fn run_child(dir: &str) {
 /// harmless.
 #[tokio::test]
 async fn corruption_never_loses_data_silently() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let options = Options::default().with_log(32 << 10, 64 << 10);
     let store = RaftStore::open(&env, dir.path(), options).await;
     let store = store.expect("failed to create the store");
@@ -513,7 +512,8 @@ async fn corruption_never_loses_data_silently() {
     }
     let all = store.list("").await.expect("read failed");
     store.close().await;
-    let (mut rng, mut noticed) = (Rng::new(1), 0);
+    let mut rng = Rng::new(1);
+    let mut noticed = 0;
     for entry in std::fs::read_dir(dir.path()).expect("list failed") {
         let file = entry.expect("failed to read the directory entry").path();
         let whole = std::fs::read(&file).expect("read failed");

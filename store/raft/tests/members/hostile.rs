@@ -30,14 +30,16 @@ async fn garble(
 
 #[tokio::test]
 async fn garbage_on_the_peer_port_does_not_disturb_the_cluster() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
     let tls = tls(
         &env,
         &CertificateAuthority::create(&env, "luthier").unwrap(),
         SERVER_GROUP,
     );
     let (a, address) = open(&env, &dir.path().join("a"), tls.clone(), &[]).await;
-    let (name, mut hello) = (ServerName::try_from(NAME).unwrap(), vec![]);
+    let name = ServerName::try_from(NAME).unwrap();
+    let mut hello = vec![];
     let client = rustls::ClientConnection::new(tls.client.clone(), name.clone());
     client.unwrap().write_tls(&mut hello).unwrap();
     let mut message = PeerMessage::default();
@@ -68,14 +70,16 @@ async fn garbage_on_the_peer_port_does_not_disturb_the_cluster() {
 
 #[tokio::test]
 async fn oldest_idle_handshake_is_evicted_before_its_timeout() {
-    let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
     let tls = tls(
         &env,
         &CertificateAuthority::create(&env, "luthier").unwrap(),
         SERVER_GROUP,
     );
     let (a, address) = open(&env, dir.path(), tls, &[]).await;
-    let (began, mut idle_clients) = (env.now(), vec![]);
+    let began = env.now();
+    let mut idle_clients = vec![];
     for _ in 0..130 {
         idle_clients.push(TcpStream::connect(&address).await.unwrap());
     }

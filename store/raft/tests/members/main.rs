@@ -98,10 +98,8 @@ async fn voters(store: &RaftStore) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_grows_to_three_members_and_shrinks_to_one_while_serving() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let tls = || tls(&env, &authority, SERVER_GROUP);
     let path = |name| dir.path().join(name);
@@ -186,10 +184,8 @@ async fn cluster_grows_to_three_members_and_shrinks_to_one_while_serving() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_member_is_recovered_after_loss_of_quorum() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let tls = || tls(&env, &authority, SERVER_GROUP);
     let path = |name| dir.path().join(name);
@@ -282,10 +278,8 @@ async fn surviving_member_is_recovered_after_loss_of_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_without_a_member_certificate_cannot_join() {
-    let (env, dir) = (
-        Env::real(),
-        tempfile::tempdir().expect("failed to create the directory"),
-    );
+    let env = Env::real();
+    let dir = tempfile::tempdir().expect("failed to create the directory");
     let authority = CertificateAuthority::create(&env, "luthier").expect("failed to create the CA");
     let path = |name| dir.path().join(name);
     let (store, address) = open(&env, &path("a"), tls(&env, &authority, SERVER_GROUP), &[]).await;
@@ -412,7 +406,9 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
     let mut members = vec![Member::start(0, &dir.path().join("0"), &[], &sender)];
     let (mut kills, mut leader, mut since) = (0, 0, 0);
     // Track the longest write outage after each kill.
-    let (mut before, mut outage, mut outages) = (env.now(), Duration::ZERO, vec![]);
+    let mut before = env.now();
+    let mut outage = Duration::ZERO;
+    let mut outages = vec![];
     while kills < 4 || since <= 300 {
         match next() {
             ChildEvent::Address(number, address) => {

@@ -297,7 +297,8 @@ async fn restarted_member_follows_a_leader_that_joined_while_it_was_down() {
 
 #[tokio::test(start_paused = true)]
 async fn store_without_a_network_rejects_add_member() {
-    let (env, disk) = (Env::simulated(1), Arc::new(MemoryDisk::new()));
+    let env = Env::simulated(1);
+    let disk = Arc::new(MemoryDisk::new());
     let store = RaftStore::open_on(&env, disk, Options::default())
         .await
         .expect("failed to create the store");
@@ -325,7 +326,8 @@ async fn connect_rejects_a_second_call_and_join_addresses() {
 
 #[tokio::test(start_paused = true)]
 async fn store_connected_after_open_expires_leases_granted_by_others() {
-    let (cluster, ttl) = (TestCluster::new(), Duration::from_secs(5));
+    let cluster = TestCluster::new();
+    let ttl = Duration::from_secs(5);
     let disk = Arc::new(MemoryDisk::new());
     let a = RaftStore::open_on(&cluster.env, disk, Options::default())
         .await
@@ -346,14 +348,13 @@ async fn store_connected_after_open_expires_leases_granted_by_others() {
 async fn member_killed_while_joining_rejoins_without_join_addresses() {
     let cluster = TestCluster::new();
     let a = cluster.open(&cluster.disks[0], cluster.at("a")).await;
-    let (sim_network, disk) = (cluster.sim_network.clone(), cluster.disks[1].clone());
+    let sim_network = cluster.sim_network.clone();
+    let disk = cluster.disks[1].clone();
     // Its first disk write follows discovery, so cutting the link there drops its join request.
     let mut cut = Some(move || sim_network.cut("b", "a"));
     disk.observe(move || cut.take().into_iter().for_each(|cut| cut()));
-    let (first, network) = (
-        cluster.env.node("first life", None),
-        cluster.at("b").with_join(["a"]),
-    );
+    let first = cluster.env.node("first life", None);
+    let network = cluster.at("b").with_join(["a"]);
     let opens = RaftStore::open_member(&first, Arc::new(disk), super::small(), network);
     cluster
         .env
@@ -370,7 +371,8 @@ async fn member_killed_while_joining_rejoins_without_join_addresses() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_leases_do_not_expire_and_stale_reads_work() {
-    let (cluster, ttl) = (TestCluster::new(), Duration::from_secs(10));
+    let cluster = TestCluster::new();
+    let ttl = Duration::from_secs(10);
     let [a, _b, _c] = cluster.three().await;
     let lease = a.leases().unwrap().grant(ttl, None).await.unwrap();
     a.txn(Txn::new().then(Put::new("lock", "").with_lease(lease.id)))
@@ -419,7 +421,8 @@ async fn leader_reelected_during_a_lease_expiry_restarts_the_other_leases() {
     }
     cluster.env.sleep(Duration::from_secs(7)).await;
     // Of these two members, the old leader has the longer log.
-    let (own, other) = (NAMES[i], NAMES[(i + 1) % 3]);
+    let own = NAMES[i];
+    let other = NAMES[(i + 1) % 3];
     cluster.sim_network.heal(own, other);
     cluster.sim_network.heal(other, own);
     cluster.env.sleep(Duration::from_secs(4)).await;
@@ -472,7 +475,8 @@ async fn leader_with_a_full_disk_accepts_deletions_from_a_follower() {
 
 #[tokio::test(start_paused = true)]
 async fn regranted_lease_id_does_not_inherit_the_old_deadline() {
-    let (cluster, ttl) = (TestCluster::new(), Duration::from_secs(10));
+    let cluster = TestCluster::new();
+    let ttl = Duration::from_secs(10);
     let [_a, b, _c] = cluster.three().await;
     let leases = b.leases().unwrap();
     let id = leases.grant(ttl, None).await.unwrap().id;
@@ -487,10 +491,8 @@ async fn regranted_lease_id_does_not_inherit_the_old_deadline() {
 async fn member_removed_before_its_first_snapshot_is_notified_and_stays_out() {
     let cluster = TestCluster::new();
     let a = cluster.open(&cluster.disks[0], cluster.at("a")).await;
-    let (disk, network) = (
-        Arc::new(cluster.disks[1].clone()),
-        cluster.at("b").with_join(["a"]),
-    );
+    let disk = Arc::new(cluster.disks[1].clone());
+    let network = cluster.at("b").with_join(["a"]);
     let node = cluster.env.node("b", None);
     let joins = RaftStore::open_member(&node, disk, super::small(), network);
     let remove = async {
@@ -529,10 +531,8 @@ async fn learner_removed_while_down_is_notified_when_it_starts() {
         .await
         .expect("failed to remove the member");
     cluster.env.sleep(TIMEOUT).await;
-    let (node, disk) = (
-        cluster.env.node("b again", None),
-        Arc::new(cluster.disks[1].clone()),
-    );
+    let node = cluster.env.node("b again", None);
+    let disk = Arc::new(cluster.disks[1].clone());
     let opens = RaftStore::open_member(&node, disk, super::small(), cluster.at("b"));
     let opened = cluster
         .env

@@ -58,7 +58,8 @@ impl Server {
 fn readers_of_any_speed_see_each_revision_once_and_free_all_buffers() {
     let mut dropped = 0;
     for seed in 0..10 {
-        let (server, mut rng) = (Server::new(), Rng::new(seed));
+        let server = Server::new();
+        let mut rng = Rng::new(seed);
         let mut now = server.put(1);
         let mut readers: Vec<_> = (0..8).map(|_| (server.read(now), now)).collect();
         for _ in 0..2000 {

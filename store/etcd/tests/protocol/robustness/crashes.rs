@@ -16,7 +16,9 @@ async fn crash_during(
 ) -> Fallible<Vec<Recovered>> {
     let mut all = vec![];
     for step in 0..120 {
-        let (env, disk, acknowledged) = (Env::simulated(step), MemoryDisk::new(), Cell::default());
+        let env = Env::simulated(step);
+        let disk = MemoryDisk::new();
+        let acknowledged = Cell::default();
         let process = env.node("before", None);
         let store = RaftStore::open_on(&process, Arc::new(disk.clone()), tiny()).await?;
         disk.fail_after(step, io::ErrorKind::Other);

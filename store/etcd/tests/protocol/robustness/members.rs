@@ -145,7 +145,8 @@ async fn txn_reading_compacted_revision_writes_on_no_member() -> Fallible {
 async fn paused_leader_serves_no_stale_read() -> Fallible {
     for stage in 0..4 {
         let cluster = Cluster::new().await?;
-        let (leader, env) = (&cluster.members[0], &cluster.env);
+        let leader = &cluster.members[0];
+        let env = &cluster.env;
         leader.store.put("k", "old").await?;
         let _ = env
             .timeout(Duration::from_millis(stage), leader.store.get("k"))

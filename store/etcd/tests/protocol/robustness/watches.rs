@@ -142,7 +142,8 @@ impl Sequencer for Lagging {
 /// events.
 #[tokio::test]
 async fn progress_does_not_fall_behind_events() -> Fallible {
-    let (env, member) = (Env::real(), Lagging::default());
+    let env = Env::real();
+    let member = Lagging::default();
     let store = LocalStore::with(&env, member.machine.clone(), member, Limits::default());
     let server = serve_with(&env, store, ServerOptions::default(), None).await;
     let mut stream = Stream::open(&server).await?;
@@ -164,7 +165,8 @@ async fn progress_does_not_fall_behind_events() -> Fallible {
 #[tokio::test]
 async fn txn_events_are_delivered_exactly_once() -> Fallible {
     let (server, mut live) = open().await?;
-    let (client, mut late) = (server.connect().await, Stream::open(&server).await?);
+    let client = server.connect().await;
+    let mut late = Stream::open(&server).await?;
     live.watch(b'k', 1).await?;
     let mut expected = vec![client.put("k0", "").await?.0];
     for n in 0..40 {

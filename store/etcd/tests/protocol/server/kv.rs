@@ -342,7 +342,8 @@ async fn errors_have_etcd_codes_and_messages() {
         .compact(luthier_store::Revision(now as u64 - 1))
         .await
         .expect("the compaction succeeds");
-    let (mut kv, mut lease) = (s.kv(), LeaseClient::new(s.channel()));
+    let mut kv = s.kv();
+    let mut lease = LeaseClient::new(s.channel());
     let range = |revision| RangeRequest { revision, ..all() };
     let large = |n: usize| PutRequest {
         key: "large".into(),

@@ -285,10 +285,8 @@ async fn watch_with_empty_range_or_negative_revision_is_rejected() {
 #[tokio::test]
 async fn client_accepts_watch_on_empty_range() {
     let s = serve(ServerOptions::default()).await;
-    let (client, none) = (
-        s.connect().await,
-        luthier_store::KeyRange::Between("c".into(), "a".into()),
-    );
+    let client = s.connect().await;
+    let none = luthier_store::KeyRange::Between("c".into(), "a".into());
     let mut watch = client
         .watch(luthier_store::WatchRequest::new(none).with_progress())
         .await

@@ -132,9 +132,11 @@ fn shortly_before(revision: Revision, rng: &mut Rng) -> Revision {
 impl ClientView {
     fn request(&mut self, key: usize, rng: &mut Rng) -> Request {
         self.requests += 1;
-        let (name, other) = (KEYS[key], KEYS[(key + 1) % KEYS.len()]);
+        let name = KEYS[key];
+        let other = KEYS[(key + 1) % KEYS.len()];
         let put = |key| Put::new(key, self.requests.to_string());
-        let (txn, all) = (Txn::new(), RangeRequest::new(KeyRange::all()));
+        let txn = Txn::new();
+        let all = RangeRequest::new(KeyRange::all());
         Request::Txn(match rng.below(20) {
             0..7 => txn.then(put(name)),
             7..11 => txn
