@@ -38,7 +38,8 @@ fn cost(cluster: &Snapshot, node: NodeId) -> (u32, Reverse<i64>) {
 
 impl Scheduler for Cheapest {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
-        let (mut fork, mut placements) = (cluster.fork(), vec![]);
+        let mut fork = cluster.fork();
+        let mut placements = vec![];
         for pod in pods {
             let feasible = fork.nodes().iter().filter(|n| fits(pod, &fork, *n));
             let Some(node) = feasible.min_by_key(|n| (cost(&fork, *n), *n)) else {

@@ -133,13 +133,16 @@ impl fmt::Display for Remedy {
             }
             Self::Tolerate(taint) => {
                 let equals = if taint.value.is_empty() { "" } else { "=" };
-                let (key, value, effect) = (&taint.key, &taint.value, taint.effect);
+                let key = &taint.key;
+                let value = &taint.value;
+                let effect = taint.effect;
                 write!(f, "a toleration of {key}{equals}{value}:{effect:?}")
             }
             Self::Uncordon => f.write_str("uncordon the node"),
             Self::Label(requirement) => {
                 let values = requirement.values.join(", ");
-                let (key, operator) = (&requirement.key, requirement.operator);
+                let key = &requirement.key;
+                let operator = requirement.operator;
                 write!(f, "a node label for: {key} {operator:?} {values}")
             }
             Self::End(pods) => {

@@ -138,7 +138,8 @@ pub(crate) fn bits(mut word: u64) -> impl Iterator<Item = usize> {
 fn sign_bits(a: &[i64; 64], b: &[i64; 64], margin: impl Fn(i64, i64) -> i64) -> u64 {
     // Baseline x86-64 can subtract and mask vectors of 64-bit integers, but not compare them.
     const BIT: [u64; 64] = {
-        let (mut all, mut i) = ([0; 64], 0);
+        let mut all = [0; 64];
+        let mut i = 0;
         while i < 64 {
             all[i] = 1 << i;
             i += 1;

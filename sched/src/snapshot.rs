@@ -540,7 +540,8 @@ impl State {
     }
 
     fn count(&mut self, pod: &PodInfo, node: NodeId, sign: i64) {
-        let (i, r) = (node.index(), &pod.requests);
+        let i = node.index();
+        let r = &pod.requests;
         for (column, amount) in [
             (&mut self.cpu, r.cpu),
             (&mut self.memory, r.memory),

@@ -34,7 +34,8 @@ fn best_node(cpu: &[i64], memory: &[i64], used: &[(i64, i64)], extra_cpu: i64) -
         }
         let least = ((cpu - with.0) * 100 / cpu + (memory - with.1) * 100 / memory) / 2;
         let balance = |used: (i64, i64)| {
-            let (a, b) = (used.0 as f64 / *cpu as f64, used.1 as f64 / *memory as f64);
+            let a = used.0 as f64 / *cpu as f64;
+            let b = used.1 as f64 / *memory as f64;
             ((1.0 - ((a - b) / 2.0).abs()) * 100.0) as i64
         };
         let score = least + 50 + (50 + balance(with) - balance(*used)) / 2;

@@ -86,7 +86,9 @@ impl Report {
             caches,
             total,
         } = memory::measure()?;
-        let (nodes, pods, gb) = (memory::NODES, memory::PODS, total as f64 / 1e9);
+        let nodes = memory::NODES;
+        let pods = memory::PODS;
+        let gb = total as f64 / 1e9;
         println!("memory, {nodes} nodes with {pods} pods: {gb:.2} GB");
         let mb = caches / 1_000_000;
         println!("{per_node} bytes per node, {per_pod} bytes per pod, {mb} MB of caches\n");

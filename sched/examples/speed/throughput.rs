@@ -44,7 +44,8 @@ pub(crate) fn measure(workload: &Workload, nodes: usize) -> Throughput {
     // is slower.
     let measured = workload.measured * nodes.min(NODES) / nodes.max(NODES);
     let mut bench = Bench::new(workload, nodes, initial);
-    let (mut spent, mut count) = (0.0, 0);
+    let mut spent = 0.0;
+    let mut count = 0;
     for n in (initial..initial + running + measured).step_by(workload.gang) {
         (workload.event)(&mut bench.cluster, n);
         let pods = (n..n + workload.gang).map(workload.pod);

@@ -8,7 +8,10 @@ use serde_json::json;
 use std::{error::Error, fs, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let (mut dir, mut wanted, mut file, mut least) = (PathBuf::new(), vec![], None, 0);
+    let mut dir = PathBuf::new();
+    let mut wanted = vec![];
+    let mut file = None;
+    let mut least = 0;
     let mut args = std::env::args().skip(1);
     while let Some(flag) = args.next() {
         let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
@@ -20,7 +23,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             _ => return Err(format!("unknown option {flag}").into()),
         }
     }
-    let (mut passed, mut failed, mut features) = (0, 0, vec![]);
+    let mut passed = 0;
+    let mut failed = 0;
+    let mut features = vec![];
     for feature in golden::features(&dir)? {
         if !wanted.is_empty() && !wanted.contains(&feature) {
             continue;
@@ -38,7 +43,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     println!();
     for (feature, report) in &features {
-        let (p, f) = (report.passed, report.failed.len());
+        let p = report.passed;
+        let f = report.failed.len();
         println!("{feature:18} {p:4} passed, {f:4} failed");
     }
     if let Some(file) = file {

@@ -42,7 +42,8 @@ impl NodeFilter for NoSpot {
 
 #[tokio::main]
 async fn main() -> Result<(), kube::Error> {
-    let (env, client) = (Env::real(), kube::Client::try_default().await?);
+    let env = Env::real();
+    let client = kube::Client::try_default().await?;
     let version = client.apiserver_version().await?.git_version;
     let profiles = Profiles::only("on-demand", || {
         plugins::kubernetes().filter(PerNodeFilter::new(NoSpot))

@@ -199,7 +199,9 @@ impl DeviceCaches {
             .as_ref()
             .unwrap_or(&decided.claim)
             .clone();
-        let (claims, name, params) = (write.claims(), &*id.name, PostParams::default());
+        let claims = write.claims();
+        let name = &*id.name;
+        let params = PostParams::default();
         let mut claim = claims.get(name).await?;
         if devices::claim_ref(&claim) != id || claim.metadata.deletion_timestamp.is_some() {
             return Err(Failure::Rejected("the claim was deleted during binding"));

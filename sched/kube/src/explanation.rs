@@ -113,8 +113,8 @@ impl PodExplanation {
         name: &str,
     ) -> Option<Self> {
         let (pod, node) = snapshot.pod(namespace, name)?;
-        let (mut scheduler, mut cluster) =
-            (snapshot.dispatcher(profiles), snapshot.cluster().fork());
+        let mut scheduler = snapshot.dispatcher(profiles);
+        let mut cluster = snapshot.cluster().fork();
         if let Some(node) = node {
             cluster.remove_pod(&pod.uid, node);
         }

@@ -179,7 +179,8 @@ impl Metrics {
     }
 
     pub(crate) fn sizes(&self, pending: PendingCounts, nodes: usize, pods: usize) {
-        let (queues, caches) = ((&self.0.pending, "queue"), (&self.0.cache_size, "type"));
+        let queues = (&self.0.pending, "queue");
+        let caches = (&self.0.cache_size, "type");
         for ((family, label), value, count) in [
             (queues, "active", pending.active),
             (queues, "backoff", pending.backoff),

@@ -115,7 +115,8 @@ impl Scheduling {
         env: &Env,
         mut session: Box<Session>,
     ) -> Option<(Box<Session>, Vec<Action>)> {
-        let (progress, shutdown) = (session.cache.progress().clone(), session.shutdown.clone());
+        let progress = session.cache.progress().clone();
+        let shutdown = session.shutdown.clone();
         let token = Arc::new(());
         let running = Arc::downgrade(&token);
         let mut work = pin!(env.blocking(move || {
@@ -146,10 +147,8 @@ impl Scheduling {
     }
 
     fn abandon(&self, progress: &Progress, fault: &str, running: Weak<()>, until: MonotonicTime) {
-        let (uid, message) = (
-            progress.pod(),
-            format!("{} {fault}", progress.running_plugin()),
-        );
+        let uid = progress.pod();
+        let message = format!("{} {fault}", progress.running_plugin());
         let mut pods = self.executor.caches.pods.list().into_iter();
         let pod = pods.find(|p| p.metadata.uid.as_deref() == uid.as_ref().map(|uid| &*uid.0));
         let pod = pod.map(|pod| Arc::new(pod_info(&pod)));

@@ -273,7 +273,8 @@ impl CacheEntry {
             (score, mask) if mask & word != 0 => (score, mask & word),
             _ => max_in_block(&self.node_scores, block, word),
         };
-        let (mut highest, mut count) = (i64::MIN, 0);
+        let mut highest = i64::MIN;
+        let mut count = 0;
         let mut block_maxima = Vec::with_capacity(nodes.words().len());
         for (block, word) in words() {
             let (score, mask) = block_max(block, *word);
@@ -313,7 +314,8 @@ impl CacheEntry {
 /// Returns the highest score among the nodes of `block` that are set in `word`, and a mask of the
 /// nodes that have it.
 fn max_in_block(node_scores: &[i64], block: usize, word: u64) -> (i64, u64) {
-    let (mut highest, mut mask) = (i64::MIN, 0);
+    let mut highest = i64::MIN;
+    let mut mask = 0;
     for bit in bits(word) {
         let here = node_scores[block * 64 + bit];
         if here > highest {

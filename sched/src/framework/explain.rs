@@ -47,7 +47,8 @@ impl Framework {
                 continue;
             }
             let refused = contested.remove(&node).unwrap_or_else(|| {
-                let (mut one, mut why) = (NodeSet::from_iter([node]), Rejection::of(1));
+                let mut one = NodeSet::from_iter([node]);
+                let mut why = Rejection::of(1);
                 run(&mut self.filters, &active, pod, cluster, &mut one, &mut why);
                 rejection_verdict(&why)
             });

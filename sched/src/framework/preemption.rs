@@ -268,7 +268,8 @@ impl Framework {
         // importance.
         let (protected, free) = partition_by_budget_violation(&removed, cluster);
         let protected = protected.into_iter().map(|p| (p, true));
-        let (mut victims, mut violations) = (vec![], 0);
+        let mut victims = vec![];
+        let mut violations = 0;
         for (pod, is_protected) in protected.chain(free.into_iter().map(|p| (p, false))) {
             let at = removed.iter().position(|p| Arc::ptr_eq(p, &pod))?;
             removed.remove(at);

@@ -66,7 +66,8 @@ pub(super) fn sample(pod: &PodInfo, nodes: &NodeSet, count: usize, ids: &mut Vec
         error %= all;
         // Start at a different bit in each word, and take consecutive nodes from there.
         let rotation = (seed + block * 7) as u32 % 64;
-        let (mut rest, mut taken) = (word.rotate_right(rotation), 0_u64);
+        let mut rest = word.rotate_right(rotation);
+        let mut taken = 0_u64;
         for _ in 0..wanted {
             taken |= rest & rest.wrapping_neg();
             rest &= rest.wrapping_sub(1);
@@ -87,7 +88,8 @@ pub(super) fn best(
     totals: &[i64],
     ties: TieBreak,
 ) -> Option<NodeId> {
-    let (mut max_score, mut count) = (*totals.first()?, 0);
+    let mut max_score = *totals.first()?;
+    let mut count = 0;
     for total in totals {
         if *total > max_score {
             std::hint::cold_path();

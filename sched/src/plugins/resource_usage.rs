@@ -182,7 +182,8 @@ mod tests {
         let mut below = |most: i64| rng.below(most as u64) as i64;
         let pod_requesting =
             |cpu, memory| PodInfo::new("p").with_requests(Resources::new(cpu, memory));
-        let (mut cluster, mut expected) = (Snapshot::default(), vec![]);
+        let mut cluster = Snapshot::default();
+        let mut expected = vec![];
         let wanted = [100, 1 << 28];
         for n in 0..2_000 {
             // Some nodes are too large for the float path, and some are overcommitted.

@@ -215,8 +215,8 @@ impl ScorePlugin for PodTopologySpread {
             let (by_node, domain_counts) =
                 self.spread_counts
                     .counts(pod, (spread, pods), &required_labels, cluster);
-            let (domains, pods_by_domain) =
-                (&*domain_counts.domains, &domain_counts.pods_by_domain[..]);
+            let domains = &*domain_counts.domains;
+            let pods_by_domain = &domain_counts.pods_by_domain[..];
             let is_hostname = &*spread.topology == HOSTNAME;
             let size = if is_hostname {
                 nodes.len() - self.ignored_nodes.len()

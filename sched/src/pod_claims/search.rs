@@ -193,7 +193,8 @@ impl<'a> Search<'a, '_> {
         alternative: &Alternative<'a>,
         candidate: &Candidate<'a>,
     ) -> bool {
-        let (subrequest, device) = (alternative.subrequest, candidate.device);
+        let subrequest = alternative.subrequest;
+        let device = candidate.device;
         let mut same = self.picks.iter().filter(|p| ptr::eq(p.device, device));
         let is_later_share = device.shareable && same.next().is_some();
         if !device.shareable && same.any(|p| p.claim == claim || !subrequest.admin_access) {

@@ -37,7 +37,8 @@ impl SchedulerCache {
         let blocker = blocker.unwrap_or_default();
         let mut gang_message = String::new();
         if let Some(group) = cycle.gang {
-            let (name, needed) = (&group.name, cycle.needed);
+            let name = &group.name;
+            let needed = cycle.needed;
             gang_message = format!(
                 "PodGroup \"{name}\" needs room for {needed} pods, and there is room for {fitting}"
             );
@@ -146,7 +147,8 @@ impl SchedulerCache {
 
     /// Assumes a pod on its node, and emits the action that binds it.
     fn assume(&mut self, now: MonotonicTime, attempt: Attempt, name: &str, started: MonotonicTime) {
-        let (pod, node) = (&attempt.pod, self.cluster.slot(name));
+        let pod = &attempt.pod;
+        let node = self.cluster.slot(name);
         let aborted = Cancel::new();
         self.clear_nomination_for(now, pod, node);
         self.scheduler.reserve(pod, node, &mut self.cluster);

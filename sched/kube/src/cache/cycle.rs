@@ -76,7 +76,8 @@ impl SchedulerCache {
         first: Attempt,
         peers: impl Fn(&PodInfo) -> PodSelector,
     ) {
-        let (pod, early) = (first.pod.clone(), first.early);
+        let pod = first.pod.clone();
+        let early = first.early;
         let mut cycle = Cycle {
             started: now,
             pods: vec![first],

@@ -69,7 +69,8 @@ impl Budget<'_> {
     }
 
     fn objection(&self, is_ready: bool) -> Option<String> {
-        let (name, spec) = (self.object.name_any(), self.object.spec.as_ref());
+        let name = self.object.name_any();
+        let spec = self.object.spec.as_ref();
         let status = self.object.status.clone().unwrap_or_default();
         let down = self.down.len() as i32;
         let healthy = status.current_healthy.unwrap_or(0) - down;

@@ -64,7 +64,8 @@ fn drain(cores: u32, pods: &[Value], budgets: &[Value]) -> DrainPlan {
         replica_sets: cache(vec![typed(&pinned)]),
         stateful_sets: cache(vec![]),
     };
-    let (daemon_sets, profiles) = ([typed(&pinned)], Profiles::default());
+    let daemon_sets = [typed(&pinned)];
+    let profiles = Profiles::default();
     planner::plan(&lists, &workloads, &daemon_sets, &profiles, &["a".into()])
 }
 

@@ -20,7 +20,8 @@ pub(super) fn replay(case: &Value) -> Result<(), String> {
     compare("prefilter", &Value::Null, &expect["prefilter"])?;
 
     let (mut filter, mut scores, mut totals) = (Map::new(), Map::new(), Map::new());
-    let (mut rejecting, mut max_score) = (BTreeSet::new(), i64::MIN);
+    let mut rejecting = BTreeSet::new();
+    let mut max_score = i64::MIN;
     for (node, verdict) in explanation.nodes {
         let name = cluster.name(node).to_owned();
         match verdict {

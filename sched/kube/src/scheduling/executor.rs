@@ -135,7 +135,8 @@ impl Executor {
             () = aborted.cancelled() => Err(node_deleted_message(node)),
             result = self.bind(assignment, &object, in_flight) => result,
         };
-        let (metrics, now) = (self.profiles.metrics(), self.env.now());
+        let metrics = self.profiles.metrics();
+        let now = self.env.now();
         let ended = result
             .as_ref()
             .map_or(AttemptResult::Error, |()| AttemptResult::Scheduled);
@@ -156,7 +157,8 @@ impl Executor {
         object: &Pod,
         in_flight: &mut InFlight,
     ) -> Result<(), String> {
-        let (pod, node) = (&assignment.attempt.pod, &assignment.node);
+        let pod = &assignment.attempt.pod;
+        let node = &assignment.node;
         let volume_timeout = self.profiles.each[self.profile(object)].volume_timeout;
         provision(
             &self.env,
@@ -170,7 +172,8 @@ impl Executor {
         if !has_conditions {
             in_flight.count();
         }
-        let (devices, now) = (&self.caches.devices, self.env.wall());
+        let devices = &self.caches.devices;
+        let now = self.env.wall();
         let reserved = devices.reserve(&self.client, pod, object, &assignment.reservations, now);
         let reserved = self.env.timeout(CALL_TIMEOUT, reserved).await;
         let reserved = reserved.map_err(|_| {
@@ -190,7 +193,8 @@ impl Executor {
             "metadata": { "name": *pod.name, "namespace": *pod.namespace, "uid": *pod.uid.0 },
             "target": { "kind": "Node", "name": node },
         });
-        let (pods, params) = (self.pods(pod), PostParams::default());
+        let pods = self.pods(pod);
+        let params = PostParams::default();
         let posted =
             self.with_timeout(pods.create_subresource("binding", &pod.name, &params, &binding));
         let IgnoredAny = posted.await.map_err(|e| format!("binding rejected: {e}"))?;
@@ -252,7 +256,8 @@ impl Executor {
             let Some(patch) = self.status_for(&pod, failure) else {
                 break;
             };
-            let (pods, params) = (self.pods(&failure.pod), PatchParams::default());
+            let pods = self.pods(&failure.pod);
+            let params = PatchParams::default();
             match pods.patch_status(&failure.pod.name, &params, &patch).await {
                 Ok(written) => {
                     self.caches.pods.observed(version_of(&written)).await;
@@ -386,7 +391,8 @@ impl Executor {
             "message": format!("{}: preempting to accommodate a higher priority pod", scheduler_name(&preemptor)),
             "lastTransitionTime": time(self.env.wall()),
         });
-        let (pods, uid) = (self.pods(victim), Some(victim.uid.0.to_string()));
+        let pods = self.pods(victim);
+        let uid = Some(victim.uid.0.to_string());
         let patch = Patch::Strategic(
             json!({ "metadata": { "uid": uid }, "status": { "conditions": [condition] } }),
         );

@@ -46,13 +46,13 @@ async fn crash_at(write: usize, arrives: bool) -> bool {
             .await;
     }
     let profiles = Profiles::default().with_pod_groups(true);
-    let (first, reached, taken) = (
-        cluster.env.node("first", None),
-        Cancel::new(),
-        Arc::default(),
-    );
-    let (network, at, count, mut writes) =
-        (cluster.env.clone(), reached.clone(), Arc::clone(&taken), 0);
+    let first = cluster.env.node("first", None);
+    let reached = Cancel::new();
+    let taken = Arc::default();
+    let network = cluster.env.clone();
+    let at = reached.clone();
+    let count = Arc::clone(&taken);
+    let mut writes = 0;
     cluster.schedule(&first, profiles.clone(), move |path, call| {
         writes += 1;
         if writes == write {

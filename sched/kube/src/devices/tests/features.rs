@@ -253,7 +253,8 @@ fn extended_resource_and_claims_get_different_devices() {
 #[test]
 fn cached_rejection_ends_when_a_class_provides_the_resource() {
     let mut harness = Harness::new([pool("a", &[0])]);
-    let (mut scheduler, pods) = (plugins::kubernetes(), [gpu_pod("p", GPU, 1)]);
+    let mut scheduler = plugins::kubernetes();
+    let pods = [gpu_pod("p", GPU, 1)];
     // The second attempt fills the cache.
     for _ in 0..2 {
         let Decision::Wait(why) = scheduler.schedule(&pods, &harness.cluster) else {
