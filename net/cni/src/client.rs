@@ -182,7 +182,9 @@ impl Cni {
         let env = &self.0.env;
         let mut result = Ok(());
         for batch in keys.chunks(DETACH_BATCH) {
-            let (start, mut tasks, mut progressed) = (env.now(), vec![], false);
+            let start = env.now();
+            let mut tasks = vec![];
+            let mut progressed = false;
             for key in batch {
                 let (cni, key) = (self.clone(), key.clone());
                 let work = async move { cni.detach(&key, None, None).await };
@@ -259,7 +261,8 @@ impl NetworkPlugin for Cni {
     }
 
     async fn configure(&self, ranges: &NodeRanges) -> Result<()> {
-        let (runtime, pods) = (self.0.clone(), ranges.pods.clone());
+        let runtime = self.0.clone();
+        let pods = ranges.pods.clone();
         self.detached("configure", async move {
             let _turn = runtime.configuring.lock().await;
             if runtime.pod_ranges() != pods {
@@ -287,12 +290,14 @@ impl Runtime {
         let chain = self.chain().await?;
         self.ranges_for(&chain)?;
         self.warn_of_unfiltered_bridge(&chain.list);
-        let (now, last) = (self.env.now(), lock(&self.ready).clone());
+        let now = self.env.now();
+        let last = lock(&self.ready).clone();
         let fresh = last.is_some_and(|(known, at)| known == chain && now - at < STATUS_LIFETIME);
         if fresh || chain.version < Version::GC {
             return Ok(());
         }
-        let (executor, variables) = (self.executor(&chain.bin_dirs), Variables::default());
+        let executor = self.executor(&chain.bin_dirs);
+        let variables = Variables::default();
         for plugin in &chain.list.plugins {
             let input = chain.input(plugin, &Value::Null, None);
             let program = &plugin.program;
@@ -340,7 +345,8 @@ impl Runtime {
         valid.extend(self.cache.keys());
         let entry = |key: &AttachKey| json!({"containerID": key.sandbox, "ifname": key.interface});
         let valid = Value::from_iter(valid.iter().map(entry));
-        let (executor, variables) = (self.executor(&chain.bin_dirs), Variables::default());
+        let executor = self.executor(&chain.bin_dirs);
+        let variables = Variables::default();
         for plugin in &chain.list.plugins {
             let mut input = chain.input(plugin, &Value::Null, None);
             input["cni.dev/valid-attachments"] = valid.clone();

@@ -108,7 +108,9 @@ fn read_config(invocation: &Invocation) -> Result<Option<NetworkConfig>, Failure
     let json: Value = serde_json::from_slice(invocation.config.as_ref().map_err(Clone::clone)?)
         .map_err(|e| Code::Undecodable.because(format!("the configuration is not JSON: {e}")))?;
     let Some(version) = served().find(|version| json["cniVersion"] == version.to_string()) else {
-        let (given, oldest, newest) = (&json["cniVersion"], Version::CHAINS, Version::GC);
+        let given = &json["cniVersion"];
+        let oldest = Version::CHAINS;
+        let newest = Version::GC;
         let why = format!("cniVersion is {given}; it must be from {oldest} to {newest}");
         return Err(Code::IncompatibleVersion.because(why));
     };

@@ -246,7 +246,8 @@ impl Forwarder {
     }
 
     fn fail(&self, cause: &str) -> Answer {
-        let (mut state, now) = (self.state(), self.env.now());
+        let mut state = self.state();
+        let now = self.env.now();
         if now >= state.next_warning {
             state.next_warning = now + WARNING_INTERVAL;
             tracing::warn!("cluster DNS cannot forward a query: {cause}");

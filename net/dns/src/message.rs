@@ -129,7 +129,8 @@ impl Request {
 
         if self.edns {
             let [size_high, size_low] = MAX_UDP_BYTES.to_be_bytes();
-            let (code, flags) = (answer.code.high(), u8::from(self.dnssec_ok) << 7);
+            let code = answer.code.high();
+            let flags = u8::from(self.dnssec_ok) << 7;
             packet.extend([0, 0, 41, size_high, size_low, code, 0, flags, 0, 0, 0]);
             counts[3] += 1;
         }

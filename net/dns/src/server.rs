@@ -74,7 +74,8 @@ impl Options {
 
     /// Returns whether a query to `upstream` would arrive at this server.
     fn is_own(&self, upstream: SocketAddr) -> bool {
-        let (ip, own) = (upstream.ip(), self.address.ip());
+        let ip = upstream.ip();
+        let own = self.address.ip();
         // Linux delivers what is sent to the unspecified address to loopback.
         let same_host = ip == own
             || (ip.is_unspecified() && own.is_loopback())
@@ -234,7 +235,8 @@ impl Upstreams {
         let old = &self.loaded.name_servers;
         let is_first = self.loaded == ResolvConf::default();
         if !is_first && !loaded.name_servers.is_empty() && loaded.name_servers != *old {
-            let (from, to) = (old, &loaded.name_servers);
+            let from = old;
+            let to = &loaded.name_servers;
             tracing::warn!("cluster DNS: the name servers have changed from {from:?} to {to:?}");
         }
         self.forwarder.set_upstreams(loaded.name_servers.clone());

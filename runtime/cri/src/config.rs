@@ -26,7 +26,8 @@ impl Node {
         &self,
         config: &SandboxConfig,
     ) -> Result<(api::RunSandbox, SandboxRecord)> {
-        let (daemon, name) = (&self.daemon.version.name, &config.runtime_handler);
+        let daemon = &self.daemon.version.name;
+        let name = &config.runtime_handler;
         let unknown = || ErrorKind::Unsupported(format!("{daemon} has no handler {name:?}"));
         let (name, handler) = self.handler(name).ok_or_else(unknown)?;
         let mut needed = config.features().into_iter();
@@ -241,10 +242,8 @@ impl Node {
     }
 
     fn labels(&self, pod: &SandboxRecord, given: &Map) -> Map {
-        let (metadata, mut labels) = (
-            pod.config.metadata.clone().unwrap_or_default(),
-            given.clone(),
-        );
+        let metadata = pod.config.metadata.clone().unwrap_or_default();
+        let mut labels = given.clone();
         labels.extend(self.selector(Some(&metadata.uid)));
         labels.insert(record::POD_NAME_LABEL.into(), metadata.name);
         labels.insert(record::POD_NAMESPACE_LABEL.into(), metadata.namespace);
@@ -279,7 +278,8 @@ impl Node {
     /// Returns whether a mount's files exist for the pod alone. A bind mount below the caller's
     /// directory may show the host's files, whose labels must stay.
     fn belongs_to_pod(&self, mount: &Mount) -> bool {
-        let (path, directory) = (&mount.host_path, self.options.relabel_dir.as_ref());
+        let path = &mount.host_path;
+        let directory = self.options.relabel_dir.as_ref();
         let is_own =
             || crate::mounts::find(path).is_ok_and(|found| found.is_none_or(|m| m.is_whole_tmpfs));
         mount.generated || directory.is_some_and(|own| path.starts_with(own)) && is_own()

@@ -139,7 +139,8 @@ impl Images {
                 if error.kind == ErrorKind::Unavailable {
                     return error;
                 }
-                let (message, mut known) = (cause(&error), PULL_FAILURES.iter());
+                let message = cause(&error);
+                let mut known = PULL_FAILURES.iter();
                 let lower = message.to_lowercase();
                 let failure =
                     known.find(|(_, parts)| parts.iter().any(|part| lower.contains(part)));

@@ -112,7 +112,8 @@ mod tests {
         let target = root.path().join("the target");
         fs::create_dir(&target).unwrap();
         mount_view(&[view], &target).unwrap();
-        let (content, found) = (fs::read_to_string(target.join("file")), find(&target));
+        let content = fs::read_to_string(target.join("file"));
+        let found = find(&target);
         umount2(&target, MntFlags::MNT_DETACH).unwrap();
         assert_eq!(content.unwrap(), "0");
         assert!(found.unwrap().is_some() && find(&target).unwrap().is_none());

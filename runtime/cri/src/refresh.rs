@@ -45,7 +45,8 @@ impl Node {
         let all = sandboxes.chain(containers.iter().map(|c| (&c.labels, &c.id, c.state)));
         let listed =
             all.filter_map(|(labels, id, state)| Some((labels.get(POD_UID_LABEL)?, id, state)));
-        let (pods, mut cached) = (self.cache.pods(), BTreeSet::new());
+        let pods = self.cache.pods();
+        let mut cached = BTreeSet::new();
         for pod in &pods {
             cached.extend(
                 pod.sandboxes
@@ -85,7 +86,8 @@ impl Node {
             }
         }
         for listed in containers {
-            let (state, cached) = (listed.state, known.container(&listed.id).cloned());
+            let state = listed.state;
+            let cached = known.container(&listed.id).cloned();
             let mut container = cached.unwrap_or_else(|| created_container(listed));
             if container.reported != state && found(self.advance(&mut container).await)?.is_none() {
                 continue;
@@ -158,7 +160,8 @@ impl Node {
             let all = [addresses.primary].into_iter().chain(addresses.others);
             SandboxNetwork::Done(all.filter_map(|text| text.parse().ok()).collect())
         };
-        let (id, metadata) = (SandboxId(listed.id), listed.metadata.unwrap_or_default());
+        let id = SandboxId(listed.id);
+        let metadata = listed.metadata.unwrap_or_default();
         let mut status = SandboxStatus::new(id, metadata.attempt, network, time(listed.created));
         (status.namespace, status.name, status.ready) = (metadata.namespace, metadata.name, ready);
         (status.labels, status.annotations) = (listed.labels, listed.annotations);
@@ -201,7 +204,8 @@ fn created_container(mut listed: api::Container) -> Container {
     let record = record::take(&mut listed.labels, &mut listed.annotations);
     let record: ContainerRecord = record.unwrap_or_default();
     let api::ContainerMetadata { name, attempt } = listed.metadata.unwrap_or_default();
-    let (id, sandbox) = (ContainerId(listed.id), SandboxId(listed.sandbox_id));
+    let id = ContainerId(listed.id);
+    let sandbox = SandboxId(listed.sandbox_id);
     let mut status = ContainerStatus::new(id, sandbox, name, attempt, time(listed.created));
     (status.image, status.image_id) = (record.image.clone(), record.image_id.clone());
     (status.labels, status.annotations) = (listed.labels, listed.annotations);
@@ -221,7 +225,8 @@ fn user(reported: &api::ContainerStatus) -> Option<ContainerUser> {
 }
 
 fn exit(reported: api::ContainerStatus, started: Option<WallTime>) -> Exit {
-    let (code, finished) = (reported.exit_code, time(reported.finished));
+    let code = reported.exit_code;
+    let finished = time(reported.finished);
     // containerd takes the start time after the start, when a short program has already exited.
     let mut exit = Exit::new(code, started.map(|at| at.min(finished)), finished);
     // CRI has no field for the signal.

@@ -78,7 +78,8 @@ impl CriRuntime {
             .buffer_unordered(MAX_CONCURRENT_REMOVALS)
             .collect()
             .await;
-        let (node, is_empty) = (&runtime.0, results.iter().all(Result::is_ok));
+        let node = &runtime.0;
+        let is_empty = results.iter().all(Result::is_ok);
         results.push(node.images.release(is_empty).await);
         if node.cgroups.is_ok() {
             results.push(node.on_cgroup("remove", "", PodCgroups::remove).await);

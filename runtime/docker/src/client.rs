@@ -76,7 +76,8 @@ impl Client {
 
     /// Checks that the daemon responds.
     pub(crate) async fn ping(&self) -> Result<()> {
-        let (op, ping) = ("connect to Docker at", self.api.ping());
+        let op = "connect to Docker at";
+        let ping = self.api.ping();
         self.within(PING_TIMEOUT, op, &self.socket, ping).await?;
         Ok(())
     }

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn rules_are_added_once_and_only_to_a_chain_that_docker_closed() {
-        let (docker, pods) = ("-P FORWARD DROP\n-N DOCKER\n", ["l1".into()]);
+        let docker = "-P FORWARD DROP\n-N DOCKER\n";
+        let pods = ["l1".into()];
         assert!(changes("-P FORWARD DROP\n", "a", &pods).is_empty());
         assert!(changes(&docker.replace("DROP", "ACCEPT"), "a", &pods).is_empty());
         let opened = docker.to_owned() + &changes(docker, "a", &pods).join("\n");

@@ -36,14 +36,16 @@ pub(crate) async fn post(
     tty: bool,
 ) -> Result<(Reader, OwnedWriteHalf), DockerError> {
     let (read, mut write) = UnixStream::connect(&client.socket).await?.into_split();
-    let (minor, length) = (client.minor(), body.len());
+    let minor = client.minor();
+    let length = body.len();
     let request = format!(
         "POST /v1.{minor}{target} HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade, close\r\n\
          Upgrade: tcp\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
     );
     write.write_all(request.as_bytes()).await?;
     let mut reader = Reader::raw(read);
-    let (mut response, mut head) = ((&mut reader.from).take(MAX_HEAD_BYTES), String::new());
+    let mut response = (&mut reader.from).take(MAX_HEAD_BYTES);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if response.read_line(&mut head).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());

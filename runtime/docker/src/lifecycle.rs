@@ -69,7 +69,8 @@ impl Engine {
     }
 
     async fn fail_start(self: &Arc<Self>, entry: &Arc<Entry>, why: String) -> Result<()> {
-        let (now, cause) = (self.env.wall().0, Cause::StartError(why.clone()));
+        let now = self.env.wall().0;
+        let cause = Cause::StartError(why.clone());
         self.advance(entry, move |p| p.end(now, cause)).await?;
         self.destroy(entry).await?;
         Err(Error::new(ErrorKind::CannotRun(why), "start", &entry.id))
@@ -80,7 +81,8 @@ impl Engine {
         let Some(container) = entry.container().filter(|_| self.cgroups.is_unified()) else {
             return;
         };
-        let (cgroup, mut resources) = (self.cgroup(entry), Resources::default());
+        let cgroup = self.cgroup(entry);
+        let mut resources = Resources::default();
         (resources.oom_group, resources.swap_limit) = (container.oom_group, container.swap_limit);
         let work = move |_: &Self| match cgroup.limit(&resources) {
             // Without members the container has already exited

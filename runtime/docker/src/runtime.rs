@@ -190,7 +190,8 @@ impl ContainerRuntime for DockerRuntime {
     async fn update(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
         self.0.find("update", &id.0)?;
         self.check_limits(&id.0, resources)?;
-        let (client, limits) = (&self.0.client, spec::limits(resources, &self.0.host));
+        let client = &self.0.client;
+        let limits = spec::limits(resources, &self.0.host);
         client
             .call("update", &id.0, client.api.update_container(&id.0, limits))
             .await

@@ -88,7 +88,8 @@ impl Engine {
         tty: bool,
     ) -> Result<Session> {
         const OP: &str = "exec in";
-        let (engine, entry) = (self.clone(), self.running(OP, id)?);
+        let engine = self.clone();
+        let entry = self.running(OP, id)?;
         // On a task, so that the process has a relay to kill it even if this call is dropped
         let started = self.spawn("docker exec", async move {
             let (target, body) = (format!("/exec/{exec}/start"), format!(r#"{{"Tty":{tty}}}"#));
@@ -232,7 +233,8 @@ impl Relay {
     }
 
     async fn resize(&self, columns: u16, rows: u16) {
-        let (api, id) = (&self.engine.client.api, &self.entry.id);
+        let api = &self.engine.client.api;
+        let id = &self.entry.id;
         let (w, h) = (columns.into(), rows.into());
         let request = async {
             match &self.peer {

@@ -80,7 +80,8 @@ pub(crate) fn container(
     if let Some(key) = c.extensions.keys().next() {
         return Err(format!("unknown extension {key}"));
     }
-    let (pod, of_sandbox) = (cx.sandbox, format!("container:{}", cx.sandbox_id));
+    let pod = cx.sandbox;
+    let of_sandbox = format!("container:{}", cx.sandbox_id);
     let mode = |of_host| Some(if of_host { "host" } else { &of_sandbox }.to_owned());
     // Docker applies additions and removals in another order than Kubernetes
     let capabilities = CapabilitySet::container_default().changed_by(c, cx.host.grantable)?;

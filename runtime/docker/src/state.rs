@@ -95,8 +95,11 @@ impl Entry {
     }
 
     fn add_to(&self, pod: &mut PodStatus) {
-        let (id, record, progress) = (self.id.clone(), &self.record, self.progress());
-        let (attempt, created) = (record.attempt, WallTime(record.created));
+        let id = self.id.clone();
+        let record = &self.record;
+        let progress = self.progress();
+        let attempt = record.attempt;
+        let created = WallTime(record.created);
         match &record.role {
             // Not listed before its start has an outcome, because `ready` may only turn false
             Role::Sandbox(_) if progress.started.is_none() && progress.exit.is_none() => {}

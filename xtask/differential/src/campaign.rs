@@ -253,7 +253,8 @@ fn run_case<'a>(
 
 /// Changes, reads and deletes a stored object. Returns the last status that was accepted.
 fn run_steps<'a>(session: &mut Session<'a>, generator: &mut Generator<'a>) -> Option<Value> {
-    let (subject, mut status) = (session.subject, None);
+    let subject = session.subject;
+    let mut status = None;
     if let Some(initial) = session
         .case
         .object

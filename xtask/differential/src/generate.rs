@@ -180,10 +180,8 @@ impl<'a> Generator<'a> {
             return self.pick(choices).clone();
         }
         if kind == "array" {
-            let (item, count) = (
-                self.place(&schema["items"], parent, field),
-                *self.pick(&[1, 1, 1, 2]),
-            );
+            let item = self.place(&schema["items"], parent, field);
+            let count = *self.pick(&[1, 1, 1, 2]);
             return (0..count).map(|_| self.value(item, depth)).collect();
         }
         let format = format!("format:{}", text(&schema["format"]));
@@ -209,12 +207,14 @@ impl<'a> Generator<'a> {
             });
             return json!({text(&key): self.value(entry, depth + 1)});
         }
-        let (properties, required) = (self.properties(place), items(&schema["required"]));
+        let properties = self.properties(place);
+        let required = items(&schema["required"]);
         if properties.is_empty() {
             return self.word(&format!("type:{kind}"));
         }
         // One optional field makes most unions valid.
-        let (chosen, mut object) = (self.pick(&properties).field, Map::new());
+        let chosen = self.pick(&properties).field;
+        let mut object = Map::new();
         for inner in &properties {
             let is_chosen =
                 inner.field == chosen || inner.field == "name" || self.one_in(2 * properties.len());

@@ -43,7 +43,8 @@ pub(crate) struct Subject {
 impl Subject {
     /// Returns every kind that the OpenAPI document allows to create.
     pub(crate) fn builtin(document: &Value) -> Outcome<Vec<Self>> {
-        let (seeds, paths) = (read_data("seeds")?, &document["paths"]);
+        let seeds = read_data("seeds")?;
+        let paths = &document["paths"];
         let mut all = Vec::new();
         for (path, operations) in fields(paths).filter(|(path, _)| !path.contains("{name}")) {
             let Some(create) = operations.get("post") else {

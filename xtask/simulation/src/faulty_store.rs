@@ -75,7 +75,8 @@ impl Store for FaultyStore {
 
     async fn watch(&self, request: WatchRequest) -> Result<WatchStream> {
         self.connect("watch").await?;
-        let (faults, master) = (self.faults.clone(), self.master);
+        let faults = self.faults.clone();
+        let master = self.master;
         let changes = self.inner.watch(request).await?.then(move |item| {
             let faults = faults.clone();
             async move {

@@ -98,7 +98,8 @@ impl Transport {
             let (this, name, identity) = (this.clone(), name.clone(), identity.clone());
             async move {
                 let endpoint = endpoint.ok_or("connection refused")?;
-                let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+                let method = request.method().clone();
+                let path = request.uri().path().to_owned();
                 let is_watch = (request.uri().query()).is_some_and(|q| q.contains("watch=true"));
                 let target = lock(&this.model).note_request(&name, &method, &path);
                 let client = endpoint.api.client(identity);

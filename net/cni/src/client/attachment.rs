@@ -271,7 +271,8 @@ impl Runtime {
         let executor = self.executor(&chain.bin_dirs);
         let mut result = Ok(());
         for plugin in chain.list.plugins.iter().rev() {
-            let (program, input) = (&plugin.program, chain.input(plugin, arguments, previous));
+            let program = &plugin.program;
+            let input = chain.input(plugin, arguments, previous);
             let Err(fault) = executor.run(program, "DEL", variables, &input).await else {
                 continue;
             };
@@ -302,7 +303,8 @@ impl Runtime {
         plugin: &Plugin,
         command: &str,
     ) -> std::result::Result<Vec<u8>, Fault> {
-        let (chain, variables) = (&record.chain, self.variables(record));
+        let chain = &record.chain;
+        let variables = self.variables(record);
         let input = chain.input(plugin, &record.arguments, record.result.as_ref());
         let executor = self.executor(&chain.bin_dirs);
         executor

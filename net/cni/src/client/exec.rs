@@ -244,7 +244,8 @@ async fn read_result(pipe: impl AsyncRead + Unpin, into: &mut Vec<u8>) -> io::Re
 async fn read_log(pipe: impl AsyncRead + Unpin, into: &mut Vec<u8>) -> io::Result<()> {
     let mut start = pipe.take(MAX_STDERR_BYTES);
     start.read_to_end(into).await?;
-    let (mut rest, mut sink) = (start.into_inner(), tokio::io::sink());
+    let mut rest = start.into_inner();
+    let mut sink = tokio::io::sink();
     tokio::io::copy(&mut rest, &mut sink).await.map(drop)
 }
 

@@ -45,7 +45,8 @@ impl Invocation {
             config: Ok(vec![]),
         };
         if invocation.required("CNI_COMMAND").is_ok() {
-            let (mut stdin, mut config) = (io::stdin().take(MAX_CONFIG_BYTES + 1), vec![]);
+            let mut stdin = io::stdin().take(MAX_CONFIG_BYTES + 1);
+            let mut config = vec![];
             invocation.config = match stdin.read_to_end(&mut config) {
                 Ok(bytes) if bytes as u64 <= MAX_CONFIG_BYTES => Ok(config),
                 Ok(_) => Err(Code::InvalidConfig.because("the configuration exceeds 4 MiB")),

@@ -12,7 +12,8 @@ async fn failed_attach(node: &Node, branches: &str) -> String {
     let plugins = [node.main_plugin("bridge"), node.script("odd", branches)];
     node.configure("1.0.0", &plugins);
     let options = node.options().with_timeout(Duration::from_secs(3));
-    let (cni, host) = (node.open_with(options).await, Host::new());
+    let cni = node.open_with(options).await;
+    let host = Host::new();
     let error = cni.attach(&host.request("a")).await.unwrap_err();
     assert_eq!(node.reserved(), [""; 0], "{error}");
     assert_eq!(names(&node.calls()).last(), Some(&"odd DEL"));
@@ -77,7 +78,8 @@ fn failed_del_frees_the_address_and_is_repeated_until_the_plugin_is_removed() {
     isolated(DEBIAN.as_ref(), async |node| {
         let odd = node.script("odd", "ADD|DEL) exit 3;;");
         node.configure("1.0.0", &[node.main_plugin("bridge"), odd]);
-        let (cni, host) = (node.open().await, Host::new());
+        let cni = node.open().await;
+        let host = Host::new();
         cni.attach(&host.request("a")).await.unwrap_err();
         assert_eq!(node.reserved(), [""; 0]);
         let error = cni.attach(&host.request("a")).await.unwrap_err();
@@ -93,7 +95,9 @@ fn failed_del_frees_the_address_and_is_repeated_until_the_plugin_is_removed() {
 fn full_range_is_exhausted_until_a_pod_is_detached() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("1.0.0", &[node.main_plugin("bridge")]);
-        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        let cni = node.open().await;
+        let a = Host::new();
+        let b = Host::new();
         cni.configure(&ranges(&["10.42.0.0/30"])).await.unwrap();
         let first = cni.attach(&a.request("a")).await.unwrap();
         let error = cni.attach(&b.request("b")).await.unwrap_err();
@@ -107,7 +111,9 @@ fn full_range_is_exhausted_until_a_pod_is_detached() {
 fn lost_ipam_state_gives_no_address_twice() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("1.0.0", &[node.main_plugin("bridge")]);
-        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        let cni = node.open().await;
+        let a = Host::new();
+        let b = Host::new();
         let first = cni.attach(&a.request("a")).await.unwrap();
         luthier_fstree::remove(node.path("ipam")).unwrap();
         let error = cni.attach(&b.request("b")).await.unwrap_err();
@@ -125,7 +131,9 @@ fn gc_after_a_reboot_frees_addresses_and_torn_reservations() {
     isolated(DEBIAN.as_ref(), async |node| {
         let plugins = [node.main_plugin("bridge"), node.script("spy", "")];
         node.configure("1.0.0", &plugins);
-        let (cni, a, b) = (node.open().await, Host::new(), Host::new());
+        let cni = node.open().await;
+        let a = Host::new();
+        let b = Host::new();
         let old = cni.attach(&a.request("a")).await.unwrap();
         let kept = cni.attach(&b.request("b")).await.unwrap();
         drop((cni, node.calls()));
@@ -161,7 +169,8 @@ fn add_that_a_crash_interrupted_is_deleted_before_the_next_add() {
 fn damaged_record_is_purged_and_a_newer_one_is_rejected() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("1.0.0", &[node.main_plugin("bridge")]);
-        let (env, host) = (Env::real(), Host::new());
+        let env = Env::real();
+        let host = Host::new();
         node.open().await.attach(&host.request("a")).await.unwrap();
         edit_record(&node, |record| record["format"] = json!(2));
         let error = Cni::open(&env, node.options()).await.unwrap_err();
@@ -182,7 +191,8 @@ fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
         for pod in 0..10 {
             fs::write(node.path(&format!("state/pods:p{pod}:eth0.json")), "").unwrap();
         }
-        let (env, state_only) = (Env::real(), CniOptions::new(node.path("state")));
+        let env = Env::real();
+        let state_only = CniOptions::new(node.path("state"));
         let error = Cni::purge(&env, &state_only).await.unwrap_err();
         assert!(error.to_string().contains("no result after 3s"), "{error}");
         assert!(node.calls().len() <= 8);
@@ -198,7 +208,8 @@ fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
 fn new_bandwidth_limit_leaves_an_intact_attachment_alone() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("1.0.0", &[node.main_plugin("bridge")]);
-        let (cni, host) = (node.open().await, Host::new());
+        let cni = node.open().await;
+        let host = Host::new();
         let first = cni.attach(&host.request("a")).await.unwrap();
         let limited = host
             .request("a")

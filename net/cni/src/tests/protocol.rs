@@ -65,7 +65,8 @@ async fn status_names_what_is_wrong_with_the_configuration() {
 #[tokio::test]
 async fn gc_lists_the_live_attachments_from_version_1_1() {
     let node = Node::new("/nonexistent".as_ref());
-    let (spy, cni) = (node.script("spy", ""), node.open().await);
+    let spy = node.script("spy", "");
+    let cni = node.open().await;
     let live = [AttachKey::new("pods", "a", "eth0")].into();
     for version in ["1.0.0", "1.1.0"] {
         node.configure(version, std::slice::from_ref(&spy));
@@ -116,9 +117,11 @@ fn del_runs_in_reverse_with_the_input_of_add_after_the_configuration_is_gone() {
 fn chained_plugin_that_starts_to_fail_check_breaks_the_attachment() {
     isolated(DEBIAN.as_ref(), async |node| {
         let fail = r#"CHECK) echo '{"code":999,"msg":"rules are gone"}'; exit 1;;"#;
-        let (always, later) = (node.script("always", fail), node.script("later", ""));
+        let always = node.script("always", fail);
+        let later = node.script("later", "");
         node.configure("1.0.0", &[node.main_plugin("bridge"), always, later]);
-        let (cni, host) = (node.open().await, Host::new());
+        let cni = node.open().await;
+        let host = Host::new();
         let attachment = cni.attach(&host.request("a")).await.unwrap();
         cni.check(&attachment).await.unwrap();
         node.script("later", "CHECK) exit 2;;");

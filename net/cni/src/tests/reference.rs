@@ -135,7 +135,8 @@ fn results_of_old_versions_are_read() {
     for version in ["0.2.0", "0.3.1", "0.4.0"] {
         isolated(DEBIAN.as_ref(), async |node| {
             node.configure(version, &[node.main_plugin("bridge")]);
-            let (cni, host) = (node.open().await, Host::new());
+            let cni = node.open().await;
+            let host = Host::new();
             let attachment = cni.attach(&host.request("a")).await.unwrap();
             let found = format!("{:?} {:?}", attachment.addresses, attachment.gateways);
             assert_eq!(found, "[10.42.0.2/24] [10.42.0.1]", "{version}");
@@ -147,7 +148,8 @@ fn results_of_old_versions_are_read() {
 fn deleted_interface_and_changed_range_fail_check_and_are_repaired() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("0.3.1", &[node.main_plugin("ptp")]);
-        let (cni, host) = (node.open().await, Host::new());
+        let cni = node.open().await;
+        let host = Host::new();
         let first = cni.attach(&host.request("a")).await.unwrap();
         host.enter(|| sh("ip link delete eth0"));
         let error = cni.check(&first).await.unwrap_err();

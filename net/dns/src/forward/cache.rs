@@ -170,7 +170,8 @@ mod tests {
             (&[], Some((900, 900)), 30),
         ];
         for (ttls, soa, lifetime) in cases {
-            let (mut cache, asked) = (Cache::default(), question("a.test."));
+            let mut cache = Cache::default();
+            let asked = question("a.test.");
             cache.insert(&asked, response(ttls, soa), at(0));
             let expiry = (0..).find(|s| cache.get(&asked, at(*s)).is_none());
             assert_eq!(expiry, Some(lifetime), "{ttls:?} {soa:?}");
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn ttls_count_down_while_cached() {
-        let (mut cache, asked) = (Cache::default(), question("a.test."));
+        let mut cache = Cache::default();
+        let asked = question("a.test.");
         cache.insert(&asked, response(&[60, 20], None), at(100));
         let answers = cache.get(&asked, at(115)).unwrap().answers;
         assert_eq!([answers[0].ttl, answers[1].ttl], [45, 5]);

@@ -81,7 +81,8 @@ async fn exchange(server: &Server, packets: &[&[u8]]) -> Vec<u8> {
         socket.send(packet).await.unwrap();
     }
     let mut response = Vec::with_capacity(65_535);
-    let (env, limit) = (Env::real(), Duration::from_secs(30));
+    let env = Env::real();
+    let limit = Duration::from_secs(30);
     let received = env.timeout(limit, socket.recv_buf(&mut response)).await;
     received.expect("no response").unwrap();
     response

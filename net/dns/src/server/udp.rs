@@ -96,7 +96,8 @@ async fn send_some(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) -> i
             .map(|(packet, to)| ([IoSlice::new(packet)], Some(SockaddrStorage::from(*to))))
             .unzip();
         let mut headers = MultiHeaders::preallocate(packets.len(), None);
-        let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+        let fd = socket.as_raw_fd();
+        let flags = MsgFlags::empty();
         Ok(sendmmsg(fd, &mut headers, &packets, clients, [], flags)?.count())
     });
     sent.await

@@ -156,11 +156,9 @@ impl Ledger {
         let Some(directory) = self.directory.clone().filter(|_| is_changed) else {
             return Ok(());
         };
-        let (path, pulls, writing) = (
-            directory.join(FILE),
-            self.pulls.clone(),
-            self.writing.clone(),
-        );
+        let path = directory.join(FILE);
+        let pulls = self.pulls.clone();
+        let writing = self.writing.clone();
         let write = move || {
             let _turn = lock(&writing);
             let text = serde_json::to_vec(&*lock(&pulls))?;

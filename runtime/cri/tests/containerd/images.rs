@@ -90,7 +90,8 @@ async fn private_image_needs_its_credentials_also_after_a_restart() {
 #[tokio::test]
 async fn image_volume_is_read_only_and_outlives_its_image_until_it_is_unmounted() {
     let Some(node) = TestNode::new() else { return };
-    let (name, target) = ("lab.test/data:1", node.path("cri/volume"));
+    let name = "lab.test/data:1";
+    let target = node.path("cri/volume");
     let image = Image::busybox().unwrap().with_file("/data", "kept");
     node.registry.push(&image.archive(name).unwrap()).unwrap();
     let runtime = node.connect("").await;

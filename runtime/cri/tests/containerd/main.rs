@@ -21,7 +21,8 @@ async fn containerd_keeps_the_contract() {
     let mut failed = vec![];
     for (number, case) in test_cases().into_iter().enumerate() {
         let owner = number.to_string();
-        let (env, options) = (node.env.clone(), node.options(&owner));
+        let env = node.env.clone();
+        let options = node.options(&owner);
         let open = move || {
             let connect = CriRuntime::connect(env.clone(), options.clone());
             async { Ok(Arc::new(connect.await?) as Arc<dyn ContainerRuntime>) }.boxed()

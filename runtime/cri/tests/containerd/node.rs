@@ -34,7 +34,8 @@ impl TestNode {
             return None;
         }
         isolate().unwrap();
-        let (directory, address) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], 5000).into());
+        let directory = tempfile::tempdir().unwrap();
+        let address = ([127, 0, 0, 1], 5000).into();
         let registry = Registry::start(&directory.path().join("registry"), address).unwrap();
         let daemon = Containerd::start(
             &directory.path().join("cri"),

@@ -37,7 +37,8 @@ impl Images {
         let image = &request.image;
         let by_id = || failure(image, ImageFailure::InvalidName, "an ID cannot be pulled");
         let from = reference(image)?.ok_or_else(by_id)?;
-        let (name, key) = (lookup_name(&from), self.credentials_hash(request));
+        let name = lookup_name(&from);
+        let key = self.credentials_hash(request);
         // The daemon would fetch the manifests for each of the pulls that run at once
         let _turn = self.pulls.acquire(&name).await;
         let before = self.summaries(true).await?;
@@ -76,7 +77,8 @@ impl Images {
         let name = &request.image;
         let absent = || failure(name, ImageFailure::NotFound, "it is not present");
         let image = self.status(name).await?.ok_or_else(absent)?;
-        let (by, key) = (reference(name)?, self.credentials_hash(request));
+        let by = reference(name)?;
+        let key = self.credentials_hash(request);
         if lock(&self.ledger).allows(&image, by.as_ref(), &key) {
             Ok(image.id)
         } else {

@@ -155,7 +155,8 @@ impl Volumes {
             Some(unpacked) => fs::rename(unpacked, &source)?,
             None => return Ok(false),
         }
-        let (none, bind) = (None::<&str>, MsFlags::MS_BIND);
+        let none = None::<&str>;
+        let bind = MsFlags::MS_BIND;
         let restricted = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some(&source), target, none, bind, none)?;
         mount(

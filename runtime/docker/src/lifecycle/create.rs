@@ -111,7 +111,8 @@ impl Engine {
 
     async fn start_sandbox(self: &Arc<Self>, entry: &Arc<Entry>, c: SandboxConfig) -> Result<()> {
         const OP: &str = "start the sandbox of";
-        let (uid, sandbox) = (&entry.record.pod_uid, entry.clone());
+        let uid = &entry.record.pod_uid;
+        let sandbox = entry.clone();
         let prepare = move |engine: &Self| {
             let of_node = || fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
             let file = sandbox.directory.join("resolv.conf");

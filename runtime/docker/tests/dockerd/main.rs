@@ -23,7 +23,8 @@ async fn docker_passes_the_contract() {
     let cases = stream::iter(test_cases())
         .enumerate()
         .map(|(n, case)| async move {
-            let (env, options) = (node.env.clone(), node.options(n));
+            let env = node.env.clone();
+            let options = node.options(n);
             let open = move || {
                 let opened = DockerRuntime::open(env.clone(), options.clone());
                 async { Ok(Arc::new(opened.await?) as Arc<dyn ContainerRuntime>) }.boxed()

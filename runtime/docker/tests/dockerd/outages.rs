@@ -98,7 +98,8 @@ async fn interrupted_calls_run_a_container_at_most_once_and_leave_nothing() {
         return;
     };
     let mut runtime = node.open().await;
-    let (env, pod) = (node.env.clone(), node.pod());
+    let env = node.env.clone();
+    let pod = node.pod();
     let delays = [0, 5, 20, 60, 150].map(Duration::from_millis);
     for delay in delays {
         let _ = env.timeout(delay, runtime.create_sandbox(&pod)).await;

@@ -48,7 +48,8 @@ impl TestNode {
         }
         luthier_lab::isolate().unwrap();
         let directory = TempDir::with_prefix("luthier-").unwrap();
-        let (path, mirror) = (directory.path(), ([127, 0, 0, 1], 5000).into());
+        let path = directory.path();
+        let mirror = ([127, 0, 0, 1], 5000).into();
         let daemon = Dockerd::start(&path.join("d"), "/proc/thread-self/ns/net", mirror).unwrap();
         daemon
             .import(&Image::busybox().unwrap().archive(IMAGE).unwrap())

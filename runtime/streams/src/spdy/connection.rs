@@ -200,7 +200,8 @@ impl Connection {
                 }
                 let first = self.input.get_u32();
                 let second = self.input.get_u32();
-                let (flags, len) = ((second >> 24) as u8, (second & 0x00ff_ffff) as usize);
+                let flags = (second >> 24) as u8;
+                let len = (second & 0x00ff_ffff) as usize;
                 self.reading = if first >> 31 == 0 {
                     ReadState::Data {
                         stream: StreamId(first),

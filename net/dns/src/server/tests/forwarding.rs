@@ -209,7 +209,8 @@ fn own_addresses_are_not_upstreams() {
 async fn changed_resolv_conf_replaces_the_upstreams_and_the_cache() {
     let first = Mock::working();
     let second = Mock::start(|query, _| vec![address(query, 2)]);
-    let (env, dir) = (Env::real(), tempfile::tempdir().unwrap());
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("resolv.conf");
     let write = |mock: &Mock| std::fs::write(&path, format!("nameserver {}\n", mock.address));
     write(&first).unwrap();
