@@ -79,5 +79,5 @@ pub use service::{
 };
 pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
 #[cfg(feature = "userspace")]
-pub use userspace::UserspaceProxy;
+pub use userspace::{EndpointSockets, LocalSockets, PortForwarder, UserspaceProxy};
 pub use wrapper::{NetworkWrapper, Wrapped};

@@ -14,8 +14,15 @@ use std::{
 };
 
 mod balancer;
+mod forwarder;
+mod sockets;
 mod tcp;
 mod udp;
+
+pub use forwarder::PortForwarder;
+pub use sockets::{EndpointSockets, LocalSockets};
+
+const MAX_CONNECTIONS: usize = 16_384;
 
 /// A [`ServiceDataplane`] that listens on the frontends and proxies their traffic in this process.
 ///
@@ -49,12 +56,15 @@ pub struct UserspaceProxy {
     /// Serializes changes. New connections do not take this lock.
     inner: tokio::sync::Mutex<Inner>,
     connections: Arc<tokio::sync::Semaphore>,
+    sockets: Arc<dyn EndpointSockets>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     addresses: NodeAddresses,
     local_ranges: Vec<IpNet>,
+    /// Whether the endpoints are on another network than the listeners.
+    has_other_network: bool,
     /// The ranges of this node's pods.
     pods: Vec<IpNet>,
     state: ServiceState,
@@ -84,6 +94,39 @@ struct Port {
     task: Task<()>,
 }
 
+impl Port {
+    fn open(
+        env: &Env,
+        protocol: Protocol,
+        address: SocketAddr,
+        balancer: Balancer,
+        connections: &Arc<tokio::sync::Semaphore>,
+    ) -> std::io::Result<Self> {
+        let name = format!("{protocol:?} {address}");
+        let balancer = Arc::new(balancer);
+        let task = match protocol {
+            Protocol::Tcp => {
+                let listener = tcp::listen(address)?;
+                let serve =
+                    tcp::serve(env.clone(), listener, balancer.clone(), connections.clone());
+                env.spawn(name, serve)
+            }
+            Protocol::Udp => {
+                let socket = udp::bind(address)?;
+                env.spawn(name, udp::serve(env.clone(), socket, balancer.clone()))
+            }
+            Protocol::Sctp => return Err(std::io::ErrorKind::Unsupported.into()),
+        };
+        Ok(Self { balancer, task })
+    }
+
+    /// Waits until the socket is closed.
+    async fn close(mut self) {
+        self.task.abort();
+        let _ = (&mut self.task).await;
+    }
+}
+
 impl fmt::Debug for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.balancer)
@@ -106,8 +149,17 @@ impl UserspaceProxy {
                 addresses: NodeAddresses::new(addresses),
                 ..Inner::default()
             }),
-            connections: Arc::new(tokio::sync::Semaphore::new(16_384)),
+            connections: Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS)),
+            sockets: Arc::new(LocalSockets),
         }
+    }
+
+    /// Reaches the endpoints through `sockets`, which lead to a network where pods have addresses
+    /// of their own. The proxy still listens on this one.
+    pub fn with_endpoint_sockets(mut self, sockets: Arc<dyn EndpointSockets>) -> Self {
+        self.sockets = sockets;
+        self.inner.get_mut().has_other_network = true;
+        self
     }
 
     /// Also serves the service addresses in `ranges`, by listening on them.
@@ -173,6 +225,7 @@ impl UserspaceProxy {
             let self_served = endpoints.any(|e| listeners.contains(&dialed(e.address)));
             let left_to_pods = service.kind == FrontendKind::LoadBalancer
                 && inner.local_ranges.is_empty()
+                && !inner.has_other_network
                 && (service.serving_endpoints()).any(|e| e.address.port() == frontend.port);
             if !self_served && !left_to_pods && has_endpoints(service) {
                 let entry = |address| ((frontend.protocol, address), service.clone());
@@ -198,9 +251,8 @@ impl UserspaceProxy {
         let closing = inner
             .ports
             .extract_if(.., |socket, _| !wanted.contains_key(socket));
-        for (_, mut port) in closing.collect::<Vec<_>>() {
-            port.task.abort();
-            let _ = (&mut port.task).await; // Waits until the socket is closed.
+        for (_, port) in closing.collect::<Vec<_>>() {
+            port.close().await;
         }
         let mut failures = vec![];
         let logged = std::mem::take(&mut inner.blocked);
@@ -209,12 +261,12 @@ impl UserspaceProxy {
                 port.balancer.set(&service, &internal_clients);
                 continue;
             }
-            let balancer = Arc::new(Balancer::new(&self.env, &service, &internal_clients));
+            let balancer =
+                Balancer::new(&self.env, &service, &internal_clients, self.sockets.clone());
             let is_optional = service.kind == FrontendKind::LoadBalancer
                 || inner.addresses.is_secondary(address.ip());
-            match self.open(protocol, address, &balancer) {
-                Ok(task) => {
-                    let port = Port { balancer, task };
+            match Port::open(&self.env, protocol, address, balancer, &self.connections) {
+                Ok(port) => {
                     inner.ports.insert((protocol, address), port);
                 }
                 // The route that makes a further range local can come later, or be refused.
@@ -240,29 +292,6 @@ impl UserspaceProxy {
                 Err(Error::new(ErrorKind::Failed(text), op, "services"))
             }
         }
-    }
-
-    fn open(
-        &self,
-        protocol: Protocol,
-        address: SocketAddr,
-        balancer: &Arc<Balancer>,
-    ) -> std::io::Result<Task<()>> {
-        let name = format!("{protocol:?} {address}");
-        let (env, balancer) = (self.env.clone(), balancer.clone());
-        Ok(match protocol {
-            Protocol::Tcp => {
-                let (listener, connection_limit) =
-                    (tcp::listen(address)?, self.connections.clone());
-                self.env
-                    .spawn(name, tcp::serve(env, listener, balancer, connection_limit))
-            }
-            Protocol::Udp => {
-                let socket = udp::bind(address)?;
-                self.env.spawn(name, udp::serve(env, socket, balancer))
-            }
-            Protocol::Sctp => return Err(std::io::ErrorKind::Unsupported.into()),
-        })
     }
 }
 

@@ -1,3 +1,4 @@
+use super::EndpointSockets;
 use crate::Service;
 use ipnet::IpNet;
 use luthier_env::{Env, MonotonicTime, lock};
@@ -9,7 +10,10 @@ use std::{
 
 /// The load balancer of one port. Each change replaces its whole service.
 #[derive(Debug)]
-pub(super) struct Balancer(Mutex<State>);
+pub(super) struct Balancer {
+    state: Mutex<State>,
+    pub(super) sockets: Arc<dyn EndpointSockets>,
+}
 
 #[derive(Debug)]
 struct State {
@@ -25,19 +29,25 @@ struct State {
 const MAX_AFFINITY_CLIENTS: usize = 65_536;
 
 impl Balancer {
-    pub(super) fn new(env: &Env, service: &Service, internal_clients: &Arc<[IpNet]>) -> Self {
+    pub(super) fn new(
+        env: &Env,
+        service: &Service,
+        internal_clients: &Arc<[IpNet]>,
+        sockets: Arc<dyn EndpointSockets>,
+    ) -> Self {
         // A random offset keeps all ports from starting with the same endpoint.
         let next_index = env.rng(&service.name).below(1 << 16) as usize;
-        Self(Mutex::new(State {
+        let state = Mutex::new(State {
             service: service.clone(),
             internal_clients: internal_clients.clone(),
             next_index,
             clients: BTreeMap::new(),
-        }))
+        });
+        Self { state, sockets }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        lock(&self.state)
     }
 
     pub(super) fn set(&self, service: &Service, internal_clients: &Arc<[IpNet]>) {

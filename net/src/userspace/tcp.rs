@@ -54,9 +54,11 @@ pub(super) async fn serve(
 
 async fn proxy_connection(env: &Env, mut client: TcpStream, from: SocketAddr, balancer: &Balancer) {
     for endpoint in balancer.choose(from.ip(), env.now()) {
-        let connected = env
-            .timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint))
-            .await;
+        let connect = async {
+            let socket = balancer.sockets.tcp(from.ip(), endpoint).await?;
+            socket.connect(endpoint).await
+        };
+        let connected = env.timeout(CONNECT_TIMEOUT, connect).await;
         let Ok(Ok(mut server)) = connected else {
             tracing::debug!(%endpoint, "cannot connect to the endpoint");
             continue;

@@ -379,3 +379,42 @@ async fn node_port_moves_to_new_addresses_and_keeps_its_connections() {
     established.write_all(b"still\n").await.unwrap();
     assert_eq!(read_line(&mut established).await.as_deref(), Some("still"));
 }
+
+/// Sockets that record for whom they were made.
+#[derive(Debug, Default)]
+struct RecordedSockets(Mutex<Vec<(IpAddr, SocketAddr)>>);
+
+#[async_trait]
+impl EndpointSockets for RecordedSockets {
+    async fn tcp(&self, client: IpAddr, to: SocketAddr) -> std::io::Result<tokio::net::TcpSocket> {
+        self.0.lock().unwrap().push((client, to));
+        LocalSockets.tcp(client, to).await
+    }
+
+    async fn udp(&self, client: IpAddr, to: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
+        LocalSockets.udp(client, to).await
+    }
+}
+
+#[tokio::test]
+async fn forwarder_uses_the_given_sockets_and_takes_a_port_once_it_is_free() {
+    let env = Env::real();
+    let target = server(&env).await;
+    let sockets = Arc::new(RecordedSockets::default());
+    let mut forwarder = PortForwarder::new(&env, sockets.clone());
+    let port = SocketAddr::new(own_address(), 30_080);
+    let wanted = BTreeMap::from([((Protocol::Tcp, port), target)]);
+
+    let other_program = TcpListener::bind(port).await.unwrap();
+    assert_eq!(forwarder.set(&wanted).await[0].0, port);
+    drop(other_program);
+    assert!(forwarder.set(&wanted).await.is_empty());
+
+    let mut client = TcpStream::connect(port).await.unwrap();
+    assert_eq!(read_line(&mut client).await, Some(target.to_string()));
+    let from = client.local_addr().unwrap().ip();
+    assert_eq!(*sockets.0.lock().unwrap(), [(from, target)]);
+
+    forwarder.set(&BTreeMap::new()).await;
+    assert!(TcpStream::connect(port).await.is_err());
+}

@@ -3,7 +3,7 @@ use luthier_env::{Env, MonotonicTime, Task, lock};
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::SocketAddr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -92,11 +92,9 @@ async fn open_flow(
     let now = env.now();
     let first = balancer.choose(client.ip(), now).first().copied();
     let endpoint = first.ok_or(io::ErrorKind::NotFound)?;
-    let any = match endpoint {
-        SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    };
-    let server = Arc::new(UdpSocket::bind((any, 0)).await?);
+    let server = balancer.sockets.udp(client.ip(), endpoint).await?;
+    server.set_nonblocking(true)?;
+    let server = Arc::new(UdpSocket::from_std(server)?);
     server.connect(endpoint).await?;
     balancer.record_affinity(client.ip(), endpoint, now);
     let last = Arc::new(AtomicU64::new(millis(now)));
