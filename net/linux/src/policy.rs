@@ -29,7 +29,8 @@ use tokio::sync::Mutex;
 ///   itself also matches by that address.
 /// - A pod is denied everything in a direction, with a warning in the log, if that needs more than
 ///   1,000 nftables rules or 10,000 port ranges after merging.
-/// - The node reaches its pods whatever their rules. A pod's egress rules apply to the node too.
+/// - The node reaches its pods whatever their rules, unless it [relays](Self::RELAYED_MARK) a
+///   client. A pod's egress rules apply to the node too.
 /// - While the table exists, pods cannot use IPv6 link-local addresses except for neighbour
 ///   discovery, and the node's bridge passes no IP multicast or broadcast between them.
 ///
@@ -81,6 +82,9 @@ impl NftPolicies {
     /// The name of the set in [`PolicyState::peers`] with the addresses of a DNS that the node
     /// serves.
     pub const CLUSTER_DNS: &str = "cluster-dns";
+    /// The `SO_MARK` of a socket on which the node relays a client from elsewhere. Ingress rules
+    /// apply to such a connection, with the node's address as its source.
+    pub const RELAYED_MARK: u32 = 0x4c52_0000;
 
     /// Prepares the dataplane of the node `id` in the network namespace of the calling thread.
     /// Nothing changes before the first resync.

@@ -338,10 +338,12 @@ fn base(id: NodeId) -> String {
     let resumed = each(&|v, ip| format!("{MID_STREAM} {ip} daddr @isolated{v} drop\n"));
     let to_pod = each(&|v, ip| format!("{ip} daddr vmap @ingress{v}\n"));
     // IPVS sends other hosts' packets through the output hook instead of the forward hook.
+    let mark = NftPolicies::RELAYED_MARK;
     let relayed = each(&|v, ip| {
         format!(
             "{ip} saddr . {ip} daddr @hairpin{v} accept
-             fib saddr type != local {ip} daddr vmap @ingress{v}\n"
+             fib saddr type != local {ip} daddr vmap @ingress{v}
+             meta mark {mark} {ip} daddr vmap @ingress{v}\n"
         )
     });
     let (bridge, veths) = (id.device(), id.veth_prefix());
