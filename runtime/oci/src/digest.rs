@@ -1,5 +1,6 @@
 //! Content digests (OCI image specification, "Digests").
 
+use luthier_env::hex;
 use ring::digest::{Context, SHA256, SHA384, SHA512};
 use std::io::{self, Read};
 
@@ -30,7 +31,7 @@ impl Verifier {
     }
 
     pub(crate) fn finish(self) -> io::Result<()> {
-        let actual = format!("{}:{}", self.algorithm, hex(self.context.finish().as_ref()));
+        let actual = format!("{}:{}", self.algorithm, hex(self.context.finish()));
         if actual == self.expected {
             return Ok(());
         }
@@ -75,15 +76,11 @@ pub(crate) fn verify(bytes: &[u8], expected: &str) -> io::Result<()> {
 /// Returns `sha256:` and the sum in hex.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     let sum = ring::digest::digest(&SHA256, bytes);
-    format!("sha256:{}", hex(sum.as_ref()))
+    format!("sha256:{}", hex(sum))
 }
 
 /// Returns the first 96 bits of a digest, in hex.
 pub(crate) fn short(digest: &str) -> &str {
     let sum = digest.split_once(':').map_or(digest, |(_, sum)| sum);
     sum.get(..24).unwrap_or(sum)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -17,6 +17,7 @@ use crate::{
         wire::{Launch, Reply, Request, VERSION},
     },
 };
+use luthier_env::hex;
 use std::{
     io,
     os::unix::net::UnixListener,
@@ -47,7 +48,7 @@ impl ProcessRuntime {
     fn fresh_container_id(&self) -> ContainerId {
         let mut bytes = [0; 32];
         self.inner.env.secret("container ids", &mut bytes);
-        ContainerId(bytes.map(|byte| format!("{byte:02x}")).concat())
+        ContainerId(hex(bytes))
     }
 
     pub(super) async fn run_sandbox(&self, config: SandboxConfig) -> Result<Sandbox> {

@@ -15,6 +15,7 @@ use libcontainer::{
         syscall::create_syscall,
     },
 };
+use luthier_fstree::MountTable;
 use nix::{
     errno::Errno,
     fcntl::OFlag,
@@ -230,9 +231,9 @@ fn is_on_shared_mount(path: &Path) -> io::Result<bool> {
     let file = nix::fcntl::open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
-    let mounts = fs::read("/proc/self/mountinfo")?;
-    Ok(String::from_utf8_lossy(&mounts).lines().any(|line| {
-        let mut fields = line.split(' ').take_while(|field| *field != "-");
-        fields.next() == id.map(str::trim) && fields.any(|field| field.starts_with("shared:"))
-    }))
+    let id = id.and_then(|id| id.trim().parse::<u64>().ok());
+
+    let table = MountTable::read()?;
+    let own = table.mounts().iter().find(|mount| Some(mount.id) == id);
+    Ok(own.is_some_and(|mount| mount.peer_group.is_some()))
 }

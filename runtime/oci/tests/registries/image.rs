@@ -1,5 +1,6 @@
 //! Images built in memory.
 
+use luthier_env::hex;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::Write};
 
@@ -24,8 +25,7 @@ pub(crate) struct Image {
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     let sum = ring::digest::digest(&ring::digest::SHA256, bytes);
-    let hex: String = sum.as_ref().iter().map(|b| format!("{b:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", hex(sum))
 }
 
 pub(crate) fn tar<N: AsRef<str>, C: AsRef<[u8]>>(

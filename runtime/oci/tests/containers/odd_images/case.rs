@@ -2,6 +2,7 @@
 
 use super::tar_writer::{Dialect, archive, directory, file, symlink};
 use crate::BUSYBOX;
+use luthier_env::hex;
 use ring::digest::{SHA256, digest};
 use std::{
     fs,
@@ -138,8 +139,7 @@ pub(super) struct Blob {
 
 impl Blob {
     fn new(media_type: &'static str, content: Vec<u8>) -> Self {
-        let sum = digest(&SHA256, &content);
-        let sum: String = sum.as_ref().iter().map(|b| format!("{b:02x}")).collect();
+        let sum = hex(digest(&SHA256, &content));
         Self {
             media_type,
             digest: format!("sha256:{sum}"),
