@@ -66,6 +66,14 @@ options! {
         /// Whether to reject `host:` programs, which can read the node's files. Those already
         /// running are unaffected.
         deny_host_programs / with_deny_host_programs: bool,
+        /// The path of the node's network namespace, if that is not this process's. Sandboxes with
+        /// `host_network` join it, unless they have
+        /// [`machine_network`](crate::SandboxConfig::machine_network).
+        node_network / with_node_network: Option<PathBuf>,
+        /// The IDs that the machine has for this process, if it is the root of a user namespace.
+        /// Host programs then run as they do without root: under those IDs, without capabilities,
+        /// and with their volumes below `$CONTAINER_SANDBOX_MOUNT_POINT`.
+        host_user / with_host_user: Option<crate::ContainerUser>,
     }
 }
 
@@ -227,7 +235,12 @@ impl ProcessRuntime {
                 )),
             }
         }
-        let of_host = features::of_host_programs(&limits, mounts);
+        capabilities.node_network = options.node_network.is_some();
+        let user = options.host_user.clone();
+        capabilities.fixed_host_user = user.is_some();
+        let mounts = mounts && user.is_none();
+        let is_root = nix::unistd::geteuid().is_root() && user.is_none();
+        let of_host = features::of_host_programs(&limits, mounts, is_root);
         capabilities = capabilities.with_features(host_programs::SCHEME, of_host);
         if !backends.is_empty() {
             let declared: Vec<_> = backends.iter().map(|backend| backend.features()).collect();
@@ -243,7 +256,11 @@ impl ProcessRuntime {
         }
         let backends: Arc<[Arc<dyn ContainerBackend>]> = backends
             .into_iter()
-            .chain([Arc::new(HostPrograms { mounts, denied }) as Arc<dyn ContainerBackend>])
+            .chain([Arc::new(HostPrograms {
+                mounts,
+                denied,
+                user,
+            }) as Arc<dyn ContainerBackend>])
             .collect();
         let runtime = Self {
             inner: Arc::new(Inner {

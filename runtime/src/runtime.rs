@@ -287,6 +287,11 @@ pub struct Capabilities {
     /// The users and groups that containers of images can have, if the runtime is in a user
     /// namespace.
     pub mapped_ids: Option<MappedIds>,
+    /// Whether the node has a network namespace of its own, and the agent is not in it. The agent
+    /// then reaches pods only through [`ContainerRuntime::dial`].
+    pub node_network: bool,
+    /// Whether `host:` programs run as the agent's user, whatever ID a pod gives for that user.
+    pub fixed_host_user: bool,
 }
 
 impl Capabilities {
@@ -311,6 +316,8 @@ impl Capabilities {
             simulated: false,
             waived: BTreeSet::new(),
             mapped_ids: None,
+            node_network: false,
+            fixed_host_user: false,
         }
     }
 

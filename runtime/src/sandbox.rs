@@ -41,6 +41,9 @@ options! {
         annotations / with_annotations: BTreeMap<String, String>,
         /// Whether the pod uses the node's network namespace.
         host_network / with_host_network: bool,
+        /// Whether a pod with `host_network` uses the machine's network namespace, where the node
+        /// has [another](crate::Capabilities::node_network).
+        machine_network / with_machine_network: bool,
         /// Whether the pod uses the node's PID namespace.
         host_pid / with_host_pid: bool,
         /// Whether the pod uses the node's IPC namespace.

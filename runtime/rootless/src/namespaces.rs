@@ -49,6 +49,7 @@ pub struct Namespaces {
     network: File,
     /// The PID of the holder and the path of its record, if there is one.
     holder: Option<(u32, PathBuf)>,
+    is_new: bool,
 }
 
 /// The protocol of a [`socket`](Namespaces::socket).
@@ -89,7 +90,7 @@ impl Namespaces {
         Record::new(pid, run_dir, &ids)?.write(record)?;
         holder.keep()?;
         cgroup::place_apart(run_dir, pid);
-        Self::join(pid, ids, run_dir, Some(record))
+        Self::join(pid, ids, run_dir, Some(record), true)
     }
 
     /// Enters the namespaces whose holder the file `record` names. Returns `None`, and changes
@@ -103,7 +104,7 @@ impl Namespaces {
             return Ok(None);
         };
         let ids = IdMap::of_caller(held.lack());
-        Self::join(held.holder, ids, &held.run_dir, Some(record)).map(Some)
+        Self::join(held.holder, ids, &held.run_dir, Some(record), false).map(Some)
     }
 
     /// Creates and enters namespaces that last only as long as this process and its children. It
@@ -114,7 +115,7 @@ impl Namespaces {
     pub fn create(run_dir: &Path) -> Result<&'static Self, Error> {
         check_process()?;
         let (holder, ids) = Holder::start(run_dir)?;
-        Self::join(holder.pid(), ids, run_dir, None)
+        Self::join(holder.pid(), ids, run_dir, None, true)
     }
 
     /// Returns the IDs that new namespaces would have, and leaves this process as it is. Blocks.
@@ -138,6 +139,11 @@ impl Namespaces {
     /// Returns the user and the IDs.
     pub fn ids(&self) -> &IdMap {
         &self.ids
+    }
+
+    /// Returns whether this process has created the namespaces, so that they had no pods.
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Returns the run directory with which the namespaces were created.
@@ -228,6 +234,7 @@ impl Namespaces {
         ids: IdMap,
         run_dir: &Path,
         record: Option<&Path>,
+        is_new: bool,
     ) -> Result<&'static Self, Error> {
         let open = |kind: &str| {
             let path = format!("/proc/{pid}/ns/{kind}");
@@ -251,6 +258,7 @@ impl Namespaces {
             user,
             network,
             holder: record.map(|record| (pid, record)),
+            is_new,
         }))
     }
 

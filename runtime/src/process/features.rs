@@ -7,10 +7,13 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Returns the features of `host:` programs, given the `limits` that cgroups offer and whether
-/// mount namespaces can be created.
-pub(super) fn of_host_programs(limits: &BTreeSet<Feature>, mounts: bool) -> BTreeSet<Feature> {
-    let is_root = nix::unistd::geteuid().is_root();
+/// Returns the features of `host:` programs, given the `limits` that cgroups offer, whether they
+/// get mount namespaces, and whether they start as root.
+pub(super) fn of_host_programs(
+    limits: &BTreeSet<Feature>,
+    mounts: bool,
+    is_root: bool,
+) -> BTreeSet<Feature> {
     let can_set_groups = MappedIds::read().is_none_or(|ids| ids.can_set_groups());
     let has_any = CapabilitySet::effective() != CapabilitySet::default();
     let own = [

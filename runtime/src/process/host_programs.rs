@@ -23,6 +23,8 @@ pub(super) struct HostPrograms {
     pub(super) mounts: bool,
     /// Whether host programs are disabled.
     pub(super) denied: bool,
+    /// The identity that programs have in place of the root of the agent's user namespace.
+    pub(super) user: Option<ContainerUser>,
 }
 
 /// The image name prefix of host programs.
@@ -43,10 +45,7 @@ impl ContainerBackend for HostPrograms {
             return Err(Error::new(kind, "create", &c.name));
         }
         let reject = |kind| Error::new(kind, "create", &c.name);
-        check_user(&c.user).map_err(|why| reject(ErrorKind::Unsupported(why)))?;
-        if let Some(ids) = MappedIds::of_namespace_root() {
-            ids.check(&c.user).map_err(reject)?;
-        }
+        self.check_user(&c.user).map_err(reject)?;
         let (capabilities, seccomp) =
             restrictions(c).map_err(|why| reject(ErrorKind::InvalidConfig(why)))?;
         let entrypoint = if c.command.is_empty() {
@@ -60,7 +59,7 @@ impl ContainerBackend for HostPrograms {
         }
         // Parents are mounted before the mounts nested in them
         mounts.sort_by_key(|m| m.container_path.components().count());
-        let mut env = environment(p);
+        let mut env = environment(p, c.user.uid.unwrap_or_else(|| self.default_uid()));
         let own = if self.mounts {
             fs::create_dir_all(p.dir.join("scratch")).map(|()| mounts)
         } else {
@@ -89,11 +88,14 @@ impl ContainerBackend for HostPrograms {
             mounts: own.collect(),
             capabilities,
             seccomp,
+            machine_ids: self.user.as_ref().map(|user| (user.uid, user.gid)),
         };
         let is_restricted = spec.capabilities.is_some()
             || spec.seccomp.is_some()
             || spec.mounts.iter().any(|m| m.recursive_read_only);
-        let user = user_of(&spec).map_err(|e| Error::failed("find the user of", &c.name, e))?;
+        let user = self
+            .user_of(&spec)
+            .map_err(|e| Error::failed("find the user of", &c.name, e))?;
         let spec = serde_json::to_string(&spec).expect("a host spec serializes to JSON");
         let mut prepared = PreparedContainer::new("host", spec, &c.image);
         prepared.min_shim_version = if is_restricted { 3 } else { 1 };
@@ -123,13 +125,15 @@ fn resolv_conf(p: &PrepareContext<'_>) -> io::Result<Option<Mount>> {
     Ok(Some(Mount::new(file, at)))
 }
 
-fn environment(p: &PrepareContext<'_>) -> Vec<(String, String)> {
+fn environment(p: &PrepareContext<'_>, uid: u32) -> Vec<(String, String)> {
     let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     let mut env = vec![("PATH".to_owned(), path.to_owned())];
     let mut set = |name: &str, value: &str| env.push((name.to_owned(), value.to_owned()));
     set("HOSTNAME", &p.sandbox.hostname);
-    let uid = p.container.user.uid.map_or_else(geteuid, Uid::from_raw);
-    let home = User::from_uid(uid).ok().flatten().map(|user| user.dir);
+    let home = User::from_uid(Uid::from_raw(uid))
+        .ok()
+        .flatten()
+        .map(|user| user.dir);
     let home = home.filter(|dir| dir.is_dir()).unwrap_or("/".into());
     set("HOME", &home.display().to_string());
     env.retain(|(_, value)| !value.is_empty());
@@ -187,45 +191,67 @@ fn restrictions(
     Ok((is_changed.then_some(kept), SeccompFilter::of(c, usual)?))
 }
 
-/// Returns the identity that the shim gives a program. It is the agent's, unless the agent is root
-/// and the spec names any user or group.
-fn user_of(spec: &HostSpec) -> io::Result<ContainerUser> {
-    let names_any = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
-    if names_any && geteuid().is_root() {
-        let uid = spec.uid.unwrap_or(0);
-        let gid = spec.gid.unwrap_or(0);
-        return Ok(ContainerUser::new(uid, gid, spec.groups.iter().copied()));
-    }
-
-    let groups = getgroups()?.into_iter().map(Gid::as_raw);
-    Ok(ContainerUser::new(
-        geteuid().as_raw(),
-        getegid().as_raw(),
-        groups,
-    ))
-}
-
-/// Rejects a user or group that an agent without root cannot switch to.
-fn check_user(user: &crate::User) -> std::result::Result<(), String> {
-    let (uid, gid) = (geteuid(), getegid());
-    if uid.is_root() {
-        return Ok(());
-    }
-    let held = getgroups().map_err(|e| format!("read the agent's groups: {e}"))?;
-    let mut groups = user.supplemental_groups.iter().copied();
-    let foreign = groups.find(|g| *g != gid.as_raw() && !held.contains(&Gid::from_raw(*g)));
-    for (field, id) in [
-        ("runAsUser", user.uid.filter(|id| *id != uid.as_raw())),
-        ("runAsGroup", user.gid.filter(|id| *id != gid.as_raw())),
-        ("supplementalGroups or fsGroup", foreign),
-    ] {
-        if let Some(id) = id {
-            return Err(format!(
-                "{field} {id}: without root, programs run as the agent's user {uid} and its groups"
-            ));
+impl HostPrograms {
+    /// Returns the identity of programs that name none.
+    fn default_user(&self) -> io::Result<ContainerUser> {
+        if let Some(user) = &self.user {
+            return Ok(user.clone());
         }
+        let groups = getgroups()?.into_iter().map(Gid::as_raw);
+        Ok(ContainerUser::new(
+            geteuid().as_raw(),
+            getegid().as_raw(),
+            groups,
+        ))
     }
-    Ok(())
+
+    fn default_uid(&self) -> u32 {
+        self.user
+            .as_ref()
+            .map_or_else(|| geteuid().as_raw(), |user| user.uid)
+    }
+
+    /// Returns whether programs can have other IDs than the default ones.
+    fn can_switch_user(&self) -> bool {
+        self.user.is_none() && geteuid().is_root()
+    }
+
+    /// Returns the identity that the shim gives a program.
+    fn user_of(&self, spec: &HostSpec) -> io::Result<ContainerUser> {
+        let names_any = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
+        if names_any && self.can_switch_user() {
+            let uid = spec.uid.unwrap_or(0);
+            let gid = spec.gid.unwrap_or(0);
+            return Ok(ContainerUser::new(uid, gid, spec.groups.iter().copied()));
+        }
+        self.default_user()
+    }
+
+    /// Rejects a user or group that programs cannot have.
+    fn check_user(&self, user: &crate::User) -> std::result::Result<(), ErrorKind> {
+        if self.can_switch_user() {
+            return MappedIds::of_namespace_root().map_or(Ok(()), |ids| ids.check(user));
+        }
+
+        let own = self.default_user();
+        let own =
+            own.map_err(|e| ErrorKind::Unsupported(format!("read the agent's groups: {e}")))?;
+        let mut groups = user.supplemental_groups.iter().copied();
+        let foreign = groups.find(|g| *g != own.gid && !own.supplemental_groups.contains(g));
+        for (field, id) in [
+            ("runAsUser", user.uid.filter(|id| *id != own.uid)),
+            ("runAsGroup", user.gid.filter(|id| *id != own.gid)),
+            ("supplementalGroups or fsGroup", foreign),
+        ] {
+            if let Some(id) = id {
+                return Err(ErrorKind::Unsupported(format!(
+                    "{field} {id}: without root, programs run as the agent's user {} and its groups",
+                    own.uid
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns the path of the executable that a `host:` image names.
@@ -258,7 +284,7 @@ impl ImageService for HostPrograms {
         let found = program(image).ok().filter(|_| !self.denied);
         let described = Image::new(image).with_tags([image.to_owned()]);
         // Without a user of its own, a program runs as the agent
-        Ok(found.map(|_| described.with_user(geteuid().to_string())))
+        Ok(found.map(|_| described.with_user(self.default_uid().to_string())))
     }
     async fn list(&self) -> Result<Vec<Image>> {
         Ok(Vec::new())

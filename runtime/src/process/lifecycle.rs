@@ -65,10 +65,18 @@ impl ProcessRuntime {
         let inner = &self.inner;
         let group = inner.placement.sandbox_group(&config.cgroup_parent, &id.0);
         let reject = |kind| Error::new(kind, "create the sandbox of", &config.pod_uid);
-        let isolation = isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
-            .map_err(reject)?;
+        let mut isolation =
+            isolation::plan(&config, &inner.capabilities, inner.may_isolate, &group)
+                .map_err(reject)?;
         self.check_limits(&config.resources).map_err(reject)?;
         let mut record = SandboxRecord::new(&config, inner.env.wall().0, group);
+        if let Some(isolation) = &mut isolation
+            && !isolation.network
+            && !config.machine_network
+        {
+            isolation.node_network = inner.options.node_network.clone();
+            record.in_node_network = isolation.node_network.is_some();
+        }
         record.isolated = isolation.is_some();
         record.own_network = isolation.as_ref().is_some_and(|i| i.network);
         record.notice = waiver::notice(&inner.capabilities.waived, &config.resources);

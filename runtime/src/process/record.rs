@@ -24,6 +24,8 @@ pub(super) struct SandboxRecord {
     pub(super) isolated: bool,
     /// Whether those include a network namespace.
     pub(super) own_network: bool,
+    /// Whether the pod is in a network namespace of the node that is not the agent's.
+    pub(super) in_node_network: bool,
     /// The notice about the pod's waived limits, which each of its containers gets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) notice: Option<String>,
@@ -35,6 +37,7 @@ pub(super) struct SandboxRecord {
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
     host_network: bool,
+    machine_network: bool,
     host_pid: bool,
     host_ipc: bool,
     log_directory: PathBuf,
@@ -55,6 +58,7 @@ impl SandboxRecord {
             owns_parent: Path::new(&c.cgroup_parent).ends_with(format!("pod{}", c.pod_uid)),
             isolated: false,
             own_network: false,
+            in_node_network: false,
             notice: None,
             pod_uid: c.pod_uid,
             attempt: c.attempt,
@@ -64,6 +68,7 @@ impl SandboxRecord {
             labels: c.labels,
             annotations: c.annotations,
             host_network: c.host_network,
+            machine_network: c.machine_network,
             host_pid: c.host_pid,
             host_ipc: c.host_ipc,
             log_directory: c.log_directory,
@@ -91,6 +96,7 @@ impl SandboxRecord {
         c.labels = r.labels;
         c.annotations = r.annotations;
         c.host_network = r.host_network;
+        c.machine_network = r.machine_network;
         c.host_pid = r.host_pid;
         c.host_ipc = r.host_ipc;
         c.log_directory = r.log_directory;

@@ -80,20 +80,24 @@ impl ProcessRuntime {
         sandbox: &SandboxId,
         addresses: &[SocketAddr],
     ) -> Result<tokio::net::TcpStream> {
-        let network = self
-            .table()
-            .get(sandbox)
-            .filter(|e| e.ready)
-            .map(|e| e.network());
+        let network =
+            self.table()
+                .get(sandbox)
+                .filter(|e| e.ready)
+                .map(|entry| match entry.network() {
+                    SandboxNetwork::AttachTo(path) => Some(path),
+                    _ if entry.record.in_node_network => self.inner.options.node_network.clone(),
+                    _ => None,
+                });
         let network = network.ok_or_else(|| not_found("connect from", &sandbox.0))?;
         let mut first_error = None;
         for &address in addresses {
             let socket = match network.clone() {
-                SandboxNetwork::AttachTo(path) => {
+                Some(path) => {
                     self.blocking(move || netns::socket_in(&path, address))
                         .await
                 }
-                _ => netns::socket(address),
+                None => netns::socket(address),
             };
             match async { socket?.connect(address).await }.await {
                 Ok(stream) => return Ok(stream),

@@ -44,6 +44,10 @@ pub(crate) struct HostSpec {
     pub(crate) capabilities: Option<CapabilitySet>,
     #[serde(default)]
     pub(crate) seccomp: Option<SeccompFilter>,
+    /// The user and group that the machine has for the root of the agent's user namespace, if the
+    /// program is to run under those. A shim of an earlier release is outside, and has them already.
+    #[serde(default)]
+    pub(crate) machine_ids: Option<(u32, u32)>,
 }
 
 /// The mount namespace of a new process.
@@ -121,7 +125,8 @@ fn run(
             inner
         }
     };
-    if let Some(uid) = spec.uid.filter(|_| nix::unistd::geteuid().is_root()) {
+    let switches_user = nix::unistd::geteuid().is_root() && spec.machine_ids.is_none();
+    if let Some(uid) = spec.uid.filter(|_| switches_user) {
         let given = if on_terminal {
             fchown(&streams[0], Some(uid), None)
         } else {

@@ -89,7 +89,13 @@ impl Namespaces {
         // Ends a child that still waits for its ID maps
         let _ = ours.shutdown(std::net::Shutdown::Both);
         let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(child), None);
-        let created = created?;
+        let mut created = created?;
+        if let Some(path) = &isolation.node_network {
+            let network = File::open(path).map_err(context("the node's network namespace"))?;
+            created
+                .open
+                .push((CloneFlags::CLONE_NEWNET, network.into()));
+        }
         if let Some(init) = created.init
             && !isolation.group.as_os_str().is_empty()
             && let Some(group) = Cgroup::find(isolation.group.join("init"))

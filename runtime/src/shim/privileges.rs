@@ -3,13 +3,17 @@
 use super::HostSpec;
 use crate::{MappedIds, confine::CapabilitySet, os};
 use nix::{
+    sched::{CloneFlags, unshare},
     sys::prctl,
-    unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid},
+    unistd::{Gid, Uid, getegid, geteuid, setgid, setgroups, setuid},
 };
-use std::io;
+use std::{fs, io};
 
 /// Applies the spec. `ours` is the shim's effective set. Only the exec may follow.
 pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
+    if let Some((uid, gid)) = spec.machine_ids {
+        appear_as(uid, gid)?;
+    }
     // Without these capabilities, no_new_privs is the only way to keep a set-user-ID program from
     // regaining dropped capabilities, and the kernel demands it for a filter
     let no_new_privileges = spec.no_new_privileges
@@ -41,6 +45,17 @@ pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
         prctl::set_no_new_privs()?;
     }
     spec.seccomp.iter().try_for_each(|filter| filter.install())
+}
+
+/// Enters a user namespace in which this process has the given IDs, and no other exists. The exec
+/// then takes all capabilities, as it does from any user but root.
+fn appear_as(uid: u32, gid: u32) -> io::Result<()> {
+    let users = format!("{uid} {} 1", geteuid());
+    let groups = format!("{gid} {} 1", getegid());
+    unshare(CloneFlags::CLONE_NEWUSER)?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", users)?;
+    fs::write("/proc/self/gid_map", groups)
 }
 
 fn become_user(spec: &HostSpec) -> io::Result<()> {

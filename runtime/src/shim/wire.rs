@@ -118,6 +118,8 @@ pub(crate) struct Isolation {
     /// The first host ID and the size of the user namespace.
     pub(crate) ids: Option<(u32, u32)>,
     pub(crate) network: bool,
+    /// The node's network namespace, if the pod shares it and the shim is not in it.
+    pub(crate) node_network: Option<PathBuf>,
     pub(crate) ipc: bool,
     pub(crate) uts: bool,
     pub(crate) hostname: String,

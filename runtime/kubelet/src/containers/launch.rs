@@ -24,7 +24,7 @@ use crate::{
         logs::Link,
     },
     lifecycle::actions::{ContainerToStart, StartFailure, StatusReason},
-    network::hosts,
+    network::{hosts, mode},
     settings::addresses::NodeAddresses,
     spec::{
         self,
@@ -356,7 +356,9 @@ impl SandboxContext<'_> {
         )
         .await?;
         let devices = volumes::block_devices(launcher.storage, pod, pod_container).await?;
-        if let Some(at) = launcher.api_address {
+        let runtime = launcher.handlers.capabilities(pod);
+        let has_cluster_ips = runtime.node_network && !mode::is_outside_node(runtime, pod);
+        if let Some(at) = launcher.api_address.filter(|_| !has_cluster_ips) {
             for (name, value) in [
                 ("HOST", launcher.addresses.successor_of(at.ip()).to_string()),
                 ("PORT", at.port().to_string()),

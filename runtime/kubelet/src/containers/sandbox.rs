@@ -13,7 +13,7 @@ use crate::{
     network::{
         dns::{self, Resolver},
         hosts,
-        mode::{has_own_network, has_pod_networks},
+        mode::{has_own_network, has_pod_networks, is_outside_node},
     },
     spec::{
         self, containers::pod_containers, environment::namespace, is, is_host_program,
@@ -90,6 +90,7 @@ pub(crate) async fn config(
         .with_runtime_handler(handler)
         .with_port_mappings(ports.unwrap_or_default())
         .with_host_network(host_network)
+        .with_machine_network(is_outside_node(runtime, pod))
         .with_host_pid(is(pod, |s| s.host_pid, true))
         .with_host_ipc(is(pod, |s| s.host_ipc, true))
         .with_share_pids(share_pids)

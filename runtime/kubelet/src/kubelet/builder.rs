@@ -346,7 +346,8 @@ impl Builder {
     /// `KUBERNETES_SERVICE_PORT`.
     ///
     /// Use it if pods cannot reach the `kubernetes` Service, as on a node without a service
-    /// dataplane.
+    /// dataplane. With [`node_network`](luthier_runtime::Capabilities::node_network), only pods
+    /// with a `host:` program get it.
     pub fn api_address(mut self, address: SocketAddr) -> Self {
         self.api_address = Some(address);
         self

@@ -46,8 +46,12 @@ pub(crate) struct Resolver<'a> {
 /// # Errors
 /// The node's file cannot be read.
 pub(crate) async fn for_pod(resolver: Resolver<'_>, pod: &Pod) -> Result<Option<Dns>, String> {
-    let own_network = mode::has_own_network(resolver.handlers.capabilities(pod), pod);
+    let runtime = resolver.handlers.capabilities(pod);
+    let is_outside = mode::is_outside_node(runtime, pod);
+    // The machine's loopback, where its resolver may be, is not that of a node's own namespace.
+    let own_network = mode::has_own_network(runtime, pod) || runtime.node_network && !is_outside;
     let policy = match Policy::of(pod) {
+        Policy::Cluster if is_outside => Policy::Node,
         Policy::Cluster if resolver.dns.servers.is_empty() => {
             if own_network {
                 let note =

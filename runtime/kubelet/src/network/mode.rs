@@ -12,3 +12,9 @@ pub(crate) fn has_own_network(runtime: &Capabilities, pod: &Pod) -> bool {
 pub(crate) fn has_pod_networks(runtime: &Capabilities) -> bool {
     runtime.network != NetworkOwner::Host
 }
+
+/// Returns whether the pod is on the machine's network while the node has another. It then has no
+/// ClusterIPs and no cluster DNS.
+pub(crate) fn is_outside_node(runtime: &Capabilities, pod: &Pod) -> bool {
+    runtime.node_network && runs_host_programs(pod)
+}

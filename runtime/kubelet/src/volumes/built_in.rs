@@ -13,7 +13,8 @@ use crate::{
         volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, Warning},
     },
     spec::{
-        api_objects::Fetched, claim_name, environment::References, is_volume_used, quantity::whole,
+        api_objects::Fetched, claim_name, containers::pod_containers, environment::References,
+        is_host_program, is_volume_used, quantity::whole,
     },
 };
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
@@ -55,13 +56,21 @@ impl VolumePlugin for BuiltIn {
             refs,
             ..
         } = *context;
-        let plan = plan(
+        let mut plan = plan(
             pod,
             source.volume,
             fetched,
             refs,
             &mut lock(context.pod_bytes),
         );
+
+        // The pod names the agent's user by the machine's ID, which is another one in here.
+        if let Ok(Plan::Files { files, .. }) = &mut plan
+            && context.runtime.capabilities().fixed_host_user
+            && pod_containers(pod).iter().all(is_host_program)
+        {
+            files.iter_mut().for_each(|file| file.owner = None);
+        }
 
         let mut fs_group = fs_group(pod);
         let mut volume_lock = None;
@@ -255,9 +264,12 @@ pub(super) fn fs_group(pod: &Pod) -> Option<FsGroup> {
     })
 }
 
-/// Returns whether the agent may change any file. The root of a user namespace may not.
-fn is_machine_root() -> bool {
-    geteuid().is_root() && MappedIds::read().is_none()
+/// Returns whether a change of a file's group has failed for lack of the machine's root. In a user
+/// namespace, a group that is not mapped is invalid.
+fn is_beyond_the_agent(error: &io::Error) -> bool {
+    let is_machine_root = geteuid().is_root() && MappedIds::read().is_none();
+    let kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::InvalidInput];
+    !is_machine_root && kinds.contains(&error.kind())
 }
 
 /// The setup of one pod's volumes. Each step can be repeated after a kill at any point.
@@ -374,9 +386,7 @@ impl Setup {
         }
         let limitation = match fs_group.map_or(Ok(()), |group| group.apply(&target)) {
             Ok(()) => None,
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && !is_machine_root() => {
-                Some("fsGroup was not applied: that needs root")
-            }
+            Err(e) if is_beyond_the_agent(&e) => Some("fsGroup was not applied: that needs root"),
             Err(e) => {
                 let why = format!("cannot apply fsGroup to {}: {e}", target.display());
                 return Err(io::Error::other(why));

@@ -131,7 +131,8 @@ impl<'a> Origin<'a> {
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<TcpStream, CheckError> {
-        if starts_in_pod(&self.sandbox.network, self.pod_ip, address.ip()) {
+        let is_agent_outside = self.runtime.capabilities().node_network;
+        if is_agent_outside || starts_in_pod(&self.sandbox.network, self.pod_ip, address.ip()) {
             match self.runtime.dial(&self.sandbox.id, address).await {
                 Ok(stream) => return TcpStream::from_std(stream).map_err(check_error),
                 // The node cannot enter the network of a pod with its own kernel.
