@@ -1,5 +1,8 @@
 //! The data directory: its lock, its ID and its run directory for sockets.
 
+#[cfg(feature = "rootless")]
+mod namespaces;
+
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
     errno::Errno,
@@ -209,6 +212,11 @@ impl DataDir {
     #[cfg_attr(not(feature = "worker"), allow(dead_code))]
     pub(crate) fn run_dir(&self) -> Result<PathBuf, Error> {
         let user = geteuid();
+        // The root of a node's namespaces has the user's, which it can no longer work out.
+        if let Some(dir) = crate::rootless::run_dir() {
+            create_private_dir(dir).map_err(|e| run_dir_error(dir, user, &e))?;
+            return Ok(dir.to_owned());
+        }
         let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
             _ if user.is_root() => Path::new("/run/luthier").join(&self.id),
             Some(base) => Path::new(&base).join("luthier").join(&self.id),
@@ -304,7 +312,7 @@ fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
 }
 
 fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
-    let remedy = if user.is_root() {
+    let remedy = if user.is_root() && !crate::rootless::is_active() {
         ""
     } else {
         ": set XDG_RUNTIME_DIR to a writable directory that you own"

@@ -60,6 +60,8 @@ pub enum ErrorKind {
     Snapshot,
     /// A server could not be added to the cluster, promoted or removed.
     Member,
+    /// The machine forbids user namespaces, so a node without root cannot run containers.
+    Forbidden,
 }
 
 #[allow(dead_code, reason = "which helpers are used depends on the features")]

@@ -54,6 +54,9 @@ pub mod manifests;
 mod published;
 #[cfg(feature = "client")]
 mod remote;
+#[cfg(any(feature = "server", feature = "worker"))]
+#[cfg_attr(not(feature = "rootless"), path = "without_rootless.rs")]
+mod rootless;
 #[cfg(feature = "server")]
 pub mod server;
 mod shim;

@@ -53,6 +53,8 @@ pub(crate) mod keys;
 mod members;
 pub(crate) mod options;
 pub(crate) mod peers;
+#[cfg(feature = "rootless")]
+pub(crate) mod pod_dialer;
 pub(crate) mod private_file;
 pub(crate) mod renewal;
 pub(crate) mod reports;

@@ -6,7 +6,8 @@
 /// that outlives the worker. So a program that uses them calls this first in `main`, before it
 /// reads its arguments or starts a thread. Without that call they refuse to start. A CRI daemon
 /// starts the program in the same way, as the CNI plugin of the worker's network, and so does
-/// the worker for the process that serves DNS in its absence.
+/// the worker for the process that serves DNS in its absence. Without root, one more holds the
+/// node's namespaces.
 ///
 /// It covers every runtime that the features enable, and does nothing if they enable none.
 ///
@@ -25,6 +26,8 @@ pub fn run_if_asked() {
     crate::cni::forward_if_asked();
     #[cfg(all(feature = "worker", feature = "net-linux"))]
     crate::dns_standby::run_if_asked();
+    #[cfg(feature = "rootless")]
+    luthier_rootless::run_if_asked();
     #[cfg(feature = "oci")]
     luthier_runtime_oci::run_if_asked();
     #[cfg(all(feature = "process", not(feature = "oci")))]

@@ -85,6 +85,7 @@ const ROLE: &str = "worker";
 /// |---|---|---|
 /// | as root, with the features `oci` and `net-linux` | [containers](RuntimeKind::Oci) | [an address for each pod](NetworkKind::Ptp) |
 /// | as root, with the feature `oci` | containers | [the host's](NetworkKind::Host) |
+/// | after `DataDir::enter_namespaces`, with the feature `rootless` | containers | an address for each pod |
 /// | otherwise | [host programs](RuntimeKind::Process) | the host's |
 ///
 /// What a default leaves out is reported as an [`Event::Note`]. To get an error instead, name the
@@ -260,7 +261,7 @@ impl Worker {
         let mut runner = Runner::new(env.clone());
         storage::add(&cx, &mut runner)?;
         let has_certificate = Cancel::new();
-        let network = Network::start(&cx, attachment).await?;
+        let (cx, network) = network::start(cx, attachment).await?;
         let kubelet = async {
             let runtime = runtime::open(&cx, &network).await?;
             let builder = kubelet_builder(&cx, runtime.clone()).await?;
@@ -347,6 +348,8 @@ struct Context {
     paths: StandardPaths,
     access: Access,
     informers: Informers,
+    #[cfg_attr(not(feature = "net-linux"), allow(dead_code))]
+    machine: crate::rootless::Machine,
 }
 
 /// The credentials and cluster settings that a node runs with.

@@ -55,13 +55,14 @@
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `testing` | [`testing`] |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
-//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni` |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `rootless` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
 //! | `plugins`, `csi`, `devices` | for a kubelet: the registration of drivers; CSI volumes; device plugins and DRA. `worker` has all three |
 //! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
 //! | `process`, `oci`, `cri`, `docker` | runtimes: host programs; containers without a daemon; containerd and CRI-O; Docker Engine |
+//! | `rootless` | containers and a pod network for a user who is not root: [`DataDir::enter_namespaces`] |
 //! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, VXLAN, nftables, NetworkPolicy and DNS |
 //! | `net-cni` | CNI plugins as the pod network, and the built-in networks as a CNI plugin |
 //! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
@@ -156,6 +157,8 @@ pub use luthier_outbound as outbound;
 pub use luthier_pki as pki;
 #[cfg(feature = "plugins")]
 pub use luthier_plugins as plugins;
+#[cfg(feature = "rootless")]
+pub use luthier_rootless as rootless;
 #[cfg(feature = "orchestrator")]
 pub use luthier_runtime as runtime;
 #[cfg(feature = "cri")]

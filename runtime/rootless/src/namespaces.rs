@@ -162,6 +162,12 @@ impl Namespaces {
         Ok(path)
     }
 
+    /// Undoes [`network_path`](Self::network_path), so that the run directory can be removed.
+    pub fn unmount_network(&self) {
+        let path = self.run_dir.join(NETWORK_FILE);
+        while umount2(&path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
+    }
+
     /// Moves the calling thread into the network namespace for good, and with it the threads and
     /// processes that it starts.
     ///
@@ -189,14 +195,22 @@ impl Namespaces {
         self.in_network(|| Ok(socket(family, kind, flags, None)?))
     }
 
-    /// Kills the holder and every other process in the namespaces, and removes the record, the
-    /// holder's cgroup and the files in the run directory that belong to the namespaces. This
-    /// process stays in them, and should exit. Blocks.
+    /// Kills every other process in the namespaces, the holder too, and waits for their end. Blocks.
+    ///
+    /// # Errors
+    /// A process does not exit.
+    pub fn kill_others(&self) -> Result<(), Error> {
+        members::kill_all(&self.user)
+    }
+
+    /// [Kills the other processes](Self::kill_others), and removes the record, the holder's cgroup
+    /// and the files in the run directory that belong to the namespaces. This process stays in
+    /// them, and should exit. Blocks.
     ///
     /// # Errors
     /// A process does not exit, or a file cannot be removed. The call can be repeated.
     pub fn destroy(&self) -> Result<(), Error> {
-        members::kill_all(&self.user)?;
+        self.kill_others()?;
         self.clear_run_dir()?;
 
         if let Some((holder, record)) = &self.holder {
@@ -279,9 +293,8 @@ impl Namespaces {
     }
 
     fn clear_run_dir(&self) -> Result<(), Error> {
-        let network = self.run_dir.join(NETWORK_FILE);
-        while umount2(&network, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
-        remove(&network)?;
+        self.unmount_network();
+        remove(&self.run_dir.join(NETWORK_FILE))?;
         remove(&self.run_dir.join(GATEWAY_LOG_FILE))?;
 
         // Whatever else is in it is the caller's.

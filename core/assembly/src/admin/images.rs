@@ -13,7 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The images of a running or stopped node. All methods block, and need root.
+/// The images of a running or stopped node. All methods block, and need root, or the root of the
+/// node's user namespace.
 ///
 /// ```no_run
 /// let images = luthier::admin::Images::create("luthier-data")?;

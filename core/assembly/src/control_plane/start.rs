@@ -487,8 +487,14 @@ impl Starting {
             .with_token_authenticator(authenticator)
             .with_loopback_endpoints(self.ip.get().is_loopback())
             .with_service_ranges(settings.services[0], settings.node_ports.clone())
-            .with_cluster_dns(settings.cluster_dns())
-            .with_dialer(dialer(&self.env, &state.pki).map_err(certificate_error)?);
+            .with_cluster_dns(settings.cluster_dns());
+        let kubelets = dialer(&self.env, &state.pki).map_err(certificate_error)?;
+        #[cfg(feature = "rootless")]
+        let kubelets = crate::server::pod_dialer::PodDialer {
+            kubelets,
+            ranges: [&settings.pods[..], &settings.services[..]].concat(),
+        };
+        api = api.with_dialer(kubelets);
         if let Some(range) = settings.secondary_services() {
             api = api.with_secondary_service_range(range);
         }

@@ -405,6 +405,14 @@ impl Builder {
         self
     }
 
+    /// Keeps the node ports, host ports and load balancer ports of a node without root inside its
+    /// network namespace. By default this process also serves them on the machine's addresses.
+    #[cfg(feature = "rootless")]
+    pub fn without_published_ports(mut self) -> Self {
+        self.settings.no_published_ports = true;
+        self
+    }
+
     /// Leaves the machine's firewall alone. By default a built-in pod network adds the rules that
     /// let the cluster's traffic through Docker's rules, ufw, firewalld and others.
     pub fn without_firewall_rules(mut self) -> Self {
@@ -559,7 +567,7 @@ impl Builder {
         runtime::check_record(&settings, &data)?;
         let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
         node_name::prepare(data.path(), &name)?;
-        let (access, addresses) = match cluster {
+        let (mut access, addresses) = match cluster {
             Cluster::Remote(server) => {
                 let mut join = crate::Join::new(server, &name, vec![], data.join("pki"));
                 join.token = self.token;
@@ -570,6 +578,8 @@ impl Builder {
             #[cfg(feature = "testing")]
             Cluster::Given(cluster) => cluster.access(given)?,
         };
+        let machine = crate::rootless::Machine::current();
+        access.client = machine.client(access.client);
         let paths = StandardPaths::settle(&env, &settings, &data).await;
         let first = addresses.latest().get();
         let cx = Context {
@@ -585,6 +595,7 @@ impl Builder {
             paths,
             data,
             access,
+            machine,
         };
         Box::pin(Worker::start(cx, addresses, claim, attachment, self.hooks)).await
     }

@@ -17,6 +17,8 @@ mod linux;
 #[cfg(feature = "net-linux")]
 mod overlay;
 mod own;
+#[cfg(feature = "rootless")]
+mod rootless;
 #[cfg(feature = "net-linux")]
 mod traffic;
 #[cfg(feature = "net-linux")]
@@ -24,16 +26,16 @@ mod uplink;
 
 #[cfg(feature = "cri")]
 pub(super) use cri::purge_cri;
-pub(super) use linux::purge;
 
 use super::{
     Context, Loops, NetworkKind,
     runtime::Attachment,
     settings::{Settings, invalid},
 };
-use crate::{Error, ErrorKind};
+use crate::{DataDir, Error, ErrorKind, rootless::in_node};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
+use luthier_env::Env;
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{Announcements, NodeConditions, RoutedRanges, Services, UnenforcedPolicies};
 use std::{
@@ -53,6 +55,10 @@ const MIN_IPV6_MTU_BYTES: u32 = 1280;
 /// The conditions that a Node has while its pod network does not work in full.
 const DATAPLANE_UNAVAILABLE: &str = "DataplaneUnavailable";
 const FIREWALL_BLOCKS_PODS: &str = "FirewallBlocksPods";
+/// Those that only a node without root can have.
+const EGRESS_UNAVAILABLE: &str = "PodEgressUnavailable";
+const PORTS_UNAVAILABLE: &str = "HostPortsUnavailable";
+const NETWORK_ISOLATED: &str = "PodNetworkIsolated";
 const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
 
 #[derive(Debug)]
@@ -60,6 +66,8 @@ pub(super) struct Network {
     pods: Option<PodNetwork>,
     own: own::Installed,
     loops: Loops,
+    /// The loops that join the machine's network to the node's, if the node has its own.
+    relays: Option<Loops>,
     /// Whether a CRI daemon has been connected.
     #[cfg(feature = "cri")]
     has_cri: std::sync::atomic::AtomicBool,
@@ -239,10 +247,30 @@ fn proxy_mode(settings: &Settings, pods: Option<&PodNetwork>) -> &'static str {
     }
 }
 
+/// Sets up the network and starts its controllers. Call it before starting the runtime and the
+/// kubelet. It takes `cx` and returns it, because the work may move to another thread.
+pub(super) async fn start(
+    cx: Context,
+    attachment: Attachment,
+) -> Result<(Context, Network), Error> {
+    #[cfg(feature = "rootless")]
+    if let Some(namespaces) = rootless::namespaces(&cx, attachment) {
+        return Box::pin(rootless::start(cx, attachment, namespaces)).await;
+    }
+    let network = Network::start(&cx, attachment).await?;
+    Ok((cx, network))
+}
+
+/// Removes the built-in network.
+pub(super) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
+    let env = env.clone();
+    let data = data.clone();
+    in_node(async move { linux::purge(&env, &data).await }).await
+}
+
 impl Network {
-    /// Sets up the network and starts its controllers. Call it before starting the runtime and the
-    /// kubelet.
-    pub(super) async fn start(cx: &Context, attachment: Attachment) -> Result<Self, Error> {
+    /// Starts in the network namespace of the calling thread.
+    async fn start(cx: &Context, attachment: Attachment) -> Result<Self, Error> {
         let Context { env, settings, .. } = cx;
         check_mtu(cx)?;
         let mut addresses = cx.addresses.clone();
@@ -258,6 +286,11 @@ impl Network {
         #[cfg(feature = "cri")]
         let pods = pods.map(|pods| cri::relay(env, pods, listener, &mut runner));
         let is_built_in = pods.as_ref().is_some_and(|pods| pods.is_built_in);
+        if !crate::rootless::is_active() {
+            for kind in [EGRESS_UNAVAILABLE, PORTS_UNAVAILABLE, NETWORK_ISOLATED] {
+                conditions.report(kind, "", None);
+            }
+        }
         runner.add(conditions, Options::default());
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
@@ -290,6 +323,7 @@ impl Network {
             pods,
             own: own::Installed::of(settings),
             loops: Loops::spawn(env, "network", runner),
+            relays: None,
             #[cfg(feature = "cri")]
             has_cri: false.into(),
         })
@@ -315,10 +349,10 @@ impl Network {
         let (dns, api) = match &self.pods {
             Some(pods) => {
                 kubelet = kubelet.network(pods.plugin.clone());
-                (
-                    pods.dns.clone(),
-                    access.advertised_api.filter(|_| !pods.is_built_in),
-                )
+                // Beside a node's own namespace, `host:` programs have no ClusterIPs.
+                let of_programs = access.api.filter(|_| self.relays.is_some());
+                let api = access.advertised_api.filter(|_| !pods.is_built_in);
+                (pods.dns.clone(), api.or(of_programs))
             }
             None => (cx.network.dns.clone(), access.api),
         };
@@ -331,11 +365,24 @@ impl Network {
 
     /// Stops the controllers. The kernel keeps forwarding pod traffic.
     pub(super) async fn stop(self) {
+        if let Some(relays) = self.relays {
+            relays.stop().await;
+        }
         self.loops.stop().await;
     }
 
     /// Stops the controllers, and lets the plugin and the embedder's parts revert their changes.
-    pub(super) async fn tear_down(self) -> Result<(), Error> {
+    pub(super) async fn tear_down(mut self) -> Result<(), Error> {
+        match self.relays.take() {
+            Some(relays) => {
+                relays.stop().await;
+                in_node(self.tear_down_here()).await
+            }
+            None => self.tear_down_here().await,
+        }
+    }
+
+    async fn tear_down_here(self) -> Result<(), Error> {
         self.loops.stop().await;
         let mut result = Ok(());
         // Unlike `purge`, `teardown` waits for attachments in progress.
@@ -430,7 +477,7 @@ fn add_announcements(cx: &Context, is_built_in: bool, runner: &mut Runner) {
     let announcements = match &cx.settings.parts.announcer {
         _ if cx.network.no_load_balancers => Announcements::disabled(&cx.informers, &cx.name),
         Some(own) => Announcements::new(&cx.informers, &cx.name, own.clone()),
-        None if is_built_in => return,
+        None if is_built_in && !crate::rootless::is_active() => return,
         None => Announcements::disabled(&cx.informers, &cx.name),
     };
     runner.add(announcements, Options::default());
@@ -439,8 +486,10 @@ fn add_announcements(cx: &Context, is_built_in: bool, runner: &mut Runner) {
 /// Lets CNI plugins delete their attachments while the pods' namespaces still exist, without which
 /// some leave their firewall rules behind. [`purge`] tries again, and reports a failure.
 #[cfg(feature = "net-cni")]
-pub(super) async fn release_plugins(env: &luthier_env::Env, data: &crate::DataDir) {
-    if let Err(error) = cni::purge(env, data).await {
+pub(super) async fn release_plugins(env: &Env, data: &DataDir) {
+    let env = env.clone();
+    let data = data.clone();
+    if let Err(error) = in_node(async move { cni::purge(&env, &data).await }).await {
         debug!("{error}");
     }
 }

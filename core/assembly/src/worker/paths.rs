@@ -157,7 +157,7 @@ fn is_wanted(settings: &Settings) -> bool {
     let programs = BuiltInRuntime::from(RuntimeKind::Process);
     let has_containers = runtime::built_ins(settings).iter().any(|r| *r != programs)
         || settings.own_runtimes().any(|r| !r.capabilities().simulated);
-    settings.wants_standard_paths && has_containers && nix::unistd::geteuid().is_root()
+    settings.wants_standard_paths && has_containers && crate::rootless::is_machine_root()
 }
 
 async fn take(env: &Env, var: &Path, data: &DataDir) -> Result<Held, Obstacle> {

@@ -57,6 +57,11 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
 }
 
 async fn purge_built_in(env: &Env, data: &DataDir, run_dir: &Path) -> Result<(), Error> {
+    // The runtime removes the whole run directory.
+    #[cfg(feature = "rootless")]
+    if let Some(namespaces) = luthier_rootless::Namespaces::current() {
+        namespaces.unmount_network();
+    }
     let process = ProcessOptions::new(run_dir);
     #[cfg(feature = "oci")]
     let result = {

@@ -42,7 +42,12 @@ fn missing_for(runtime: &BuiltInRuntime) -> Option<String> {
         BuiltInRuntime::Docker(_) => ("docker", cfg!(feature = "docker")),
     };
     if is_built {
-        (!nix::unistd::geteuid().is_root()).then(|| "root".into())
+        // A daemon's containers are outside the user namespace of a node without root.
+        let is_root = match runtime {
+            BuiltInRuntime::Local(_) => nix::unistd::geteuid().is_root(),
+            _ => crate::rootless::is_machine_root(),
+        };
+        (!is_root).then(|| "root".into())
     } else {
         Some(format!("the feature `{feature}` of luthier"))
     }
@@ -148,6 +153,24 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
     Ok(Arc::new(opened.map_err(start_error)?))
 }
 
+/// Adds the node's network namespace and the user's IDs, if this process has entered namespaces.
+#[cfg(feature = "rootless")]
+fn in_namespaces(options: ProcessOptions) -> Result<ProcessOptions, Error> {
+    let Some(namespaces) = luthier_rootless::Namespaces::current() else {
+        return Ok(options);
+    };
+    let ids = namespaces.ids();
+    let groups = ids.groups().iter().copied();
+    let user = luthier_runtime::ContainerUser::new(ids.user(), ids.group(), groups);
+
+    let network = options
+        .pod_network
+        .then(|| namespaces.network_path())
+        .transpose();
+    let network = network.map_err(|error| Error::caused(ErrorKind::Runtime, &error))?;
+    Ok(options.with_host_user(user).with_node_network(network))
+}
+
 /// Opens Luthier's own runtime. `attached` is whether a plugin will attach its pods.
 async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
     let Context { env, settings, .. } = cx;
@@ -155,6 +178,8 @@ async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
         .with_shim(settings.shim.clone().unwrap_or_default())
         .with_pod_network(attached)
         .with_deny_host_programs(settings.deny_host_programs);
+    #[cfg(feature = "rootless")]
+    let process = in_namespaces(process)?;
     let opened = match kind {
         #[cfg(feature = "oci")]
         RuntimeKind::Oci => {

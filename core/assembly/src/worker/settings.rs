@@ -98,6 +98,8 @@ pub(super) struct Settings {
     pub(super) cluster_dns: Option<IpAddr>,
     pub(super) cluster_network: Option<ClusterNetwork>,
     pub(super) no_firewall_rules: bool,
+    #[cfg(feature = "rootless")]
+    pub(super) no_published_ports: bool,
     pub(super) mtu: Option<u32>,
     pub(super) node_port_addresses: Option<luthier_net_kube::NodePortAddresses>,
     pub(super) cni_conf_dir: Option<PathBuf>,
@@ -162,6 +164,12 @@ impl Settings {
 
     /// Rejects values that no node can use.
     pub(super) fn check(&self) -> Result<(), Error> {
+        #[cfg(feature = "rootless")]
+        if self.no_published_ports && !crate::rootless::is_active() {
+            return Err(invalid(
+                "`without_published_ports` applies only after `DataDir::enter_namespaces`",
+            ));
+        }
         if self.max_pods == Some(0) {
             return Err(invalid("`with_max_pods`: expected at least 1"));
         }

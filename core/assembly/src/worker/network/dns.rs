@@ -6,6 +6,7 @@ use crate::{
     cluster_network::dns_addresses,
     data_dir::explain,
     dns_standby::{self, Config, Standby},
+    rootless::Machine,
     worker::KUBELET_DIR,
 };
 use futures::future::{join, join_all};
@@ -66,6 +67,9 @@ pub(super) struct NodeDns {
     zone: Zone,
     file: ZoneFile,
     sockets: Vec<Sockets>,
+    /// The sockets are in the node's network. The servers and the standby run on the machine's,
+    /// where the upstream servers are.
+    machine: Machine,
 }
 
 impl NodeDns {
@@ -85,7 +89,10 @@ impl NodeDns {
             aliases: Vec::new(),
         };
 
-        let inherited = dns_standby::inherit(&cx.env, &config.run_dir).await;
+        let env = cx.env.clone();
+        let run_dir = config.run_dir.clone();
+        let inherit = async move { dns_standby::inherit(&env, &run_dir).await };
+        let inherited = cx.machine.run(inherit).await;
         let sockets = inherited.unwrap_or_else(|error| {
             warn!("cannot take over the DNS sockets, so lookups may be lost: {error}");
             Vec::new()
@@ -96,6 +103,7 @@ impl NodeDns {
             zone,
             file,
             sockets,
+            machine: cx.machine.clone(),
         })
     }
 
@@ -152,7 +160,7 @@ impl NodeDns {
             }
 
             if standby.is_none() || self.listening() != before {
-                let started = Standby::replace(env, &self.config, &self.sockets).await;
+                let started = self.replace_standby(env).await;
                 is_complete &= started.is_ok();
                 standby = started.unwrap_or_else(|error| {
                     warn!("cluster DNS will stop with this process: {error}");
@@ -179,6 +187,17 @@ impl NodeDns {
         // The standby answers new queries while this process finishes those that it has received.
         drop(standby);
         join_all(servers.into_iter().map(Server::drain)).await;
+    }
+
+    async fn replace_standby(&mut self, env: &Env) -> io::Result<Option<Standby>> {
+        let env = env.clone();
+        let config = self.config.clone();
+        let sockets = std::mem::take(&mut self.sockets);
+        let replace = async move { (Standby::replace(&env, &config, &sockets).await, sockets) };
+
+        let (started, sockets) = self.machine.run(replace).await;
+        self.sockets = sockets;
+        started
     }
 
     /// Leaves one server for each of `wanted`, and returns whether none is missing.
@@ -221,7 +240,13 @@ impl NodeDns {
             Some(index) => self.sockets.remove(index),
             None => Sockets::bind(address)?,
         };
-        let server = self.config.serve(env, &self.zone, &sockets).await?;
+
+        let env = env.clone();
+        let config = self.config.clone();
+        let zone = self.zone.clone();
+        let serve = async move { (config.serve(&env, &zone, &sockets).await, sockets) };
+        let (server, sockets) = self.machine.run(serve).await;
+        let server = server?;
         self.sockets.push(sockets);
         Ok(server)
     }

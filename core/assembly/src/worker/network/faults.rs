@@ -134,7 +134,10 @@ impl Monitor {
         loop {
             self.report_dataplanes();
             // Not cancelled: `purge` must not overtake a change that firewalld is still making.
-            self.open_firewall().await;
+            // No packet of a node without root passes the machine's firewall as a pod's.
+            if !crate::rootless::is_active() {
+                self.open_firewall().await;
+            }
             luthier_env::select! {
                 () = stop.cancelled() => return,
                 () = env.sleep(INTERVAL) => {}

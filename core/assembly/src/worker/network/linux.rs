@@ -153,7 +153,9 @@ async fn add_loops(
     runner.add(ranges, Options::default());
     opened.overlay.add_loops(cx, &opened.engine, runner);
     let announcer = || Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
-    let is_announcing = !cx.network.no_load_balancers && cx.settings.parts.announcer.is_none();
+    let is_announcing = !cx.network.no_load_balancers
+        && cx.settings.parts.announcer.is_none()
+        && !crate::rootless::is_active();
     let announcer = is_announcing.then(announcer);
     if let Some(announcer) = &announcer {
         let announcements = Announcements::new(informers, name, announcer.clone());
@@ -344,7 +346,9 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
     {
         let id = node_id(data)?;
         result = result.and(dns::purge(env, data).await);
-        result = result.and(HostFirewall::purge(env, id, &directory).await);
+        if !crate::rootless::is_active() {
+            result = result.and(HostFirewall::purge(env, id, &directory).await);
+        }
         let mut options = PodNetworkOptions::new(id, directory);
         let nft = usable_nft(env).await.ok();
         if let Some(nft) = &nft {

@@ -1,0 +1,132 @@
+//! The pod network of a node without root: the built-in one, in the node's network namespace.
+//!
+//! The node's addresses exist there too, on `lo`. This process joins the two networks:
+//!
+//! | from | to | by |
+//! |---|---|---|
+//! | the machine | node ports and load balancer ports | a [`UserspaceProxy`] |
+//! | the machine | host ports | [`relays`] |
+//! | pods | the API, the kubelet and other programs at the node's address | [`relays`] |
+//! | pods | other machines | a [`Gateway`] |
+
+mod plugin;
+mod ports;
+mod relays;
+mod sockets;
+
+use super::{
+    Attachment, Context, EGRESS_UNAVAILABLE, Loops, Network, NetworkKind, built_in_kind,
+    kind_error, obstacle,
+};
+use crate::{Error, ErrorKind, OverlayKind, rootless::in_node, worker::add_service};
+use luthier_core::{Options, Runner};
+use luthier_env::Env;
+use luthier_net::{UserspaceProxy, Wrapped};
+use luthier_net_kube::{NodeConditions, Services};
+use luthier_rootless::{Gateway, Namespaces};
+use relays::Relays;
+use sockets::IntoNode;
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
+
+/// The interval at which a gateway that has exited or failed is started again.
+const GATEWAY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns the namespaces in which the pod network is to run, if this process has any.
+pub(super) fn namespaces(cx: &Context, attachment: Attachment) -> Option<&'static Namespaces> {
+    let kind = built_in_kind(&cx.settings)?;
+    Namespaces::current().filter(|_| obstacle(&cx.settings, kind, attachment).is_none())
+}
+
+/// Starts the network inside `namespaces`, and the relays outside.
+pub(super) async fn start(
+    mut cx: Context,
+    attachment: Attachment,
+    namespaces: &'static Namespaces,
+) -> Result<(Context, Network), Error> {
+    if cx.settings.network == Some(NetworkKind::Macvlan) {
+        let why = "only the machine's root can put pods on the machine's link";
+        return Err(kind_error(NetworkKind::Macvlan, ErrorKind::Config, &why));
+    }
+    // No packet from another machine can enter the namespace.
+    cx.network.overlay = Some(OverlayKind::None);
+
+    let conditions = NodeConditions::new(&cx.informers, &cx.name);
+    let mut relays = Relays::new(&cx, conditions.clone());
+    let mirrored = relays.mirror_addresses().await;
+    mirrored.map_err(|error| Error::caused(ErrorKind::Network, &error))?;
+    let gateway = open_gateway(&cx, namespaces, &conditions).await;
+
+    let (cx, network) = in_node(async move {
+        let network = Network::start(&cx, attachment).await;
+        (cx, network)
+    })
+    .await;
+    let mut network = network?;
+    if let Some(pods) = &mut network.pods {
+        pods.plugin = Arc::new(Wrapped(plugin::InNode(pods.plugin.clone())));
+    }
+
+    let mut runner = Runner::new(cx.env.clone());
+    add_service(&mut runner, "relays", relays.run(network.attaches_pods()));
+    let keep = keep_gateway(cx.env.clone(), gateway, conditions.clone());
+    add_service(&mut runner, "gateway", keep);
+    if !cx.settings.no_published_ports && !cx.network.no_proxy {
+        runner.add(published_services(&cx), Options::default());
+    }
+    runner.add(conditions, Options::default());
+    network.relays = Some(Loops::spawn(&cx.env, "relays", runner));
+    Ok((cx, network))
+}
+
+/// Returns the loop that serves node ports and load balancer ports on the machine's addresses.
+fn published_services(cx: &Context) -> Services {
+    let mut addresses = cx.addresses.clone();
+    if !cx.address.is_loopback() {
+        addresses.push(Ipv4Addr::LOCALHOST.into());
+    }
+    let sockets = Arc::new(IntoNode(cx.latest_addresses.clone()));
+    let proxy = UserspaceProxy::new(&cx.env, addresses.clone()).with_endpoint_sockets(sockets);
+
+    let choice = cx.settings.node_port_addresses.clone().unwrap_or_default();
+    Services::new(&cx.informers, Arc::new(proxy), addresses.clone())
+        .on_node(&cx.name, addresses)
+        .with_node_port_addresses(cx.informers.all(), &cx.name, choice)
+        .with_proxy_health(cx.informers.all(), &cx.name, "userspace")
+}
+
+/// Makes the first attempt before any pod starts, so that none begins without its way out.
+async fn open_gateway(
+    cx: &Context,
+    namespaces: &'static Namespaces,
+    conditions: &NodeConditions,
+) -> Option<Gateway> {
+    let (gateway, fault) = ensure(&cx.env, Gateway::new(namespaces)).await?;
+    fault.iter().for_each(|fault| cx.settings.note(fault));
+    conditions.report(EGRESS_UNAVAILABLE, "NoGateway", fault);
+    Some(gateway)
+}
+
+async fn keep_gateway(env: Env, mut gateway: Option<Gateway>, conditions: NodeConditions) {
+    while let Some(idle) = gateway.take() {
+        env.sleep(GATEWAY_INTERVAL).await;
+        let Some((idle, fault)) = ensure(&env, idle).await else {
+            return;
+        };
+        gateway = Some(idle);
+        if conditions.report(EGRESS_UNAVAILABLE, "NoGateway", fault.clone())
+            && let Some(fault) = fault
+        {
+            warn!("{fault}");
+        }
+    }
+}
+
+/// Starts the gateway's program unless it runs. Returns the gateway, and its fault if it has one.
+async fn ensure(env: &Env, mut gateway: Gateway) -> Option<(Gateway, Option<String>)> {
+    let ensured = env.blocking(move || {
+        let fault = gateway.ensure().err();
+        (gateway, fault.map(|fault| fault.to_string()))
+    });
+    let lost = |error: &_| error!("the pods' gateway is no longer kept running: {error}");
+    ensured.await.inspect_err(lost).ok()
+}
