@@ -9,6 +9,7 @@ mod options;
 mod pods;
 mod port;
 mod ranges;
+mod resize;
 mod rules;
 mod saved;
 mod sources;
@@ -145,6 +146,16 @@ impl PodNetwork {
             node.converge(&mut shared).await
         })
         .await
+    }
+
+    /// Gives the attached pods the MTU of new ones, as after a change of the overlay. A pod that an
+    /// earlier process attached gets it when it is attached again. A macvlan keeps its MTU.
+    ///
+    /// # Errors
+    /// If an interface cannot be changed. The others still are.
+    pub async fn resize_pods(&self) -> Result<()> {
+        self.verb("resize", |node| async move { node.resize_pods().await })
+            .await
     }
 
     /// Returns the ranges in force: the saved ones at first, then those of the last `configure`.

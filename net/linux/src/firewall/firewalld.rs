@@ -110,7 +110,7 @@ impl Firewalld {
         record: &Path,
     ) -> Result<()> {
         let mut wanted = bindings(id, traffic);
-        if !traffic.public_ports.is_empty() {
+        if traffic.open_ports().next().is_some() {
             let default = self.program.run(&["--get-default-zone"], "").await?;
             wanted.extend(self.zones.ports(default.trim(), traffic));
         }
@@ -228,10 +228,10 @@ impl Zones {
         let zones = bound.map(|setting| setting.zone.as_str()).chain([default]);
         let mut settings = BTreeSet::new();
         for zone in zones.filter(|zone| !self.accepting.contains(*zone)) {
-            settings.extend(traffic.public_ports.iter().map(|(protocol, port)| Setting {
+            settings.extend(traffic.open_ports().map(|(protocol, port)| Setting {
                 zone: zone.to_owned(),
                 kind: Kind::Port,
-                value: format!("{port}/{}", protocol_name(*protocol)),
+                value: format!("{port}/{}", protocol_name(protocol)),
             }));
         }
         settings

@@ -34,6 +34,7 @@ enum Match {
     /// The address that responds, in both directions of a connection.
     Endpoint(IpNet),
     Port(Protocol, u16),
+    UdpSourcePort(u16),
     Icmp(Family),
     Established,
     /// The connection's destination was translated.
@@ -138,8 +139,8 @@ impl Builder<'_> {
         }
         let mut rules = Vec::from_iter(of_members.into_iter().map(|m| self.accept_members(m)));
 
-        let public_ports = traffic.public_ports.iter().take(MAX_RULES_PER_LIST);
-        rules.extend(public_ports.map(|public| accept([port(public)])));
+        let public_ports = traffic.open_ports().take(MAX_RULES_PER_LIST);
+        rules.extend(public_ports.map(|public| accept([port(&public)])));
         rules.extend(self.skip_cluster_ips());
         rules.extend(endpoint_ports.map(|port| accept([port, Match::Translated])));
         rules
@@ -148,7 +149,14 @@ impl Builder<'_> {
     fn output(&self) -> Vec<Rule> {
         let pods = self.interface.iter().cloned().map(Match::Out);
         let members = self.members.iter().copied().map(Match::Destination);
-        pods.chain(members).map(|to| accept([to])).collect()
+        let mesh = self
+            .traffic
+            .mesh_ports
+            .iter()
+            .copied()
+            .map(Match::UdpSourcePort);
+        let all = pods.chain(members).chain(mesh);
+        all.map(|packets| accept([packets])).collect()
     }
 
     fn members(&self) -> Vec<Rule> {
@@ -229,6 +237,7 @@ impl Rule {
             Match::Port(protocol, port) => {
                 format!("-p {} --dport {port}", protocol_name(*protocol))
             }
+            Match::UdpSourcePort(port) => format!("-p udp --sport {port}"),
             Match::Icmp(Family::V4) => "-p icmp".to_owned(),
             Match::Icmp(Family::V6) => "-p icmpv6".to_owned(),
             Match::Established => "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned(),
@@ -257,6 +266,7 @@ impl Rule {
             Match::Frontend(range) => format!("ct original {ip} daddr {}", range.trunc()),
             Match::Endpoint(range) => format!("ct reply {ip} saddr {range}"),
             Match::Port(protocol, port) => format!("{} dport {port}", protocol_name(*protocol)),
+            Match::UdpSourcePort(port) => format!("udp sport {port}"),
             // By number, because names need /etc/protocols.
             Match::Icmp(Family::V4) => "meta l4proto 1".to_owned(),
             Match::Icmp(Family::V6) => "meta l4proto 58".to_owned(),

@@ -68,6 +68,7 @@ fn traffic(mode: Mode) -> ClusterTraffic {
     traffic.member_ports.insert((Protocol::Tcp, 10250));
     traffic.endpoint_ports.insert((Protocol::Udp, 9100));
     traffic.public_ports.insert((Protocol::Tcp, 30001));
+    traffic.mesh_ports.insert(51820);
     traffic.external_endpoints.insert(ip("2001:db8::7"));
     traffic
 }

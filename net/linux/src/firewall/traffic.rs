@@ -26,6 +26,9 @@ pub struct ClusterTraffic {
     pub endpoint_ports: BTreeSet<(Protocol, u16)>,
     /// The node's ports that anyone may reach, such as health check node ports.
     pub public_ports: BTreeSet<(Protocol, u16)>,
+    /// The UDP ports of an encrypted overlay. Anyone may reach them and be reached from them,
+    /// because the address of a peer behind NAT is not known.
+    pub mesh_ports: BTreeSet<u16>,
     /// Whether a proxy on the node listens on the addresses of the service ranges.
     pub has_userspace_proxy: bool,
 }
@@ -56,6 +59,7 @@ impl ClusterTraffic {
             member_ports: BTreeSet::new(),
             endpoint_ports: BTreeSet::new(),
             public_ports: BTreeSet::new(),
+            mesh_ports: BTreeSet::new(),
             has_userspace_proxy: false,
         }
     }
@@ -83,6 +87,12 @@ impl ClusterTraffic {
             members.extend(&self.ranges.pods);
         }
         IpNet::aggregate(&members)
+    }
+
+    /// Returns the ports that anyone may reach, those of the mesh first.
+    pub(super) fn open_ports(&self) -> impl Iterator<Item = (Protocol, u16)> + '_ {
+        let mesh = self.mesh_ports.iter().map(|port| (Protocol::Udp, *port));
+        mesh.chain(self.public_ports.iter().copied())
     }
 
     pub(super) fn uses(&self, family: Family) -> bool {

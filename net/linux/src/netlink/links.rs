@@ -115,6 +115,12 @@ impl Netlink {
         Ok(())
     }
 
+    pub(crate) fn set_mtu(&self, link: &Link, mtu: u32) -> io::Result<()> {
+        let message = link_message(link.index, vec![LinkAttribute::Mtu(mtu)]);
+        let set = self.change(Request::SetLink(message), 0, &[]);
+        set.map_err(during(format!("set the MTU of {} to {mtu}", link.name)))
+    }
+
     pub(crate) fn set_mac(&self, link: &Link, mac: [u8; 6]) -> io::Result<()> {
         let message = link_message(link.index, vec![LinkAttribute::Address(mac.to_vec())]);
         let set = self.change(Request::SetLink(message), 0, &[]);

@@ -29,8 +29,8 @@ use std::{
 
 pub(super) const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 const ETHERNET_MTU_BYTES: u32 = 1500;
-/// The devices of the VXLAN overlay, which hold the network address of the pod range.
-const TUNNEL_PREFIX: &str = "lvx";
+/// The devices of the VXLAN and WireGuard overlays, which hold the network address of the pod range.
+const TUNNEL_PREFIXES: [&str; 3] = ["lvx", "lwg", "lwr"];
 const MAX_ALIAS_BYTES: usize = 254;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -169,7 +169,7 @@ impl Device {
         }
         for (index, address) in netlink.addresses()? {
             if let Some(range) = self.ranges.iter().find(|r| r.contains(&address.addr()))
-                && let Some(link) = foreign(index).filter(|l| !l.name.starts_with(TUNNEL_PREFIX))
+                && let Some(link) = foreign(index).filter(|link| !is_tunnel(link))
             {
                 let what = format!("the pod range {range} (by {address} on {})", link.name);
                 return Ok(Some(ErrorKind::Taken(what)));
@@ -356,6 +356,12 @@ pub(super) fn link_mtu(netlink: &Netlink, address: Option<IpAddr>) -> io::Result
     let link = |index| links.iter().find(|l| l.index == index && !l.loopback);
     let found = candidates.find_map(link);
     Ok(found.map_or(ETHERNET_MTU_BYTES, |link| link.mtu))
+}
+
+fn is_tunnel(link: &Link) -> bool {
+    TUNNEL_PREFIXES
+        .iter()
+        .any(|prefix| link.name.starts_with(prefix))
 }
 
 fn default_routes(netlink: &Netlink) -> io::Result<Vec<Route>> {

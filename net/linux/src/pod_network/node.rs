@@ -23,6 +23,7 @@ use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock};
@@ -73,6 +74,10 @@ pub(super) struct View {
     pub(super) node_addresses: Vec<IpAddr>,
     /// The MTU of new pods, in bytes.
     pub(super) mtu: u32,
+    /// Whether a pod that is attached again gets that MTU too.
+    pub(super) resizes_pods: bool,
+    /// The network namespaces of the pods that this process has attached.
+    pub(super) namespaces: BTreeMap<AttachKey, PathBuf>,
     /// The pod ranges, once the device has them.
     pub(super) ranges: Vec<IpNet>,
     /// The addresses at which pods reach the node, one for each family.

@@ -118,9 +118,17 @@ impl Node {
             }
         }
         self.register(&port, path).await?;
-        let (mtu, path) = (self.mtu(), path.to_owned());
+        let path = path.to_owned();
+        let (mtu, resizes) = {
+            let mut view = self.view();
+            view.namespaces.insert(key.clone(), path.clone());
+            (view.mtu, view.resizes_pods)
+        };
         let limits = request.bandwidth.unwrap_or_default();
         let attachment = with_netlink(&self.env, "attach", key.to_string(), move |netlink| {
+            if resizes {
+                port.resize(netlink, &path, mtu)?;
+            }
             let mtu = port.ensure(netlink, &Namespace::open(&path)?, &side, mtu, limits)?;
             Ok(port.attachment(mtu, &path))
         });
@@ -140,6 +148,7 @@ impl Node {
             with_netlink(&self.env, "detach", subject, move |n| own.delete(n)).await?;
             self.unregister(port).await?;
         }
+        self.view().namespaces.remove(key);
         self.ipam.release(key).await
     }
 

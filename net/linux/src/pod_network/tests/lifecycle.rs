@@ -381,3 +381,25 @@ async fn churn(arguments: &[&str]) {
     });
     let _: Vec<()> = futures::future::join_all(pods).await;
 }
+
+#[test]
+fn resized_pods_get_the_new_mtu_and_those_of_an_earlier_process_when_attached_again() {
+    isolated(async || {
+        let directory = tempfile::tempdir().unwrap();
+        let mtu_of = |pod: &Host| pod.sh("ip -o link show eth0 | cut -d' ' -f5");
+        let first = node(directory.path()).await;
+        let (earlier, _) = Host::pod(&first, "earlier", &[]).await;
+        drop(first);
+        let second = node(directory.path()).await;
+        let (later, _) = Host::pod(&second, "later", &[]).await;
+
+        second.set_uplink(vec![], 1400).await.unwrap();
+        assert_eq!(mtu_of(&later), "1500\n");
+        second.resize_pods().await.unwrap();
+        assert_eq!(mtu_of(&later), "1400\n");
+
+        second.attach(&earlier.request("earlier")).await.unwrap();
+        assert_eq!(mtu_of(&earlier), "1400\n");
+        assert_eq!(sh("ip -o link show type veth | grep -c 'mtu 1400'"), "2\n");
+    });
+}
