@@ -10,7 +10,8 @@
 //!   [`UnenforcedPolicies`] reports a node that has none.
 //! - [`Ranges`] passes the node's podCIDRs and the service CIDRs to a
 //!   [`luthier_net::NetworkPlugin`].
-//! - [`Routes`] passes the other nodes to a [`luthier_net::Overlay`].
+//! - [`Routes`] passes the other nodes to a [`luthier_net::Overlay`]. For an encrypted one,
+//!   [`MeshView`] decides which addresses lead to which node.
 //! - [`NodeConditions`] reports the faults of a node's network as conditions of its Node.
 //!
 //! The following program proxies node ports in userspace:
@@ -44,6 +45,7 @@ mod dns;
 mod endpoints;
 mod health;
 mod load_balancer;
+mod mesh;
 mod nodes;
 mod objects;
 mod occupied;
@@ -59,6 +61,7 @@ pub use conditions::NodeConditions;
 pub use dns::{DnsCustomization, DnsRecords};
 pub use health::PROXY_HEALTH_PORT;
 pub use load_balancer::{AddressPool, Announcements, LoadBalancers};
+pub use mesh::{MeshPlan, MeshView};
 pub use nodes::{Ranges, Routes};
 pub use policy::{Policies, PolicyKey, UnenforcedPolicies};
 pub use routed::RoutedRanges;

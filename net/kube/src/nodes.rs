@@ -1,7 +1,8 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use crate::{
-    objects::{DEFAULT_SERVICE_CIDR, route, service_ranges},
+    mesh::{MeshView, is_server},
+    objects::{DEFAULT_SERVICE_CIDR, annotated_route, route, service_ranges},
     occupied,
     routed::{RoutedRanges, SharedRanges},
 };
@@ -302,6 +303,7 @@ pub struct Routes {
     node: String,
     nodes: Objects<Node>,
     overlay: Arc<dyn Overlay>,
+    mesh: Option<MeshView>,
     /// Keeps the cache alive, and provides the API client.
     informers: Option<Informers>,
 }
@@ -321,8 +323,29 @@ impl Routes {
             node: node.into(),
             nodes,
             overlay,
+            mesh: None,
             informers: None,
         }
+    }
+
+    /// Passes the peers of `view` to an encrypted overlay, unreachable ones too. The view is
+    /// refreshed before each call of the overlay.
+    pub fn for_mesh(mut self, view: MeshView) -> Self {
+        self.mesh = Some(view);
+        self
+    }
+
+    /// Returns the node itself and its peers.
+    fn routes(&self) -> (Option<NodeRoute>, Vec<NodeRoute>) {
+        if let Some(mesh) = &self.mesh {
+            let plan = mesh.refresh();
+            return (plan.own.clone(), plan.peers.clone());
+        }
+        let nodes = self.nodes.list();
+        let is_own = |node: &&Arc<Node>| node.metadata.name.as_ref() == Some(&self.node);
+        let peers = nodes.iter().filter(|node| !is_own(node) && !is_lost(node));
+        let own = nodes.iter().find(is_own).map(|node| annotated_route(node));
+        (own, peers.map(|node| annotated_route(node)).collect())
     }
 
     async fn publish(&self, cx: &Ctx, changes: Annotations) -> Result<(), Error> {
@@ -354,16 +377,13 @@ impl ControlLoop for Routes {
 
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, |node| {
-            (annotated_route(node), is_lost(node))
+            (annotated_route(node), is_lost(node), is_server(node))
         });
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
-        let nodes = self.nodes.list();
-        let is_own = |node: &&Arc<Node>| node.metadata.name.as_ref() == Some(&self.node);
-        let peers = nodes.iter().filter(|node| !is_own(node) && !is_lost(node));
-        let peers = Vec::from_iter(peers.map(|node| annotated_route(node)));
-        let changes = match nodes.iter().find(is_own).map(|node| annotated_route(node)) {
+        let (own, peers) = self.routes();
+        let changes = match own {
             Some(own) => {
                 let wanted = self.overlay.configure(&own).await;
                 wanted.map(|wanted| unpublished(&own, wanted))
@@ -424,10 +444,6 @@ pub(crate) fn split(nodes: &Objects<Node>, name: &str) -> (Option<NodeRoute>, Ve
     let mut routes = Vec::from_iter(nodes.list().iter().map(|node| route(node)));
     let own = routes.iter().position(|route| route.node == name);
     (own.map(|at| routes.remove(at)), routes)
-}
-
-fn annotated_route(node: &Node) -> NodeRoute {
-    route(node).with_annotations(node.metadata.annotations.clone().unwrap_or_default())
 }
 
 #[cfg(test)]

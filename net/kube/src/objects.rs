@@ -35,3 +35,8 @@ pub(crate) fn route(node: &Node) -> NodeRoute {
         internal.filter_map(|a| a.address.parse().ok()).collect(),
     )
 }
+
+/// As [`route`], with the node's annotations.
+pub(crate) fn annotated_route(node: &Node) -> NodeRoute {
+    route(node).with_annotations(node.metadata.annotations.clone().unwrap_or_default())
+}

@@ -7,6 +7,7 @@ pub use addresses::NodePortAddresses;
 use crate::{
     endpoints::LocalNode,
     health::HealthServer,
+    mesh::MeshView,
     objects::route,
     occupied::Occupied,
     routed::{RoutedRanges, Unrouted},
@@ -25,6 +26,7 @@ use luthier_kube::{Informers, Objects};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane};
 use std::{
+    collections::BTreeSet,
     net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -33,6 +35,8 @@ use std::{
 const VERIFY_PERIOD: Duration = Duration::from_secs(3);
 /// The resync interval for a dataplane that cannot verify its state.
 const FALLBACK_RESYNC_PERIOD: Duration = Duration::from_secs(30);
+/// Each address multiplies the dataplane's entries for node ports.
+const MAX_SHARED_ADDRESSES: usize = 64;
 
 /// The single work queue key of [`Services`]. Reconciling it syncs all pending changes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,8 +85,11 @@ pub struct Services {
     occupants: Option<Objects<Node>>,
     routed: Option<RoutedRanges>,
     follower: Option<Arc<Follower>>,
-    /// The addresses that the dataplane was last given.
+    mesh: Option<MeshView>,
+    /// The machine's addresses that the dataplane was last given.
     addresses: Mutex<Option<NodeAddresses>>,
+    /// The addresses of other nodes that it was given with them.
+    shared_addresses: Mutex<BTreeSet<IpAddr>>,
     health: Option<Mutex<HealthServer>>,
     /// Keeps the caches alive.
     _informers: Option<Informers>,
@@ -129,7 +136,9 @@ impl Services {
             occupants: None,
             routed: None,
             follower: None,
+            mesh: None,
             addresses: Mutex::default(),
+            shared_addresses: Mutex::default(),
             health: None,
             _informers: None,
         }
@@ -202,6 +211,15 @@ impl Services {
         self
     }
 
+    /// Makes up for the node addresses that the mesh of `view` cannot carry, because several nodes
+    /// have them. An endpoint at such an address is reached at the first address of its node's pod
+    /// range. With [`with_node_port_addresses`](Self::with_node_port_addresses), this node serves
+    /// the node ports of up to 64 such addresses itself.
+    pub fn with_mesh(mut self, view: MeshView) -> Self {
+        self.mesh = Some(view);
+        self
+    }
+
     /// Serves each `healthCheckNodePort` over HTTP on the node's addresses: status 200 while the
     /// Service has a ready endpoint on this node, otherwise 503. It is also 503 once the dataplane
     /// has been out of sync for a minute.
@@ -269,6 +287,19 @@ impl ControlLoop for Services {
             let tracker = self.tracker.clone();
             sources.stream(routed.changes().map(move |()| {
                 lock(&tracker).recompute_all();
+                vec![SyncKey]
+            }));
+        }
+        if let Some(mesh) = &self.mesh {
+            let tracker = self.tracker.clone();
+            let follower = self.follower.clone();
+            sources.stream(mesh.detours().map(move |detours| {
+                if !lock(&tracker).set_detours(detours) {
+                    return vec![];
+                }
+                if let Some(follower) = &follower {
+                    follower.expire();
+                }
                 vec![SyncKey]
             }));
         }
@@ -360,14 +391,24 @@ impl Services {
 
     /// Gives the dataplane the node's addresses if they have changed, and requests a resync.
     async fn follow_addresses(&self, cx: &Ctx, follower: &Follower) -> Result<(), Error> {
-        let polled = follower.poll(&cx.env).await;
-        let Some(addresses) = polled.filter(|new| Some(new) != lock(&self.addresses).as_ref())
-        else {
+        let Some(addresses) = follower.poll(&cx.env).await else {
             return Ok(());
         };
+        let shared: BTreeSet<IpAddr> = {
+            let tracker = lock(&self.tracker);
+            let all = tracker.detours.shared.iter().copied();
+            all.take(MAX_SHARED_ADDRESSES).collect()
+        };
+        let is_known = lock(&self.addresses).as_ref() == Some(&addresses);
+        if is_known && *lock(&self.shared_addresses) == shared {
+            return Ok(());
+        }
 
+        // Health checks listen on the machine's addresses, so only the dataplane gets the others.
+        let mut served = addresses.clone();
+        served.node_ports.extend(&shared);
         *lock(&self.sync_times) = None;
-        match self.dataplane.set_node_addresses(&addresses).await {
+        match self.dataplane.set_node_addresses(&served).await {
             // The default restricts nothing, so a dataplane may keep the addresses that it has.
             Err(error)
                 if matches!(error.kind, ErrorKind::Unsupported(_))
@@ -379,6 +420,7 @@ impl Services {
         let local = addresses.primary.iter().chain(loopback).copied();
         lock(&self.tracker).set_addresses(local.collect());
         *lock(&self.addresses) = Some(addresses);
+        *lock(&self.shared_addresses) = shared;
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use crate::{
     endpoints::{LocalNode, frontends, health_check},
     health::HealthCheck,
+    mesh::Detours,
     occupied::{self, Occupant, Occupied},
     routed::Unrouted,
     service_fields::slice_key,
@@ -40,6 +41,7 @@ pub(crate) struct ChangeTracker {
     nodes_synced: bool,
     /// Further addresses that are not served as ClusterIPs. If set, the ServiceCIDRs must sync too.
     pub(crate) unrouted: Option<Unrouted>,
+    pub(crate) detours: Detours,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// Keyed by Service, then by slice name.
     slices: BTreeMap<ObjectKey, BTreeMap<String, Arc<EndpointSlice>>>,
@@ -139,6 +141,16 @@ impl ChangeTracker {
         }
     }
 
+    /// Replaces the detours, and returns whether they differed.
+    pub(crate) fn set_detours(&mut self, detours: Detours) -> bool {
+        if detours == self.detours {
+            return false;
+        }
+        self.detours = detours;
+        self.recompute_all();
+        true
+    }
+
     pub(crate) fn recompute_all(&mut self) {
         self.changed.extend(self.services.keys().cloned());
     }
@@ -177,13 +189,14 @@ impl ChangeTracker {
         let mut touched = BTreeSet::new();
         for key in std::mem::take(&mut self.changed) {
             let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
+            let slices = Vec::from_iter(slices.map(|slice| self.detours.apply(slice)));
             let service = self.services.get(&key);
-            match service.and_then(|s| health_check(s, slices.clone(), &self.local_node)) {
+            match service.and_then(|s| health_check(s, slices.iter(), &self.local_node)) {
                 Some(check) => self.health_checks.insert(key.clone(), check),
                 None => self.health_checks.remove(&key),
             };
             let mut current = service
-                .map(|s| frontends(s, slices, &self.local_node))
+                .map(|s| frontends(s, slices.iter(), &self.local_node))
                 .unwrap_or_default();
             current.retain(|frontend, target| self.may_claim(&key, frontend, target));
             let before = self.claimed.remove(&key).unwrap_or_default();
