@@ -9,6 +9,7 @@ mod certificate;
 mod claim_status;
 mod device;
 pub(crate) mod dynamic;
+mod encryption;
 mod hook;
 mod host_programs;
 mod limits;
@@ -81,8 +82,9 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         // Kubernetes has these two and the escalation check in its registries.
         Arc::new(device::ADMIN_ACCESS),
         Arc::new(claim_status::AUTHORIZATION),
-        // Only Luthier has these two.
+        // Only Luthier has these three.
         Arc::new(reserved::ReservedMetadata),
+        Arc::new(encryption::ENCRYPTED_NETWORK),
         Arc::new(host_programs::HOST_PROGRAMS),
     ];
     plugins.extend(dynamic::mutating(settings.dialer.clone()));

@@ -69,7 +69,7 @@ use std::{fmt, sync::Arc};
 
 const GROUP: &str = "authentication.k8s.io";
 /// The key in [`Identity::extra`] that identifies the credential used.
-const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+pub(crate) const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 
 /// The authenticator of an API server. See the [module documentation](self).
 #[derive(Clone)]

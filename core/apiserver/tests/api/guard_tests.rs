@@ -1,6 +1,7 @@
 //! Tests of authorization and admission through whole requests.
 
 mod admission_tests;
+mod encryption_tests;
 mod escalation_tests;
 mod host_program_tests;
 mod network_view_tests;

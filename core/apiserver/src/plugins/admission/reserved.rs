@@ -15,7 +15,7 @@ use luthier_object::{status::Result, tree::Tree};
 use std::{collections::BTreeMap, fmt};
 
 /// A cluster-wide permission.
-struct Right {
+pub(super) struct Right {
     verb: &'static str,
     group: &'static str,
     resource: &'static str,
@@ -62,6 +62,10 @@ static ANNOTATIONS: [Annotation; 3] = [
 
 /// The right to change the lists of the cluster's servers. The resource exists only in RBAC rules.
 static UPDATE_SERVERS: Right = Right::new("update", "luthier.dev", "servers");
+/// The right to admit a machine to the cluster.
+pub(super) static CREATE_NODES: Right = Right::new("create", "", "nodes");
+/// The namespace and the name of the ConfigMap from which nodes learn whether to encrypt.
+pub(super) const SETTINGS_MAP: (&str, &str) = ("kube-public", "luthier-settings");
 const MEMBER_LABEL: &str = "luthier.dev/master";
 /// The only member whose ID is not random, so that its ConfigMap could be prepared in advance.
 const FIRST_MEMBER: &str = "master-1";
@@ -82,6 +86,7 @@ impl Admission for ReservedMetadata {
         let resource = resource_of(review);
         let is_concerned = ANNOTATIONS.iter().any(|reserved| reserved.on == resource)
             || is_system_config_map(review)
+            || is_public_config_map(review)
             || is_default_slice(review);
         is_concerned && review.operation != Operation::Connect && !is_own(review)
     }
@@ -101,6 +106,10 @@ impl Admission for ReservedMetadata {
 fn needed_rights(write: &Write<'_>, new: Option<&Tree>) -> Vec<(String, &'static Right)> {
     if changes_servers(write, new) {
         return vec![("changing the list of servers".into(), &UPDATE_SERVERS)];
+    }
+    let is_settings = |map: &Tree| is_named(map, SETTINGS_MAP.1);
+    if is_public_config_map(write) && write.old.or(new).is_some_and(is_settings) {
+        return vec![("changing the cluster's settings".into(), &UPDATE_SERVERS)];
     }
     let Some(new) = new else { return vec![] };
 
@@ -143,6 +152,10 @@ fn is_system_config_map(write: &Write<'_>) -> bool {
     write.namespace == "kube-system" && resource_of(write) == ("", "configmaps")
 }
 
+fn is_public_config_map(write: &Write<'_>) -> bool {
+    write.namespace == SETTINGS_MAP.0 && resource_of(write) == ("", "configmaps")
+}
+
 fn is_default_slice(write: &Write<'_>) -> bool {
     write.namespace == "default" && resource_of(write) == ("discovery.k8s.io", "endpointslices")
 }
@@ -181,7 +194,7 @@ impl Right {
         }
     }
 
-    fn info(&self) -> Info {
+    pub(super) fn info(&self) -> Info {
         Info {
             verb: self.verb.into(),
             is_resource: true,
