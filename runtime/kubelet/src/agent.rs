@@ -12,6 +12,7 @@ pub(crate) mod fetch;
 pub(crate) mod id_ranges;
 pub(crate) mod local_node;
 pub(crate) mod node_state;
+pub(crate) mod pages;
 pub(crate) mod pod_manager;
 pub(crate) mod pod_network;
 pub(crate) mod pod_timings;
@@ -90,6 +91,7 @@ pub(crate) struct Agent {
     pub(crate) tracker: Arc<Mutex<ResourceTracker>>,
     pub(crate) dns: ClusterDns,
     pub(crate) resolv_conf: ResolvConf,
+    pub(crate) pages: pages::Pages,
     pub(crate) id_ranges: Arc<IdRanges>,
     pub(crate) watches: VolumeWatches,
     /// The API server address to give to pods in place of the `kubernetes` Service's.

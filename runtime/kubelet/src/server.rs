@@ -31,6 +31,7 @@ use crate::{
         directories::Directories,
         local_node::LocalNode,
         node_state::NodeState,
+        pages::Pages,
         pod_manager::PodManager,
         records::RecordStore,
     },
@@ -78,6 +79,7 @@ pub(crate) struct ServerContext {
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) dns: ClusterDns,
     pub(crate) resolv_conf: ResolvConf,
+    pub(crate) pages: Pages,
     pub(crate) started: WallTime,
     pub(crate) is_simulated: bool,
     pub(crate) stats_collector: StatsCollector,
@@ -125,6 +127,19 @@ fn full(content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
     let value = header::HeaderValue::from_static(content_type);
     response.headers_mut().insert(header::CONTENT_TYPE, value);
     response
+}
+
+fn json_page(rendered: io::Result<String>) -> HandlerResult {
+    match rendered {
+        Ok(json) => Ok(full("application/json", json)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(http_error(StatusCode::NOT_FOUND, "404 page not found"))
+        }
+        Err(error) => Err(http_error(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            error.to_string(),
+        )),
+    }
 }
 
 /// The server of the kubelet API. Clones share their state.
@@ -361,6 +376,9 @@ impl KubeletServer {
             ["portForward", ns, pod, uid] => {
                 let pod = self.pod(ns, pod, Some(uid))?;
                 port_forward::handle(self, &pod, &query, request).await
+            }
+            [name] if reads && context.pages.contains_key(name) => {
+                json_page(context.pages[name]().await)
             }
             _ => Err(http_error(StatusCode::NOT_FOUND, "404 page not found")),
         }

@@ -101,6 +101,7 @@ impl TestNode {
             is_simulated: true,
             network: Arc::new(PodNetwork::new(plugin.clone())),
             resolv_conf: ResolvConf::Empty,
+            pages: Default::default(),
             id_ranges: Arc::default(),
             events: Events::new(Some(recorder), local_node.clone()),
             services,

@@ -6,6 +6,7 @@ use crate::{
         config::{ClusterDns, PodConfig, ResolvConf},
         device_manager::DeviceManager,
         directories::LogLinks,
+        pages::Pages,
         volume_plugin::VolumePlugin,
         watches::VolumeWatches,
     },
@@ -85,6 +86,7 @@ pub struct Builder {
     pub(super) events: bool,
     pub(super) dns: ClusterDns,
     pub(super) resolv_conf: ResolvConf,
+    pub(super) pages: Pages,
     pub(super) api_address: Option<SocketAddr>,
     pub(super) server: Option<Server>,
     pub(super) access: AccessPolicy,
@@ -131,6 +133,7 @@ impl Builder {
             metrics,
             selinux: !simulated && Path::new("/sys/fs/selinux/enforce").exists(),
             resolv_conf,
+            pages: Pages::new(),
             env,
             client,
             runtime,
@@ -339,6 +342,22 @@ impl Builder {
     /// or else the [cluster's](Self::cluster_dns).
     pub fn resolv_conf(mut self, path: impl Into<PathBuf>) -> Self {
         self.resolv_conf = ResolvConf::File(path.into());
+        self
+    }
+
+    /// Serves the JSON from `render` at `/NAME` of the kubelet API, to the holders of `get` on
+    /// `nodes/proxy`. The kubelet's own paths come first. An error of the kind `NotFound` becomes a
+    /// 404, and any other a 500.
+    pub fn json_page<F>(
+        mut self,
+        name: &'static str,
+        render: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = std::io::Result<String>> + Send + 'static,
+    {
+        self.pages
+            .insert(name, Arc::new(move || Box::pin(render())));
         self
     }
 

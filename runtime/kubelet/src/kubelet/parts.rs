@@ -119,6 +119,7 @@ impl Agent {
             node_state: self.node_state.clone(),
             dns: self.dns.clone(),
             resolv_conf: self.resolv_conf.clone(),
+            pages: self.pages.clone(),
             started: self.started,
             is_simulated: self.is_simulated,
             stats_collector: self.stats_collector(),

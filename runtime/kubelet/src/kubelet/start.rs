@@ -142,6 +142,7 @@ impl Builder {
             is_simulated: simulated,
             network: Arc::new(PodNetwork::new(self.network).with_stable(self.is_network_stable)),
             resolv_conf: self.resolv_conf,
+            pages: self.pages,
             id_ranges: Arc::new(id_ranges),
             watches,
             events: Events::new(events, node.clone()),
