@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! images/<id>.json     an image's record; the directory's flock guards all records and leases
-//! layers/<name>/       an unpacked layer
+//! layers/<name>/       an unpacked layer, or a symbolic link to one outside the store
 //! containers/<id>/     a container's writable layer and `VOLUME`s; `layers` pins its layers
 //! volumes/<hash>/      an image volume; pins its `layers` while the link `target` leads anywhere
 //! ingest/              leases: work in progress, and layers being removed
@@ -13,6 +13,7 @@
 //! function here may block.
 
 mod lease;
+mod link;
 mod outdated;
 mod record;
 mod volume;
@@ -102,7 +103,8 @@ impl ContentStore {
 
     /// Returns a layer's directory. Names are short: overlayfs takes one page of options.
     pub(crate) fn layer(&self, name: &str) -> PathBuf {
-        self.root.join("layers").join(name)
+        let path = self.root.join("layers").join(name);
+        fs::read_link(&path).unwrap_or(path)
     }
 
     pub(crate) fn images(&self) -> io::Result<Vec<Record>> {

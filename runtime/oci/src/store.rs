@@ -5,7 +5,7 @@ use crate::{
     error::ImageResult,
     import::{self, Imported},
 };
-use luthier_runtime::{Error, ErrorKind, Image, Result};
+use luthier_runtime::{Auth, Error, ErrorKind, Image, Result};
 use std::{
     io::Read,
     path::{Path, PathBuf},
@@ -59,6 +59,43 @@ impl ImageStore {
     /// [`ErrorKind::Image`].
     pub fn import_from(&self, archive: impl Read) -> Result<Vec<Image>> {
         describe(import::stream(&self.content, archive), "archive")
+    }
+
+    /// Adds the image that `other` has under the name `image`, without copying its layers. Returns
+    /// `None` if there is none, or if it was pulled with other credentials than `auth`.
+    ///
+    /// The caller must keep the image in `other` while containers use it. Afterwards it may go, and
+    /// is then missing here too.
+    ///
+    /// # Errors
+    /// `image` is not a reference, or a directory cannot be used.
+    pub fn link(&self, other: &Self, image: &str, auth: Option<&Auth>) -> Result<Option<Image>> {
+        let reference = image.parse()?;
+        let found = other.content.find(image)?;
+        let Some(found) = found.filter(|found| found.permits(image, auth)) else {
+            return Ok(None);
+        };
+
+        let linked = (self.content).link_image(&other.content, found, reference, auth);
+        let record = linked.map_err(|e| e.into_error("link", image))?;
+        Ok(Some(record.describe(image)))
+    }
+
+    /// Adds the image `image`, whose files are those of the directory `root`, without copying them.
+    /// `execution` is the field `config` of its OCI configuration, with `Entrypoint`, `Env` and so
+    /// on. The directory must never change, and must stay while containers use it.
+    ///
+    /// # Errors
+    /// `image` is not a reference, `execution` is malformed, or a directory cannot be used.
+    pub fn link_directory(
+        &self,
+        image: &str,
+        root: &Path,
+        execution: &serde_json::Value,
+    ) -> Result<Image> {
+        let linked = self.content.link_directory(root, execution, image.parse()?);
+        let record = linked.map_err(|e| e.into_error("link", image))?;
+        Ok(record.describe(image))
     }
 
     /// Lists all images, ordered by id.
