@@ -7,7 +7,7 @@ mod report;
 mod selection;
 
 use crate::{Outcome, process::root, tools};
-use luthier_lab::{Cluster, Runtime, find_program, output};
+use luthier_lab::{Cluster, Network, Runtime, Topology, find_program, output};
 use report::Report;
 use selection::Selection;
 use std::{
@@ -27,6 +27,7 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
   --focus REGEX    only the tests that match
   --skip REGEX     not those that match
   --runtime NAME   oci, containerd or docker [oci]
+  --network NAME   plain; mesh, for wireguard-native; or mesh-nat, with the agent behind NAT [plain]
   --procs N        tests at once [16]
   --timeout TIME   limit for the parallel tests, and again for the serial ones [30m; wide: 4h]
   --luthier FILE   the binary to test [a release build]
@@ -48,10 +49,35 @@ pub(crate) struct Args {
     focus: Option<String>,
     skip: Option<String>,
     runtime: Runtime,
+    network: PodNetwork,
     procs: String,
     timeout: String,
     luthier: Option<PathBuf>,
     output: PathBuf,
+}
+
+/// The way of pod traffic between the two nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PodNetwork {
+    Plain,
+    Mesh,
+    MeshBehindNat,
+}
+
+impl PodNetwork {
+    fn enter(self) -> luthier_lab::Outcome<Network> {
+        match self {
+            Self::Plain | Self::Mesh => Network::enter(NODES),
+            Self::MeshBehindNat => Network::enter_with(NODES, Topology::Nat),
+        }
+    }
+
+    fn server_flags(self) -> &'static [&'static str] {
+        match self {
+            Self::Plain => &[],
+            Self::Mesh | Self::MeshBehindNat => &["--flannel-backend=wireguard-native"],
+        }
+    }
 }
 
 /// A part of a run. The suite is started once for each.
@@ -92,6 +118,12 @@ impl Args {
             Some("docker") => Runtime::Docker,
             Some(other) => return Err(format!("unknown runtime {other}\n{USAGE}")),
         };
+        let network = match take("--network").as_deref() {
+            None | Some("plain") => PodNetwork::Plain,
+            Some("mesh") => PodNetwork::Mesh,
+            Some("mesh-nat") => PodNetwork::MeshBehindNat,
+            Some(other) => return Err(format!("unknown network {other}\n{USAGE}")),
+        };
         let luthier = take("--luthier").map(|path| existing("--luthier", Some(path)));
         let manifests = take("--manifests").map(|path| existing("--manifests", Some(path)));
         let output = take("--output").map_or(root().join("target/conformance"), PathBuf::from);
@@ -105,6 +137,7 @@ impl Args {
             focus: take("--focus"),
             skip: take("--skip"),
             runtime,
+            network,
             procs: take("--procs").unwrap_or_else(|| "16".to_owned()),
             timeout: take("--timeout").unwrap_or_else(|| default_timeout(selection).to_owned()),
             luthier: luthier.transpose()?,
@@ -220,7 +253,7 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
     if state.exists() {
         luthier_fstree::remove(&state)?;
     }
-    let mut cluster = Cluster::new(luthier, &state, NODES)?;
+    let mut cluster = Cluster::on(args.network.enter()?, luthier, &state)?;
     for entry in fs::read_dir(&args.images)? {
         let path = entry?.path();
         if path.extension().is_some_and(|e| e == "tar") {
@@ -231,7 +264,7 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
     cluster.use_standard_paths()?;
     separate_cdi_directories(&cluster)?;
     cluster.set_runtime(args.runtime)?;
-    cluster.start_all(&[])?;
+    cluster.start_all(args.network.server_flags())?;
 
     // The suite itself waits for the pods of kube-system.
     if let Some(manifests) = &args.manifests {
@@ -357,6 +390,7 @@ mod tests {
         let error = |options| parallel_flags(options).unwrap_err();
 
         assert!(error("--select all").starts_with("unknown selection all"));
+        assert!(error("--network vxlan").starts_with("unknown network vxlan"));
         assert!(error("--selection wide").starts_with("unknown argument --selection"));
     }
 

@@ -26,6 +26,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("python3", "/usr/bin/python3"),
     ("python3-pip", "pip3"),
     ("redis-tools", "redis-cli"),
+    ("tcpdump", "tcpdump"),
 ];
 
 /// Debian packages of servers, with their programs. They are unpacked and not installed, because
