@@ -34,6 +34,7 @@ enum Match {
     /// The address that responds, in both directions of a connection.
     Endpoint(IpNet),
     Port(Protocol, u16),
+    Udp,
     UdpSourcePort(u16),
     Icmp(Family),
     Established,
@@ -66,6 +67,7 @@ pub(super) fn chains(id: NodeId, traffic: &ClusterTraffic, families: &[Family]) 
         members: traffic.members(),
         members_chain: format!("{}members", prefix(id)),
         endpoints_chain: format!("{}endpoints", prefix(id)),
+        mesh_chain: format!("{}mesh", prefix(id)),
     };
     let mut chains = Chains::from([
         (entry(id, Hook::Input), builder.input()),
@@ -74,6 +76,9 @@ pub(super) fn chains(id: NodeId, traffic: &ClusterTraffic, families: &[Family]) 
         (builder.members_chain.clone(), builder.members()),
         (builder.endpoints_chain.clone(), builder.endpoints()),
     ]);
+    if !traffic.mesh_ports.is_empty() {
+        chains.insert(builder.mesh_chain.clone(), builder.mesh());
+    }
     for rules in chains.values_mut() {
         rules.retain(|rule| rule.family().is_none_or(|f| families.contains(&f)));
     }
@@ -92,6 +97,7 @@ struct Builder<'a> {
     members: Vec<IpNet>,
     members_chain: String,
     endpoints_chain: String,
+    mesh_chain: String,
 }
 
 impl Builder<'_> {
@@ -139,6 +145,13 @@ impl Builder<'_> {
         }
         let mut rules = Vec::from_iter(of_members.into_iter().map(|m| self.accept_members(m)));
 
+        if !traffic.mesh_ports.is_empty() {
+            rules.extend(traffic.ranges.pods.iter().map(|own| Rule {
+                matches: vec![Match::Destination(own.network().into()), Match::Udp],
+                verdict: Verdict::Jump(self.mesh_chain.clone()),
+            }));
+        }
+
         let public_ports = traffic.open_ports().take(MAX_RULES_PER_LIST);
         rules.extend(public_ports.map(|public| accept([port(&public)])));
         rules.extend(self.skip_cluster_ips());
@@ -163,6 +176,14 @@ impl Builder<'_> {
         let pods = self.interface.iter().cloned().map(Match::In);
         let members = self.members.iter().copied().map(Match::Source);
         pods.chain(members).map(|from| accept([from])).collect()
+    }
+
+    /// A relay has a port for each peer. No pod has the first address of a range, so none of the
+    /// machine's UDP ports is opened to pods.
+    fn mesh(&self) -> Vec<Rule> {
+        let ranges = self.traffic.ranges.peers.iter().flat_map(|peer| &peer.pods);
+        let sources = ranges.map(|range| Match::Source(range.network().into()));
+        sources.map(|source| accept([source])).collect()
     }
 
     fn endpoints(&self) -> Vec<Rule> {
@@ -237,6 +258,7 @@ impl Rule {
             Match::Port(protocol, port) => {
                 format!("-p {} --dport {port}", protocol_name(*protocol))
             }
+            Match::Udp => "-p udp".to_owned(),
             Match::UdpSourcePort(port) => format!("-p udp --sport {port}"),
             Match::Icmp(Family::V4) => "-p icmp".to_owned(),
             Match::Icmp(Family::V6) => "-p icmpv6".to_owned(),
@@ -268,6 +290,7 @@ impl Rule {
             Match::Port(protocol, port) => format!("{} dport {port}", protocol_name(*protocol)),
             Match::UdpSourcePort(port) => format!("udp sport {port}"),
             // By number, because names need /etc/protocols.
+            Match::Udp => "meta l4proto 17".to_owned(),
             Match::Icmp(Family::V4) => "meta l4proto 1".to_owned(),
             Match::Icmp(Family::V6) => "meta l4proto 58".to_owned(),
             Match::Established => "ct state established,related".to_owned(),

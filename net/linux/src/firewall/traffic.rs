@@ -27,7 +27,8 @@ pub struct ClusterTraffic {
     /// The node's ports that anyone may reach, such as health check node ports.
     pub public_ports: BTreeSet<(Protocol, u16)>,
     /// The UDP ports of an encrypted overlay. Anyone may reach them and be reached from them,
-    /// because the address of a peer behind NAT is not known.
+    /// because the address of a peer behind NAT is not known. With any such port, the nodes may also
+    /// exchange UDP between the first addresses of their pod ranges, for probes and relays.
     pub mesh_ports: BTreeSet<u16>,
     /// Whether a proxy on the node listens on the addresses of the service ranges.
     pub has_userspace_proxy: bool,
