@@ -228,11 +228,15 @@ pub(crate) struct Node {
     /// Taint to register the node with; repeatable
     #[arg(long, value_name = "KEY=VALUE:EFFECT")]
     pub(crate) node_taint: Vec<String>,
-    /// Container runtime [default: oci as root, otherwise process]
+    /// Container runtime [default: oci, or process where containers cannot run]
     #[arg(long, value_enum)]
     pub(crate) runtime: Option<RuntimeKind>,
     #[command(flatten)]
     pub(crate) runtimes: runtimes::RuntimeArgs,
+    /// Without root, run containers in a user namespace. `true` fails where that cannot work, and
+    /// `false` runs only host programs [default: on a single server, if the machine allows it]
+    #[arg(long, value_name = "BOOL", env = "LUTHIER_ROOTLESS", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) rootless: Option<bool>,
     /// Allow pods to run host programs (`image: host:/path`)
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) host_programs: bool,
@@ -512,7 +516,7 @@ pub(crate) enum StoreKind {
 pub(crate) enum RuntimeKind {
     /// Host programs only (`image: host:/path`)
     Process,
-    /// OCI containers and host programs; requires root
+    /// OCI containers and host programs
     Oci,
 }
 

@@ -1,6 +1,6 @@
 //! The search for a cluster on this machine, when no flag names one.
 
-use crate::config::Config;
+use crate::{config::Config, unit::Manager};
 use clap::Command;
 use std::{
     env,
@@ -10,8 +10,6 @@ use std::{
 
 /// The data directory of a cluster that is started without `--data-dir`.
 pub(crate) const LOCAL_DATA_DIR: &str = "./luthier-data";
-/// The default data directory of `luthier install`.
-pub(crate) const INSTALLED_DATA_DIR: &str = "/var/lib/luthier";
 
 /// Returns the files in `KUBECONFIG` that exist, or else the variable's value, if it is set.
 pub(crate) fn listed_kubeconfigs() -> Option<Vec<PathBuf>> {
@@ -75,13 +73,14 @@ pub(crate) fn data_dir_holding(files: &[PathBuf]) -> Option<PathBuf> {
         .find(|dir| dir.join("id").is_file())
 }
 
-/// Returns the directory of the machine's service. An unreadable configuration names none; the
-/// commands that need that file report it.
+/// Returns the directory of the user's service, or else the machine's. An unreadable configuration
+/// names none; the commands that need that file report it.
 fn of_service() -> Option<PathBuf> {
     let file = variable("LUTHIER_CONFIG_FILE").map(PathBuf::from);
     let configured = Config::load(file.as_deref()).ok()?.data_dir();
-    let installed = Some(PathBuf::from(INSTALLED_DATA_DIR));
-    configured.or(installed.filter(|dir| file.is_none() && dir.exists()))
+    let managers = Manager::of_this_user().into_iter().chain([Manager::System]);
+    let mut installed = managers.filter_map(|manager| manager.data_dir().ok());
+    configured.or_else(|| installed.find(|dir| file.is_none() && dir.exists()))
 }
 
 fn variable(name: &str) -> Option<OsString> {

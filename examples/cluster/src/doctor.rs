@@ -8,6 +8,7 @@ mod dns;
 mod host;
 mod network;
 mod ranges;
+mod rootless;
 mod start;
 mod storage;
 
@@ -19,10 +20,10 @@ use crate::{
     discovery,
     invocation::Invocation,
     output::{print, wrap},
-    unit::{self, Unit},
+    unit::{Manager, Unit},
 };
 use start::Start;
-use std::{ffi::OsString, fmt::Display, path::Path};
+use std::{ffi::OsString, fmt::Display};
 
 const MAX_COLUMNS: usize = 100;
 const NAME_COLUMNS: usize = 16;
@@ -72,6 +73,10 @@ pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
 async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
     vec![
         ("root", host::root(start)),
+        ("user-namespaces", rootless::user_namespaces(start)),
+        ("subordinate-ids", rootless::subordinate_ids(start)),
+        ("delegation", rootless::delegation(start)),
+        ("gateway", rootless::gateway(start)),
         ("kernel", host::kernel(start)),
         ("cgroups", host::cgroups(start)),
         ("open-files", host::open_files(start)),
@@ -123,7 +128,9 @@ fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Doctor>> {
         !is_own && is_given(&invocation.given, arg)
     });
     // A unit of the administrator's may run anything.
-    let Ok(Some(unit)) = Unit::read(Path::new(unit::DEFAULT_DIR)) else {
+    let installed = |manager: Manager| Unit::read(&manager.unit_dir().ok()?).ok()?;
+    let of_user = Manager::of_this_user().and_then(installed);
+    let Some(unit) = of_user.or_else(|| installed(Manager::System)) else {
         return Ok(None);
     };
     let [_, role, flags @ ..] = &unit.words[..] else {

@@ -1,7 +1,7 @@
 //! `luthier down`: stops a cluster and removes its containers, mounts and network from this
 //! machine.
 
-use crate::{Outcome, output::announce};
+use crate::{Outcome, output::announce, rootless};
 use luthier::{DataDir, Worker, env::Env};
 use nix::{
     errno::Errno,
@@ -35,6 +35,8 @@ pub(crate) async fn stop_and_purge(path: &Path) -> Outcome<DataDir> {
         .into());
     }
 
+    rootless::check_user(path)?;
+
     let env = Env::real();
     let mut holder = "the process".to_owned();
     if let Some(pid) = DataDir::lock_holder(path) {
@@ -55,6 +57,7 @@ pub(crate) async fn stop_and_purge(path: &Path) -> Outcome<DataDir> {
         )
     })?;
 
+    rootless::purge::run(path)?;
     let data = DataDir::open(path)?;
     Worker::purge(&env, &data).await?;
     Ok(data)

@@ -55,6 +55,17 @@ pub(crate) enum Command {
     },
 }
 
+impl Command {
+    pub(crate) fn data_dir(&self) -> &Path {
+        match self {
+            Self::Pull { data, .. }
+            | Self::Import { data, .. }
+            | Self::List { data }
+            | Self::Rm { data, .. } => &data.data_dir,
+        }
+    }
+}
+
 pub(crate) async fn run(command: Command) -> Outcome {
     match command {
         Command::Pull { names, flags, data } => pull(&names, flags, &data.data_dir).await,

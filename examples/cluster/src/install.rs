@@ -4,10 +4,9 @@ use crate::{
     Context, Outcome,
     args::install::Install,
     config::{has_value_name, is_given},
-    discovery::INSTALLED_DATA_DIR,
     invocation::Invocation,
     output::announce,
-    unit::{self, MARKER, Unit, quoted, systemctl},
+    unit::{self, MARKER, Manager, Unit, quoted},
 };
 use luthier::env::replace_file;
 use std::{ffi::OsStr, fs, os::unix::fs::PermissionsExt, path};
@@ -26,7 +25,12 @@ const INHERITED_VARIABLES: [&str; 10] = [
     "SSL_CERT_DIR",
 ];
 
-/// The command line of the service, and its variables, which only root may read.
+/// The lines that start the machine's service after its network and its container daemons.
+const SYSTEM_ORDER: &str = "Wants=network-online.target
+After=network-online.target containerd.service crio.service docker.service
+";
+
+/// The command line of the service, and its variables, which only its owner may read.
 #[derive(Debug, Default)]
 struct Service {
     words: Vec<String>,
@@ -37,29 +41,60 @@ pub(crate) fn run(args: &Install, invocation: &Invocation) -> Outcome {
     if !args.no_start && !unit::has_systemd() {
         return Err("systemd does not run this machine: --no-start only writes the unit".into());
     }
-    let service = Service::of(invocation)?;
-    let unit = path::absolute(args.unit_dir.join(unit::NAME))?;
+    let manager = Manager::of_flag(args.user);
+    let unit_dir = args
+        .unit_dir
+        .clone()
+        .map_or_else(|| manager.unit_dir(), Ok)?;
+    let service = Service::of(invocation, manager)?;
+    let unit = path::absolute(unit_dir.join(unit::NAME))?;
     let variables = unit::environment_file(&unit);
     // Fails for a unit of the administrator's, which must not be replaced.
-    Unit::read(&args.unit_dir)?;
-    fs::create_dir_all(&args.unit_dir).context(args.unit_dir.display())?;
+    Unit::read(&unit_dir)?;
+    fs::create_dir_all(&unit_dir).context(unit_dir.display())?;
     replace_file(&variables, service.environment_file().as_bytes()).context(variables.display())?;
-    replace_file(&unit, service.unit(text(variables.as_os_str())?).as_bytes())
-        .and_then(|()| fs::set_permissions(&unit, fs::Permissions::from_mode(0o644)))
-        .context(unit.display())?;
+    replace_file(
+        &unit,
+        service
+            .unit(manager, text(variables.as_os_str())?)
+            .as_bytes(),
+    )
+    .and_then(|()| fs::set_permissions(&unit, fs::Permissions::from_mode(0o644)))
+    .context(unit.display())?;
     announce(&format!("wrote {}", unit.display()));
     if !args.no_start {
-        systemctl(&["enable", text(unit.as_os_str())?])?;
-        announce("starting the service; `journalctl -fu luthier` follows its log");
-        systemctl(&["restart", unit::NAME])?;
+        manager.systemctl(&["enable", text(unit.as_os_str())?])?;
+        let flag = manager
+            .flag()
+            .map(|flag| format!(" {flag}"))
+            .unwrap_or_default();
+        announce(&format!(
+            "starting the service; `journalctl{flag} -fu luthier` follows its log"
+        ));
+        manager.systemctl(&["restart", unit::NAME])?;
         announce(&format!("{} is running", unit::NAME));
+    }
+    if manager == Manager::User && !is_lingering() {
+        announce("it ends with your last session, unless you run `loginctl enable-linger`");
     }
     Ok(())
 }
 
+/// Returns whether this user's systemd runs from boot to shutdown (loginctl(1)).
+fn is_lingering() -> bool {
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid())
+        .ok()
+        .flatten();
+    user.is_some_and(|user| {
+        path::Path::new("/var/lib/systemd/linger")
+            .join(user.name)
+            .exists()
+    })
+}
+
 impl Service {
     /// Collects the flags that were given. Those of the configuration file stay in that file.
-    fn of(invocation: &Invocation) -> Outcome<Self> {
+    fn of(invocation: &Invocation, manager: Manager) -> Outcome<Self> {
         let Invocation {
             command,
             given,
@@ -73,7 +108,7 @@ impl Service {
             .extend([text(program.as_os_str())?, command.get_name()].map(Into::into));
         for arg in command.get_arguments() {
             let name = arg.get_long().unwrap_or_default();
-            if matches!(name, "unit-dir" | "no-start" | "help") || !is_given(given, arg) {
+            if matches!(name, "user" | "unit-dir" | "no-start" | "help") || !is_given(given, arg) {
                 continue;
             }
             for value in given.get_raw(arg.get_id().as_str()).into_iter().flatten() {
@@ -98,9 +133,12 @@ impl Service {
             .any(|word| word.starts_with("--data-dir="))
         {
             match config.data_dir() {
-                None => service
-                    .words
-                    .push(format!("--data-dir={INSTALLED_DATA_DIR}")),
+                None => {
+                    let dir = manager.data_dir()?;
+                    service
+                        .words
+                        .push(format!("--data-dir={}", text(dir.as_os_str())?));
+                }
                 Some(dir) if dir.is_absolute() => {}
                 Some(_) => {
                     return Err(
@@ -116,16 +154,19 @@ impl Service {
         Ok(service)
     }
 
-    fn unit(&self, environment_file: &str) -> String {
+    fn unit(&self, manager: Manager, environment_file: &str) -> String {
         let command = unit::command_line(&self.words);
         let environment_file = environment_file.replace('%', "%%");
+        // A user's systemd has none of the machine's units, and may not lower the OOM score.
+        let (order, protection, target) = match manager {
+            Manager::System => (SYSTEM_ORDER, "OOMScoreAdjust=-999\n", "multi-user"),
+            Manager::User => ("", "", "default"),
+        };
         format!(
             "{MARKER}
 [Unit]
 Description=Luthier
-Wants=network-online.target
-After=network-online.target containerd.service crio.service docker.service
-
+{order}
 [Service]
 Type=notify
 EnvironmentFile=-{environment_file}
@@ -139,10 +180,9 @@ KillMode=process
 Delegate=yes
 LimitNOFILE=1048576
 TasksMax=infinity
-OOMScoreAdjust=-999
-
+{protection}
 [Install]
-WantedBy=multi-user.target
+WantedBy={target}.target
 "
         )
     }

@@ -37,6 +37,7 @@ mod open_files;
 mod output;
 mod progress;
 mod registries;
+mod rootless;
 mod secrets_encrypt;
 mod server;
 mod server_files;
@@ -60,6 +61,9 @@ fn main() -> ExitCode {
     luthier::run_if_asked();
     if cni::is_requested() {
         return cni::run();
+    }
+    if let Some(code) = rootless::purge::run_if_asked() {
+        return code;
     }
     let invocation = match envtest::command_line(std::env::args_os().collect()) {
         Ok(words) => Invocation::parse(words).unwrap_or_else(|e| e.exit()),
@@ -90,6 +94,10 @@ fn main() -> ExitCode {
         }
         _ => 2,
     };
+    // Before the runtime, because only a process of one thread can enter a user namespace.
+    if let Err(why) = rootless::prepare(&invocation.cli.command) {
+        return fail(&why);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .enable_all()
@@ -107,17 +115,16 @@ fn main() -> ExitCode {
         }
         Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            if logging::is_structured() {
-                tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
-            } else {
-                output::remark(&format!("luthier: {why}"));
-            }
-            ExitCode::FAILURE
-        }
+    result.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS)
+}
+
+fn fail(why: &Failure) -> ExitCode {
+    if logging::is_structured() {
+        tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
+    } else {
+        output::remark(&format!("luthier: {why}"));
     }
+    ExitCode::FAILURE
 }
 
 async fn run(invocation: Invocation) -> Outcome {

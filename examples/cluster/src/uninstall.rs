@@ -5,7 +5,7 @@ use crate::{
     args::install::Uninstall,
     down,
     output::announce,
-    unit::{self, Unit, systemctl},
+    unit::{self, Manager, Unit},
 };
 use luthier::DataDir;
 use luthier_fstree::MountTable;
@@ -23,18 +23,23 @@ const OWN_ENTRIES: &[&str] = &[
     "cri", "cri.json", "datastore", "docker", "given-servers", "kubeconfig", "kubeconfig.servers",
     "network", "node-address", "node-name", "peer-address", "pki", "pull-flags", "runtimes",
     "snapshot-dir", "snapshots", "storage", "store", "store.restoring", "node-takeover", "position",
-    "restored", "id-copy", "lock", "lock-gate", "id",
+    "restored", "namespaces", "owners", "id-copy", "lock", "lock-gate", "id",
 ];
 /// The entries that a user puts there for Luthier. Among other files, they may have further uses.
 const INPUT_ENTRIES: &[&str] = &["images", "manifests", "registries.yaml"];
 
 pub(crate) async fn run(args: &Uninstall) -> Outcome {
-    let unit = Unit::read(&args.unit_dir)?;
-    let path = data_dir(args, unit.as_ref())?;
+    let manager = Manager::of_flag(args.user);
+    let unit_dir = args
+        .unit_dir
+        .clone()
+        .map_or_else(|| manager.unit_dir(), Ok)?;
+    let unit = Unit::read(&unit_dir)?;
+    let path = data_dir(args, &unit_dir, unit.as_ref())?;
     let uses_systemctl = unit.is_some() && unit::has_systemd() && !args.no_systemctl;
 
     if uses_systemctl {
-        systemctl(&["disable", "--now", unit::NAME])?;
+        manager.systemctl(&["disable", "--now", unit::NAME])?;
     }
 
     // A service that never started has no data directory.
@@ -59,18 +64,18 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
         announce(&format!("removed {}", unit.path.display()));
     }
     if uses_systemctl {
-        systemctl(&["daemon-reload"])?;
+        manager.systemctl(&["daemon-reload"])?;
     }
     Ok(())
 }
 
 /// Returns the directory to clean up. It is never guessed, because it may be deleted.
-fn data_dir(args: &Uninstall, unit: Option<&Unit>) -> Outcome<PathBuf> {
+fn data_dir(args: &Uninstall, unit_dir: &Path, unit: Option<&Unit>) -> Outcome<PathBuf> {
     let Some(unit) = unit else {
         let missing = format!(
             "no service is installed in {}: name its folder with --unit-dir, or a cluster without \
              a service with --data-dir",
-            args.unit_dir.display()
+            unit_dir.display()
         );
         return Ok(args.data_dir.clone().ok_or(missing)?);
     };

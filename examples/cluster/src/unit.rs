@@ -2,16 +2,63 @@
 
 use crate::{Context, Outcome, config::Config};
 use std::{
-    fs, io,
+    env, fs, io,
     path::{self, Path, PathBuf},
     process::Command,
 };
 
 pub(crate) const NAME: &str = "luthier.service";
-pub(crate) const DEFAULT_DIR: &str = "/etc/systemd/system";
 /// The first line of the unit. A unit without it is the administrator's, and is left alone.
 pub(crate) const MARKER: &str =
     "# Written by `luthier install`. Change it with `systemctl edit luthier`.";
+
+/// The systemd that runs a unit.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Manager {
+    System,
+    User,
+}
+
+impl Manager {
+    /// Returns the one that `--user` selects.
+    pub(crate) fn of_flag(is_user: bool) -> Self {
+        if is_user { Self::User } else { Self::System }
+    }
+
+    /// Returns the user's own, unless the user is root.
+    pub(crate) fn of_this_user() -> Option<Self> {
+        (!luthier::rootless::is_machine_root()).then_some(Self::User)
+    }
+
+    pub(crate) fn unit_dir(self) -> Outcome<PathBuf> {
+        match self {
+            Self::System => Ok("/etc/systemd/system".into()),
+            Self::User => Ok(base_dir("XDG_CONFIG_HOME", ".config")?.join("systemd/user")),
+        }
+    }
+
+    /// Returns the default data directory of its service.
+    pub(crate) fn data_dir(self) -> Outcome<PathBuf> {
+        match self {
+            Self::System => Ok("/var/lib/luthier".into()),
+            Self::User => Ok(base_dir("XDG_DATA_HOME", ".local/share")?.join("luthier")),
+        }
+    }
+
+    /// Returns the flag of systemctl and journalctl that selects it.
+    pub(crate) fn flag(self) -> Option<&'static str> {
+        (self == Self::User).then_some("--user")
+    }
+
+    pub(crate) fn systemctl(self, args: &[&str]) -> Outcome {
+        let args = Vec::from_iter(self.flag().into_iter().chain(args.iter().copied()));
+        let status = Command::new("systemctl").args(&args).status();
+        match status.context("cannot run systemctl")? {
+            status if status.success() => Ok(()),
+            status => Err(format!("`systemctl {}` failed ({status})", args.join(" ")).into()),
+        }
+    }
+}
 
 /// An installed unit.
 #[derive(Debug)]
@@ -110,12 +157,12 @@ pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-pub(crate) fn systemctl(args: &[&str]) -> Outcome {
-    let status = Command::new("systemctl").args(args).status();
-    match status.context("cannot run systemctl")? {
-        status if status.success() => Ok(()),
-        status => Err(format!("`systemctl {}` failed ({status})", args.join(" ")).into()),
-    }
+/// Returns `$variable`, or else `fallback` in the home directory (XDG Base Directory Specification).
+fn base_dir(variable: &str, fallback: &str) -> Outcome<PathBuf> {
+    let named = env::var_os(variable).map(PathBuf::from);
+    let dir = named.filter(|dir| dir.is_absolute());
+    let dir = dir.or_else(|| Some(env::home_dir()?.join(fallback)));
+    Ok(dir.ok_or("this user has no home directory: set HOME")?)
 }
 
 #[cfg(test)]

@@ -8,13 +8,14 @@ use crate::{
     node,
     output::announce,
     progress::Progress,
-    server,
+    rootless, server,
 };
 use luthier::{
     ControlPlane, DataDir, Worker,
     apiserver::Identity,
     env::{Cancel, Env},
     manifests::apply_continuously,
+    rootless::Namespaces,
 };
 use std::path::Path;
 
@@ -23,6 +24,15 @@ const SERVICE_EXAMPLE: &str = "  kubectl create deployment web --image=nginx
   kubectl rollout status deployment/web
   curl $(kubectl get service web -o 'jsonpath={.spec.clusterIP}')
 ";
+/// Without root, the machine has no route to ClusterIPs.
+const NODE_PORT_EXAMPLE: &str = "  kubectl create deployment web --image=nginx
+  kubectl expose deployment web --port 80 --type NodePort
+  kubectl rollout status deployment/web
+  curl localhost:$(kubectl get service web -o 'jsonpath={.spec.ports[0].nodePort}')
+";
+/// With one ID, nginx cannot switch to its user.
+const ONE_ID_EXAMPLE: &str =
+    "  kubectl run hello --image=busybox --restart=Never --rm -i -- echo hello\n";
 const HOST_EXAMPLE: &str = "  kubectl create deployment hello --image=host:/bin/sh -- /bin/sh -c 'while echo hello; do sleep 5; done'
   kubectl logs -f deployment/hello
 ";
@@ -32,7 +42,9 @@ pub(crate) async fn run(args: Up) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.server.data.data_dir)?;
-    let (cluster, worker) = start(&env, &args.server, &data, &shutdown).await?;
+    let (cluster, worker) = start(&env, &args.server, &data, &shutdown)
+        .await
+        .inspect_err(|_| rootless::abandon(&data))?;
     match console::admin_link(&cluster).await {
         Ok(link) => announce(&format!(
             "\nThis link logs in to the web console, once:\n\n  {link}"
@@ -43,11 +55,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
     announce(&format!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     ));
-    if worker.as_ref().is_some_and(Worker::has_pod_network) {
-        announce(SERVICE_EXAMPLE);
-    } else {
-        announce(HOST_EXAMPLE);
-    }
+    announce(example(worker.as_ref()));
     if !kubectl::is_installed() {
         announce(&format!("{}.\n", kubectl::MISSING));
     }
@@ -68,6 +76,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
     };
     stop(cluster, None).await;
     purged?;
+    data.destroy_namespaces()?;
     ended
 }
 
@@ -76,10 +85,22 @@ pub(crate) async fn serve(args: Server) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.data.data_dir)?;
-    let (cluster, worker) = start(&env, &args, &data, &shutdown).await?;
+    let (cluster, worker) = start(&env, &args, &data, &shutdown)
+        .await
+        .inspect_err(|_| rootless::abandon(&data))?;
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
     stop(cluster, worker).await;
     ended
+}
+
+/// Returns the commands that a new user can try on this node.
+fn example(worker: Option<&Worker>) -> &'static str {
+    match Namespaces::current() {
+        _ if !worker.is_some_and(Worker::has_pod_network) => HOST_EXAMPLE,
+        Some(namespaces) if namespaces.ids().is_single() => ONE_ID_EXAMPLE,
+        Some(_) => NODE_PORT_EXAMPLE,
+        None => SERVICE_EXAMPLE,
+    }
 }
 
 /// Reports readiness, and waits for a shutdown signal. Fails if the store stops first.
@@ -120,6 +141,9 @@ async fn start(
     env.spawn("manifests", manifests).detach();
     if args.disable_agent {
         return Ok((cluster, None));
+    }
+    for note in rootless::notes() {
+        progress.note(&note);
     }
     match node::start_local(env, &cluster, &args.node, data, &progress, shutdown).await {
         Ok(worker) => Ok((cluster, worker)),

@@ -3,7 +3,7 @@
 //! Source: "Delegation" in the kernel's `Documentation/admin-guide/cgroup-v2.rst`.
 
 use crate::{Error, ErrorKind, program};
-use nix::unistd::{AccessFlags, access};
+use nix::unistd::{AccessFlags, access, geteuid};
 use std::{
     ffi::OsStr,
     fs,
@@ -16,37 +16,41 @@ const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 const CONSEQUENCE: &str = "so the limits of pods are not enforced";
 
-/// Returns the directory of the highest cgroup above this process that its user may change, if
-/// that has the controllers for CPU, memory and PIDs.
+/// Returns the directory of the highest cgroup that the user may change above this process, or
+/// above one [in a scope](in_user_scope), if it has the controllers for CPU, memory and PIDs. Blocks.
 ///
 /// # Errors
 /// [`ErrorKind::NoDelegation`] with a remedy.
 pub fn delegated_cgroup() -> Result<PathBuf, Error> {
-    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    check(Path::new(MOUNT_POINT), &membership)
+    let own = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    check(Path::new(MOUNT_POINT), &try_scope().unwrap_or_else(own))
 }
 
 /// Returns a command that runs `program` in a scope of the user's systemd, if this process has no
 /// cgroup that it may change and would have one there. That is so in a login session, whose own
 /// scope belongs to root. Blocks.
 pub fn in_user_scope(program: impl AsRef<OsStr>) -> Option<Command> {
-    let mount_point = Path::new(MOUNT_POINT);
+    // A trial first, because the caller cannot go on after the command has replaced it and failed.
+    try_scope().and_then(|_| scope_command(program.as_ref()))
+}
+
+/// Returns the `/proc/PID/cgroup` of a process in a new scope, if only that is in a delegated cgroup.
+fn try_scope() -> Option<String> {
     let manager = Path::new(&std::env::var_os("XDG_RUNTIME_DIR")?).join("systemd");
-    if own_top().is_some() || !manager.is_dir() {
+    // The root of a namespace is unknown to the user's systemd.
+    if geteuid().is_root() || own_top().is_some() || !manager.is_dir() {
         return None;
     }
+    let membership = program::run(scope_command("cat".as_ref())?.arg("/proc/self/cgroup")).ok()?;
+    top(Path::new(MOUNT_POINT), &membership).map(|_| membership)
+}
 
-    let launcher = program::find("systemd-run")?;
-    let in_scope = |program: &OsStr| {
-        let mut command = Command::new(&launcher);
-        command.args(["--user", "--scope", "--quiet", "--collect"]);
-        command.args(["--property=Delegate=yes", "--description=Luthier", "--"]);
-        command.arg(program);
-        command
-    };
-    // A trial, because the caller cannot go on after the command has replaced it and failed.
-    let membership = program::run(in_scope("cat".as_ref()).arg("/proc/self/cgroup")).ok()?;
-    top(mount_point, &membership).map(|_| in_scope(program.as_ref()))
+fn scope_command(program: &OsStr) -> Option<Command> {
+    let mut command = Command::new(program::find("systemd-run")?);
+    command.args(["--user", "--scope", "--quiet", "--collect"]);
+    command.args(["--property=Delegate=yes", "--description=Luthier", "--"]);
+    command.arg(program);
+    Some(command)
 }
 
 /// Moves a process that is to outlive the agent out of its cgroup, which a service manager may

@@ -1,22 +1,19 @@
 //! The arguments of `luthier install` and `luthier uninstall`.
 
-use crate::{
-    args::{Agent, Server},
-    unit,
-};
+use crate::args::{Agent, Server};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub(crate) struct Install {
-    /// Directory for the unit and its environment file
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        default_value = unit::DEFAULT_DIR
-    )]
-    pub(crate) unit_dir: PathBuf,
+    /// Install a service of this user's systemd, which needs no root. The data directory then
+    /// defaults to ~/.local/share/luthier
+    #[arg(long, global = true)]
+    pub(crate) user: bool,
+    /// Directory for the unit and its environment file [default: /etc/systemd/system, or
+    /// ~/.config/systemd/user with --user]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub(crate) unit_dir: Option<PathBuf>,
     /// Only write the files, and do not run systemctl
     #[arg(long, global = true)]
     pub(crate) no_start: bool,
@@ -42,9 +39,13 @@ pub(crate) struct Uninstall {
     /// Data directory of a cluster that has no service [default: that of the service]
     #[arg(short, long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Directory of the unit and its environment file
-    #[arg(long, value_name = "DIR", default_value = unit::DEFAULT_DIR)]
-    pub(crate) unit_dir: PathBuf,
+    /// Remove the service of this user's systemd
+    #[arg(long)]
+    pub(crate) user: bool,
+    /// Directory of the unit and its environment file [default: /etc/systemd/system, or
+    /// ~/.config/systemd/user with --user]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) unit_dir: Option<PathBuf>,
     /// Do not run systemctl, as for a unit that was written with --no-start
     #[arg(long)]
     pub(crate) no_systemctl: bool,

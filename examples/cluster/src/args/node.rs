@@ -6,7 +6,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NetworkArgs {
-    /// Pod network plugin [default: ptp as root with the oci runtime, otherwise none]
+    /// Pod network plugin [default: ptp with the oci runtime, otherwise none]
     #[arg(long, value_enum, env = "LUTHIER_NETWORK")]
     pub(crate) network: Option<NetworkKind>,
     /// Directory with the network configuration for --network cni [default: /etc/cni/net.d]
@@ -93,8 +93,7 @@ enum Backend {
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NetworkKind {
-    /// A routed veth pair for each pod, with ClusterIPs, cluster DNS and NetworkPolicy; requires
-    /// root
+    /// A routed veth pair for each pod, with ClusterIPs, cluster DNS and NetworkPolicy
     Ptp,
     /// As ptp, with the pods of a node on one bridge
     Bridge,

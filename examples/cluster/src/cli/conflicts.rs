@@ -4,7 +4,7 @@ use crate::{
     Outcome,
     args::{Node, RuntimeKind, Server, StoreKind, install::Role},
     cli::Command,
-    node,
+    node, rootless,
 };
 
 impl Command {
@@ -13,12 +13,12 @@ impl Command {
         match self {
             Self::Up(up) => check_server(&up.server),
             Self::Server(server) => check_server(server),
-            Self::Agent(agent) => check_node(&agent.node),
-            Self::Doctor(doctor) if doctor.agent => check_node(&doctor.up.server.node),
+            Self::Agent(agent) => check_agent(&agent.node),
+            Self::Doctor(doctor) if doctor.agent => check_agent(&doctor.up.server.node),
             Self::Doctor(doctor) => check_server(&doctor.up.server),
             Self::Install(install) => match &install.role {
                 Role::Server(server) => check_server(server),
-                Role::Agent(agent) => check_node(&agent.node),
+                Role::Agent(agent) => check_agent(&agent.node),
             },
             _ => Ok(()),
         }
@@ -56,10 +56,23 @@ fn check_server(args: &Server) -> Outcome {
             "--disable-agent runs no pods here: remove it, or the flags of the kubelet and its runtimes",
         ),
     ])?;
+    check_rootless(node, rootless::obstacle(args))?;
     if args.disable_agent {
         Ok(())
     } else {
         check_node(node)
+    }
+}
+
+fn check_agent(args: &Node) -> Outcome {
+    check_rootless(args, Some(rootless::ONE_NODE))?;
+    check_node(args)
+}
+
+fn check_rootless(args: &Node, obstacle: Option<&str>) -> Outcome {
+    match obstacle.filter(|_| args.rootless == Some(true)) {
+        Some(why) => Err(format!("--rootless cannot work: {why}").into()),
+        None => Ok(()),
     }
 }
 
@@ -100,6 +113,8 @@ mod tests {
             ("--runtime=process --host-programs=false", "forbids"),
             ("--eviction-soft=memory.available<1Gi", "grace"),
             ("--pod-max-pids=1 --kubelet-arg=pod-max-pids=2", "twice"),
+            ("--rootless --cluster-init", "only on a single server"),
+            ("--rootless --docker", "require root"),
             ("--runtime-handler=a=podman", "expected"),
         ] {
             let words = ["luthier", "up"].into_iter().chain(flags.split(' '));

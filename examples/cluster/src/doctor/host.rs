@@ -4,6 +4,7 @@ use super::{
     Findings, Problem, Skipped,
     start::{Start, skip_if},
 };
+use crate::rootless;
 use luthier::{
     runtime::{cgroup::Cgroup, shim::may_isolate},
     runtime_oci::{MIN_KERNEL, check_kernel},
@@ -22,10 +23,13 @@ const MIN_OPEN_FILES: u64 = 4096;
 
 pub(super) fn root(start: &Start<'_>) -> Findings {
     start.needs_containers()?;
+    skip_if(start.namespaces.is_some(), "containers run without it")?;
     if !start.is_root() {
+        let is_chosen = start.node.rootless == Some(false);
+        skip_if(is_chosen, "--rootless=false runs only host programs")?;
+        let why = rootless::obstacle(start.server).unwrap_or(rootless::ONE_NODE);
         return Ok(vec![Problem::new(
-            "this user is not root, so container images cannot run, and pods have no network of \
-             their own",
+            format!("this user is not root, so container images cannot run: {why}"),
             "use sudo, or pass --runtime process to run only host programs",
         )]);
     }
@@ -60,6 +64,7 @@ pub(super) fn kernel(start: &Start<'_>) -> Findings {
 
 pub(super) fn cgroups(start: &Start<'_>) -> Findings {
     start.needs_containers()?;
+    start.needs_root()?;
     let Some(root) = Cgroup::find("") else {
         return Ok(vec![Problem::new(
             "no cgroup hierarchy is mounted, so no container can start",

@@ -20,10 +20,18 @@ const FORWARDING_SYSCTL: &str = "/proc/sys/net/ipv4/ip_forward";
 
 pub(super) async fn nft(start: &Start<'_>) -> Findings {
     start.needs_pod_network()?;
-    start.needs_root()?;
+    let is_rootless = start.namespaces.as_ref().is_some_and(Result::is_ok);
+    if !is_rootless {
+        start.needs_root()?;
+    }
     let Err(error) = check_nftables(&start.env).await else {
         return Ok(Vec::new());
     };
+    let is_installed = !matches!(error.kind, ErrorKind::Unsupported(_));
+    skip_if(
+        is_rootless && is_installed,
+        "only the node can try its rules",
+    )?;
 
     Ok(vec![match &error.kind {
         ErrorKind::Unsupported(_) => Problem::new(

@@ -4,8 +4,15 @@ use super::Skipped;
 use crate::{
     agent,
     args::{NetworkKind, Node, RuntimeKind, Server, doctor::Doctor},
+    rootless,
 };
-use luthier::{DataDir, admin::recorded_settings, env::Env, worker::BuiltInRuntime};
+use luthier::{
+    DataDir,
+    admin::recorded_settings,
+    env::Env,
+    rootless::{IdMap, Namespaces, is_machine_root},
+    worker::BuiltInRuntime,
+};
 use std::{collections::BTreeMap, fs, io, path::Path};
 
 #[derive(Debug)]
@@ -17,6 +24,8 @@ pub(super) struct Start<'a> {
     pub(super) data_dir: &'a Path,
     pub(super) is_agent: bool,
     pub(super) is_running: bool,
+    /// The IDs that the node's namespaces would have, if it is to run containers without root.
+    pub(super) namespaces: Option<Result<IdMap, luthier::rootless::Error>>,
     /// The cluster's settings. Reading them verifies the store of a stopped server, which takes time
     /// and locks it, so all checks share one result.
     pub(super) recorded: Result<BTreeMap<String, String>, luthier::Error>,
@@ -29,6 +38,10 @@ impl<'a> Start<'a> {
         let data_dir = server.data.data_dir.as_path();
         let is_agent = args.agent || is_agent(server);
         let is_running = DataDir::is_locked(data_dir);
+        let is_rootless = !is_machine_root()
+            && server.node.rootless != Some(false)
+            && !is_agent
+            && rootless::obstacle(server).is_none();
 
         let recorded = if is_running && !is_agent {
             Ok(BTreeMap::new())
@@ -43,6 +56,7 @@ impl<'a> Start<'a> {
             data_dir,
             is_agent,
             is_running,
+            namespaces: is_rootless.then(Namespaces::probe),
             recorded,
         }
     }
@@ -61,7 +75,7 @@ impl<'a> Start<'a> {
     }
 
     pub(super) fn is_root(&self) -> bool {
-        nix::unistd::geteuid().is_root()
+        is_machine_root()
     }
 
     /// Returns the container runtimes that the node opens, without that for host programs only.

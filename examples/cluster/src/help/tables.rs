@@ -63,6 +63,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
             "verbose",
             "unit-dir",
             "no-start",
+            "user",
             "nodes",
         ],
         further: &["metrics-bind-address"],
@@ -157,6 +158,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
         ],
         further: &[
             "runtime",
+            "rootless",
             "docker-",
             "pause-image",
             "disable-default-registry-",

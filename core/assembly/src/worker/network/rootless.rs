@@ -84,7 +84,7 @@ fn published_services(cx: &Context) -> Services {
     if !cx.address.is_loopback() {
         addresses.push(Ipv4Addr::LOCALHOST.into());
     }
-    let sockets = Arc::new(IntoNode(cx.latest_addresses.clone()));
+    let sockets = Arc::new(IntoNode::new(cx));
     let proxy = UserspaceProxy::new(&cx.env, addresses.clone()).with_endpoint_sockets(sockets);
 
     let choice = cx.settings.node_port_addresses.clone().unwrap_or_default();

@@ -60,7 +60,7 @@ impl Relays {
             let fixed = (!cx.addresses.contains(&advertised)).then_some(advertised);
             Api { fixed, local }
         });
-        let into_node = Arc::new(IntoNode(cx.latest_addresses.clone()));
+        let into_node = Arc::new(IntoNode::new(cx));
         let out_of_node = Arc::new(OutOfNode(cx.machine.clone()));
         let is_publishing = !cx.settings.no_published_ports;
 

@@ -1,10 +1,12 @@
 //! The sockets with which a relay on one of the two networks reaches the other.
 
+use super::super::Context;
 use crate::{
     machine::latest::Latest,
     rootless::{Machine, in_node},
 };
 use async_trait::async_trait;
+use ipnet::IpNet;
 use luthier_net::{EndpointSockets, LocalSockets};
 use luthier_net_linux::NftPolicies;
 use nix::sys::socket::{setsockopt, sockopt::Mark};
@@ -15,15 +17,32 @@ use std::{
 };
 use tokio::net::TcpSocket;
 
-/// Sockets in the node's network, for a node with these addresses.
+/// Sockets in the node's network for its own endpoints, and on the machine's for all others.
 #[derive(Debug)]
-pub(super) struct IntoNode(pub(super) Latest<Vec<IpAddr>>);
+pub(super) struct IntoNode {
+    addresses: Latest<Vec<IpAddr>>,
+    /// The cluster's pod ranges. Empty if they are unknown.
+    pods: Vec<IpNet>,
+}
 
 impl IntoNode {
+    pub(super) fn new(cx: &Context) -> Self {
+        Self {
+            addresses: cx.latest_addresses.clone(),
+            pods: cx.access.ranges.pods.clone(),
+        }
+    }
+
+    fn is_inside(&self, endpoint: IpAddr) -> bool {
+        let is_pod =
+            self.pods.is_empty() || self.pods.iter().any(|range| range.contains(&endpoint));
+        is_pod || self.addresses.get().contains(&endpoint)
+    }
+
     /// NetworkPolicies admit whatever the node sends. That must hold only for the machine's own
     /// clients, as on a node with root.
     fn mark<S: AsFd>(&self, socket: S, client: IpAddr) -> io::Result<S> {
-        if !client.is_loopback() && !self.0.get().contains(&client) {
+        if !client.is_loopback() && !self.addresses.get().contains(&client) {
             setsockopt(&socket, Mark, &NftPolicies::RELAYED_MARK)?;
         }
         Ok(socket)
@@ -33,11 +52,17 @@ impl IntoNode {
 #[async_trait]
 impl EndpointSockets for IntoNode {
     async fn tcp(&self, client: IpAddr, endpoint: SocketAddr) -> io::Result<TcpSocket> {
+        if !self.is_inside(endpoint.ip()) {
+            return LocalSockets.tcp(client, endpoint).await;
+        }
         let socket = in_node(async move { LocalSockets.tcp(client, endpoint).await });
         self.mark(socket.await?, client)
     }
 
     async fn udp(&self, client: IpAddr, endpoint: SocketAddr) -> io::Result<UdpSocket> {
+        if !self.is_inside(endpoint.ip()) {
+            return LocalSockets.udp(client, endpoint).await;
+        }
         let socket = in_node(async move { LocalSockets.udp(client, endpoint).await });
         self.mark(socket.await?, client)
     }
