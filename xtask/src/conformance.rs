@@ -1,4 +1,4 @@
-//! `cargo xtask conformance`: runs Kubernetes' e2e suite against two nodes.
+//! `cargo xtask conformance`: runs Kubernetes' e2e suite against two nodes, or one without root.
 //!
 //! The run has network, mount and PID namespaces of its own, so no process, mount or interface
 //! outlives the command. A run that is killed leaves empty cgroups behind.
@@ -27,7 +27,8 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
   --focus REGEX    only the tests that match
   --skip REGEX     not those that match
   --runtime NAME   oci, containerd or docker [oci]
-  --network NAME   plain; mesh, for wireguard-native; or mesh-nat, with the agent behind NAT [plain]
+  --network NAME   plain; mesh, for wireguard-native; mesh-nat, with the agent behind NAT; or
+                   rootless, for one node of an ordinary user [plain]
   --procs N        tests at once [16]
   --timeout TIME   limit for the parallel tests, and again for the serial ones [30m; wide: 4h]
   --luthier FILE   the binary to test [a release build]
@@ -36,6 +37,11 @@ const USAGE: &str = "usage: cargo xtask conformance --suite FILE --images DIR [O
 /// Environment variable with the binary under test. It is set only inside the namespaces.
 const BINARY_ENV_VAR: &str = "LUTHIER_CONFORMANCE_BINARY";
 const NODES: usize = 2;
+/// The names of the conformance tests that require a second node.
+const NEED_TWO_NODES: [&str; 2] = [
+    "should have at least two untainted nodes",
+    "Daemon set .* should rollback without unnecessary restarts",
+];
 /// The label filter for the tests that must have the cluster to themselves.
 const SERIAL: &str = "(Serial || Disruptive)";
 
@@ -56,25 +62,31 @@ pub(crate) struct Args {
     output: PathBuf,
 }
 
-/// The way of pod traffic between the two nodes.
+/// The nodes, and the way of pod traffic between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PodNetwork {
     Plain,
     Mesh,
     MeshBehindNat,
+    Rootless,
 }
 
 impl PodNetwork {
+    fn nodes(self) -> usize {
+        if self == Self::Rootless { 1 } else { NODES }
+    }
+
     fn enter(self) -> luthier_lab::Outcome<Network> {
         match self {
             Self::Plain | Self::Mesh => Network::enter(NODES),
             Self::MeshBehindNat => Network::enter_with(NODES, Topology::Nat),
+            Self::Rootless => Network::enter_with(1, Topology::Link),
         }
     }
 
     fn server_flags(self) -> &'static [&'static str] {
         match self {
-            Self::Plain => &[],
+            Self::Plain | Self::Rootless => &[],
             Self::Mesh | Self::MeshBehindNat => &["--flannel-backend=wireguard-native"],
         }
     }
@@ -122,6 +134,8 @@ impl Args {
             None | Some("plain") => PodNetwork::Plain,
             Some("mesh") => PodNetwork::Mesh,
             Some("mesh-nat") => PodNetwork::MeshBehindNat,
+            Some("rootless") if runtime == Runtime::Oci => PodNetwork::Rootless,
+            Some("rootless") => return Err("--network rootless requires --runtime oci".into()),
             Some(other) => return Err(format!("unknown network {other}\n{USAGE}")),
         };
         let luthier = take("--luthier").map(|path| existing("--luthier", Some(path)));
@@ -168,6 +182,9 @@ impl Args {
 
         let mut skipped = self.selection.map_or(Vec::new(), Selection::skipped_names);
         skipped.extend(self.skip.as_deref());
+        if self.network.nodes() == 1 {
+            skipped.extend(NEED_TWO_NODES);
+        }
 
         let mut flags = vec![format!("label-filter={}", filters.join(" && "))];
         flags.extend(self.focus.iter().map(|regex| format!("focus={regex}")));
@@ -261,8 +278,13 @@ fn run_suite(args: &Args, luthier: &Path) -> luthier_lab::Outcome {
             pushed.map_err(|e| format!("{}: {e}", path.display()))?;
         }
     }
-    cluster.use_standard_paths()?;
-    separate_cdi_directories(&cluster)?;
+    if args.network == PodNetwork::Rootless {
+        cluster.run_without_root()?;
+        println!("left out are the tests that need two nodes: {NEED_TWO_NODES:?}");
+    } else {
+        cluster.use_standard_paths()?;
+        separate_cdi_directories(&cluster)?;
+    }
     cluster.set_runtime(args.runtime)?;
     cluster.start_all(args.network.server_flags())?;
 
@@ -340,7 +362,7 @@ fn suite_command(
         }
     };
     command.args(["--provider=skeleton", "--disable-log-dump"]);
-    command.arg(format!("--num-nodes={NODES}"));
+    command.arg(format!("--num-nodes={}", args.network.nodes()));
     command.arg("--kubeconfig").arg(kubeconfig);
     command.arg("--kubectl-path").arg(args.kubectl()?);
     command.current_dir(&args.output).env("HOME", &args.output);
@@ -383,6 +405,18 @@ mod tests {
         assert!(flags[0].starts_with("label-filter=(!(Feature:OffByDefault || "));
         assert!(flags.contains(&"skip=Multi-AZ Clusters".to_owned()));
         assert!(flags.contains(&"skip=Netpol".to_owned()));
+    }
+
+    #[test]
+    fn only_the_run_without_root_skips_the_tests_for_two_nodes() {
+        let skip = format!("skip={}", NEED_TWO_NODES[0]);
+
+        assert!(
+            parallel_flags("--network rootless")
+                .unwrap()
+                .contains(&skip)
+        );
+        assert!(!parallel_flags("").unwrap().contains(&skip));
     }
 
     #[test]

@@ -23,10 +23,13 @@ const DEBIAN: &[(&str, &str)] = &[
     ("iptables", "iptables"),
     ("nftables", "nft"),
     ("openssl", "openssl"),
+    ("passt", "pasta"),
     ("python3", "/usr/bin/python3"),
     ("python3-pip", "pip3"),
     ("redis-tools", "redis-cli"),
+    ("slirp4netns", "slirp4netns"),
     ("tcpdump", "tcpdump"),
+    ("uidmap", "newuidmap"),
 ];
 
 /// Debian packages of servers, with their programs. They are unpacked and not installed, because

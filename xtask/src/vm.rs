@@ -20,9 +20,16 @@ use std::{
     process::{Command, Stdio},
 };
 
-const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [shutdown]";
+const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [rootless] [shutdown]";
 /// The functions `test_*` of the guest's script. The last one powers the guest off.
-const GROUPS: [&str; 5] = ["oci", "nested", "containerd", "firewalld", "shutdown"];
+const GROUPS: [&str; 6] = [
+    "oci",
+    "nested",
+    "containerd",
+    "firewalld",
+    "rootless",
+    "shutdown",
+];
 const MAX_RUN_SECONDS: u32 = 3600;
 /// The prefix of the guest's reports among the other output of its console.
 const REPORT_PREFIX: &str = "test-vm: ";

@@ -1,13 +1,14 @@
 //! A cluster of `luthier` processes, each on its own host, that pulls from one registry.
 
 use crate::{
-    Daemon, Network, Outcome, Registry, containerd::Containerd, dockerd::Dockerd, find_program,
-    output, process::kill_all_in,
+    Daemon, Network, Outcome, Registry, User, containerd::Containerd, dockerd::Dockerd,
+    find_program, output, process::kill_all_in,
 };
 use nix::mount::{MntFlags, umount2};
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
+    os::unix::fs::chown,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -49,6 +50,8 @@ pub struct Cluster {
     runtime: Runtime,
     containerds: Vec<Containerd>,
     dockerds: Vec<Dockerd>,
+    /// The user who runs the server in place of root.
+    user: Option<User>,
 }
 
 impl Cluster {
@@ -81,6 +84,7 @@ impl Cluster {
             runtime: Runtime::Oci,
             containerds: Vec::new(),
             dockerds: Vec::new(),
+            user: None,
         })
     }
 
@@ -110,6 +114,32 @@ impl Cluster {
     /// As [`Network::separate_mounts`].
     pub fn use_standard_paths(&mut self) -> Outcome {
         self.network.separate_mounts(&self.directory)
+    }
+
+    /// Gives host 0 its own mounts and an ordinary [`User`], who runs its server from then on. Call
+    /// it in place of [`Cluster::use_standard_paths`].
+    ///
+    /// # Errors
+    /// Fails without root or overlayfs.
+    pub fn run_without_root(&mut self) -> Outcome {
+        self.network.separate_mounts(&self.directory)?;
+        self.user = Some(User::create(
+            &self.network,
+            0,
+            &self.directory,
+            &self.luthier,
+        )?);
+        fs::create_dir_all(self.data_dir(0))?;
+        Ok(chown(self.data_dir(0), Some(User::ID), Some(User::ID))?)
+    }
+
+    /// Returns a command that runs its arguments as that user.
+    ///
+    /// # Panics
+    /// Panics without [`Cluster::run_without_root`].
+    pub fn user_command(&self) -> Command {
+        let user = self.user.as_ref().expect("the cluster should have a user");
+        user.command(&self.network)
     }
 
     /// Chooses the runtime of nodes that start afterwards, and starts its daemon on each host.
@@ -215,7 +245,7 @@ impl Cluster {
         command.arg(format!("--node-name=node-{host}"));
         let addresses: Vec<_> = self.addresses(host).iter().map(IpAddr::to_string).collect();
         command.arg(format!("--node-ip={}", addresses.join(",")));
-        let file = |name: &str| self.directory.join(name);
+        let file = |name: &str| self.path_on(host, &self.directory.join(name));
         match self.runtime {
             Runtime::Oci => command
                 .args(["--disable-default-registry-endpoint", "--private-registry"])
@@ -225,7 +255,7 @@ impl Cluster {
         };
         command.arg("--resolv-conf").arg(file("resolv.conf"));
         command.args(flags);
-        let log = file(&format!("node-{host}.log"));
+        let log = self.directory.join(format!("node-{host}.log"));
         self.nodes[host] = Some(Daemon::start(command, &log, ready)?);
         Ok(())
     }
@@ -349,10 +379,25 @@ impl Cluster {
     }
 
     fn luthier(&self, host: usize, args: &[&str]) -> Command {
-        let mut command = self.network.command(host);
-        command.arg(&self.luthier).args(args);
-        command.arg("--data-dir").arg(self.data_dir(host));
+        let (mut command, program) = match self.user_on(host) {
+            Some(user) => (user.command(&self.network), Path::new("luthier")),
+            None => (self.network.command(host), &*self.luthier),
+        };
+        command.arg(program).args(args);
         command
+            .arg("--data-dir")
+            .arg(self.path_on(host, &self.data_dir(host)));
+        command
+    }
+
+    fn user_on(&self, host: usize) -> Option<&User> {
+        self.user.as_ref().filter(|_| host == 0)
+    }
+
+    /// Returns the path at which the node of a host sees a file of the lab.
+    fn path_on(&self, host: usize, path: &Path) -> PathBuf {
+        self.user_on(host)
+            .map_or_else(|| path.to_owned(), |user| user.path(path))
     }
 }
 

@@ -16,6 +16,7 @@ mod network;
 pub mod oversized;
 mod process;
 mod registry;
+mod user;
 
 pub use cluster::{Cluster, Families, Runtime};
 pub use image::Image;
@@ -23,6 +24,7 @@ pub use machine::NO_STANDARD_PATHS;
 pub use network::{Network, Topology, isolate, within};
 pub use process::{Daemon, find_program, output};
 pub use registry::Registry;
+pub use user::User;
 
 /// The result of a step whose failure ends the run.
 pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -12,15 +12,17 @@ use std::{
 
 pub(super) const FILE: &str = "disk.img";
 
-const PACKAGES: [&str; 10] = [
+const PACKAGES: [&str; 12] = [
     "busybox-static",
     "dbus",
     "firewalld",
     "iproute2",
     "kmod",
+    "libpam-systemd",
     "netbase",
     "nftables",
     "systemd",
+    "uidmap",
     "usr-is-merged",
     "util-linux",
 ];
@@ -32,12 +34,18 @@ const TOOLS: [&str; 5] = [
     "runc",
 ];
 /// The files that the packages' installation scripts would write.
-const FILES: [(&str, &str); 6] = [
+const FILES: [(&str, &str); 9] = [
     (
         "etc/passwd",
-        "root:x:0:0::/root:/bin/sh\nmessagebus:x:100:100::/:/bin/false\n",
+        "root:x:0:0::/root:/bin/sh\nmessagebus:x:100:100::/:/bin/false\ndev:x:1000:1000::/home/dev:/bin/sh\n",
     ),
-    ("etc/group", "root:x:0:\nmessagebus:x:100:\n"),
+    ("etc/group", "root:x:0:\nmessagebus:x:100:\ndev:x:1000:\n"),
+    ("etc/subuid", "dev:100000:65536\n"),
+    ("etc/subgid", "dev:100000:65536\n"),
+    (
+        "etc/pam.d/systemd-user",
+        "account required pam_permit.so\nsession required pam_permit.so\nsession optional pam_systemd.so\n",
+    ),
     ("etc/hostname", "vm\n"),
     ("etc/hosts", "127.0.0.1 localhost vm\n"),
     ("etc/machine-id", "0123456789abcdef0123456789abcdef\n"),
@@ -95,6 +103,7 @@ pub(super) fn build(dir: &Path, luthier: &Path, tools: &Path, groups: &[&str]) -
 fn configure(guest: &Tree, kernel_version: &str) -> Outcome {
     for name in [
         "dev",
+        "etc/pam.d",
         "etc/systemd/system",
         "proc",
         "root",

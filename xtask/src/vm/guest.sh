@@ -213,6 +213,51 @@ test_firewalld() {
   check "down restores the size of conntrack's table" $size $(cat $sizes)
 }
 
+# The commands run in this service's cgroup, which is root's like that of a login session.
+test_rootless() {
+  local DATA=/home/dev/.local/share/luthier
+  local top=/sys/fs/cgroup/user.slice/user-1000.slice/user@1000.service
+  export KUBECONFIG=$DATA/kubeconfig
+  as_user() {
+    /usr/bin/setpriv --reuid 1000 --regid 1000 --clear-groups \
+      env -i PATH=/usr/bin:/bin HOME=/home/dev XDG_RUNTIME_DIR=/run/user/1000 "$@"
+  }
+  mkdir -p $DATA/images
+  cp /test/busybox.tar $DATA/images
+  chown -R dev:dev /home/dev /out
+  modprobe -a overlay veth bridge nf_tables
+  must systemctl start user@1000.service
+  await '[ -S /run/user/1000/systemd/private ]'
+  check "the doctor finds a delegated cgroup" "" $(as_user luthier doctor | grep '^delegation')
+
+  must as_user luthier install server --user $FLAGS
+  start_pods 'name in (limits,oom)'
+  check "the pod is in the user's cgroup" "$top/luthier-*" $POD
+  check "a limit cannot be raised inside" "*Read-only*" $(cat /out/raise)
+  await "field oom {..terminated.reason} | grep -q ."
+  check "an OOM kill ends the whole container" "OOMKilled 137" \
+    $(field oom '{..terminated.reason} {..terminated.exitCode}') $(find /out -name survived)
+
+  local before=$(echo $(processes_in $POD))
+  sed -i /^KillMode/d /home/dev/.config/systemd/user/luthier.service
+  as_user systemctl --user daemon-reload
+  must as_user systemctl --user restart luthier
+  check "pods survive a restart with the default KillMode" "$before" $(processes_in $POD)
+
+  must as_user systemctl --user stop luthier
+  as_user luthier server --data-dir $DATA $FLAGS >/out/server 2>&1 &
+  await 'grep -q "is ready" /out/server'
+  check "a server outside the user's systemd moves into it" "*/user@1000.service/*.scope" \
+    $(cat /proc/$(cat $DATA/lock)/cgroup)
+  await 'kubectl exec limits -- cat /sys/fs/cgroup/memory.max >/out/adopted'
+  check "it adopts the pod with its limit" "67108864 $before" $(cat /out/adopted) $(processes_in $POD)
+
+  must as_user luthier uninstall --user --remove-data
+  check "uninstall leaves no cgroup" "" $(find $top -name 'luthier-*')
+  check "uninstall leaves no process" "" $(ps -o args | grep -E '^(luthier|sleep 1000)')
+  check "uninstall leaves no data" "" $(find /home/dev/.local -type f)
+}
+
 test_shutdown() {
   must luthier install server $FLAGS --shutdown-grace-period=60s
   start_pods name=limits

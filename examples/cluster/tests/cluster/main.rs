@@ -29,6 +29,7 @@ mod machines;
 mod manual;
 mod networks;
 mod pressure;
+mod rootless;
 mod runtimes;
 mod sandbox;
 mod scheduling;

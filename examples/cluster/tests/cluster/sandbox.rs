@@ -11,8 +11,13 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The variables that keep a node from changing the machine.
-const HARMLESS_NODE: [(&str, &str); 2] = [("LUTHIER_NETWORK", "none"), NO_STANDARD_PATHS];
+/// The variables that keep a node from changing the machine, or the systemd of a user who runs the
+/// tests without root.
+const HARMLESS_NODE: [(&str, &str); 3] = [
+    ("LUTHIER_NETWORK", "none"),
+    ("LUTHIER_ROOTLESS", "false"),
+    NO_STANDARD_PATHS,
+];
 
 /// As root, gives the test's thread a network namespace of its own, so that no cluster can change
 /// the machine's network.

@@ -10,7 +10,7 @@ use std::net::UdpSocket;
 
 /// Makes a good machine of new network, mount and PID namespaces, which a script may then break.
 /// Its processes end with the script.
-const MACHINE: &str = "unset LUTHIER_NETWORK LUTHIER_STANDARD_PATHS KUBECONFIG
+const MACHINE: &str = "unset LUTHIER_NETWORK LUTHIER_ROOTLESS LUTHIER_STANDARD_PATHS KUBECONFIG
 export LUTHIER_CONFIG_FILE=/dev/null
 PATH=$PATH:/usr/sbin:/sbin
 for folder in /run /var/lib /var/log; do mount -t tmpfs none $folder; done
@@ -31,7 +31,7 @@ doctor() { ${as-} luthier doctor --data-dir data \"$@\" 2>&1 || echo \"exit $?\"
 #[rustfmt::skip]
 const BROKEN: &[[&str; 4]] = &[
     [
-        "chmod 1777 .; as='setpriv --reuid 65534 --regid 65534 --clear-groups' doctor",
+        "chmod 1777 .; as='setpriv --reuid 65534 --regid 65534 --clear-groups' doctor --cluster-init",
         "root", "this user is not root", "use sudo",
     ],
     [
