@@ -13,6 +13,12 @@ pub trait Fixture: fmt::Debug + Send + Sync {
 
     /// Returns the node to which the last opened overlay routes `pod`.
     async fn route(&self, pod: IpAddr) -> Option<String>;
+
+    /// Completes a peer, such as with the annotations that its own overlay publishes. The default
+    /// returns it unchanged.
+    async fn peer(&self, route: NodeRoute) -> NodeRoute {
+        route
+    }
 }
 
 #[allow(deprecated)]
@@ -37,18 +43,21 @@ pub fn test_cases() -> &'static [Contract] {
     }
 }
 
-fn route(n: u8) -> NodeRoute {
+async fn route(f: &dyn Fixture, n: u8) -> NodeRoute {
     let pods = format!("10.42.{n}.0/24")
         .parse()
         .expect("the CIDR is valid");
-    NodeRoute::new(format!("n{n}"), vec![pods], vec![[192, 0, 2, n].into()])
+    let via = vec![[192, 0, 2, n].into()];
+    f.peer(NodeRoute::new(format!("n{n}"), vec![pods], via))
+        .await
 }
 
 fn routes_to_peers(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let overlay = f.open().await;
-        overlay.reconcile(&[route(1), route(2)]).await?;
-        overlay.reconcile(&[route(1), route(2)]).await?;
+        let peers = [route(f, 1).await, route(f, 2).await];
+        overlay.reconcile(&peers).await?;
+        overlay.reconcile(&peers).await?;
         for (pod, want) in [([10, 42, 1, 9], "n1"), ([10, 42, 2, 9], "n2")] {
             let got = f.route(pod.into()).await;
             ensure(got.as_deref() == Some(want), || {
@@ -62,8 +71,9 @@ fn routes_to_peers(f: &dyn Fixture) -> TestFuture<'_> {
 fn removed_node(f: &dyn Fixture) -> TestFuture<'_> {
     Box::pin(async move {
         let overlay = f.open().await;
-        overlay.reconcile(&[route(1), route(2)]).await?;
-        overlay.reconcile(&[route(2)]).await?;
+        let peers = [route(f, 1).await, route(f, 2).await];
+        overlay.reconcile(&peers).await?;
+        overlay.reconcile(&peers[1..]).await?;
         let got = f.route([10, 42, 1, 9].into()).await;
         ensure(got.is_none(), || {
             format!("the pod is still routed to {got:?}")
