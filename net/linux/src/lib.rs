@@ -50,8 +50,11 @@ mod family;
 mod firewall;
 mod host_gateway;
 mod loopback;
-mod netlink;
-mod nfnetlink;
+// These two are shared with luthier-net-wireguard, and are not part of the stable API.
+#[doc(hidden)]
+pub mod netlink;
+#[doc(hidden)]
+pub mod nfnetlink;
 mod nft;
 mod node_id;
 mod pod_network;

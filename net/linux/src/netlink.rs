@@ -45,15 +45,15 @@ const TABLE_LOCAL: u8 = 255;
 
 /// A socket that acts on the network namespace in which it was opened.
 #[derive(Debug)]
-pub(crate) struct Netlink(Socket);
+pub struct Netlink(Socket);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Link {
-    pub(crate) index: u32,
-    pub(crate) name: String,
-    pub(crate) mtu: u32,
-    pub(crate) up: bool,
-    pub(crate) loopback: bool,
+pub struct Link {
+    pub index: u32,
+    pub name: String,
+    pub mtu: u32,
+    pub up: bool,
+    pub loopback: bool,
     /// The index of a veth's other end or of a macvlan's parent, in that link's namespace.
     pub(crate) peer: Option<u32>,
     /// The index of the bridge of which it is a port.
@@ -99,7 +99,7 @@ impl Route {
 }
 
 /// Runs `work` on a blocking thread, with a socket in the node's network namespace.
-pub(crate) async fn with_netlink<T: Send + 'static>(
+pub async fn with_netlink<T: Send + 'static>(
     env: &Env,
     op: &'static str,
     subject: impl Into<String>,
@@ -129,12 +129,12 @@ pub(crate) fn in_namespace<T: Send>(
 }
 
 /// Prefixes an error with the step that failed, and keeps its kind.
-pub(crate) fn during(step: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+pub fn during(step: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |e| io::Error::new(e.kind(), format!("cannot {step}: {e}"))
 }
 
 impl Netlink {
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE).map_err(during("open a netlink socket"))?;
         // Lets the kernel filter dumps. Kernels before 4.20 refuse it, so we filter them too.
         let _ = socket.set_netlink_get_strict_chk(true);
@@ -146,7 +146,7 @@ impl Netlink {
         in_namespace(namespace, Self::open)
     }
 
-    pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
+    pub fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         let message = link_message(0, vec![LinkAttribute::IfName(name.into()), skip_stats]);
         match self.call(Request::GetLink(message), NLM_F_ACK) {
@@ -157,19 +157,19 @@ impl Netlink {
     }
 
     /// Reads a link that must exist.
-    pub(crate) fn existing_link(&self, name: &str) -> io::Result<Link> {
+    pub fn existing_link(&self, name: &str) -> io::Result<Link> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("no interface {name}"));
         self.link(name)?.ok_or_else(missing)
     }
 
-    pub(crate) fn links(&self) -> io::Result<Vec<Link>> {
+    pub fn links(&self) -> io::Result<Vec<Link>> {
         let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         let all = self.dump(Request::GetLink(link_message(0, vec![skip_stats])));
         let all = all.map_err(during("list interfaces"))?;
         Ok(all.iter().filter_map(|m| parse_link(m)).collect())
     }
 
-    pub(crate) fn set_up(&self, index: u32) -> io::Result<()> {
+    pub fn set_up(&self, index: u32) -> io::Result<()> {
         let mut message = link_message(index, vec![]);
         message.header.flags = LinkFlags::Up;
         message.header.change_mask = LinkFlags::Up;
@@ -184,14 +184,14 @@ impl Netlink {
     }
 
     /// Succeeds if the link is gone already.
-    pub(crate) fn delete_link(&self, link: &Link) -> io::Result<()> {
+    pub fn delete_link(&self, link: &Link) -> io::Result<()> {
         let request = Request::DelLink(link_message(link.index, vec![]));
         let deleted = self.change(request, 0, &[Errno::ENODEV]);
         deleted.map_err(during(format!("delete interface {}", link.name)))
     }
 
     /// Lists the addresses other than IPv6 link-local ones, each with the index of its link.
-    pub(crate) fn addresses(&self) -> io::Result<Vec<(u32, IpNet)>> {
+    pub fn addresses(&self) -> io::Result<Vec<(u32, IpNet)>> {
         const IFA_ADDRESS: u16 = 1;
         const IFA_LOCAL: u16 = 2;
         let all = self.dump_families(|family| {
@@ -213,7 +213,7 @@ impl Netlink {
     }
 
     /// Adds an address, without a route to its network and without duplicate address detection.
-    pub(crate) fn add_address(&self, index: u32, address: IpNet) -> io::Result<()> {
+    pub fn add_address(&self, index: u32, address: IpNet) -> io::Result<()> {
         let mut message = address_message(index, address);
         let mut flags = AddressFlags::Noprefixroute;
         flags.set(AddressFlags::Nodad, address.addr().is_ipv6());
@@ -241,7 +241,7 @@ impl Netlink {
         added.map_err(during(format!("add address {address}")))
     }
 
-    pub(crate) fn delete_address(&self, index: u32, address: IpNet) -> io::Result<()> {
+    pub fn delete_address(&self, index: u32, address: IpNet) -> io::Result<()> {
         let request = Request::DelAddress(address_message(index, address));
         let deleted = self.change(request, 0, &[Errno::EADDRNOTAVAIL]);
         deleted.map_err(during(format!("delete address {address}")))
@@ -337,7 +337,7 @@ impl Netlink {
     }
 
     /// Dumps IPv4, then IPv6.
-    fn dump_families(&self, request: fn(AddressFamily) -> Request) -> io::Result<Vec<Vec<u8>>> {
+    pub fn dump_families(&self, request: fn(AddressFamily) -> Request) -> io::Result<Vec<Vec<u8>>> {
         let mut all = vec![];
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             // For a family that it lacks, the kernel dumps all the others.
@@ -347,19 +347,14 @@ impl Netlink {
         Ok(all)
     }
 
-    pub(crate) fn change(
-        &self,
-        request: Request,
-        flags: u16,
-        harmless: &[Errno],
-    ) -> io::Result<()> {
+    pub fn change(&self, request: Request, flags: u16, harmless: &[Errno]) -> io::Result<()> {
         match self.call(request, flags | NLM_F_ACK) {
             Err(e) if !harmless.iter().any(|errno| is(&e, *errno)) => Err(e),
             _ => Ok(()),
         }
     }
 
-    pub(crate) fn dump(&self, request: Request) -> io::Result<Vec<Vec<u8>>> {
+    pub fn dump(&self, request: Request) -> io::Result<Vec<Vec<u8>>> {
         for _ in 1..MAX_DUMP_ATTEMPTS {
             match self.call(request.clone(), NLM_F_DUMP) {
                 Err(e) if is(&e, Errno::EAGAIN) => {}
@@ -403,18 +398,18 @@ impl Netlink {
     }
 }
 
-pub(crate) fn is(error: &io::Error, errno: Errno) -> bool {
+pub fn is(error: &io::Error, errno: Errno) -> bool {
     error.raw_os_error() == Some(errno as i32)
 }
 
-pub(crate) fn family(address: IpAddr) -> AddressFamily {
+pub fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
     }
 }
 
-pub(crate) fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
+pub fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.attributes = attributes;
@@ -513,10 +508,10 @@ fn parse_route(message: &[u8]) -> Option<Route> {
     })
 }
 
-pub(crate) fn attributes(bytes: &[u8]) -> BTreeMap<u16, &[u8]> {
+pub fn attributes(bytes: &[u8]) -> BTreeMap<u16, &[u8]> {
     nfnetlink::attributes(bytes).collect()
 }
 
-pub(crate) fn number(bytes: &[u8]) -> Option<u32> {
+pub fn number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }

@@ -1,6 +1,7 @@
 //! The netfilter netlink protocol: messages, attributes and a blocking socket.
 //!
-//! The numbers are those of `linux/netlink.h` and `linux/netfilter/nfnetlink.h`.
+//! The numbers are those of `linux/netlink.h` and `linux/netfilter/nfnetlink.h`. Generic netlink
+//! has a header of the same size, with the command in place of the family.
 
 use nix::{
     errno::Errno,
@@ -33,11 +34,11 @@ const RECEIVE_TIMEOUT_SECONDS: i64 = 10;
 
 /// A sequence of netlink messages under construction.
 #[derive(Debug, Default)]
-pub(crate) struct Messages(Vec<u8>);
+pub struct Messages(Vec<u8>);
 
 impl Messages {
     /// Appends a request whose attributes `body` writes.
-    pub(crate) fn message(
+    pub fn message(
         &mut self,
         kind: u16,
         flags: u16,
@@ -58,7 +59,7 @@ impl Messages {
         self.0[start..start + 4].copy_from_slice(&length.to_ne_bytes());
     }
 
-    pub(crate) fn attribute(&mut self, kind: u16, value: &[u8]) {
+    pub fn attribute(&mut self, kind: u16, value: &[u8]) {
         self.0
             .extend_from_slice(&(4 + value.len() as u16).to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
@@ -66,12 +67,12 @@ impl Messages {
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
 
-    pub(crate) fn string(&mut self, kind: u16, value: &str) {
+    pub fn string(&mut self, kind: u16, value: &str) {
         self.attribute(kind, &[value.as_bytes(), &[0]].concat());
     }
 
     /// Appends an attribute that holds others, which must be less than 64 KiB together.
-    pub(crate) fn nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
+    pub fn nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.attribute(kind | NLA_F_NESTED, &[]);
         body(self);
@@ -84,13 +85,13 @@ impl Messages {
         self.0.extend_from_slice(encoded);
     }
 
-    pub(crate) fn bytes(&self) -> &[u8] {
+    pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
 /// Iterates over the type and value of each attribute in `bytes`.
-pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(*bytes.first_chunk()?));
         let kind = u16::from_ne_bytes(*bytes.get(2..)?.first_chunk()?);
@@ -101,33 +102,42 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Returns the value of the attribute that `path` leads to through nested attributes.
-pub(crate) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+pub fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(bytes, |bytes, wanted| {
         attributes(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
     })
 }
 
 /// Decodes 4 or 16 bytes in network order.
-pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+pub fn address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
 }
 
-/// A `NETLINK_NETFILTER` socket, bound to the network namespace of the thread that opened it.
+/// A netlink socket, bound to the network namespace of the thread that opened it.
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub struct Socket {
     fd: OwnedFd,
     buffer: Vec<u8>,
 }
 
 impl Socket {
     pub(crate) fn open() -> io::Result<Self> {
+        Self::open_for(SockProtocol::NetlinkNetFilter)
+    }
+
+    /// Opens a socket for generic netlink.
+    pub fn open_generic() -> io::Result<Self> {
+        Self::open_for(SockProtocol::NetlinkGeneric)
+    }
+
+    fn open_for(protocol: SockProtocol) -> io::Result<Self> {
         let fd = socket::socket(
             AddressFamily::Netlink,
             SockType::Raw,
             SockFlag::SOCK_CLOEXEC,
-            SockProtocol::NetlinkNetFilter,
+            protocol,
         )?;
         let timeout = TimeVal::new(RECEIVE_TIMEOUT_SECONDS as _, 0);
         socket::setsockopt(&fd, sockopt::ReceiveTimeout, &timeout)?;
@@ -151,11 +161,7 @@ impl Socket {
 
     /// Sends one request that has `NLM_F_ACK` or `NLM_F_DUMP`, and passes the attributes of each
     /// response to `each`.
-    pub(crate) fn request(
-        &mut self,
-        request: &Messages,
-        mut each: impl FnMut(&[u8]),
-    ) -> io::Result<()> {
+    pub fn request(&mut self, request: &Messages, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.send(request)?;
         loop {
             let length = self.receive(MsgFlags::empty())?;

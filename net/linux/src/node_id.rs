@@ -24,6 +24,11 @@ impl NodeId {
         Self(number)
     }
 
+    /// Returns the number whose digits the id has.
+    pub fn number(self) -> u32 {
+        self.0
+    }
+
     /// Returns the name of the device that holds the gateway address.
     pub fn device(self) -> String {
         format!("{DEVICE_PREFIX}{self}")
