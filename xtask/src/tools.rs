@@ -29,6 +29,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("redis-tools", "redis-cli"),
     ("slirp4netns", "slirp4netns"),
     ("tcpdump", "tcpdump"),
+    ("wireguard-go", "wireguard-go"),
     ("uidmap", "newuidmap"),
 ];
 

@@ -17,6 +17,7 @@ pub mod oversized;
 mod process;
 mod registry;
 mod user;
+mod wireguard_go;
 
 pub use cluster::{Cluster, Families, Runtime};
 pub use image::Image;
@@ -25,6 +26,7 @@ pub use network::{Network, Topology, isolate, within};
 pub use process::{Daemon, find_program, output};
 pub use registry::Registry;
 pub use user::User;
+pub use wireguard_go::WireGuardGo;
 
 /// The result of a step whose failure ends the run.
 pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
