@@ -25,6 +25,7 @@ const PACKAGES: &[&str] = &[
     "luthier-net",
     "luthier-net-cni",
     "luthier-net-linux",
+    "luthier-net-wireguard",
     "luthier-example-own-store",
     "luthier-example-redb-journal",
     "luthier-example-custom-orchestrator",

@@ -1,1 +1,72 @@
-//! An encrypted mesh between nodes, with WireGuard.
+//! An encrypted mesh between the nodes of a pod network, with WireGuard, on Linux.
+//!
+//! [`WireGuard`] is an [`Overlay`](luthier_net::Overlay). It uses the kernel's WireGuard where there
+//! is one, and otherwise [boringtun](https://github.com/cloudflare/boringtun) over a TUN device. A
+//! node behind NAT needs only outgoing UDP, and two nodes that cannot reach each other talk through
+//! a third, still encrypted from end to end.
+//!
+//! ```no_run
+//! use luthier_env::Env;
+//! use luthier_net::{NodeRoute, Overlay};
+//! use luthier_net_linux::{Nft, NodeId};
+//! use luthier_net_wireguard::{WireGuard, WireGuardOptions};
+//!
+//! # async fn join(own: NodeRoute, peers: Vec<NodeRoute>) -> luthier_net::Result<()> {
+//! let env = Env::real();
+//! let cluster = vec!["10.42.0.0/16".parse().unwrap()];
+//! let options = WireGuardOptions::new(NodeId::new(1), "/var/lib/mesh", cluster);
+//! let mesh = WireGuard::open(&env, options, Nft::find(&env)?).await?;
+//!
+//! // The other nodes need these in this node's `NodeRoute`.
+//! let annotations = mesh.configure(&own).await?;
+//! mesh.reconcile(&peers).await?;
+//! for peer in mesh.status().await?.peers {
+//!     println!("{}: {}", peer.node, peer.path);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `examples/two_nodes.rs` is a whole program, and `DETAILS.md` describes paths, relays and keys.
+//!
+//! # Bounds
+//! | what | bound | beyond it |
+//! |---|---|---|
+//! | pod ranges, addresses and endpoints of a peer | 8 of each | the others are ignored |
+//! | peers that are probed | 256 at a time, 8 times a second | the others wait |
+//! | nodes for which one node relays | 4,096, with a socket each | they ask another relay |
+//! | packets that wait for a handshake, in userspace | 16 for each peer, for 10 s | the oldest is dropped |
+//! | handshakes that arrive, in userspace | 1,000 a second | they need a cookie; above 2,000 they are dropped |
+
+// The example, which the tests run, names this crate.
+#[cfg(test)]
+extern crate self as luthier_net_wireguard;
+
+mod announcement;
+mod device;
+mod events;
+mod filter;
+mod key;
+mod key_file;
+mod link;
+mod message;
+mod node;
+mod options;
+mod overlay;
+mod paths;
+mod plan;
+mod ranges;
+mod relay;
+mod routes;
+mod status;
+mod sys;
+#[cfg(test)]
+mod tests;
+mod tunnels;
+mod udp;
+
+pub use announcement::Announcement;
+pub use key::PublicKey;
+pub use options::{DEFAULT_PORT, Implementation, WireGuardOptions};
+pub use overlay::WireGuard;
+pub use status::{MeshStatus, PeerPath, PeerStatus};
