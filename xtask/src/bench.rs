@@ -21,6 +21,12 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         command.args(args).current_dir(root());
         command
     };
+    // A package of its own, because an example is built with the libraries of all tests.
+    if args == ["wireguard"] {
+        let mut run = cargo(&["run", "--release", "--package", "luthier-bench-wireguard"]);
+        return crate::process::succeed(&mut run);
+    }
+
     let standalone = args.split_first().and_then(|(first, rest)| {
         let (_, package, example) = STANDALONE.iter().find(|(name, ..)| name == first)?;
         let mut run = cargo(&["run", "--release", "--package", package]);

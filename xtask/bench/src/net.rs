@@ -8,6 +8,7 @@ mod pods;
 mod scale;
 mod services;
 mod throughput;
+mod wireguard;
 
 use crate::{Outcome, measurements::Measurements};
 use futures::future::{FutureExt, LocalBoxFuture};
@@ -20,6 +21,7 @@ const PARTS: &[(&str, Part)] = &[
     ("many-services", |f| scale::many_services(f).boxed_local()),
     ("latency", |f| scale::latency(f).boxed_local()),
     ("throughput", |f| throughput::run(f).boxed_local()),
+    ("wireguard", |f| wireguard::run(f).boxed_local()),
     ("attach", |f| attach::run(f).boxed_local()),
     ("start", |f| pods::start(f).boxed_local()),
     ("dns", |f| dns::run(f).boxed_local()),

@@ -7,19 +7,13 @@ use luthier::{
     env::Env,
     net::{NodeRoute, Overlay},
 };
+use luthier_bench_wireguard::{ROUNDS, median};
 use luthier_lab::{Network, Topology, output};
 use luthier_net_linux::{HostGateway, Nft, Vxlan};
 use std::{
-    io::{Read, Write},
     net::{IpAddr, Ipv4Addr, TcpListener, TcpStream},
     process::Command,
-    thread,
-    time::Duration,
 };
-
-const ROUNDS: usize = 9;
-const ROUND_TIME: Duration = Duration::from_millis(500);
-const BUFFER_BYTES: usize = 256 << 10;
 
 pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
     let (env, directory) = (Env::real(), tempfile::tempdir()?);
@@ -49,10 +43,7 @@ pub(super) async fn run(measurements: &mut Measurements) -> Outcome {
             rates.push(gigabits_per_second(&env, from, to)?);
         }
     }
-    let rates = rates.map(|mut rates| {
-        rates.sort_by(f64::total_cmp);
-        rates[ROUNDS / 2]
-    });
+    let rates = rates.map(median);
     for ((name, ..), rate) in paths.iter().zip(rates) {
         measurements.add(format!("net: TCP: {name}"), rate, "Gbit/s");
     }
@@ -119,20 +110,6 @@ fn gigabits_per_second(env: &Env, from: &Pod, to: &Pod) -> Outcome<f64> {
     let address: IpAddr = to.address;
     let listener = to.namespace.run(|| Ok(TcpListener::bind((address, 0))?))?;
     let connect = || Ok(TcpStream::connect(listener.local_addr()?)?);
-    let mut sender = from.namespace.run(connect)?;
-    let (mut receiver, _) = listener.accept()?;
-    thread::scope(|scope| {
-        // It ends with an error when the receiver closes its socket.
-        scope.spawn(move || {
-            let data = vec![0; BUFFER_BYTES];
-            while sender.write_all(&data).is_ok() {}
-        });
-        let (mut buffer, mut bytes, started) = (vec![0; BUFFER_BYTES], 0, env.now());
-        while env.now() - started < ROUND_TIME {
-            bytes += receiver.read(&mut buffer)?;
-        }
-        let seconds = (env.now() - started).as_secs_f64();
-        drop(receiver);
-        Ok(bytes as f64 * 8.0 / 1e9 / seconds)
-    })
+    let sender = from.namespace.run(connect)?;
+    luthier_bench_wireguard::gigabits_per_second(env, sender, listener.accept()?.0)
 }
