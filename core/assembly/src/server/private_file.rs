@@ -21,9 +21,14 @@ pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
         let mut new = AtomicFile::create_unique(&path)?;
         new.write_all(content)?;
         // Keep the owner when root writes a user's `~/.kube/config`, but not in a shared directory,
-        // where any user could have created the file.
+        // where any user could have created the file. In a user namespace, the user's other groups
+        // appear as a subordinate one.
         let owner = fs::metadata(directory)?.uid();
-        if let Some(old) = old.as_ref().filter(|old| old.uid() == owner) {
+        let has_real_ids = !crate::rootless::is_active();
+        if let Some(old) = old
+            .as_ref()
+            .filter(|old| has_real_ids && old.uid() == owner)
+        {
             fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
         }
         new.commit()
