@@ -94,6 +94,18 @@ impl Workstation {
     }
 }
 
+impl Drop for Workstation {
+    /// Removes the clusters in the user's home, which a test that has failed leaves behind.
+    fn drop(&mut self) {
+        let down = "for dir in luthier-data .local/share/luthier; do
+            [ ! -e $dir/namespaces ] || luthier down --data-dir $dir
+        done";
+        if let Err(why) = output(self.cluster.user_command().args(["sh", "-c", down])) {
+            eprintln!("{why}");
+        }
+    }
+}
+
 impl Deref for Workstation {
     type Target = Testbed;
 

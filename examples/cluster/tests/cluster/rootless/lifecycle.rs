@@ -1,6 +1,7 @@
 //! Restarts, `luthier down`, the data of earlier runs, and the user's service.
 
 use super::{DATA, Workstation};
+use crate::wait::{check, eventually};
 use luthier_lab::{Daemon, Image, User, manual::block};
 
 const CLAIM: &str = "
@@ -89,8 +90,9 @@ fn host_program_of_a_run_without_namespaces_is_adopted() {
         return;
     };
     machine.start(&["--rootless=false"]);
-    machine
-        .sh("kubectl run old --image=host:/bin/sh -- -c 'echo $$ >>$HOME/starts; exec sleep 1000'");
+    machine.sh(
+        "kubectl run old --image=host:/bin/sh -- -c 'echo $$$$ >>$HOME/starts; exec sleep 1000'",
+    );
     machine.await_ready("old");
 
     machine.cluster.kill(0);
@@ -179,10 +181,12 @@ fn user_unit_is_written_to_the_home_directory_and_removed_with_its_data() {
     let mut command = machine.cluster.user_command();
     command.args(["luthier", "server", &data_dir]);
     let _server = Daemon::start(command, &machine.path().join("server.log"), " is ready").unwrap();
-    assert!(
-        machine
-            .as_user("luthier status 2>&1 || true")
-            .contains("RuntimeLimited")
+    eventually(
+        "the status finds the service and shows what it lacks",
+        || {
+            let status = machine.as_user("luthier status 2>&1 || true");
+            check(status, |text| text.contains("RuntimeLimited"))
+        },
     );
     machine.as_user("luthier uninstall --user --remove-data");
     assert_eq!(machine.as_user("find .config .local -type f"), "");
