@@ -5,7 +5,10 @@
     allow(dead_code)
 )]
 
-use crate::{Error, ErrorKind};
+use crate::{
+    Error, ErrorKind,
+    published::{ENCRYPTED_OVERLAY, OVERLAY},
+};
 use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
 use std::{
@@ -14,13 +17,14 @@ use std::{
 };
 
 pub(crate) const DNS: &str = "cluster-dns";
-const OVERLAY: &str = "flannel-backend";
 const NO_PROXY: &str = "disable-kube-proxy";
 const NO_POLICY: &str = "disable-network-policy";
 const NO_LOAD_BALANCERS: &str = "disable-servicelb";
 const POOL: &str = "load-balancer-pool";
 const VIRTUAL_IP: &str = "virtual-ip";
 
+/// The UDP port of the WireGuard mesh, as in k3s.
+pub(crate) const MESH_PORT: u16 = 51820;
 /// Offset of the cluster DNS address in the Service range, as in k3s.
 const DNS_INDEX: u32 = 10;
 
@@ -49,10 +53,20 @@ pub enum OverlayKind {
     HostGateway,
     /// No routes. The node network or another program carries pod traffic.
     None,
+    /// An encrypted mesh on UDP port 51820, which also connects nodes behind NAT. It is a setting of
+    /// the whole cluster, which running workers follow. They need the feature `net-wireguard`, and
+    /// the network ptp or bridge.
+    WireGuard,
 }
 
 impl OverlayKind {
-    const ALL: [Self; 4] = [Self::Auto, Self::Vxlan, Self::HostGateway, Self::None];
+    const ALL: [Self; 5] = [
+        Self::Auto,
+        Self::Vxlan,
+        Self::HostGateway,
+        Self::None,
+        Self::WireGuard,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -60,6 +74,7 @@ impl OverlayKind {
             Self::Vxlan => "vxlan",
             Self::HostGateway => "host-gw",
             Self::None => "none",
+            Self::WireGuard => ENCRYPTED_OVERLAY,
         }
     }
 }
@@ -67,7 +82,7 @@ impl OverlayKind {
 /// The network settings that all nodes of a cluster share.
 ///
 /// A server records the ones that it is given, and each worker reads them when it starts. A worker
-/// that is given a setting itself uses that one instead.
+/// that is given a setting itself uses that one instead, unless either overlay is encrypted.
 ///
 /// ```
 /// use luthier::{ClusterNetwork, ControlPlane, OverlayKind, env::Env};
@@ -144,6 +159,10 @@ impl ClusterNetwork {
         self.virtual_ip.map(|ip| SocketAddr::new(ip, own.port()))
     }
 
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.overlay == Some(OverlayKind::WireGuard)
+    }
+
     /// Returns the keys under which the settings are recorded.
     pub(crate) fn keys() -> impl Iterator<Item = &'static str> {
         SETTINGS.iter().map(|(key, ..)| *key)
@@ -189,7 +208,13 @@ impl ClusterNetwork {
         let virtual_ip = values.get(VIRTUAL_IP).map(|ip| address(VIRTUAL_IP, ip));
         let overlay = |text: &String| {
             let kind = OverlayKind::ALL.into_iter().find(|k| k.name() == text);
-            kind.ok_or_else(|| invalid(OVERLAY, text, "auto, vxlan, host-gw or none"))
+            kind.ok_or_else(|| {
+                invalid(
+                    OVERLAY,
+                    text,
+                    "auto, vxlan, host-gw, wireguard-native or none",
+                )
+            })
         };
         let network = Self {
             dns: dns.collect::<Result<_, _>>()?,

@@ -60,6 +60,8 @@ mod rootless;
 #[cfg(feature = "server")]
 pub mod server;
 mod shim;
+#[cfg(any(feature = "server", all(feature = "worker", feature = "net-linux")))]
+mod unencrypted;
 #[cfg(feature = "worker")]
 pub mod worker;
 

@@ -8,6 +8,7 @@ pub(crate) mod given;
 mod join;
 #[cfg(feature = "server")]
 mod local;
+mod mesh_status;
 mod network;
 mod parts;
 mod paths;

@@ -55,7 +55,7 @@
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `testing` | [`testing`] |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
-//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `rootless` |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `net-wireguard`, `rootless` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
@@ -65,6 +65,7 @@
 //! | `rootless` | containers and a pod network for a user who is not root: [`DataDir::enter_namespaces`] |
 //! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, VXLAN, nftables, NetworkPolicy and DNS |
 //! | `net-cni` | CNI plugins as the pod network, and the built-in networks as a CNI plugin |
+//! | `net-wireguard` | an encrypted overlay, which also connects nodes behind NAT |
 //! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
 //! | `contracts` | the contract tests of the five traits |
 //! | `full` | all of the above |
@@ -149,6 +150,8 @@ pub use luthier_net_dns as net_dns;
 pub use luthier_net_kube as net_kube;
 #[cfg(feature = "net-linux")]
 pub use luthier_net_linux as net_linux;
+#[cfg(feature = "net-wireguard")]
+pub use luthier_net_wireguard as net_wireguard;
 #[cfg(feature = "orchestrator")]
 pub use luthier_orchestrator as orchestrator;
 #[cfg(feature = "kubernetes")]

@@ -3,6 +3,7 @@
 use super::builder::StoreWrappers;
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
+    cluster_network::MESH_PORT,
     compaction::memory_store,
     https::{Pki, ReservedPort, certificate_error},
     join::expiry,
@@ -23,6 +24,7 @@ use crate::{
         upkeep::Upkeep,
         virtual_ip,
     },
+    unencrypted::marker,
 };
 use luthier_apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer};
 use luthier_env::Env;
@@ -458,7 +460,13 @@ impl Starting {
         if let Choice::Etcd(etcd) = &state.choice {
             ports.extend(etcd.ports());
         }
-        let ports = Vec::from_iter(ports.into_iter().map(|port| (Protocol::Tcp, port)));
+        let mut ports = Vec::from_iter(ports.into_iter().map(|port| (Protocol::Tcp, port)));
+        ports.extend(
+            settings
+                .network
+                .is_encrypted()
+                .then_some((Protocol::Udp, MESH_PORT)),
+        );
         builder.components.load_balancers = Some(Box::new(move |parts, runner| {
             let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
             let mut assigner = assigner.with_reserved_ports(ports.clone());
@@ -528,6 +536,11 @@ impl Starting {
         }
         if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
             warn!("cannot publish the cluster's settings for agents: {error}");
+        }
+        if state.settings.network.is_encrypted() || marker::has_marks(cluster.api()) {
+            let marking = marker::run(&self.env, cluster.api());
+            self.resources
+                .spawn(&self.env, "unencrypted nodes", marking);
         }
         let authority = state.pki.authority().certificate_pem();
         if let Some(server) = advertised

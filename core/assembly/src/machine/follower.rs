@@ -23,7 +23,7 @@ pub(crate) const RECORD_FILE: &str = "node-address";
 const SURVEYS_BEFORE_RETURN: u32 = 10;
 
 /// The prefixes of the links that hold a node's addresses in its pod range.
-const POD_LINKS: [&str; 2] = ["luthier", "lvx"];
+const POD_LINKS: [&str; 4] = ["luthier", "lvx", "lwg", "lwr"];
 /// The prefixes of the links that lead only to this machine's containers and virtual machines.
 const GUEST_LINKS: [&str; 12] = [
     "br-", "cni", "docker", "flannel", "incusbr", "kube-", "lxcbr", "lxdbr", "podman", "vboxnet",

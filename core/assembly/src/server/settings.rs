@@ -53,7 +53,8 @@ pub enum Setting {
     /// The storage backend. No data is copied.
     Datastore,
     /// All settings of [`ClusterNetwork`]. Those that are not given return to their defaults. A
-    /// node follows when it is restarted.
+    /// node follows when it is restarted, and a change of encryption at once. An encrypted cluster
+    /// must be given its overlay.
     Network,
     /// The store's history, after it was replaced by an older copy in another way than by
     /// restoring a snapshot. Nodes accept it, and stop the pods that it lacks.
@@ -322,6 +323,16 @@ impl Request {
                     unrecorded.insert(key.to_owned(), new.clone());
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
+                // Whoever changes another setting must not lose encryption by an omission.
+                (Some(old), None) if is_change && old == published::ENCRYPTED_OVERLAY => {
+                    let option = ClusterNetwork::option(key);
+                    let message = format!(
+                        "the cluster encrypts pod traffic, so {} requires {option}: give {old} \
+                         again, or another overlay to turn encryption off",
+                        Setting::Network.change()
+                    );
+                    return Err(Error::message(ErrorKind::Settings, message));
+                }
                 (Some(_), None) if is_change => drop(recorded.remove(key)),
                 // A user who removes such a flag expects the component to run again.
                 (Some(old), None) if old == "true" => warn!(

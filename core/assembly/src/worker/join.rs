@@ -164,7 +164,7 @@ async fn recorded_settings(
 ) -> Result<BTreeMap<String, String>, Error> {
     let file = data.join(published::CACHE_FILE);
     let cached = std::fs::read(&file).ok();
-    let cached = cached
+    let cached: Option<BTreeMap<String, String>> = cached
         .and_then(|json| serde_json::from_slice(&json).ok())
         .or_else(|| {
             let domain = std::fs::read_to_string(data.join(DOMAIN_FILE)).ok()?;
@@ -185,6 +185,12 @@ async fn recorded_settings(
         }
         return Ok(cached.unwrap_or_default());
     };
+    // Whoever removes the right to read the settings must not turn encryption off.
+    if let Some(cached) =
+        cached.filter(|cached| values.is_empty() && published::is_encrypted(cached))
+    {
+        return Ok(cached);
+    }
     write_atomically(&file, &serde_json::json!(values).to_string())?;
     Ok(values)
 }

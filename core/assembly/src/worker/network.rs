@@ -3,17 +3,23 @@
 #[cfg(feature = "net-linux")]
 mod beside;
 #[cfg(feature = "net-linux")]
+mod changeover;
+#[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;
 #[cfg(feature = "cri")]
 mod cri;
 #[cfg(feature = "net-linux")]
 mod dns;
+mod encryption;
 #[cfg(feature = "net-linux")]
 mod faults;
 mod ipam;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
+#[cfg(feature = "net-linux")]
+#[cfg_attr(not(feature = "net-wireguard"), path = "network/without_wireguard.rs")]
+mod mesh;
 #[cfg(feature = "net-linux")]
 mod overlay;
 mod own;
@@ -28,7 +34,7 @@ mod uplink;
 pub(super) use cri::purge_cri;
 
 use super::{
-    Context, Loops, NetworkKind,
+    Context, Loops, NetworkKind, mesh_status,
     runtime::Attachment,
     settings::{Settings, invalid},
 };
@@ -37,7 +43,9 @@ use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_env::Env;
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
-use luthier_net_kube::{Announcements, NodeConditions, RoutedRanges, Services, UnenforcedPolicies};
+use luthier_net_kube::{
+    Announcements, MeshView, NodeConditions, RoutedRanges, Services, UnenforcedPolicies,
+};
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -84,6 +92,8 @@ struct PodNetwork {
     /// The cluster's own service ranges, as opposed to further ServiceCIDRs.
     own_services: Vec<IpNet>,
     routed: RoutedRanges,
+    /// The peers while the cluster uses the mesh, if this network can join one.
+    mesh: Option<MeshView>,
     /// The name servers of pods.
     dns: Vec<IpAddr>,
     /// The addresses at which the node itself serves DNS.
@@ -273,6 +283,7 @@ impl Network {
     async fn start(cx: &Context, attachment: Attachment) -> Result<Self, Error> {
         let Context { env, settings, .. } = cx;
         check_mtu(cx)?;
+        encryption::check(cx)?;
         let mut addresses = cx.addresses.clone();
         if !cx.address.is_loopback() {
             addresses.push(Ipv4Addr::LOCALHOST.into());
@@ -306,6 +317,11 @@ impl Network {
                     .with_overlap_guard(cx.informers.all(), pods.own_services.clone())
                     .with_routed_ranges(pods.routed.clone())
                     .with_cluster_dns(pods.served_dns.clone());
+                services = pods
+                    .mesh
+                    .iter()
+                    .cloned()
+                    .fold(services, Services::with_mesh);
             }
             let choice = settings.node_port_addresses.clone().unwrap_or_default();
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
@@ -346,6 +362,8 @@ impl Network {
         if let Some(path) = &settings.resolv_conf {
             kubelet = kubelet.resolv_conf(path);
         }
+        let data_dir = cx.data.path().to_owned();
+        kubelet = kubelet.json_page("mesh", move || mesh_status::read(data_dir.clone()));
         let (dns, api) = match &self.pods {
             Some(pods) => {
                 kubelet = kubelet.network(pods.plugin.clone());
@@ -435,6 +453,12 @@ async fn start_pods(
         }
     }
     remove_stale_network(cx).await;
+    if cx.network.is_encrypted() {
+        let why = missing
+            .as_deref()
+            .unwrap_or("it has no built-in pod network");
+        return Err(encryption::refusal(why));
+    }
 
     let plugin = settings.parts.plugin.clone();
     let consequence = match plugin {

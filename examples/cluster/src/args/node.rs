@@ -26,6 +26,9 @@ pub(crate) struct NetworkArgs {
     /// auto]
     #[arg(long, value_name = "BACKEND", value_enum, alias = "overlay")]
     flannel_backend: Option<Backend>,
+    /// Accepted for k3s' command lines: wireguard-native always uses --node-external-ip
+    #[arg(long)]
+    flannel_external_ip: bool,
     /// Addresses on which node ports answer: comma-separated CIDRs, or `primary` for the node's
     /// own [default: all addresses of the machine]
     #[arg(long, value_name = "CIDRS")]
@@ -57,6 +60,25 @@ impl NetworkArgs {
         self.flannel_backend == Some(Backend::None)
     }
 
+    /// Returns the reason why the flags of the mesh cannot take effect, if there is one.
+    pub(crate) fn mesh_conflict(&self) -> Option<&'static str> {
+        let is_mesh = self.flannel_backend? == Backend::WireguardNative;
+        let is_bypassed = !matches!(
+            self.network,
+            None | Some(NetworkKind::Ptp | NetworkKind::Bridge)
+        );
+        if is_mesh && is_bypassed {
+            Some(
+                "--flannel-backend wireguard-native requires --network ptp or bridge: other \
+                 pods can bypass the mesh",
+            )
+        } else if !is_mesh && self.flannel_external_ip {
+            Some("--flannel-external-ip requires --flannel-backend wireguard-native")
+        } else {
+            None
+        }
+    }
+
     /// Returns the flags that a server gives to the whole cluster.
     pub(crate) fn shared(&self) -> ClusterNetwork {
         let dns = self.cluster_dns.iter().copied();
@@ -66,6 +88,7 @@ impl NetworkArgs {
                 Backend::Auto => OverlayKind::Auto,
                 Backend::Vxlan => OverlayKind::Vxlan,
                 Backend::HostGw => OverlayKind::HostGateway,
+                Backend::WireguardNative => OverlayKind::WireGuard,
                 Backend::None => OverlayKind::None,
             });
         }
@@ -87,6 +110,8 @@ enum Backend {
     Vxlan,
     /// Plain routes; all nodes must share a link
     HostGw,
+    /// An encrypted mesh on UDP port 51820, also across NAT; for the whole cluster
+    WireguardNative,
     /// No routes; the node network or a CNI plugin carries pod traffic
     None,
 }

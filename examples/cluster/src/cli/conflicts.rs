@@ -89,6 +89,9 @@ fn check_node(args: &Node) -> Outcome {
          Docker: configure the daemon instead",
         ),
     ])?;
+    if let Some(why) = args.network.mesh_conflict() {
+        return Err(why.into());
+    }
     node::check(args)
 }
 
@@ -115,6 +118,8 @@ mod tests {
             ("--pod-max-pids=1 --kubelet-arg=pod-max-pids=2", "twice"),
             ("--rootless --cluster-init", "only on a single server"),
             ("--rootless --docker", "require root"),
+            ("--flannel-backend=wireguard-native --network=cni", "bypass"),
+            ("--flannel-backend=vxlan --flannel-external-ip", "requires"),
             ("--runtime-handler=a=podman", "expected"),
         ] {
             let words = ["luthier", "up"].into_iter().chain(flags.split(' '));

@@ -175,6 +175,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
         further: &[
             "network",
             "cni-",
+            "flannel-external-ip",
             "mtu",
             "cluster-dns",
             "cluster-domain",

@@ -26,7 +26,7 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
         json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data });
     let role = json!({
         "apiVersion": rbac, "kind": "Role", "metadata": metadata,
-        "rules": [{ "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": ["get"] }],
+        "rules": [{ "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": ["get", "list", "watch"] }],
     });
     let group = "rbac.authorization.k8s.io";
     let binding = json!({

@@ -77,6 +77,10 @@ fn options(flags: &str) -> Options {
                 let (network, ip) = (options.network.take(), pair[1].parse::<IpAddr>());
                 options.network = Some(network.unwrap_or_default().with_dns(ip.unwrap()));
             }
+            "--flannel-backend" => {
+                let values = [(published::OVERLAY.to_owned(), pair[1].to_owned())];
+                options.network = Some(ClusterNetwork::from_values(&values.into()).unwrap());
+            }
             "--disable" => {
                 let network = options.network.take().unwrap_or_default();
                 options.network = Some(network.without_load_balancers());
@@ -141,6 +145,28 @@ async fn network_setting_is_kept_until_the_network_settings_are_replaced() {
         Ok(ClusterNetwork::default())
     );
     assert_eq!(start("").await.unwrap(), ClusterNetwork::default());
+}
+
+#[tokio::test]
+async fn encryption_is_turned_off_only_by_naming_another_overlay() {
+    let cluster = Cluster::new();
+    let start = async |flags: &str| {
+        cluster
+            .start("a", flags)
+            .await
+            .map(|s| s.network.is_encrypted())
+    };
+    assert_eq!(start("--flannel-backend wireguard-native").await, Ok(true));
+
+    let refusal = start("--change-setting network").await.unwrap_err();
+    assert!(refusal.contains("requires --flannel-backend"), "{refusal}");
+    assert!(start("--flannel-backend auto").await.is_err());
+    assert_eq!(start("").await, Ok(true));
+
+    assert_eq!(
+        start("--flannel-backend auto --change-setting network").await,
+        Ok(false)
+    );
 }
 
 #[tokio::test]

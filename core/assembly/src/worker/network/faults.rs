@@ -1,14 +1,15 @@
 //! Keeps the machine's firewall open, and reports what keeps the pod network from working.
 
 use super::{
-    Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, traffic::TrafficSource,
+    Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, overlay::NodeOverlay,
+    traffic::TrafficSource,
 };
 use crate::error::Wording;
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
 use luthier_net_kube::NodeConditions;
-use luthier_net_linux::{HostFirewall, Mode, NftPolicies, NftServices, NodeId, PodNetwork};
+use luthier_net_linux::{HostFirewall, Mode, NftPolicies, NftServices, PodNetwork};
 use std::{sync::Arc, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +70,7 @@ impl NetworkWrapper for NeedsServices {
 /// a status that depends on the Services.
 pub(super) fn add(
     cx: &Context,
-    id: NodeId,
+    overlay: NodeOverlay,
     mode: Mode,
     engine: PodNetwork,
     dataplanes: Dataplanes,
@@ -77,13 +78,13 @@ pub(super) fn add(
     conditions: &NodeConditions,
     runner: &mut Runner,
 ) -> Arc<dyn NetworkPlugin> {
-    let mut firewall = HostFirewall::new(&cx.env, id, cx.data.join(DIRECTORY));
+    let mut firewall = HostFirewall::new(&cx.env, overlay.inputs.id, cx.data.join(DIRECTORY));
     if cx.settings.no_firewall_rules {
         firewall = firewall.without_rules();
     }
     let services = dataplanes.services.clone();
     let monitor = Monitor {
-        source: TrafficSource::new(cx, mode, dataplanes.without_nft.is_some()),
+        source: TrafficSource::new(cx, mode, overlay, dataplanes.without_nft.is_some()),
         remedy: remedy(cx.settings.no_firewall_rules, cx.settings.wording),
         conditions: conditions.clone(),
         firewall,

@@ -3,12 +3,15 @@
 use super::{
     Context, DIRECTORY, NetworkKind, PodNetwork,
     beside::BesideNode,
+    changeover::Changeover,
     cni, dns,
     faults::{self, Dataplanes},
-    kind_error, overlay, own,
+    kind_error, mesh,
+    overlay::NodeOverlay,
+    own,
     uplink::Uplink,
 };
-use crate::{DataDir, Error, ErrorKind, data_dir::explain};
+use crate::{DataDir, Error, ErrorKind, data_dir::explain, worker::mesh_status};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
@@ -43,7 +46,7 @@ pub(super) struct Opened {
     services: Vec<IpNet>,
     /// The features that pods lack if `nft` is missing, and the cause.
     without_nft: Option<String>,
-    overlay: overlay::Chosen,
+    overlay: NodeOverlay,
 }
 
 /// Opens the pod network and adds its controllers to `runner`. `addresses` are those at which the
@@ -151,7 +154,8 @@ async fn add_loops(
         }
     };
     runner.add(ranges, Options::default());
-    opened.overlay.add_loops(cx, &opened.engine, runner);
+    let changeover = Changeover::new(cx, opened.overlay.clone(), opened.engine.clone());
+    runner.service("overlay", |_, stop| changeover.run(stop));
     let announcer = || Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
     let is_announcing = !cx.network.no_load_balancers
         && cx.settings.parts.announcer.is_none()
@@ -164,7 +168,7 @@ async fn add_loops(
     let uplink = Uplink {
         addresses: cx.latest_addresses.clone(),
         engine: opened.engine.clone(),
-        overlay: opened.overlay.overlay(),
+        overlay: opened.overlay.clone(),
         announcer,
         mtu: cx.settings.mtu,
     };
@@ -201,7 +205,7 @@ async fn add_loops(
     let engine = opened.engine.clone();
     let plugin = faults::add(
         cx,
-        opened.id,
+        opened.overlay.clone(),
         opened.mode,
         engine,
         dataplanes,
@@ -215,6 +219,7 @@ async fn add_loops(
         has_nftables: opened.nft.is_some(),
         own_services: opened.services.clone(),
         routed,
+        mesh: Some(opened.overlay.inputs.view.clone()),
         dns: opened.dns.of_pods.clone(),
         served_dns: opened.dns.served.clone(),
         unenforced,
@@ -260,9 +265,10 @@ async fn open(
     if let Ok(nft) = &nft {
         options = options.with_nft(nft.clone());
     }
-    let (overlay, mtu) = overlay::choose(cx, id, nft.as_ref().ok()).await?;
-    if let Some(mtu) = mtu {
-        options = options.with_mtu(mtu);
+    let overlay = NodeOverlay::new(cx, id, nft.as_ref().ok().cloned());
+    let mtu = overlay.open(cx.network.overlay.unwrap_or_default()).await?;
+    if let Some(bytes) = mtu.bytes {
+        options = options.with_mtu(bytes);
     }
     let mode = match kind {
         _ if cx.settings.parts.plugin.is_some() => Mode::External,
@@ -279,6 +285,9 @@ async fn open(
         .with_dns_addresses(dns.served.clone())
         .with_dns_servers(dns_servers);
     let engine = Engine::open(&cx.env, options).await?;
+    if mtu.is_for_running_pods {
+        engine.resize_pods().await?;
+    }
     let without_nft = nft.as_ref().err().map(|why| {
         format!(
             "without nft the userspace proxy serves Services, and pods have no host ports, no \
@@ -357,6 +366,9 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         }
         result = result.and(Vxlan::purge(env, id, nft.as_ref()).await);
         result = result.and(Engine::purge(env, &options).await);
+        // After the pods' interfaces, which could send in the clear without it.
+        let state = mesh_status::directory(data.path());
+        result = result.and(mesh::purge(env, id, nft.as_ref(), &state).await.map(drop));
         // Last, so that no pod is ever reachable without its policy.
         if let Some(nft) = &nft {
             result = result.and(NftPolicies::purge(nft, id).await);

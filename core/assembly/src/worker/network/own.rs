@@ -115,6 +115,7 @@ pub(super) async fn start_alone(
         has_nftables: false,
         own_services: cx.access.ranges.services.clone(),
         routed,
+        mesh: None,
         dns: cx.network.dns.clone(),
         served_dns: Vec::new(),
         unenforced,

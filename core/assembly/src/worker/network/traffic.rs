@@ -2,7 +2,8 @@
 
 mod host_endpoints;
 
-use super::Context;
+use super::{Context, overlay::NodeOverlay};
+use crate::cluster_network::MESH_PORT;
 use futures::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
@@ -30,6 +31,7 @@ pub(super) struct TrafficSource {
     slices: Objects<EndpointSlice>,
     /// Yields an item when a Service or a slice has changed.
     changes: BoxStream<'static, ()>,
+    overlay: NodeOverlay,
     /// The traffic without any Service.
     base: ClusterTraffic,
     /// The traffic with all Services, and the node's addresses for which it was derived.
@@ -39,7 +41,12 @@ pub(super) struct TrafficSource {
 }
 
 impl TrafficSource {
-    pub(super) fn new(cx: &Context, mode: Mode, has_userspace_proxy: bool) -> Self {
+    pub(super) fn new(
+        cx: &Context,
+        mode: Mode,
+        overlay: NodeOverlay,
+        has_userspace_proxy: bool,
+    ) -> Self {
         let mut base = ClusterTraffic::new(mode, NodeRanges::default());
         base.has_userspace_proxy = has_userspace_proxy;
         let is_in_server = cx.access.certificates.connection().is_none();
@@ -57,6 +64,7 @@ impl TrafficSource {
             services,
             slices,
             changes: changes.boxed(),
+            overlay,
             base,
             cached: None,
             #[cfg(feature = "server")]
@@ -108,6 +116,9 @@ impl TrafficSource {
         let mut traffic = self.cached.insert(cached).1.clone();
 
         traffic.ranges = ranges;
+        traffic
+            .mesh_ports
+            .extend(self.overlay.is_mesh().then_some(MESH_PORT));
         traffic.endpoint_ports.extend(pod_ports);
         let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
         let kubelet = endpoints.and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());

@@ -2,9 +2,9 @@
 //!
 //! The overlay and the Service dataplane are not here: they follow the Node object.
 
+use super::overlay::NodeOverlay;
 use crate::machine::latest::Latest;
 use luthier_env::{Cancel, Env};
-use luthier_net::Overlay;
 use luthier_net_linux::{LinkAnnouncer, PodNetwork as Engine};
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ const MTU_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Uplink {
     pub(super) addresses: Latest<Vec<IpAddr>>,
     pub(super) engine: Engine,
-    pub(super) overlay: Option<Arc<dyn Overlay>>,
+    pub(super) overlay: NodeOverlay,
     pub(super) announcer: Option<Arc<LinkAnnouncer>>,
     /// The pods' MTU, if it was given.
     pub(super) mtu: Option<u32>,
@@ -57,7 +57,7 @@ impl Uplink {
             return self.mtu;
         }
         let link = link_mtu(env, addresses).await?;
-        Some(self.overlay.as_ref().map_or(link, |o| o.mtu(link)))
+        Some(self.overlay.overlay().map_or(link, |o| o.mtu(link)))
     }
 }
 

@@ -1,0 +1,23 @@
+//! The condition of the Nodes that have not changed over to an encrypted cluster's mesh.
+//!
+//! It makes a node of this release change over. For any other node it shows that its pods may send
+//! in the clear, and keeps new ones away through the taint `node.kubernetes.io/network-unavailable`.
+
+#[cfg(feature = "server")]
+pub(crate) mod marker;
+
+use k8s_openapi::api::core::v1::Node;
+
+const CONDITION: &str = "NetworkUnavailable";
+const REASON: &str = "NotEncrypted";
+/// The annotation in which a node names its overlay.
+pub(crate) const BACKEND_TYPE: &str = "flannel.alpha.coreos.com/backend-type";
+/// Its value on a node of the mesh.
+pub(crate) const MESH_BACKEND: &str = "wireguard";
+
+/// Returns whether a Node has the condition.
+pub(crate) fn is_marked(node: &Node) -> bool {
+    let status = node.status.iter();
+    let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|c| c.type_ == CONDITION && c.reason.as_deref() == Some(REASON))
+}

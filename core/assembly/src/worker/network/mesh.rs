@@ -1,0 +1,283 @@
+//! The WireGuard overlay as a part of a cluster: requested rotations, the addresses that lead to no
+//! peer, a start without the API, and the status.
+
+mod saved;
+
+use super::overlay::Inputs;
+use crate::{cluster_network::MESH_PORT, data_dir::create_private_dir, worker::mesh_status};
+use luthier_core::Runner;
+use luthier_env::{Env, MonotonicTime, error_chain, lock};
+use luthier_net::{Error, ErrorKind, NodeRoute, Overlay, Result};
+use luthier_net_kube::MeshView;
+use luthier_net_linux::{Nft, NodeId};
+use luthier_net_wireguard::{WireGuard, WireGuardOptions};
+use saved::Saved;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{io::AsyncWriteExt, net::UnixListener};
+
+/// The annotation that asks a node for a new key. The node removes it as it publishes that key.
+const ROTATE_ANNOTATION: &str = "luthier.dev/rotate-wireguard-key";
+/// The time that a start waits for the Nodes, before it uses the peers of the last run.
+const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which an address stays blocked after its Node has lost it. Endpoints and
+/// connections outlast a Node, and would go on in the clear.
+const FORMER_ADDRESS_TIME: Duration = Duration::from_secs(600);
+const MAX_FORMER_ADDRESSES: usize = 4096;
+/// The time that a reader of the status may take.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The start of the name of a peer without a key, which stands for an address that leads to no node.
+/// A Node's name has no space.
+const NOBODY: &str = "address ";
+
+#[derive(Debug)]
+pub(super) struct Mesh {
+    env: Env,
+    wireguard: WireGuard,
+    view: MeshView,
+    directory: PathBuf,
+    listener: UnixListener,
+    addresses: Mutex<Addresses>,
+    /// The content of the file.
+    saved: Mutex<Option<Saved>>,
+}
+
+/// The addresses of other nodes, each with the time at which a Node last had it.
+#[derive(Debug, Default)]
+struct Addresses(BTreeMap<IpAddr, MonotonicTime>);
+
+impl Addresses {
+    /// Records the `current` addresses, and returns them with the recent ones.
+    fn update(&mut self, current: &BTreeSet<IpAddr>, now: MonotonicTime) -> BTreeSet<IpAddr> {
+        self.0.extend(current.iter().map(|address| (*address, now)));
+        let mut former = 0;
+        self.0.retain(|address, seen| {
+            if current.contains(address) {
+                return true;
+            }
+            former += 1;
+            former <= MAX_FORMER_ADDRESSES && now - *seen < FORMER_ADDRESS_TIME
+        });
+        self.0.keys().copied().collect()
+    }
+}
+
+impl Mesh {
+    /// Blocks pod traffic in the clear, and opens the overlay. Returns it with the pods' MTU.
+    pub(super) async fn open(inputs: &Inputs) -> Result<(Self, u32)> {
+        let Inputs { env, id, .. } = inputs;
+        let directory = mesh_status::directory(&inputs.data_dir);
+        let subject = directory.display().to_string();
+        // First, because `purge` looks for nothing without it.
+        create_private_dir(&directory).map_err(|e| Error::io("create", &subject, e))?;
+        let Some(nft) = inputs.nft.clone() else {
+            WireGuard::block(env, *id, &inputs.cluster, None).await?;
+            let why = "it needs the program nft; install nftables".into();
+            return Err(Error::new(
+                ErrorKind::Unsupported(why),
+                "open",
+                "the WireGuard mesh",
+            ));
+        };
+
+        let mut options = WireGuardOptions::new(*id, &directory, inputs.cluster.clone())
+            .with_port(MESH_PORT)
+            .with_external_addresses(inputs.external_addresses.clone());
+        if let Some(mtu) = inputs.mtu {
+            options = options.with_mtu(mtu);
+        }
+        let wireguard = WireGuard::open(env, options, nft).await?;
+        let mtu = wireguard.pod_mtu(&inputs.addresses.get()).await?;
+
+        let mesh = Self {
+            env: env.clone(),
+            wireguard,
+            view: inputs.view.clone(),
+            listener: listen(&directory).map_err(|e| Error::io("listen in", subject, e))?,
+            addresses: Mutex::default(),
+            saved: Mutex::new(Saved::read(&directory)),
+            directory,
+        };
+        // The loop of the routes tries again, and reports a failure that lasts.
+        if let Err(error) = mesh.connect().await {
+            warn!("{}", error_chain(&error));
+        }
+        Ok((mesh, mtu))
+    }
+
+    pub(super) fn overlay(self: Arc<Self>) -> Arc<dyn Overlay> {
+        self
+    }
+
+    pub(super) fn add_services(self: Arc<Self>, runner: &mut Runner) {
+        runner.service("mesh-status", |_, stop| async move {
+            luthier_env::select! {
+                () = stop.cancelled() => {}
+                () = self.serve_status() => {}
+            }
+        });
+    }
+
+    /// Sets the peers before any pod starts, so that their addresses are guarded from the first
+    /// packet, also after a reboot without the API.
+    async fn connect(&self) -> Result<()> {
+        if self
+            .env
+            .timeout(NODES_TIMEOUT, self.view.ready())
+            .await
+            .is_ok()
+        {
+            let plan = self.view.refresh();
+            return self
+                .apply(plan.own.as_ref(), &self.with_nobody(&plan.peers))
+                .await;
+        }
+        let saved = lock(&self.saved).clone();
+        match saved {
+            Some(saved) => self.apply(saved.own.as_ref(), &saved.peers).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn apply(&self, own: Option<&NodeRoute>, peers: &[NodeRoute]) -> Result<()> {
+        let configured = match own {
+            Some(own) => self.wireguard.configure(own).await.map(drop),
+            None => Ok(()),
+        };
+        self.wireguard.reconcile(peers).await.and(configured)
+    }
+
+    /// Adds the addresses that lead to none of the peers, so that traffic to them is dropped.
+    fn with_nobody(&self, peers: &[NodeRoute]) -> Vec<NodeRoute> {
+        let plan = self.view.plan();
+        let mut blocked = lock(&self.addresses).update(&plan.addresses, self.env.now());
+        for address in peers.iter().chain(&plan.own).flat_map(|node| &node.via) {
+            blocked.remove(address);
+        }
+
+        let nobody =
+            |address: IpAddr| NodeRoute::new(format!("{NOBODY}{address}"), vec![], vec![address]);
+        peers
+            .iter()
+            .cloned()
+            .chain(blocked.into_iter().map(nobody))
+            .collect()
+    }
+
+    async fn save(&self, peers: &[NodeRoute]) -> Result<()> {
+        let next = Saved::new(self.view.plan().own.as_ref(), peers);
+        if lock(&self.saved).as_ref() == Some(&next) {
+            return Ok(());
+        }
+
+        let directory = self.directory.clone();
+        let written = self
+            .env
+            .blocking(move || next.write(&directory).map(|()| next));
+        let written = written.await.unwrap_or_else(|e| Err(io::Error::other(e)));
+        let subject = self.directory.display().to_string();
+        *lock(&self.saved) = Some(written.map_err(|e| Error::io("write", subject, e))?);
+        Ok(())
+    }
+
+    async fn serve_status(&self) {
+        loop {
+            let Ok((mut stream, _)) = self.listener.accept().await else {
+                self.env.sleep(STATUS_TIMEOUT).await; // out of file descriptors
+                continue;
+            };
+            let response = match self.wireguard.status().await {
+                Ok(mut status) => {
+                    status.peers.retain(|peer| !peer.node.starts_with(NOBODY));
+                    serde_json::json!(status).to_string()
+                }
+                Err(error) => error_chain(&error),
+            };
+            // A reader that has left needs no response.
+            let _ = self
+                .env
+                .timeout(STATUS_TIMEOUT, stream.write_all(response.as_bytes()))
+                .await;
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Overlay for Mesh {
+    fn mtu(&self, underlay: u32) -> u32 {
+        self.wireguard.mtu(underlay)
+    }
+
+    async fn configure(&self, own: &NodeRoute) -> Result<BTreeMap<String, Option<String>>> {
+        if own.annotations.contains_key(ROTATE_ANNOTATION) {
+            self.wireguard.rotate_key().await?;
+        }
+        let mut annotations = self.wireguard.configure(own).await?;
+        annotations.insert(ROTATE_ANNOTATION.to_owned(), None);
+        Ok(annotations)
+    }
+
+    async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
+        let peers = self.with_nobody(peers);
+        let routed = self.wireguard.reconcile(&peers).await;
+        // A full disk must not keep a node from publishing its key.
+        if let Err(error) = self.save(&peers).await {
+            debug!("a start without the API will have earlier peers: {error}");
+        }
+        routed
+    }
+
+    async fn teardown(&self) -> Result<()> {
+        self.wireguard.teardown().await
+    }
+}
+
+/// Removes the mesh with its key. Returns whether there was one.
+pub(super) async fn purge(
+    env: &Env,
+    id: NodeId,
+    nft: Option<&Nft>,
+    directory: &Path,
+) -> Result<bool> {
+    if !directory.exists() {
+        return Ok(false);
+    }
+    WireGuard::purge(env, id, nft).await?;
+    let removed = luthier_fstree::remove(directory);
+    removed.map_err(|e| Error::io("remove", directory.display().to_string(), e))?;
+    Ok(true)
+}
+
+fn listen(directory: &Path) -> io::Result<UnixListener> {
+    let directory = File::open(directory)?;
+    let socket = mesh_status::socket(&directory);
+    // That of an earlier run. If it stays, `bind` reports the error.
+    let _ = fs::remove_file(&socket);
+    UnixListener::bind(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn address_of_a_deleted_node_stays_blocked_for_ten_minutes() {
+        let start = Env::simulated(1).now();
+        let kept = IpAddr::from([192, 0, 2, 1]);
+        let both = BTreeSet::from([kept, [192, 0, 2, 2].into()]);
+        let mut addresses = Addresses::default();
+        addresses.update(&both, start);
+
+        let soon = start + FORMER_ADDRESS_TIME / 2;
+        assert_eq!(addresses.update(&[kept].into(), soon), both);
+        let later = start + FORMER_ADDRESS_TIME;
+        assert_eq!(addresses.update(&[kept].into(), later), [kept].into());
+    }
+}
