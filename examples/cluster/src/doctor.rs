@@ -6,6 +6,7 @@
 mod cluster;
 mod dns;
 mod host;
+mod mesh;
 mod network;
 mod ranges;
 mod rootless;
@@ -58,9 +59,15 @@ pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
     }
 
     let mut count = 0;
-    for (name, findings) in check(&start).await {
+    let mut checks = check(&start).await;
+    let (mesh, peers) = mesh::check(&start).await;
+    checks.push(("mesh", mesh));
+    for (name, findings) in checks {
         count += findings.as_ref().map_or(0, Vec::len);
         print(&render(name, &findings, args.verbose))?;
+    }
+    for peer in peers {
+        print(&paragraph("peer", &peer))?;
     }
 
     match count {
@@ -99,14 +106,15 @@ async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
     ]
 }
 
+fn paragraph(label: &str, text: &str) -> String {
+    // A message may come from the API.
+    let text = text.replace(char::is_control, " ");
+    let lines = wrap(&text, MAX_COLUMNS - NAME_COLUMNS);
+    let indent = format!("\n{:NAME_COLUMNS$}", "");
+    format!("{label:NAME_COLUMNS$}{}\n", lines.join(&indent))
+}
+
 fn render(name: &str, findings: &Findings, is_verbose: bool) -> String {
-    let paragraph = |label: &str, text: &str| {
-        // A message may come from the API.
-        let text = text.replace(char::is_control, " ");
-        let lines = wrap(&text, MAX_COLUMNS - NAME_COLUMNS);
-        let indent = format!("\n{:NAME_COLUMNS$}", "");
-        format!("{label:NAME_COLUMNS$}{}\n", lines.join(&indent))
-    };
     let describe = |problem: &Problem| {
         let cause = paragraph(name, &format!("FAILED: {}", problem.cause));
         cause + &paragraph("", &format!("Remedy: {}", problem.remedy))

@@ -31,6 +31,7 @@ mod kubectl;
 mod logging;
 mod machine;
 mod member;
+mod mesh;
 mod node;
 mod node_problems;
 mod open_files;

@@ -4,6 +4,7 @@
 
 mod control_plane;
 mod files;
+mod mesh;
 mod objects;
 mod screen;
 #[cfg(test)]
@@ -37,7 +38,10 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     if let Ok(version) = &version {
         let summary = format!("{url}, Kubernetes {}", version.git_version);
         sections.push(("Cluster", Ok(Section::new(summary))));
-        sections.extend(api_sections(&env, &client).await);
+        let both = futures::future::join(api_sections(&env, &client), mesh::section(&env, &client));
+        let (general, mesh) = both.await;
+        sections.extend(general);
+        sections.extend(mesh.map(|mesh| ("Mesh", mesh)));
     }
     let (dir, now) = (data_dir.as_deref(), env.wall());
     sections.push(("Certificates", files::certificates(dir, now)));

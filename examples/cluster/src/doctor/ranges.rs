@@ -212,6 +212,8 @@ fn remove_those_of_nodes(networks: &mut Vec<HostNetwork>) {
         let has_metric = |one: &HostNetwork| metric.is_some() && one.route_metric == metric;
         networks.retain(|one| !one.interface.contains(&id) && !has_metric(one));
     }
+    // The mesh drops the packets to pods without a route. Such routes are listed without a link.
+    networks.retain(|one| one.route_metric.is_none() || !matches!(&*one.interface, "*" | "lo"));
 }
 
 fn host_networks() -> Vec<HostNetwork> {
