@@ -7,6 +7,7 @@ mod cni_failures;
 mod dns;
 mod host_failures;
 mod kube_proxy;
+mod mesh;
 mod modes;
 mod policy;
 mod probe;

@@ -18,6 +18,21 @@ fn operator_behind_a_service_validates_converts_and_fails_closed_without_its_pod
 }
 
 #[test]
+fn server_calls_webhooks_behind_nat_through_the_mesh() {
+    let Some(testbed) = Testbed::with(2, Topology::Nat, &["openssl"]) else {
+        return;
+    };
+    check_operator(testbed, |testbed| {
+        let mesh = ["--flannel-backend=wireguard-native"];
+        testbed
+            .cluster
+            .start_all_with(&mesh, &["--disable-tunnels"])
+            .unwrap();
+        testbed.sh("kubectl cordon node-0");
+    });
+}
+
+#[test]
 fn server_without_a_node_calls_webhooks_on_an_agent_behind_nat() {
     let Some(testbed) = Testbed::with(2, Topology::Nat, &["openssl"]) else {
         return;
