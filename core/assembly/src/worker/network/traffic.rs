@@ -1,6 +1,6 @@
 //! Derives the traffic that the machine's firewall must let through from the cluster's objects.
 
-mod host_endpoints;
+pub(super) mod host_endpoints;
 
 use super::{Context, overlay::NodeOverlay};
 use crate::cluster_network::MESH_PORT;
@@ -198,7 +198,7 @@ fn add_slice(traffic: &mut ClusterTraffic, slice: &EndpointSlice, own: &BTreeSet
     }
 }
 
-fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Protocol, u16)> {
+pub(super) fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Protocol, u16)> {
     let protocol = match protocol {
         None | Some("TCP") => Protocol::Tcp,
         Some("UDP") => Protocol::Udp,

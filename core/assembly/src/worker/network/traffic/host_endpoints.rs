@@ -20,7 +20,10 @@ pub(super) fn is_on_host(pod: &Pod, own: &BTreeSet<IpAddr>) -> bool {
 }
 
 /// Returns the protocols and the ports at which `service` reaches `pod`.
-pub(super) fn target_ports<'a>(service: &'a Service, pod: &Pod) -> Vec<(Option<&'a str>, i32)> {
+pub(in crate::worker::network) fn target_ports<'a>(
+    service: &'a Service,
+    pod: &Pod,
+) -> Vec<(Option<&'a str>, i32)> {
     let spec = service.spec.iter().filter(|_| selects(service, pod));
     spec.flat_map(|spec| spec.ports.iter().flatten())
         .filter_map(|port| Some((port.protocol.as_deref(), target_port(port, pod)?)))
