@@ -31,6 +31,8 @@ pub(super) fn obstacle(settings: &Settings) -> Option<String> {
     let bypasses = |kind: &NetworkKind| !matches!(kind, NetworkKind::Ptp | NetworkKind::Bridge);
     if !cfg!(feature = "net-wireguard") {
         Some("it needs the feature `net-wireguard` of luthier".to_owned())
+    } else if crate::rootless::is_active() {
+        Some("without root, other nodes cannot reach its pods".to_owned())
     } else if let Some(kind) = settings.network.filter(bypasses) {
         let option = kind.option();
         Some(format!(
