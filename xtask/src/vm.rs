@@ -11,7 +11,7 @@ use crate::{
     process::{root, succeed},
     tools,
 };
-use luthier_lab::Outcome as Fallible;
+use luthier_lab::{Outcome as Fallible, output};
 use packages::Tree;
 use std::{
     fs::{self, File},
@@ -20,14 +20,15 @@ use std::{
     process::{Command, Stdio},
 };
 
-const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [rootless] [shutdown]";
+const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [rootless] [wireguard] [shutdown]";
 /// The functions `test_*` of the guest's script. The last one powers the guest off.
-const GROUPS: [&str; 6] = [
+const GROUPS: [&str; 7] = [
     "oci",
     "nested",
     "containerd",
     "firewalld",
     "rootless",
+    "wireguard",
     "shutdown",
 ];
 const MAX_RUN_SECONDS: u32 = 3600;
@@ -78,7 +79,11 @@ fn test(luthier: &Path, groups: &[&str]) -> Fallible {
         dir.join("qemu"),
         &packages::with_dependencies(&["qemu-system-x86"])?,
     )?;
-    let kernel = disk::build(&dir, luthier, &tools.dir, groups)?;
+    let mut programs = vec![(luthier.to_owned(), "luthier")];
+    if groups.contains(&"wireguard") {
+        programs.push((test_program("luthier-net-wireguard")?, "wireguard-tests"));
+    }
+    let kernel = disk::build(&dir, programs, &tools.dir, groups)?;
     let log = dir.join("console.log");
     println!(
         "booting {}; its console is in {}",
@@ -104,6 +109,20 @@ fn test(luthier: &Path, groups: &[&str]) -> Fallible {
         0 => Ok(()),
         failed => Err(format!("{failed} checks failed: see {}", log.display()).into()),
     }
+}
+
+/// Builds the unit tests of a package, and returns their program.
+fn test_program(package: &str) -> Fallible<PathBuf> {
+    let mut cargo = crate::cargo();
+    cargo.args(["test", "--no-run", "--lib", "--package", package]);
+    cargo.args(["--message-format", "json-render-diagnostics"]);
+    let messages = output(cargo.current_dir(root()).stderr(Stdio::inherit()))?;
+
+    let program = messages.lines().rev().find_map(|line| {
+        let message: serde_json::Value = serde_json::from_str(line).ok()?;
+        message["executable"].as_str().map(PathBuf::from)
+    });
+    Ok(program.ok_or_else(|| format!("{package} has no unit tests"))?)
 }
 
 /// Runs the guest until it powers off, and returns its reports.

@@ -12,7 +12,7 @@ use std::{
 
 pub(super) const FILE: &str = "disk.img";
 
-const PACKAGES: [&str; 12] = [
+const PACKAGES: [&str; 13] = [
     "busybox-static",
     "dbus",
     "firewalld",
@@ -25,6 +25,7 @@ const PACKAGES: [&str; 12] = [
     "uidmap",
     "usr-is-merged",
     "util-linux",
+    "wireguard-go",
 ];
 const TOOLS: [&str; 5] = [
     "containerd",
@@ -52,8 +53,14 @@ const FILES: [(&str, &str); 9] = [
     ("etc/os-release", "ID=debian\n"),
 ];
 
-/// Writes [`FILE`] in `dir`, for a boot that runs the checks of `groups`. Returns the kernel's path.
-pub(super) fn build(dir: &Path, luthier: &Path, tools: &Path, groups: &[&str]) -> Outcome<PathBuf> {
+/// Writes [`FILE`] in `dir`, for a boot that runs the checks of `groups` and has `programs`, each
+/// under its name. Returns the kernel's path.
+pub(super) fn build(
+    dir: &Path,
+    mut programs: Vec<(PathBuf, &'static str)>,
+    tools: &Path,
+    groups: &[&str],
+) -> Outcome<PathBuf> {
     let with_kernel = with_dependencies(&["linux-image-cloud-amd64"])?;
     let mut versions = with_kernel
         .iter()
@@ -68,8 +75,8 @@ pub(super) fn build(dir: &Path, luthier: &Path, tools: &Path, groups: &[&str]) -
     let guest = Tree::unpack(dir.join("guest"), &packages)?;
     configure(&guest, version)?;
 
-    let programs = TOOLS.map(|name| (tools.join(name), name));
-    for (from, name) in programs.iter().chain([&(luthier.to_owned(), "luthier")]) {
+    programs.extend(TOOLS.map(|name| (tools.join(name), name)));
+    for (from, name) in &programs {
         fs::copy(from, guest.path("usr/bin").join(name))
             .map_err(|e| format!("{}: {e}", from.display()))?;
     }

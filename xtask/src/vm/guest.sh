@@ -258,6 +258,18 @@ test_rootless() {
   check "uninstall leaves no data" "" $(find /home/dev/.local -type f)
 }
 
+# The mesh's own tests, with the kernel's WireGuard on some nodes and the userspace one on the others.
+test_wireguard() {
+  must modprobe -a tun wireguard
+  local tests="$(wireguard-tests --list tests::kernel:: | sed -n 's/: test$//p')" name
+  must test -n "$tests"
+  for name in $tests; do
+    wireguard-tests --exact $name --nocapture >/out/log 2>&1
+    check "${name##*:}" "0 0" $? $(grep -c SKIPPED /out/log)
+    cat /out/log
+  done
+}
+
 test_shutdown() {
   must luthier install server $FLAGS --shutdown-grace-period=60s
   start_pods name=limits
