@@ -200,8 +200,9 @@ impl Paths {
             return;
         }
         let due = self.peers.iter().filter(|(_, peer)| peer.due() <= now);
-        let due = Vec::from_iter(due.map(|(key, _)| *key).take(MAX_PEERS_PER_TICK));
-        for key in due {
+        let mut due = Vec::from_iter(due.map(|(key, peer)| (peer.due(), *key)));
+        due.sort_unstable();
+        for (_, key) in due.into_iter().take(MAX_PEERS_PER_TICK) {
             self.update(key, |paths, peer| {
                 if peer.relayed.due <= now {
                     paths.tick_relayed(now, key, peer);
@@ -214,6 +215,11 @@ impl Paths {
 
         let earliest = self.peers.values().map(Peer::due).min().unwrap_or(NEVER);
         self.next_tick = earliest.max(now + self.retry / TICKS_PER_RETRY);
+    }
+
+    /// Leaves a pause before the next tick, counted from the end of the last one's actions.
+    pub(crate) fn rest(&mut self, now: MonotonicTime) {
+        self.next_tick = self.next_tick.max(now + self.retry / TICKS_PER_RETRY);
     }
 
     /// Handles a message that the peer `from` has sent on `lane`.

@@ -33,6 +33,7 @@ impl Node {
                 }
             }
         }
+        let is_due = self.paths.next_tick().is_some_and(|at| at <= now);
         self.paths.tick(now);
 
         // The kernel lists only all peers at once, so one listing serves all actions.
@@ -42,6 +43,11 @@ impl Node {
                 self.repaired = None;
                 self.warn(format!("cannot change a path of the mesh: {error}"));
             }
+        }
+
+        // Otherwise the handshakes with many silent peers could keep other calls from the lock.
+        if is_due {
+            self.paths.rest(self.env.now());
         }
         Some(self.paths.next_tick()? - self.env.now())
     }

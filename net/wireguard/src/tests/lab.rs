@@ -179,6 +179,10 @@ impl Connection {
             });
             assert!(received == sent);
         }
+
+        // This acknowledges the last markers, so that none is sent again later.
+        (&self.client).write_all(&[0]).unwrap();
+        (&self.server).read_exact(&mut [0]).unwrap();
     }
 }
 

@@ -1,7 +1,7 @@
 //! Direct and relayed paths, and the changes between them.
 
 use super::lab::{
-    Lab, MARKER, Node,
+    Lab, MARKER,
     Place::{BehindNat, Public},
     deliver,
 };
@@ -134,8 +134,12 @@ pub(super) fn both_ends_leave_a_lost_relay_and_return_to_the_direct_path(
     let lab = Lab::start(implementations, &[Public; 4]);
     let [a, b] = [&lab.nodes[0], &lab.nodes[1]];
     let connection = a.pod.dial(&b.pod, "10.42.2.9");
-    let await_relay = |node: &Node, peer: &str, relay: &str| {
-        node.await_peer(peer, |status| status.relay.as_deref() == Some(relay));
+    let await_relay = |lost: Option<&str>| {
+        let status = a.await_peer("n2", |peer| {
+            let is_shared = peer.relay == b.await_peer("n1", |_| true).relay;
+            is_shared && peer.relay.is_some() && peer.relay.as_deref() != lost
+        });
+        status.relay.unwrap()
     };
 
     // A fault in one direction is enough.
@@ -143,17 +147,12 @@ pub(super) fn both_ends_leave_a_lost_relay_and_return_to_the_direct_path(
         "nft 'table inet wall { chain in { type filter hook input priority 0;
         ip saddr 192.0.2.2 drop; ip6 saddr 2001:db8::2 drop; }; }'",
     );
-    let relay = a
-        .await_peer("n2", |peer| peer.relay.is_some())
-        .relay
-        .unwrap();
-    await_relay(b, "n1", &relay);
+    let relay = await_relay(None);
     connection.exchange();
 
-    let (lost, other) = if relay == "n3" { (3, "n4") } else { (4, "n3") };
-    lab.link.sh(&format!("ip link set port{lost} down"));
-    await_relay(a, "n2", other);
-    await_relay(b, "n1", other);
+    lab.link
+        .sh(&format!("ip link set port{} down", &relay[1..]));
+    await_relay(Some(&relay));
     a.await_peer(&relay, |peer| peer.path == PeerPath::None);
     connection.exchange();
 
