@@ -1,6 +1,6 @@
 //! The error returned when a part of a cluster fails to start, or an operation on it fails.
 
-pub(crate) use crate::command_line::Wording;
+use crate::command_line::Wording;
 use luthier_env::error_chain;
 use std::{fmt, sync::Arc};
 
@@ -24,7 +24,7 @@ use std::{fmt, sync::Arc};
 pub struct Error {
     kind: ErrorKind,
     op: &'static str,
-    message: Option<Message>,
+    message: Option<Arc<str>>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -65,34 +65,13 @@ pub enum ErrorKind {
 }
 
 #[allow(dead_code, reason = "which helpers are used depends on the features")]
-impl Wording {
-    /// Returns the one of two texts that is meant for this reader.
-    pub(crate) fn pick<T>(self, library: T, command_line: T) -> T {
-        match self {
-            Self::Library => library,
-            Self::CommandLine => command_line,
-        }
-    }
-}
-
-#[allow(dead_code, reason = "which helpers are used depends on the features")]
 impl Error {
     /// Creates an error that displays as `text`.
     pub(crate) fn message(kind: ErrorKind, text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self::worded(kind, |_| text.clone())
-    }
-
-    /// Creates an error whose text names a setting, and so depends on the reader.
-    pub(crate) fn worded(kind: ErrorKind, text: impl Fn(Wording) -> String) -> Self {
-        let message = Message {
-            library: text(Wording::Library).into(),
-            command_line: text(Wording::CommandLine).into(),
-        };
         Self {
             kind,
             op: "start",
-            message: Some(message),
+            message: Some(text.into().into()),
             source: None,
         }
     }
@@ -121,23 +100,6 @@ impl Error {
 
     pub(crate) fn with_op(self, op: &'static str) -> Self {
         Self { op, ..self }
-    }
-
-    /// Formats the error and its sources for `reader`.
-    pub(crate) fn text(&self, reader: Wording) -> String {
-        let own = match &self.message {
-            Some(message) => reader
-                .pick(&message.library, &message.command_line)
-                .to_string(),
-            None => self.to_string(),
-        };
-        let Some(source) = &self.source else {
-            return own;
-        };
-        match source.downcast_ref::<Self>() {
-            Some(source) => format!("{own}: {}", source.text(reader)),
-            None => format!("{own}: {}", error_chain(&**source)),
-        }
     }
 }
 
@@ -183,14 +145,14 @@ impl Error {
     /// builders' methods.
     #[doc(hidden)]
     pub fn command_line_message(&self) -> String {
-        Wording::CommandLine.apply(self.text(Wording::CommandLine))
+        Wording::CommandLine.apply(error_chain(self))
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.message {
-            Some(message) => f.write_str(&message.library),
+            Some(message) => f.write_str(message),
             None => write!(f, "{} did not start", self.subject()),
         }
     }
@@ -208,12 +170,6 @@ impl std::error::Error for Error {
     }
 }
 
-#[derive(Clone)]
-struct Message {
-    library: Arc<str>,
-    command_line: Arc<str>,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,13 +184,16 @@ mod tests {
     }
 
     #[test]
-    fn wrapped_error_keeps_both_wordings() {
-        let inner = Error::worded(ErrorKind::DataDir, |w| w.pick("method", "flag").into());
+    fn cause_is_translated_for_the_command_line() {
+        let inner = Error::message(ErrorKind::DataDir, "set `data_dir`");
         let outer = Error::new(ErrorKind::Join, inner);
-        assert_eq!(error_chain(&outer), "the agent did not start: method");
+        assert_eq!(
+            error_chain(&outer),
+            "the agent did not start: set `data_dir`"
+        );
         assert_eq!(
             outer.command_line_message(),
-            "the agent did not start: flag"
+            "the agent did not start: set --data-dir"
         );
     }
 }

@@ -8,7 +8,7 @@ mod tests;
 use super::{Options, keyring::Keyring, keys};
 use crate::{
     ClusterNetwork, Error, ErrorKind, cluster_network,
-    error::Wording,
+    command_line::Wording,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
 };
 use ipnet::IpNet;

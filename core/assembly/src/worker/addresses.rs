@@ -3,7 +3,7 @@
 use super::KnownRanges;
 use crate::{
     Error, ErrorKind,
-    error::Wording,
+    command_line::Wording,
     machine::{follower::Follower, latest::Latest, survey::Survey},
     remote::Failover,
 };

@@ -7,7 +7,7 @@ use super::{
     runtime,
     settings::{RuntimeChoice, Settings, invalid},
 };
-use crate::{ClusterNetwork, DataDirSource, Error, error::Wording, machine::node_name};
+use crate::{ClusterNetwork, DataDirSource, Error, command_line::Wording, machine::node_name};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_env::Env;
 use luthier_kube::Informers;

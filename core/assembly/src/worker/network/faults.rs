@@ -4,7 +4,7 @@ use super::{
     Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, overlay::NodeOverlay,
     traffic::TrafficSource,
 };
-use crate::error::Wording;
+use crate::command_line::Wording;
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
