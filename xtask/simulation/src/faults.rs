@@ -1,7 +1,7 @@
 //! The faults of a history.
 
-use crate::lock;
 use luthier::{
+    env::lock,
     env::{Env, MonotonicTime},
     sim::Network,
 };

@@ -23,11 +23,12 @@ mod volumes;
 use clap::Parser;
 use defects::Defect;
 use history::{Failure, Settings, Summary};
+use luthier::env::lock;
 use std::{
     num::NonZeroUsize,
     ops::Range,
     process::ExitCode,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, PoisonError},
 };
 
 #[global_allocator]
@@ -102,10 +103,6 @@ fn sweep(seeds: Range<u64>, threads: usize, settings: Settings) -> (Summary, Vec
         }
     });
     results.into_inner().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
