@@ -57,7 +57,7 @@ pub(super) fn form(pairs: &[(&str, &str)]) -> String {
             if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
                 text.push(byte.into());
             } else {
-                drop(write!(text, "%{byte:02X}"));
+                let _ = write!(text, "%{byte:02X}");
             }
         }
     }
