@@ -33,9 +33,8 @@ const FORMER_ADDRESS_TIME: Duration = Duration::from_secs(600);
 const MAX_FORMER_ADDRESSES: usize = 4096;
 /// The time that a reader of the status may take.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The start of the name of a peer without a key, which stands for an address that leads to no node.
-/// A Node's name has no space.
-const NOBODY: &str = "address ";
+/// The name by which the overlay knows the peer that has the addresses which lead to no node.
+const NOBODY: &str = "";
 
 #[derive(Debug)]
 pub(super) struct Mesh {
@@ -162,13 +161,11 @@ impl Mesh {
             blocked.remove(address);
         }
 
-        let nobody =
-            |address: IpAddr| NodeRoute::new(format!("{NOBODY}{address}"), vec![], vec![address]);
-        peers
-            .iter()
-            .cloned()
-            .chain(blocked.into_iter().map(nobody))
-            .collect()
+        let mut all = peers.to_vec();
+        if !blocked.is_empty() {
+            all.push(NodeRoute::new(NOBODY, vec![], Vec::from_iter(blocked)));
+        }
+        all
     }
 
     async fn save(&self, peers: &[NodeRoute]) -> Result<()> {
@@ -195,7 +192,7 @@ impl Mesh {
             };
             let response = match self.wireguard.status().await {
                 Ok(mut status) => {
-                    status.peers.retain(|peer| !peer.node.starts_with(NOBODY));
+                    status.peers.retain(|peer| peer.node != NOBODY);
                     serde_json::json!(status).to_string()
                 }
                 Err(error) => error_chain(&error),
