@@ -195,7 +195,8 @@ impl Rules {
         let forged = each(|Family { ip, .. }| {
             format!(
                 "{ip} saddr @own_{ip} fib saddr . iif oif missing drop
-                 {ip} saddr @pods_{ip} {ip} saddr != @own_{ip} drop"
+                 {ip} saddr @pods_{ip} {ip} saddr != @own_{ip} drop
+                 {ip} daddr @own_{ip} {ip} saddr != @own_{ip} drop"
             )
         });
         let leaks = each(|Family { ip, .. }| {
@@ -206,12 +207,14 @@ impl Rules {
         });
         let to_own_pods = each(|Family { ip, .. }| format!("{ip} daddr @own_{ip} return"));
 
+        // `arrive` runs before NAT, so it spares Services and the replies to masqueraded pods.
         // `forward` keeps peers from using this node as a router to its other networks.
         format!(
             "chain arrive {{
                type filter hook prerouting priority -300;
                iifname {tunnel} return
                iifname \"lo\" return
+               ip6 saddr fe80::/10 return
                {forged}
              }}
              chain forward {{

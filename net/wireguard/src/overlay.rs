@@ -104,7 +104,7 @@ impl WireGuard {
 
         let probed = node.clone();
         let prober = Thread::start("wg-probe", events, move |events| {
-            run_probes(&probed, events)
+            run_probes(&probed, events);
         })?;
         Ok(Self {
             _prober: prober,

@@ -88,7 +88,7 @@ impl Userspace {
         let threads = [
             Thread::start("wg-send", outgoing, move |events| sender.send(events))?,
             Thread::start("wg-receive", incoming, move |events| {
-                receiver.receive(events)
+                receiver.receive(events);
             })?,
         ];
         Ok(Self { threads, shared })

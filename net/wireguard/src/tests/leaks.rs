@@ -175,6 +175,17 @@ pub(super) fn forged_source_is_dropped_in_the_tunnel_and_on_the_link(
                 .unwrap();
         }
 
+        // Nor can the stranger reach the pod in the clear under its own address.
+        let address = receiver.local_addr().unwrap();
+        stranger
+            .bind(if address.is_ipv6() {
+                "[2001:db8::9]:0"
+            } else {
+                "192.0.2.9:0"
+            })
+            .send_to(MARKER, address)
+            .unwrap();
+
         // It takes the same way after them.
         let honest = forger.pod.bind(honest);
         let expected: IpAddr = honest.local_addr().unwrap().ip();
