@@ -29,7 +29,7 @@ struct Marker {
 
 /// Returns whether any Node may have the condition, without decoding one.
 pub(crate) fn has_marks(api: &ApiServer) -> bool {
-    let view = api.view();
+    let view = api.server().view();
     let mut nodes = view.resource("", "nodes").iter();
     nodes.any(|node| str::from_utf8(node.stored()).is_ok_and(|json| json.contains(REASON)))
 }
