@@ -138,6 +138,7 @@ impl Error {
             ErrorKind::Node => "the node",
             ErrorKind::Snapshot => "the snapshot",
             ErrorKind::Member => "the server",
+            ErrorKind::Forbidden => "the machine",
         }
     }
 
