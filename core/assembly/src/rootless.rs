@@ -16,6 +16,9 @@ use std::{
 };
 use tokio::{runtime::Handle, task::JoinHandle};
 
+/// The stack of a main thread, on which a node with root starts its network.
+const STACK_BYTES: usize = 8 << 20;
+
 /// It lasts as long as the namespaces do, which is as long as the process.
 static NODE_RUNTIME: OnceLock<Handle> = OnceLock::new();
 
@@ -123,6 +126,7 @@ fn start_node_runtime(namespaces: &'static Namespaces) -> Handle {
     };
 
     let thread = std::thread::Builder::new().name("node network".into());
+    let thread = thread.stack_size(STACK_BYTES);
     let handle = thread.spawn(run).ok().and_then(|_| started.recv().ok());
     handle.expect("the thread of the node's network should start")
 }
