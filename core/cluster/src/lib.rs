@@ -54,6 +54,7 @@
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `testing` | [`testing`] |
+//! | `testing-containers` | [`testing`] with [real containers](testing::Builder::with_containers) |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `net-wireguard`, `rootless` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |

@@ -6,6 +6,8 @@ use super::{
     report::failure,
     shared::{RESERVED_NAMES, Shared},
 };
+#[cfg(feature = "containers")]
+use crate::containers::{ContainerOptions, node::RealNode};
 #[cfg(feature = "nodes")]
 use luthier_controllers::Options;
 use luthier_env::Env;
@@ -48,6 +50,8 @@ pub struct Builder {
     control_plane: Vec<Configure<luthier_assembly::Builder>>,
     #[cfg(feature = "nodes")]
     controllers: Vec<Configure<Options>>,
+    #[cfg(feature = "containers")]
+    containers: Option<ContainerOptions>,
     conflicts: Vec<String>,
     pub(super) run: super::run::Options,
 }
@@ -73,6 +77,9 @@ pub(super) struct Plan {
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
     #[cfg(feature = "nodes")]
     pub(super) controllers: Vec<Configure<Options>>,
+    /// The cluster's only node, if it runs real containers.
+    #[cfg(feature = "containers")]
+    pub(super) real_node: Option<Arc<RealNode>>,
 }
 
 impl Builder {
@@ -88,6 +95,47 @@ impl Builder {
     pub fn with_node(mut self, node: NodeOptions) -> Self {
         self.named_nodes.push(node);
         self
+    }
+
+    /// Runs real containers on the cluster's node, with pod addresses, Services, DNS and volumes.
+    /// It needs no root and no daemon, but Linux with user namespaces, [`start`](Self::start), and
+    /// [`enable_containers!`](crate::enable_containers!) in the test binary.
+    ///
+    /// Images come from registries, [`TestCluster::load_image`] and [`TestCluster::load_archive`].
+    /// [`TestCluster::fetch`], [`connect`](TestCluster::connect) and
+    /// [`forward`](TestCluster::forward) reach Services and pods. To [`TestCluster::faults`],
+    /// [`partition`](TestCluster::partition) and [`requests`](TestCluster::requests), the pods of a
+    /// ServiceAccount are the actor `NAMESPACE/NAME`.
+    ///
+    /// # Guarantees
+    /// - Clusters share only the cache of images. Each has its own names for them, and its own
+    ///   network, node ports and host ports.
+    /// - The drop of the last handle blocks until the node's processes, mounts and files are gone.
+    ///   They also go if the test is killed.
+    /// - The test's process keeps its user, namespaces and signal handlers.
+    ///
+    /// # Caveats
+    /// - There is one node, with the address 127.0.0.1. It has the capacity of its
+    ///   [`NodeOptions`], evicts nothing, and runs no `host:` programs.
+    /// - Users other than root need subordinate IDs, limits need a delegated cgroup, and traffic
+    ///   from pods to the outside needs pasta or slirp4netns.
+    /// - Pods authenticate by token, and get JSON where they ask for protobuf. A partition of the
+    ///   node resets their connections to the API.
+    /// - A pod's shim starts without environment variables, so the test binary must find its
+    ///   libraries without `LD_LIBRARY_PATH`.
+    #[cfg(feature = "containers")]
+    pub fn with_containers(mut self) -> Self {
+        self.containers.get_or_insert_default();
+        self
+    }
+
+    /// Runs real containers like [`with_containers`](Self::with_containers), with other settings
+    /// for the cache and the registries.
+    #[cfg(feature = "containers")]
+    pub fn with_container_options(mut self, options: ContainerOptions) -> Self {
+        let earlier = self.containers.replace(options.clone());
+        let earlier = earlier.filter(|earlier| *earlier != ContainerOptions::default());
+        self.set_once("with_container_options", earlier, options)
     }
 
     /// Lets the kubelets read Pods, Nodes and Services from the master's caches, and share their
@@ -207,6 +255,8 @@ impl Builder {
         let plan = self
             .plan()
             .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
+        #[cfg(feature = "containers")]
+        let plan = self.add_real_node(&env, plan).await?;
         let env = env.node("test cluster", None);
         let default_timeout = if env.is_simulated() {
             VIRTUAL_TIMEOUT
@@ -221,6 +271,25 @@ impl Builder {
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
         Box::pin(cluster.boot()).await?;
         Ok(cluster.with_timeout(self.timeout.unwrap_or(default_timeout)))
+    }
+
+    #[cfg(feature = "containers")]
+    async fn add_real_node(&self, env: &Env, mut plan: Plan) -> Result<Plan> {
+        let Some(options) = self.containers.clone() else {
+            return Ok(plan);
+        };
+        let created = if plan.api_only || plan.shared_caches {
+            Err("with_containers() contradicts api_only() and with_shared_caches()".into())
+        } else if plan.nodes.len() != 1 {
+            let count = plan.nodes.len();
+            Err(format!("a cluster with_containers() has one node, not {count}").into())
+        } else {
+            RealNode::create(env, options).await
+        };
+
+        let node = created.map_err(|why| failure(format!("cannot start the test cluster: {why}")));
+        plan.real_node = Some(Arc::new(node?));
+        Ok(plan)
     }
 
     pub(super) fn set_once<T: PartialEq + fmt::Debug>(
@@ -275,6 +344,8 @@ impl Builder {
             control_plane: self.control_plane.clone(),
             #[cfg(feature = "nodes")]
             controllers: self.controllers.clone(),
+            #[cfg(feature = "containers")]
+            real_node: None,
         })
     }
 

@@ -6,6 +6,8 @@ mod trace;
 mod traffic;
 mod watch;
 
+#[cfg(feature = "containers")]
+pub(super) use exchange::failure_status;
 pub(super) use exchange::{BoxError, Origin};
 pub(super) use trace::{Trace, TracedRequest, resource_of};
 pub(super) use traffic::Traffic;
@@ -186,8 +188,8 @@ impl Selection {
         self
     }
 
-    /// Keeps only the requests of one process, or of one actor of [`TestCluster::client_as`].
-    /// Several calls select several of them.
+    /// Keeps only the requests of one process, of one actor of [`TestCluster::client_as`], or of
+    /// the real pods of the ServiceAccount `NAMESPACE/NAME`. Several calls select several of them.
     pub fn by(mut self, actor: impl Into<String>) -> Self {
         self.selector.actors.push(actor.into());
         self

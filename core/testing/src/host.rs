@@ -235,6 +235,10 @@ impl TestCluster {
         }
         #[cfg(feature = "nodes")]
         super::node::agent::follow_volume_tasks(shared);
+        #[cfg(feature = "containers")]
+        if let Some(node) = &shared.plan.real_node {
+            node.serve_pods(self)?;
+        }
         let nodes = Vec::from_iter(shared.plan.nodes.iter().enumerate());
         for batch in nodes.chunks(MAX_STARTING_NODES) {
             let mut starting = Vec::new();
@@ -312,6 +316,12 @@ fn start(cluster: &TestCluster, name: &str) -> oneshot::Receiver<Result> {
     let (shared, name, boot) = (shared.clone(), name.to_owned(), shared.power_on(name));
     let env = boot.env.clone();
     let work = async move {
+        #[cfg(feature = "containers")]
+        if let Some(node) = &shared.plan.real_node
+            && !shared.is_master(&name)
+        {
+            return report(node.start(&shared, &boot).await);
+        }
         #[cfg(feature = "nodes")]
         if let Some(index) = shared.plan.nodes.iter().position(|n| n.name == name) {
             return report(super::node::agent::start(&shared, index, &boot).await);

@@ -52,8 +52,17 @@ impl TestCluster {
     /// Without a script, any image can be pulled, and a container is ready at once and runs until
     /// it is stopped. Init containers, and those of pods that are not restarted `Always`, succeed
     /// after a second.
+    ///
+    /// # Panics
+    /// Panics in a cluster with real containers, which follow no script.
     #[must_use = "call a method of the script"]
+    #[track_caller]
     pub fn image(&self, pattern: &str) -> Image {
+        #[cfg(feature = "containers")]
+        assert!(
+            self.shared().plan.real_node.is_none(),
+            "cannot script {pattern:?} in a cluster with_containers(); use load_image"
+        );
         Image {
             cluster: self.clone(),
             pattern: pattern.to_owned(),

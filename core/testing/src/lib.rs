@@ -28,6 +28,7 @@
 //! | create objects | [`TestCluster::apply`], [`TestCluster::install`], [`TestCluster::api`] |
 //! | wait | [`TestCluster::until`], [`TestCluster::eventually`], [`TestCluster::settle`] |
 //! | script containers | [`TestCluster::image`] |
+//! | run real containers | [`Builder::with_containers`], [`TestCluster::load_image`], [`TestCluster::fetch`] |
 //! | run an operator | [`TestCluster::process`], [`TestCluster::service_account`] |
 //! | use another version of kube | [`ApiService`], [`TestCluster::until_dynamic`] |
 //! | kill, restart and partition | [`Host`], [`Process`] |
@@ -35,17 +36,20 @@
 //! | find mistakes in an operator | [`Builder::explore`], [`Builder::each_crash_point`], [`TestCluster::always`], [`TestCluster::assert_no_writes`] |
 //!
 //! # Features
-//! The feature `testing` of `luthier` has all of this. `testing-api` builds only what a cluster
-//! with [`Builder::api_only`] runs, and so lacks [`TestCluster::image`] and
-//! [`Builder::with_controllers`].
+//! The feature `testing` of `luthier` has all of this but real containers, which
+//! `testing-containers` adds. `testing-api` builds only what a cluster with [`Builder::api_only`]
+//! runs, and so lacks [`TestCluster::image`] and [`Builder::with_controllers`].
 //!
 //! # Caveats
-//! No image is run, and pods exchange no traffic. So a webhook or an aggregated API exists only if
-//! it is among [`TestCluster::services`]. All masters share one store, which never fails.
+//! Simulated nodes run no image, and their pods exchange no traffic. So a webhook or an aggregated
+//! API exists only if it is among [`TestCluster::services`]. All masters share one store, which
+//! never fails.
 
 mod apply;
 mod builder;
 mod cluster;
+#[cfg(feature = "containers")]
+mod containers;
 mod crash_points;
 mod explore;
 mod faults;
@@ -59,6 +63,8 @@ mod manifest;
 mod master;
 mod node;
 mod process;
+#[cfg(any(feature = "containers", all(target_os = "linux", target_env = "gnu")))]
+mod relay;
 mod report;
 mod requests;
 mod run;
@@ -71,6 +77,8 @@ mod wait;
 
 pub use builder::Builder;
 pub use cluster::TestCluster;
+#[cfg(feature = "containers")]
+pub use containers::{ContainerOptions, ProgramImage, run_before_main, run_node_if_asked};
 pub use crash_points::CrashPoint;
 pub use explore::{Disturbance, Exploration, Explorer, Finding, Snapshot};
 pub use faults::{Fault, Faults, Selection};

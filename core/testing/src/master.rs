@@ -19,7 +19,7 @@ use luthier_store::{
     self as store, Leases, RangeRequest, RangeResponse, Revision, Store, StoreStatus, Txn,
     TxnResponse, WatchRequest, WatchStream,
 };
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// The time after which a call to a partitioned store fails.
@@ -46,14 +46,20 @@ pub(super) async fn start(
     };
     let authenticator = Authenticator::new(shared.token_key.clone());
     let services = shared.services.clone();
+    #[cfg(feature = "containers")]
+    let has_real_pods = plan.real_node.is_some();
+    #[cfg(not(feature = "containers"))]
+    let has_real_pods = false;
     let mut builder = ControlPlane::builder(boot.env.clone())
         .with_store(store)
         .with_api(|api| {
             api.with_token_authenticator(authenticator)
                 .with_dialer(dialer)
                 .with_local_services(services)
-                .without_pod_proxy()
         });
+    if !has_real_pods {
+        builder = builder.with_api(luthier_apiserver::Builder::without_pod_proxy);
+    }
     if plan.api_only {
         builder = builder.without_controllers().without_scheduler();
     }
@@ -73,6 +79,11 @@ pub(super) async fn start(
         builder = builder.with_election(name, LEASE_DURATION);
     }
     let builder = plan.control_plane.iter().fold(builder, |b, f| f(b));
+    #[cfg(feature = "containers")]
+    let builder = match &plan.real_node {
+        Some(node) => node.configure(builder),
+        None => builder,
+    };
     let started = builder.start().await;
     let control_plane = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
     if let Some(cluster) = cluster.upgrade() {
@@ -148,7 +159,7 @@ impl Store for RemoteStore {
     }
 }
 
-/// A master's connections to the kubelets, for logs, exec, attach and port-forward.
+/// A master's connections to the kubelets, and to real pods.
 #[derive(Debug)]
 struct Dialer {
     shared: Arc<Shared>,
@@ -159,16 +170,53 @@ struct Dialer {
 #[async_impl]
 impl NodeDialer for Dialer {
     async fn dial(&self, node: &NodeAddress) -> io::Result<NodeStream> {
-        let (network, master) = (self.shared.network.clone(), self.master.clone());
-        let node = node.name.clone();
-        if is_cut(&network, &master, &node) {
-            let message = format!("no route to host: {node} is cut off from {master}");
-            return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
+        let node = &node.name;
+        self.check_route(node)?;
+        #[cfg(feature = "containers")]
+        if let Some(real) = &self.shared.plan.real_node
+            && self.shared.plan.nodes[0].name == *node
+        {
+            return Ok(self.carry(node, Box::new(real.connect_to_kubelet().await?)));
         }
-        let Some(mut remote) = connect_to_kubelet(&self.shared, &node) else {
+
+        let Some(remote) = connect_to_kubelet(&self.shared, node) else {
             let message = format!("connection refused: {node} is not running");
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message));
         };
+        Ok(self.carry(node, remote))
+    }
+
+    async fn dial_pod(&self, address: SocketAddr) -> Option<io::Result<NodeStream>> {
+        #[cfg(feature = "containers")]
+        if let Some(real) = &self.shared.plan.real_node {
+            let node = &self.shared.plan.nodes[0].name;
+            if let Err(error) = self.check_route(node) {
+                return Some(Err(error));
+            }
+            let connected = real.connect(address).await;
+            return Some(connected.map(|remote| self.carry(node, Box::new(remote))));
+        }
+
+        let _ = address;
+        None
+    }
+}
+
+impl Dialer {
+    fn check_route(&self, node: &str) -> io::Result<()> {
+        let master = &self.master;
+        if is_cut(&self.shared.network, master, node) {
+            let message = format!("no route to host: {node} is cut off from {master}");
+            return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
+        }
+        Ok(())
+    }
+
+    /// Returns a connection that leads to `remote` until `node` is cut off.
+    fn carry(&self, node: &str, mut remote: NodeStream) -> NodeStream {
+        let network = self.shared.network.clone();
+        let master = self.master.clone();
+        let node = node.to_owned();
         let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
         let relay = async move {
             select! {
@@ -177,7 +225,7 @@ impl NodeDialer for Dialer {
             }
         };
         self.env.spawn("connection to a node", relay).detach();
-        Ok(Box::new(near))
+        Box::new(near)
     }
 }
 

@@ -20,9 +20,9 @@ const FIRST_POD_RANGE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 #[must_use]
 pub struct NodeOptions {
     pub(super) name: String,
-    labels: Vec<(String, String)>,
-    taints: Vec<Taint>,
-    capacity: Vec<(String, String)>,
+    pub(super) labels: Vec<(String, String)>,
+    pub(super) taints: Vec<Taint>,
+    pub(super) capacity: Vec<(String, String)>,
 }
 
 impl NodeOptions {
@@ -84,7 +84,7 @@ impl NodeOptions {
     }
 }
 
-fn pod_range(index: usize) -> Ipv4Net {
+pub(super) fn pod_range(index: usize) -> Ipv4Net {
     let offset = (index as u32) << (32 - POD_PREFIX_BITS);
     let first = Ipv4Addr::from_bits(FIRST_POD_RANGE.to_bits() + offset);
     Ipv4Net::new_assert(first, POD_PREFIX_BITS)

@@ -16,6 +16,8 @@ pub(super) use connection::{KILLED, jitter};
 pub(super) use instance::Instance;
 pub(super) use ledger::{Ledger, Moment, Outcome, Write};
 pub(super) use log::Log;
+#[cfg(feature = "containers")]
+pub(super) use log::log_to_stderr;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(super) use mocks::Mock;
 

@@ -50,6 +50,10 @@ impl TestCluster {
         for pattern in self.shared().scripts.unmatched() {
             text.push_str(&format!("\nno image has matched the pattern {pattern:?}"));
         }
+        #[cfg(feature = "containers")]
+        if let Some(node) = &self.shared().plan.real_node {
+            text.push_str(&node.last_words());
+        }
         failure(text)
     }
 

@@ -164,7 +164,7 @@ async fn follow_masters(
     Ok(())
 }
 
-fn serving_master(shared: &Shared) -> Option<(String, ApiServer, Cancel)> {
+pub(super) fn serving_master(shared: &Shared) -> Option<(String, ApiServer, Cancel)> {
     let masters = shared.plan.masters.iter();
     masters.filter(|m| !shared.is_isolated(m)).find_map(|name| {
         let boot = shared.state().boots.get(name)?.clone();
@@ -173,7 +173,7 @@ fn serving_master(shared: &Shared) -> Option<(String, ApiServer, Cancel)> {
 }
 
 /// Waits until `condition`, which depends on the masters and the network, holds.
-async fn until(shared: &Shared, condition: impl Fn() -> bool) {
+pub(super) async fn until(shared: &Shared, condition: impl Fn() -> bool) {
     loop {
         let masters = shared.state().masters_changed.cancelled();
         let links = shared.network.changed();

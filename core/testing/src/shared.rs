@@ -219,5 +219,9 @@ impl Shared {
         boots.into_values().for_each(Boot::end);
         envs.iter().for_each(Env::kill);
         self.env.kill();
+        #[cfg(feature = "containers")]
+        if let Some(node) = &self.plan.real_node {
+            node.remove();
+        }
     }
 }

@@ -79,8 +79,8 @@ mod tests {
         "luthier-streams",
     ];
 
-    /// Returns those of `BEYOND_THE_API` that a feature of the facade builds.
-    fn built_by(feature: &str) -> Vec<&'static str> {
+    /// Returns those of the `crates` that a feature of the facade builds.
+    fn built_by(feature: &str, crates: &[&'static str]) -> Vec<&'static str> {
         let mut cargo = crate::cargo();
         cargo.args([
             "tree",
@@ -92,12 +92,23 @@ mod tests {
         let tree = output(cargo.current_dir(crate::process::root())).unwrap();
 
         let is_built = |name: &&str| tree.lines().any(|package| package.starts_with(name));
-        BEYOND_THE_API.into_iter().filter(is_built).collect()
+        crates.iter().copied().filter(is_built).collect()
     }
 
     #[test]
     fn feature_testing_api_builds_no_kubelet_controllers_or_scheduler() {
-        assert_eq!(built_by("testing"), BEYOND_THE_API);
-        assert_eq!(built_by("testing-api"), [""; 0]);
+        assert_eq!(built_by("testing", &BEYOND_THE_API), BEYOND_THE_API);
+        assert_eq!(built_by("testing-api", &BEYOND_THE_API), [""; 0]);
+    }
+
+    #[test]
+    fn feature_testing_builds_nothing_for_real_containers() {
+        let crates = [
+            "luthier-net-linux",
+            "luthier-rootless",
+            "luthier-runtime-oci",
+        ];
+        assert_eq!(built_by("testing-containers", &crates), crates);
+        assert_eq!(built_by("testing", &crates), [""; 0]);
     }
 }

@@ -3,6 +3,7 @@
 mod admin;
 mod applying;
 mod building;
+mod containers;
 mod faults;
 mod fixtures;
 mod hosts;

@@ -165,7 +165,7 @@ fn injected(code: u16, call: &Call) -> Result<(Response<Chunks>, Value), BoxErro
 }
 
 /// Returns the Status object with which Kubernetes reports `code`.
-pub(super) fn failure_status(code: u16, message: &str) -> Value {
+pub(crate) fn failure_status(code: u16, message: &str) -> Value {
     let reason = REASONS.iter().find(|(known, _)| *known == code);
     json!({
         "kind": "Status",

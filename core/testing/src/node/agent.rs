@@ -51,12 +51,11 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
     };
     let address = Ipv4Addr::from_bits(FIRST_NODE_ADDRESS.to_bits() + index as u32);
     let addresses = Arc::new(MemoryIpam::new([pod_range(index).into()]));
-    let labels = options.labels.iter().filter(|(key, _)| is_own_label(key));
     let mut builder = Kubelet::builder(env.clone(), client.clone(), runtime)
         .node_name(name)
         .addresses([address.into()])
         .cluster_dns([CLUSTER_DNS.into()], "cluster.local")
-        .labels(labels.cloned())
+        .labels(options.own_labels())
         .taints(options.taints.clone())
         .machine(options.machine()?)
         .network(Arc::new(luthier_net::Simulated::new(addresses)))
@@ -118,6 +117,12 @@ fn has_volume_task(node: &Node) -> bool {
 }
 
 impl NodeOptions {
+    /// Returns the labels that the kubelet may set itself.
+    pub(crate) fn own_labels(&self) -> Vec<(String, String)> {
+        let own = self.labels.iter().filter(|(key, _)| is_own_label(key));
+        own.cloned().collect()
+    }
+
     /// Checks the options, and returns the machine that they describe.
     pub(crate) fn machine(&self) -> Result<Machine, String> {
         let invalid = |why: String| format!("node {:?}: {why}", self.name);

@@ -22,7 +22,7 @@ const MAX_LINES: usize = 10_000;
 /// While only one subscriber exists, tracing lets the first thread to reach a callsite decide for
 /// all, even a thread without a subscriber (tracing-core, src/callsite.rs). Hence the second.
 static CAPTURE: LazyLock<[Dispatch; 2]> =
-    LazyLock::new(|| [Dispatch::new(Capture), Dispatch::new(Capture)]);
+    LazyLock::new(|| [(); 2].map(|()| Dispatch::new(Capture(push_captured))));
 
 thread_local! {
     /// The log of the run on this thread, which ends with the run.
@@ -81,8 +81,28 @@ impl Log {
     }
 }
 
-/// A subscriber that writes events to the log of the current thread, and ignores spans.
-struct Capture;
+/// Writes the events of this process, which belongs to a node, to its standard error.
+#[cfg(feature = "containers")]
+pub(crate) fn log_to_stderr() {
+    let print = |target: &str, text: &str| eprintln!("{target}: {text}");
+    // It fails only if there is a subscriber already.
+    drop(dispatcher::set_global_default(Dispatch::new(Capture(
+        print,
+    ))));
+}
+
+/// Adds a line to the log of the current thread.
+fn push_captured(target: &str, text: &str) {
+    // The thread may be ending.
+    let _ = CAPTURED.try_with(|captured| {
+        if let Some((log, _)) = &*captured.borrow() {
+            log.push(target, text);
+        }
+    });
+}
+
+/// A subscriber that passes the target and text of each event to a function, and ignores spans.
+struct Capture(fn(&str, &str));
 
 impl Subscriber for Capture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -105,12 +125,7 @@ impl Subscriber for Capture {
                 name => write!(text, " {name}={value:?}"),
             };
         });
-        // The thread may be ending.
-        let _ = CAPTURED.try_with(|captured| {
-            if let Some((log, _)) = &*captured.borrow() {
-                log.push(event.metadata().target(), &text);
-            }
-        });
+        (self.0)(event.metadata().target(), &text);
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

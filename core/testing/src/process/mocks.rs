@@ -7,12 +7,12 @@ use super::{Instance, entry::API_HOST};
 use crate::{
     Faults, Selection, TestCluster,
     faults::{BoxError, Origin},
+    relay::{Answer, erase_body},
     transport::STOPPED,
 };
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response, uri::Authority};
-use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use kube::{Client, client::Body};
 use luthier_env::lock;
 use std::{
@@ -22,9 +22,6 @@ use std::{
 use tower::{Service, ServiceExt};
 
 const GROUP: &str = "mocks.luthier.test";
-
-type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
-pub(super) type Answer = Result<Response<AnyBody>, BoxError>;
 
 /// A service in place of a host.
 pub(crate) type Mock = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
@@ -134,11 +131,4 @@ where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     Ok(answer.map_err(Into::<BoxError>::into)?.map(erase_body))
-}
-
-pub(super) fn erase_body<B>(body: B) -> AnyBody
-where
-    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-{
-    body.map_err(Into::into).boxed_unsync()
 }

@@ -3,23 +3,17 @@
 use super::{
     Instance,
     entry::API_HOST,
-    mocks::{self, Answer, erase_body, parse_host},
+    mocks::{self, parse_host},
 };
-use crate::faults::BoxError;
-use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use http::{Request, StatusCode, header};
+use crate::relay::{self, Answer, erase_body};
+use futures::future::BoxFuture;
+use http::Request;
 use http_body_util::BodyExt;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo},
-    server::conn::auto,
-    service::TowerToHyperService,
-};
+use hyper::body::Incoming;
 use kube::Client;
 use luthier_sim::interposition::Socket;
 use std::sync::Arc;
-use tokio::io::{AsyncBufReadExt, BufReader, copy_bidirectional};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
@@ -58,53 +52,22 @@ async fn serve(peer: Peer, socket: Socket) {
         let text = format!("closed a connection to {}: a mock has no TLS", peer.host);
         return peer.instance.note(&text);
     }
-    serve_http(peer, socket).await;
-}
-
-/// Not an `async fn`, of which the compiler cannot prove that it is `Send`.
-fn serve_http(peer: Peer, socket: BufReader<Socket>) -> BoxFuture<'static, ()> {
-    let service = tower::service_fn(move |request: Request<_>| peer.clone().answer(request));
-    let service = TowerToHyperService::new(service);
-    let server = auto::Builder::new(TokioExecutor::new());
-    let connection = server.serve_connection_with_upgrades(TokioIo::new(socket), service);
-    // An error is a reset, which the program has caused or is meant to see.
-    connection.into_owned().map(drop).boxed()
+    relay::serve(socket, move |request| peer.clone().answer(request)).await;
 }
 
 impl Peer {
-    fn answer<B>(self, request: Request<B>) -> BoxFuture<'static, Answer>
-    where
-        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-    {
-        let (mut parts, body) = request.into_parts();
+    fn answer(self, request: Request<Incoming>) -> BoxFuture<'static, Answer> {
+        let (parts, body) = request.into_parts();
         let body = erase_body(body).collect();
         Box::pin(async move {
-            let body = body.await?.to_bytes();
+            let request = Request::from_parts(parts, body.await?.to_bytes());
             let Some(api) = self.api else {
                 // On a task of its own, so that a caller who stops waiting undoes nothing.
                 let env = self.instance.env.clone();
-                let call = mocks::call(self.instance, self.host, Request::from_parts(parts, body));
+                let call = mocks::call(self.instance, self.host, request);
                 return env.spawn("mock", call).await?;
             };
-            // The faults read the responses.
-            parts.headers.remove(header::ACCEPT_ENCODING);
-            let near = parts.extensions.remove::<OnUpgrade>();
-            let mut response = api.send(Request::from_parts(parts, body.into())).await?;
-            if let Some(near) = near
-                && response.status() == StatusCode::SWITCHING_PROTOCOLS
-            {
-                let relay = splice(near, hyper::upgrade::on(&mut response));
-                self.instance.env.spawn("stream", relay).detach();
-            }
-            Ok(response.map(erase_body))
+            relay::forward(&self.instance.env, &api, request).await
         })
-    }
-}
-
-/// Joins the program's connection to the API's, for exec, attach and port-forward.
-async fn splice(near: OnUpgrade, far: OnUpgrade) {
-    if let Ok((near, far)) = futures::future::try_join(near, far).await {
-        // After an error both ends are closed, which is how their users learn of it.
-        drop(copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await);
     }
 }

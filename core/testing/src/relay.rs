@@ -1,0 +1,73 @@
+//! An HTTP server that passes the requests of another process to a client of the cluster.
+
+use crate::faults::BoxError;
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
+use hyper::{body::Incoming, upgrade::OnUpgrade};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+    service::TowerToHyperService,
+};
+use kube::Client;
+use luthier_env::Env;
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
+
+pub(crate) type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
+pub(crate) type Answer = Result<Response<AnyBody>, BoxError>;
+
+/// Serves one connection. An error of `answer` resets the connection or stream.
+///
+/// Not an `async fn`, of which the compiler cannot prove that it is `Send`.
+pub(crate) fn serve(
+    connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    answer: impl Fn(Request<Incoming>) -> BoxFuture<'static, Answer> + Clone + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    let service = TowerToHyperService::new(tower::service_fn(answer));
+    let server = auto::Builder::new(TokioExecutor::new());
+    let connection = server.serve_connection_with_upgrades(TokioIo::new(connection), service);
+    // An error is a reset, which the peer has caused or is meant to see.
+    connection.into_owned().map(drop).boxed()
+}
+
+/// Sends a request with `api`. After an upgrade, a task of `env` carries the stream.
+pub(crate) async fn forward(env: &Env, api: &Client, request: Request<Bytes>) -> Answer {
+    let (mut parts, body) = request.into_parts();
+    // The faults read the responses.
+    parts.headers.remove(header::ACCEPT_ENCODING);
+    let near = parts.extensions.remove::<OnUpgrade>();
+
+    let mut response = api.send(Request::from_parts(parts, body.into())).await?;
+    if let Some(near) = near
+        && response.status() == StatusCode::SWITCHING_PROTOCOLS
+    {
+        let relay = splice(near, hyper::upgrade::on(&mut response));
+        env.spawn("stream", relay).detach();
+    }
+    Ok(response.map(erase_body))
+}
+
+/// Joins the peer's connection to the API's, for exec, attach and port-forward.
+async fn splice(near: OnUpgrade, far: OnUpgrade) {
+    if let Ok((near, far)) = futures::future::try_join(near, far).await {
+        join(TokioIo::new(near), TokioIo::new(far)).await;
+    }
+}
+
+/// Copies in both directions until both have ended.
+pub(crate) async fn join(
+    mut one: impl AsyncRead + AsyncWrite + Unpin,
+    mut other: impl AsyncRead + AsyncWrite + Unpin,
+) {
+    // After an error both ends are closed, which is how their users learn of it.
+    drop(copy_bidirectional(&mut one, &mut other).await);
+}
+
+pub(crate) fn erase_body<B>(body: B) -> AnyBody
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    body.map_err(Into::into).boxed_unsync()
+}
