@@ -55,8 +55,8 @@ pub(crate) enum Command {
     Kubectl(crate::kubectl::Args),
     /// Print a link that logs in to the web console once
     Console(crate::console::Args),
-    /// Run a test cluster with simulated nodes, without root or a data directory. It prints its
-    /// kubeconfig once it is ready, and then closes standard output
+    /// Run a test cluster with simulated nodes or real containers, without root or a data
+    /// directory. It prints its kubeconfig once it is ready, and then closes standard output
     TestServer(test_server::TestServer),
     /// Make a folder for KUBEBUILDER_ASSETS, in which this binary is envtest's kube-apiserver and
     /// etcd. It prints the folder's absolute path

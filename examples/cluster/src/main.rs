@@ -60,6 +60,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
     luthier::run_if_asked();
+    luthier::testing::run_node_if_asked();
     if cni::is_requested() {
         return cni::run();
     }

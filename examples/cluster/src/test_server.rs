@@ -40,6 +40,8 @@ async fn start(args: &TestServer) -> Outcome<Served> {
     let builder = TestCluster::builder();
     let builder = if args.api_only {
         builder.api_only()
+    } else if args.containers {
+        builder.with_containers()
     } else {
         // No client of the port can partition a node or stop the master.
         builder.with_nodes(args.nodes.into()).with_shared_caches()
@@ -57,6 +59,9 @@ async fn start(args: &TestServer) -> Outcome<Served> {
                 Step::Log(line) => image.log(line),
             };
         }
+    }
+    for archive in &args.load {
+        cluster.load_archive(archive).await.context("--load")?;
     }
     for path in &args.apply {
         cluster.apply(path).await.context("--apply")?;

@@ -15,6 +15,7 @@ mod requests;
 mod scheduling;
 mod server;
 mod systems;
+mod test_cluster;
 mod test_server;
 mod up;
 
@@ -50,6 +51,11 @@ const BENCHES: &[Bench] = &[
         "up",
         "`luthier up`: start time, idle memory and CPU",
         |f, _| up::idle(f).boxed(),
+    ),
+    Bench(
+        "test-cluster",
+        "`TestCluster` with real containers: the time to a Ready node and to a Ready pod",
+        |f, _| test_cluster::run(f).boxed(),
     ),
     Bench(
         "test-server",

@@ -12,6 +12,12 @@ pub(crate) struct TestServer {
     /// Run only the API server, as envtest does: no controllers, scheduler or nodes
     #[arg(long, conflicts_with_all = ["nodes", "image"])]
     pub(crate) api_only: bool,
+    /// Run real containers, on one node
+    #[arg(long, conflicts_with_all = ["nodes", "image", "api_only"])]
+    pub(crate) containers: bool,
+    /// Image archive, as from `docker save`, to load for the containers; repeatable
+    #[arg(long, value_name = "FILE", requires = "containers")]
+    pub(crate) load: Vec<PathBuf>,
     /// HTTPS port on 127.0.0.1; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     pub(crate) port: u16,

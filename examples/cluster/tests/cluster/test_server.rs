@@ -1,7 +1,7 @@
 //! `luthier test-server`, with kubectl and helm.
 
 use crate::sandbox::Sandbox;
-use luthier_lab::manual::block;
+use luthier_lab::{Image, manual::block};
 
 const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
@@ -58,6 +58,30 @@ fn api_only_server_runs_without_root_or_files_and_prints_only_its_kubeconfig() {
         kill -INT $server
         wait $server
     "#);
+}
+
+#[test]
+fn server_with_containers_runs_the_image_of_an_archive_and_removes_its_node() {
+    let Some(sandbox) = Sandbox::new() else {
+        return;
+    };
+    let image = Image::busybox().unwrap().with_file("/greeting", "hello");
+    sandbox.file("app.tar", image.archive("example.test/app:1").unwrap());
+    let out = sandbox.sh(r#"
+        export LUTHIER_TEST_CACHE=$PWD/cache KUBECONFIG=$PWD/printed
+        mkfifo pipe
+        luthier test-server --containers --load app.tar >pipe &
+        server=$!
+        trap 'kill $server 2>/dev/null || true' EXIT
+        cat pipe >printed
+        kubectl run app --image=example.test/app:1 -- sleep 600
+        kubectl wait --for=condition=Ready pod/app --timeout 1m
+        kubectl exec app -- cat /greeting
+        kill -INT $server
+        wait $server
+        [ -z "$(ls -A cache/nodes)" ]
+    "#);
+    assert!(out.contains("hello"), "{out}");
 }
 
 #[test]
