@@ -1,9 +1,9 @@
 //! An encrypted mesh between the nodes of a pod network, with WireGuard, on Linux.
 //!
-//! [`WireGuard`] is an [`Overlay`](luthier_net::Overlay). It uses the kernel's WireGuard where there
-//! is one, and otherwise [boringtun](https://github.com/cloudflare/boringtun) over a TUN device. A
-//! node behind NAT needs only outgoing UDP, and two nodes that cannot reach each other talk through
-//! a third, still encrypted from end to end.
+//! [`WireGuard`] is an [`Overlay`](luthier_net::Overlay). It uses the kernel's WireGuard where
+//! there is one, and otherwise [boringtun](https://github.com/cloudflare/boringtun) over a TUN
+//! device. A node behind NAT needs only outgoing UDP, and two nodes that cannot reach each other
+//! talk through a third, still encrypted from end to end.
 //!
 //! ```no_run
 //! use luthier_env::Env;

@@ -151,7 +151,8 @@ impl WireGuardOptions {
         }
     }
 
-    /// Returns the MTU inside the tunnel. It leaves room for IPv6 outside, to which a peer may roam.
+    /// Returns the MTU inside the tunnel. It leaves room for IPv6 outside, to which a peer may
+    /// roam.
     pub(crate) fn tunnel_mtu(&self, underlay: u32) -> u32 {
         let fitting = underlay.saturating_sub(IPV6_OVERHEAD_BYTES);
         let fitting = fitting.clamp(self.min_mtu(), MAX_MTU_BYTES);

@@ -79,8 +79,8 @@ impl WireGuard {
     ///
     /// # Errors
     /// [`ErrorKind::Unsupported`] for invalid options, [`ErrorKind::Corrupt`] for a damaged key
-    /// file, and [`ErrorKind::Denied`] without `CAP_NET_ADMIN`. [`ErrorKind::Failed`] if the port is
-    /// taken, or if the kernel has neither WireGuard nor TUN.
+    /// file, and [`ErrorKind::Denied`] without `CAP_NET_ADMIN`. [`ErrorKind::Failed`] if the port
+    /// is taken, or if the kernel has neither WireGuard nor TUN.
     pub async fn open(env: &Env, options: WireGuardOptions, nft: Nft) -> Result<Self> {
         if let Some(why) = options.refusal() {
             return Err(Error::new(ErrorKind::Unsupported(why), "open", SUBJECT));
@@ -154,7 +154,8 @@ impl WireGuard {
         }
     }
 
-    /// Returns the names of the interfaces of the node `id`: for direct paths, and for relayed ones.
+    /// Returns the names of the interfaces of the node `id`: for direct paths, and for relayed
+    /// ones.
     pub fn interfaces(id: NodeId) -> [String; 2] {
         Lane::ALL.map(|lane| lane.interface(id))
     }
