@@ -97,7 +97,7 @@ fn main() -> ExitCode {
         _ => 2,
     };
     // Before the runtime, because only a process of one thread can enter a user namespace.
-    if let Err(why) = rootless::prepare(&invocation.cli.command) {
+    if let Err(why) = enter_namespaces(&invocation.cli.command) {
         return fail(&why);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -118,6 +118,17 @@ fn main() -> ExitCode {
         Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
     };
     result.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS)
+}
+
+/// Enters the namespaces that `command` needs without root, if any.
+fn enter_namespaces(command: &Command) -> Outcome {
+    match command {
+        Command::Up(up) => rootless::for_server(&up.server),
+        Command::Server(server) => rootless::for_server(server),
+        Command::Agent(agent) => rootless::for_agent(agent),
+        Command::Image(image) => rootless::for_images(image.data_dir()),
+        _ => Ok(()),
+    }
 }
 
 fn fail(why: &Failure) -> ExitCode {

@@ -4,8 +4,7 @@ pub(crate) mod purge;
 
 use crate::{
     Context, Outcome,
-    args::{NetworkKind, Node, RuntimeKind, Server},
-    cli::Command,
+    args::{Agent, NetworkKind, Node, RuntimeKind, Server},
     progress::Progress,
 };
 use luthier::{
@@ -18,17 +17,6 @@ use std::{env, os::unix::process::CommandExt, path::Path};
 
 /// The reason why an agent, or one of several servers, has no containers without root.
 pub(crate) const ONE_NODE: &str = "without root, containers run only on a single server, because other nodes cannot reach its pods";
-
-/// Enters the namespaces that `command` needs, if any. The process must have one thread.
-pub(crate) fn prepare(command: &Command) -> Outcome {
-    match command {
-        Command::Up(up) => for_server(&up.server),
-        Command::Server(server) => for_server(server),
-        Command::Agent(agent) => stay_outside(&agent.node, &agent.data.data_dir, Some(ONE_NODE)),
-        Command::Image(image) => for_images(image.data_dir()),
-        _ => Ok(()),
-    }
-}
 
 /// Returns the reason why the flags of a server rule out containers without root.
 pub(crate) fn obstacle(args: &Server) -> Option<&'static str> {
@@ -79,14 +67,21 @@ pub(crate) fn check_user(data_dir: &Path) -> Outcome {
     Ok(())
 }
 
-fn for_server(args: &Server) -> Outcome {
+/// Checks that an agent may run as this user.
+pub(crate) fn for_agent(args: &Agent) -> Outcome {
+    stay_outside(&args.node, &args.data.data_dir, Some(ONE_NODE))
+}
+
+/// Enters the namespaces of a server's node, unless the user, the flags or the machine rule them out.
+pub(crate) fn for_server(args: &Server) -> Outcome {
     let dir = &args.data.data_dir;
     let is_held = is_held(dir);
     // A server that has had peers stays as it was.
     let has_peers = !is_held && dir.join("peer-address").exists();
     let obstacle = obstacle(args).or(has_peers.then_some(ONE_NODE));
+    let is_of_interest = !args.disable_agent || args.node.rootless.is_some();
     if is_machine_root() || args.node.rootless == Some(false) || obstacle.is_some() {
-        return stay_outside(&args.node, dir, obstacle.filter(|_| !args.disable_agent));
+        return stay_outside(&args.node, dir, obstacle.filter(|_| is_of_interest));
     }
     // Without a node, `up` still removes the pods of an earlier one when it ends.
     if args.disable_agent && !is_held {
@@ -132,8 +127,8 @@ fn stay_outside(node: &Node, data_dir: &Path, why: Option<&str>) -> Outcome {
     Ok(())
 }
 
-/// Layers keep the owners of their files, so they are unpacked under the node's IDs.
-fn for_images(data_dir: &Path) -> Outcome {
+/// Takes the node's IDs, because layers keep the owners of their files.
+pub(crate) fn for_images(data_dir: &Path) -> Outcome {
     check_user(data_dir)?;
     if is_machine_root() {
         return Ok(());
