@@ -1,8 +1,8 @@
 //! The plugin EncryptedNetwork, which Kubernetes lacks. In a cluster whose pod network is a
 //! WireGuard mesh, a Node's key and pod range decide who gets into that network, and as whom.
 //!
-//! NodeRestriction is not enough for that: it lets a node choose its range, copy another's key, and
-//! register again after its deletion.
+//! NodeRestriction is not enough for that: it lets a node choose its range, copy another's key, put
+//! off its deletion with a finalizer, and register again after it.
 
 use super::{
     Plugin, forbidden, is_create, is_own, items,
@@ -18,7 +18,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_env::hex;
 use luthier_object::{status::Result, tree::Tree};
 use ring::digest::{SHA256, digest};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The annotation with a node's public key and endpoints, as JSON.
 const BACKEND_DATA: &str = "flannel.alpha.coreos.com/backend-data";
@@ -34,9 +34,10 @@ async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let node = node_of(identity);
     let registers = node.is_some() && is_create(write);
     let takes_range = node.is_some() && has_range(new) && !write.old.is_some_and(has_range);
+    let holds_deletion = node.is_some() && adds_finalizer(write.old, new);
     let data =
         backend_data(new).filter(|data| write.old.and_then(backend_data).as_ref() != Some(data));
-    let is_concerned = registers || takes_range || data.is_some();
+    let is_concerned = registers || takes_range || holds_deletion || data.is_some();
     if !is_concerned || !is_encrypted(cx) {
         return Ok(());
     }
@@ -44,6 +45,10 @@ async fn check(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let refuse = |why: String| Err(forbidden(write, Some(new), why));
     if takes_range {
         return refuse("in an encrypted cluster a node may not choose its pod range".into());
+    }
+    // A Node that is being deleted is still a peer, so that it can be drained.
+    if holds_deletion {
+        return refuse("in an encrypted cluster a node may not give itself a finalizer".into());
     }
     // A node in the server's own process has no credential.
     if registers
@@ -89,6 +94,14 @@ fn has_range(node: &Tree) -> bool {
             .is_some()
 }
 
+fn adds_finalizer(old: Option<&Tree>, new: &Tree) -> bool {
+    let finalizers = |node: &Tree| {
+        let all = items(node, node.root(), &["metadata", "finalizers"]);
+        BTreeSet::from_iter(all.map(|at| node.text(at, &[]).into_owned()))
+    };
+    !finalizers(new).is_subset(&old.map(finalizers).unwrap_or_default())
+}
+
 fn backend_data(node: &Tree) -> Option<String> {
     let at = node.path(&["metadata", "annotations", BACKEND_DATA])?;
     Some(node.text(at, &[]).into_owned())
@@ -96,7 +109,9 @@ fn backend_data(node: &Tree) -> Option<String> {
 
 fn public_key(backend_data: &str) -> Option<String> {
     let data: serde_json::Value = serde_json::from_str(backend_data).ok()?;
-    Some(data["PublicKey"].as_str()?.to_owned())
+    // Nodes decode it with serde, which also takes a struct's fields as an array.
+    let key = data.get("PublicKey").or(data.get(0))?;
+    Some(key.as_str()?.to_owned())
 }
 
 /// Returns another Node than `name` that has published `key`.

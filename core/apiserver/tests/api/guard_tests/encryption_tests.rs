@@ -51,6 +51,11 @@ async fn node_of_an_encrypted_cluster_publishes_only_its_own_key_and_no_range() 
     let status = expect(&api, NODE, own, with_key("bS9t+w=="), 403).await;
     assert!(status["message"].to_string().contains("that of the node m"));
 
+    let mut as_array = with_key("");
+    as_array["metadata"]["annotations"]["flannel.alpha.coreos.com/backend-data"] =
+        json!(r#"["bS9t+w=="]"#);
+    expect(&api, NODE, own, as_array, 403).await;
+
     // Without encryption, flannel writes that annotation.
     write(
         &api,
@@ -59,6 +64,22 @@ async fn node_of_an_encrypted_cluster_publishes_only_its_own_key_and_no_range() 
     )
     .await;
     expect(&api, "add-on", other, with_key("bg=="), 200).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_of_an_encrypted_cluster_cannot_put_off_its_deletion() {
+    let api = encrypted().await;
+    let own = "PATCH /api/v1/nodes/n";
+    let status = "PATCH /api/v1/nodes/n/status";
+    let held = json!({"metadata": {"finalizers": ["example.com/drain"]}});
+    write(&api, &format!("POST {NODES}"), named("n")).await;
+
+    expect(&api, NODE, own, held.clone(), 403).await;
+    expect(&api, NODE, status, held.clone(), 403).await;
+
+    // Another's finalizer does not keep the node from writing.
+    expect(&api, ADMIN, own, held, 200).await;
+    expect(&api, NODE, own, with_key("bg=="), 200).await;
 }
 
 /// Stores a signed request of `user`, and returns the node's identity with that certificate.
