@@ -100,13 +100,12 @@ pub(crate) fn package(root: &Path, name: &str) -> Result<Value, String> {
     found.ok_or_else(|| format!("the workspace has no package {name}"))
 }
 
-/// Returns the names of the members that can be published.
-pub(crate) fn published(root: &Path) -> Result<Vec<String>, String> {
+/// Returns what `cargo metadata` reports for the members that can be published.
+pub(crate) fn published(root: &Path) -> Result<Vec<Value>, String> {
     let metadata = metadata(root)?;
     let packages = metadata["packages"].as_array().into_iter().flatten();
     let published = packages.filter(|package| package["publish"].is_null());
-    let names = published.filter_map(|package| package["name"].as_str());
-    Ok(names.map(str::to_owned).collect())
+    Ok(published.cloned().collect())
 }
 
 pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {

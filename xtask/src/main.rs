@@ -9,6 +9,7 @@ mod contract;
 mod cycles;
 mod differential;
 mod differential_pods;
+mod dist;
 #[cfg(test)]
 mod docs_tests;
 mod features;
@@ -20,6 +21,8 @@ mod manual;
 mod manual_tests;
 mod outside;
 mod process;
+mod readmes;
+mod release_checks;
 #[cfg(test)]
 mod rule_copies_tests;
 mod scripts;
@@ -47,8 +50,38 @@ const COMMANDS: &[Command] = &[
     ),
     Command(
         "outside",
-        "run the README's examples in a new project: outside [path | git | packages] [K8S_OPENAPI_FEATURE]",
+        "run the README's examples in a new project: outside [path | git | packages] [K8S_OPENAPI_FEATURE]; install the binary from git: outside install",
         outside::run,
+    ),
+    Command(
+        "dist",
+        "make a release's archive, Debian package and image: dist [--binary FILE] [--target TRIPLE]",
+        dist::run,
+    ),
+    Command(
+        "test-dist",
+        "install those, and run a pod with each: test-dist [archive] [package] [image]",
+        dist::check::run,
+    ),
+    Command(
+        "deny",
+        "check the dependencies' advisories, licences and sources with cargo-deny: deny [ARGS]",
+        release_checks::deny,
+    ),
+    Command(
+        "msrv",
+        "check the workspace with the oldest supported Rust",
+        release_checks::msrv,
+    ),
+    Command(
+        "semver",
+        "compare the public API with the last release's: semver [COMMIT]",
+        release_checks::semver,
+    ),
+    Command(
+        "readmes",
+        "write each library crate's README from its manifest",
+        readmes::run,
     ),
     Command(
         "manual",

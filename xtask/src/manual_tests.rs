@@ -20,7 +20,8 @@ fn read(path: impl AsRef<Path>) -> String {
 #[test]
 fn every_code_block_is_claimed_by_a_test() {
     let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
-    let tests = cluster_tests + &read("xtask/src/manual_tests.rs");
+    let tests =
+        cluster_tests + &read("xtask/src/manual_tests.rs") + &read("xtask/src/dist/check.rs");
     let doctests = read("core/cluster/src/lib.rs");
     let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
         ("rust" | "rust,test_harness", "") => {
@@ -84,7 +85,7 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
     for command in commands {
         let mut words = command.words.iter().map(String::as_str);
         let verb = words.next().unwrap();
-        let verbs = ["build", "doc", "install", "new", "run", "test"];
+        let verbs = ["build", "doc", "install", "new", "publish", "run", "test"];
         assert!(verbs.contains(&verb), "{command:?}");
         let (mut package, mut source) = ("luthier-cli", String::new());
         while let Some(word) = words.next() {

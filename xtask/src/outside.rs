@@ -1,18 +1,17 @@
 //! `cargo xtask outside`: runs the README's examples in a new project outside the checkout, with
-//! only the dependencies that the README gives.
+//! only the dependencies that the README gives, or installs the binary as a user would.
+
+mod registry;
 
 use crate::{
-    Outcome, changes,
+    Outcome,
     process::{root, succeed},
 };
-use luthier_lab::{manual::block, output};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use luthier_lab::{Daemon, manual::block};
+use std::{fs, path::PathBuf, process::Command};
 
-const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPENAPI_FEATURE]";
+const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPENAPI_FEATURE]\n       \
+                     cargo xtask outside install";
 /// The README's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
 const README_VERSION_FEATURE: &str = r#"features = ["latest"]"#;
@@ -25,11 +24,28 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let project = match args[..] {
         [] => Project::create("packages", "latest"),
+        ["install"] => return install(),
         [source] => Project::create(source, "latest"),
         [source, feature] => Project::create(source, feature),
         _ => Err(USAGE.to_owned()),
     }?;
     succeed(&mut project.test())
+}
+
+/// Installs the binary from the git URL of the checkout's last commit, and starts a cluster with it.
+fn install() -> Outcome {
+    let project = Project::empty()?;
+    let url = format!("file://{}", root().display());
+    let mut cargo = project.cargo();
+    // A release build takes several times as long, and resolves the same files.
+    cargo.args(["install", "--locked", "--debug", "--git", &url]);
+    succeed(cargo.arg("--root").arg(&project.0).arg("luthier-cli"))?;
+
+    // It prints its kubeconfig once it is ready.
+    let mut server = Command::new(project.0.join("bin/luthier"));
+    server.arg("test-server").current_dir(&project.0);
+    let started = Daemon::start(server, &project.0.join("log"), "current-context");
+    started.map(drop).map_err(|e| e.to_string())
 }
 
 /// A project in the temporary directory, so that the checkout's Cargo configuration does not apply.
@@ -41,18 +57,16 @@ impl Project {
     /// k8s-openapi. The source `git` is the checkout's last commit.
     pub(crate) fn create(source: &str, feature: &str) -> Result<Self, String> {
         let root = root();
-        let name = format!("luthier-outside-{}", std::process::id());
-        let project = Self(std::env::temp_dir().join(name));
-        fs::create_dir(&project.0).map_err(|e| format!("{}: {e}", project.0.display()))?;
-        let (source, patches) = match source {
-            "path" => {
-                let facade = root.join("core/cluster");
-                (format!("path = '{}'", facade.display()), String::new())
-            }
-            "git" => (format!("git = 'file://{}'", root.display()), String::new()),
+        let project = Self::empty()?;
+        let mut config = String::new();
+        let source = match source {
+            "path" => format!("path = '{}'", root.join("core/cluster").display()),
+            "git" => format!("git = 'file://{}'", root.display()),
             "packages" => {
-                let version = format!("version = '{}'", env!("CARGO_PKG_VERSION"));
-                (version, project.unpack_packages(&root)?)
+                let index = registry::create(&project.0.join("registry"))?;
+                config = format!("registries.local.index = '{index}'\n");
+                let version = env!("CARGO_PKG_VERSION");
+                format!("version = '{version}', registry = 'local'")
             }
             _ => return Err(USAGE.to_owned()),
         };
@@ -65,8 +79,10 @@ impl Project {
             .replace(README_SOURCE, &source)
             .replace(README_VERSION_FEATURE, &format!("features = ['{feature}']"));
         let write = || {
-            let manifest = format!("{PACKAGE}\n{dependencies}\n{patches}");
+            let manifest = format!("{PACKAGE}\n{dependencies}");
             fs::write(project.0.join("Cargo.toml"), manifest)?;
+            fs::create_dir(project.0.join(".cargo"))?;
+            fs::write(project.0.join(".cargo/config.toml"), &config)?;
             fs::copy(root.join("Cargo.lock"), project.0.join("Cargo.lock"))?;
             fs::copy(root.join("README.md"), project.0.join("README.md"))?;
             fs::copy(root.join(TUTORIAL), project.0.join("tutorial.md"))?;
@@ -81,43 +97,26 @@ impl Project {
 
     /// Returns the command that builds the project and runs the examples.
     pub(crate) fn test(&self) -> Command {
+        let mut cargo = self.cargo();
+        cargo.args(["test", "--doc"]);
+        cargo
+    }
+
+    fn empty() -> Result<Self, String> {
+        let name = format!("luthier-outside-{}", std::process::id());
+        let directory = std::env::temp_dir().join(name);
+        fs::create_dir(&directory).map_err(|e| format!("{}: {e}", directory.display()))?;
+        Ok(Self(directory))
+    }
+
+    /// Returns a cargo command without the checkout's settings.
+    fn cargo(&self) -> Command {
         let mut cargo = crate::cargo();
-        cargo.args(["test", "--doc"]).current_dir(&self.0);
+        cargo.current_dir(&self.0);
         cargo.env("CARGO_TARGET_DIR", root().join("target/outside"));
         cargo.env_remove("K8S_OPENAPI_ENABLED_VERSION");
         cargo.env_remove("RUSTFLAGS");
         cargo
-    }
-
-    /// Packages and unpacks every crate that can be published. Returns the manifest section that
-    /// puts them in the place of a registry's.
-    fn unpack_packages(&self, root: &Path) -> Result<String, String> {
-        let names = changes::published(root)?;
-        let mut cargo = crate::cargo();
-        cargo.args([
-            "package",
-            "--no-verify",
-            "--allow-dirty",
-            "--exclude-lockfile",
-        ]);
-        cargo.args(names.iter().flat_map(|name| ["--package", name]));
-        cargo.arg("--target-dir").arg(&self.0).current_dir(root);
-        output(&mut cargo).map_err(|e| e.to_string())?;
-
-        let mut patches = "[patch.crates-io]\n".to_owned();
-        for name in names {
-            let folder = format!("{name}-{}", env!("CARGO_PKG_VERSION"));
-            let mut tar = Command::new("tar");
-            tar.arg("-xzmf").arg(format!("package/{folder}.crate"));
-            succeed(tar.current_dir(&self.0))?;
-            for file in ["LICENSE", "README.md"] {
-                if !self.0.join(&folder).join(file).is_file() {
-                    return Err(format!("the package {name} lacks {file}"));
-                }
-            }
-            patches += &format!("{name} = {{ path = '{folder}' }}\n");
-        }
-        Ok(patches)
     }
 }
 

@@ -30,3 +30,14 @@ pub(crate) fn root() -> PathBuf {
         .expect("xtask should be inside the workspace")
         .to_owned()
 }
+
+/// Runs a command and returns its standard output. The error has its standard error.
+pub(crate) fn capture(command: &mut Command) -> Result<String, String> {
+    luthier_lab::output(command).map_err(|e| e.to_string())
+}
+
+/// Returns the SHA-256 digest of a file, in hexadecimal.
+pub(crate) fn sha256(file: &Path) -> Result<String, String> {
+    let line = capture(Command::new("sha256sum").arg(file))?;
+    Ok(line.chars().take(64).collect())
+}

@@ -9,7 +9,7 @@ use crate::{
     changes, differential, features, golden,
     outside::Project,
     process::root,
-    scripts, tools,
+    release_checks, scripts, tools,
 };
 use report::{Report, run_command, skips};
 use std::{
@@ -137,6 +137,9 @@ impl Run {
                 examples.wait(s)
             });
         }
+        if is_full {
+            check_promises(&mut report);
+        }
         report
     }
 
@@ -227,6 +230,29 @@ impl Run {
             .env("RUST_BACKTRACE", "1");
         command
     }
+}
+
+/// Checks the dependencies, the oldest Rust and the public API.
+fn check_promises(report: &mut Report) {
+    // Advisories come from the network and appear without a change here: `cargo xtask deny`.
+    report.step("licences and sources of the dependencies", |_| {
+        release_checks::deny(&["bans", "licenses", "sources"].map(str::to_owned))
+    });
+    report.step("the oldest Rust", |_| {
+        if release_checks::runs_oldest_rust() {
+            println!("the steps above have used it");
+            return Ok(());
+        }
+        release_checks::msrv(&[])
+    });
+    report.step("the public API since the last release", |skipped| {
+        let program = release_checks::SEMVER_CHECKS;
+        if !tools::on_path(program) {
+            skipped.push(format!("the API's comparison: {program} is not installed"));
+            return Ok(());
+        }
+        release_checks::semver(&[])
+    });
 }
 
 /// Appends the skips in nextest's report. Without the report they would go unnoticed.

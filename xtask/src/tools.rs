@@ -154,11 +154,18 @@ pub(crate) fn install(target: &Path) -> Tools {
     tools
 }
 
+/// Installs cargo-deny if it is missing, and returns its path.
+pub(crate) fn cargo_deny(target: &Path) -> Result<PathBuf, String> {
+    const NAME: &str = "cargo-deny";
+    conda("cargo-deny=0.19", &[(NAME, NAME)], &directory(target))?;
+    Ok(directory(target).join(NAME))
+}
+
 pub(crate) fn on_path(program: &str) -> bool {
     find_program(program).is_some()
 }
 
-fn apt(packages: &[&str]) -> Result<(), String> {
+pub(crate) fn apt(packages: &[&str]) -> Result<(), String> {
     if !on_path("apt-get") {
         return Err("apt-get is not available; install these packages manually".to_owned());
     }
