@@ -536,6 +536,12 @@ impl Starting {
         }
         if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
             warn!("cannot publish the cluster's settings for agents: {error}");
+            // Until then the agents send in the clear, and no Node is marked.
+            if state.settings.network.is_encrypted() {
+                let settings = state.settings.clone();
+                let retrying = publish::retry(self.env.clone(), cluster.admin(), settings);
+                self.resources.spawn(&self.env, "settings", retrying);
+            }
         }
         if state.settings.network.is_encrypted() || marker::has_marks(cluster.api()) {
             let marking = marker::run(&self.env, cluster.api());

@@ -13,9 +13,12 @@ use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams},
 };
+use luthier_env::Env;
 use luthier_kube::ApiError;
 use serde_json::json;
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Writes the ConfigMap, and lets every authenticated user read it.
 pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<()> {
@@ -42,6 +45,18 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
     let bindings = Api::<RoleBinding>::namespaced(admin, NAMESPACE);
     bindings.patch(NAME, &apply, &Patch::Apply(binding)).await?;
     Ok(())
+}
+
+/// Repeats a failed [`publish`] until it succeeds. A webhook whose pod has yet to start can refuse
+/// the write.
+pub(crate) async fn retry(env: Env, admin: Client, settings: Settings) {
+    loop {
+        env.sleep(RETRY_INTERVAL).await;
+        match publish(admin.clone(), &settings).await {
+            Ok(()) => return info!("published the cluster's settings for agents"),
+            Err(error) => debug!("cannot publish the cluster's settings: {error}"),
+        }
+    }
 }
 
 /// Writes the ConfigMap that the bootstrap signer signs: a kubeconfig with one unnamed cluster

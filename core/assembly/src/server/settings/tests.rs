@@ -1,6 +1,8 @@
 use super::*;
-use luthier_apiserver::encryption::Encryptor;
+use k8s_openapi::api::core::v1::ConfigMap;
+use luthier_apiserver::{ApiServer, Identity, encryption::Encryptor};
 use luthier_store::MemoryStore;
+use std::{sync::Arc, time::Duration};
 use tempfile::TempDir;
 
 const SECRET: &str = "/registry/core/secrets/default/a";
@@ -167,6 +169,31 @@ async fn encryption_is_turned_off_only_by_naming_another_overlay() {
         start("--flannel-backend auto --change-setting network").await,
         Ok(false)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn encryption_is_published_once_the_write_is_accepted() {
+    let cluster = Cluster::new();
+    let settings = cluster.start("a", "--flannel-backend wireguard-native");
+    let settings = settings.await.unwrap();
+    let env = Env::simulated(1);
+    let api = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
+    let api = api.build().await.unwrap();
+    let admin = api.client(Identity::admin());
+    let maps = kube::Api::<ConfigMap>::namespaced(admin.clone(), published::NAMESPACE);
+    let obstacle = serde_json::json!({"metadata": {"name": published::NAME}, "immutable": true});
+    let obstacle = serde_json::from_value(obstacle).unwrap();
+    maps.create(&Default::default(), &obstacle).await.unwrap();
+
+    let mut retrying = Box::pin(publish::retry(env.clone(), admin.clone(), settings));
+    let refused = env.timeout(Duration::from_secs(12), &mut retrying).await;
+    assert!(refused.is_err());
+
+    let params = kube::api::DeleteParams::default();
+    maps.delete(published::NAME, &params).await.unwrap();
+    retrying.await;
+    let values = published::read(&admin).await.unwrap();
+    assert!(published::is_encrypted(&values));
 }
 
 #[tokio::test]
