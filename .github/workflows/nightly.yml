@@ -1,0 +1,25 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    uses: ./.github/workflows/run.yml
+    with:
+      command: cargo install --locked cargo-semver-checks && cargo xtask test --full
+
+  advisories:
+    uses: ./.github/workflows/run.yml
+    with:
+      command: cargo xtask deny
+
+  install:
+    uses: ./.github/workflows/run.yml
+    with:
+      command: cargo xtask outside install
