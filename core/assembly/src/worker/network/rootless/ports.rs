@@ -26,6 +26,7 @@ pub(super) struct State {
     pub(super) services: Vec<Arc<Service>>,
     /// Whether containers of images are in the node's network at all.
     pub(super) has_pod_network: bool,
+    pub(super) denies_host_programs: bool,
     pub(super) kubelet_port: Option<i32>,
     /// The TCP ports of the machine's programs, on addresses of the node other than loopback.
     pub(super) listeners: Vec<SocketAddr>,
@@ -50,7 +51,10 @@ impl State {
     /// the machine. None of `inward` is among them, which would be a loop.
     pub(super) fn outward(&self, inward: &Forwards) -> Forwards {
         let mut wanted = BTreeSet::from_iter(port(None, self.kubelet_port));
-        for pod in self.live_pods().filter(|pod| self.is_on_machine(pod)) {
+        // A pod that the node refuses must not open a port while it waits for that.
+        let is_refused = |pod: &Pod| self.denies_host_programs && has_host_program(pod);
+        let admitted = self.live_pods().filter(|pod| !is_refused(pod));
+        for pod in admitted.filter(|pod| self.is_on_machine(pod)) {
             let declared = declared_ports(pod).map(|p| (p.protocol.as_deref(), p.container_port));
             let targets = self.services.iter().flat_map(|one| target_ports(one, pod));
             for (protocol, number) in declared.chain(targets) {
@@ -140,10 +144,12 @@ impl State {
     }
 
     fn is_on_machine(&self, pod: &Pod) -> bool {
-        let is_program =
-            |one: &Container| one.image.as_ref().is_some_and(|i| i.starts_with("host:"));
-        !self.has_pod_network || containers(pod).any(is_program)
+        !self.has_pod_network || has_host_program(pod)
     }
+}
+
+fn has_host_program(pod: &Pod) -> bool {
+    containers(pod).any(|one| one.image.as_ref().is_some_and(|i| i.starts_with("host:")))
 }
 
 fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
@@ -186,6 +192,7 @@ mod tests {
             pods,
             services,
             has_pod_network: true,
+            denies_host_programs: false,
             kubelet_port: None,
             listeners: Vec::new(),
         }
@@ -239,6 +246,17 @@ mod tests {
 
         let expected = [8000, 8001].map(|number| format!("Tcp {NODE}:{number} {NODE}:{number}"));
         assert_eq!(describe(&outward), expected);
+    }
+
+    #[test]
+    fn host_program_that_the_node_refuses_opens_no_port_of_the_machine() {
+        let ports = json!([{"containerPort": 5432}]);
+        let mut state = state(vec![pod("host:/bin/x", NODE, "Pending", ports)], Vec::new());
+        assert_eq!(state.outward(&Forwards::new()).len(), 1);
+
+        state.denies_host_programs = true;
+
+        assert_eq!(state.outward(&Forwards::new()), Forwards::new());
     }
 
     #[test]

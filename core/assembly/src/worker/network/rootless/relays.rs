@@ -39,6 +39,7 @@ pub(super) struct Relays {
     /// The addresses that the namespace has been given.
     mirrored: Vec<IpAddr>,
     api: Option<Api>,
+    denies_host_programs: bool,
     /// `None` if no port is published on the machine.
     inward: Option<PortForwarder>,
     outward: Arc<Mutex<PortForwarder>>,
@@ -74,6 +75,7 @@ impl Relays {
             addresses: cx.latest_addresses.clone(),
             mirrored: Vec::new(),
             api,
+            denies_host_programs: cx.settings.deny_host_programs,
             inward: is_publishing.then(|| PortForwarder::new(&cx.env, into_node)),
             outward: Arc::new(Mutex::new(PortForwarder::new(&cx.env, out_of_node))),
         }
@@ -129,6 +131,7 @@ impl Relays {
             services: self.services.list(),
             addresses,
             has_pod_network,
+            denies_host_programs: self.denies_host_programs,
         };
 
         let mut inward = Forwards::new();

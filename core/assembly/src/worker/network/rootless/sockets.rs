@@ -34,9 +34,7 @@ impl IntoNode {
     }
 
     fn is_inside(&self, endpoint: IpAddr) -> bool {
-        let is_pod =
-            self.pods.is_empty() || self.pods.iter().any(|range| range.contains(&endpoint));
-        is_pod || self.addresses.get().contains(&endpoint)
+        is_inside(endpoint, &self.pods, &self.addresses.get())
     }
 
     /// NetworkPolicies admit whatever the node sends. That must hold only for the machine's own
@@ -68,6 +66,17 @@ impl EndpointSockets for IntoNode {
     }
 }
 
+/// Returns whether `endpoint` is reached in the node's network.
+///
+/// Loopback always is. While the node's address is on loopback, the API accepts any such endpoint,
+/// and a published port would show a private port of the machine to everyone.
+fn is_inside(endpoint: IpAddr, pods: &[IpNet], addresses: &[IpAddr]) -> bool {
+    let canonical = endpoint.to_canonical();
+    let is_local = canonical.is_loopback() || canonical.is_unspecified();
+    let is_pod = pods.is_empty() || pods.iter().any(|range| range.contains(&endpoint));
+    is_local || is_pod || addresses.contains(&endpoint)
+}
+
 /// Sockets on the machine's network.
 #[derive(Debug)]
 pub(super) struct OutOfNode(pub(super) Machine);
@@ -82,5 +91,29 @@ impl EndpointSockets for OutOfNode {
     async fn udp(&self, client: IpAddr, endpoint: SocketAddr) -> io::Result<UdpSocket> {
         let create = async move { LocalSockets.udp(client, endpoint).await };
         self.0.run(create).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_endpoint_leads_to_the_loopback_of_the_machine() {
+        let pods = ["10.42.0.0/16".parse().unwrap()];
+        let node = [IpAddr::from([192, 0, 2, 1])];
+        let inside = |text: &str| is_inside(text.parse().unwrap(), &pods, &node);
+
+        for local in [
+            "127.0.0.1",
+            "127.0.0.53",
+            "::1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+        ] {
+            assert!(inside(local), "{local}");
+        }
+        assert!(inside("10.42.0.2") && inside("192.0.2.1"));
+        assert!(!inside("192.0.2.2"));
     }
 }
