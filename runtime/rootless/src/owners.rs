@@ -2,7 +2,7 @@
 
 use crate::{Error, error::during, os};
 use luthier_env::{hex, replace_file};
-use luthier_fstree::{Entry, Event, Next, walk};
+use luthier_fstree::{Entry, Event, MountTable, Next, walk};
 use nix::{
     errno::Errno,
     fcntl::AtFlags,
@@ -12,7 +12,7 @@ use nix::{
 };
 use ring::digest::{SHA256, digest};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     fs, io,
     os::{fd::AsRawFd, unix::ffi::OsStrExt},
@@ -33,7 +33,7 @@ type Saved = BTreeMap<Key, Ownership>;
 ///
 /// # Guarantees
 /// Either call may be interrupted, and followed by either. The directories may be moved or copied
-/// in between, with the record. Mounts below them are not entered.
+/// in between, with the record. Mounts below them are left alone.
 ///
 /// # Assumptions
 /// The caller is root of the [`Namespaces`](crate::Namespaces), and no pod runs.
@@ -130,11 +130,16 @@ impl Owners {
         &self,
         mut each: impl FnMut(Key, Entry<'_>, Ownership) -> io::Result<()>,
     ) -> Result<(), Error> {
+        let mounts = MountTable::read().map_err(during("read the table of mounts"))?;
         for directory in &self.directories {
             // A link to another disk counts as the directory.
             let Ok(root) = directory.canonicalize() else {
                 continue;
             };
+            // A mount point shows a file from elsewhere, such as the `subPath` of a `hostPath`.
+            let points = mounts.within(&root).map(|mount| &mount.point);
+            let points = BTreeSet::from_iter(points.flat_map(|point| point.strip_prefix(&root)));
+
             // The directories above the current entry, each with the length of its path.
             let name = directory.file_name().unwrap_or_default();
             let mut above = vec![(0, child_key(&Key::default(), name))];
@@ -143,6 +148,9 @@ impl Owners {
                 let Event::Found(entry) = event else {
                     return Ok(Next::Continue);
                 };
+                if points.contains(entry.path()) {
+                    return Ok(Next::Skip);
+                }
                 let parent_bytes = entry.path().parent().map_or(0, |p| p.as_os_str().len());
                 while above.pop_if(|(bytes, _)| *bytes > parent_bytes).is_some() {}
                 let key = child_key(&above[above.len() - 1].1, entry.name());
@@ -283,6 +291,10 @@ fn parse_line(line: &str) -> Option<(Key, Ownership)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nix::{
+        mount::{MsFlags, mount},
+        sched::{CloneFlags, unshare},
+    };
     use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 
     /// `cap_net_bind_service=ep`, in version 2.
@@ -360,6 +372,32 @@ mod tests {
 
         assert_eq!(describe(&data)[1], (0, 0, 0o777));
         assert_eq!(fs::metadata(&other).unwrap().mode() & 0o7111, 0);
+    }
+
+    #[test]
+    fn directory_that_is_mounted_from_elsewhere_keeps_its_owner() {
+        let Some(dir) = volume() else { return };
+        let data = dir.path().join("data");
+        let outside = dir.path().join("outside");
+        fs::create_dir(&outside).unwrap();
+        lchown(&outside, Some(999), Some(70)).unwrap();
+
+        let in_own_mounts = || {
+            if let Err(errno) = unshare(CloneFlags::CLONE_NEWNS) {
+                eprintln!("skipped: it needs a mount namespace ({errno})");
+                return;
+            }
+            let none = None::<&str>;
+            mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).unwrap();
+            let point = data.join("storage/closed");
+            mount(Some(&outside), &point, none, MsFlags::MS_BIND, none).unwrap();
+
+            owners(&data).hand_back().unwrap();
+
+            assert_eq!(fs::metadata(data.join("storage/db")).unwrap().uid(), 0);
+            assert_eq!(fs::metadata(&outside).unwrap().uid(), 999);
+        };
+        std::thread::scope(|scope| scope.spawn(in_own_mounts).join().unwrap());
     }
 
     #[test]
