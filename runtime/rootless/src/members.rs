@@ -1,6 +1,7 @@
 //! The processes of a user namespace, and of those nested in it.
 
 use crate::{Error, error::during, os};
+use luthier_fstree::MountTable;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -29,6 +30,14 @@ pub(crate) fn arguments(pid: u32) -> Vec<PathBuf> {
         .split(|byte| *byte == 0)
         .filter(|word| !word.is_empty());
     words.map(|word| OsStr::from_bytes(word).into()).collect()
+}
+
+/// Returns the sources of a process's `devpts` mounts. The runtime names a container's after the
+/// container's directory.
+pub(crate) fn terminal_sources(pid: u32) -> Vec<PathBuf> {
+    let table = MountTable::parse(&fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default());
+    let terminals = table.mounts().iter().filter(|m| m.file_system == "devpts");
+    terminals.map(|mount| mount.source.clone()).collect()
 }
 
 /// Returns the inode of a process's user namespace, unless the caller may not inspect the process.

@@ -1,7 +1,7 @@
 //! The file by which a later process finds a node's holder.
 //!
 //! It outlives a reboot, after which its numbers belong to other processes. So a process counts
-//! only if it also has the run directory among its arguments.
+//! only if it also names the run directory, in its arguments or as the source of a mount.
 
 use crate::{Error, ErrorKind, IdMap, error::during, holder, members};
 use serde::{Deserialize, Serialize};
@@ -71,10 +71,17 @@ impl Record {
 
     /// Opens the user namespace, if one of the node's processes is still in it.
     pub(crate) fn surviving_namespace(&self) -> Option<File> {
+        // The kernel reuses the number, and the node's namespace was never the caller's own.
+        if members::namespace_of(std::process::id()) == Some(self.user_namespace) {
+            return None;
+        }
+
+        // Only the containers are left after all of Luthier's processes were killed.
+        let is_in_run_dir = |path: &PathBuf| path.starts_with(&self.run_dir);
         let is_of_node = |pid: &u32| {
-            let is_in_run_dir = |argument: &PathBuf| argument.starts_with(&self.run_dir);
             members::namespace_of(*pid) == Some(self.user_namespace)
-                && members::arguments(*pid).iter().any(is_in_run_dir)
+                && (members::arguments(*pid).iter().any(is_in_run_dir)
+                    || members::terminal_sources(*pid).iter().any(is_in_run_dir))
         };
         let mut survivors = members::processes().filter(is_of_node);
         survivors.find_map(|pid| File::open(format!("/proc/{pid}/ns/user")).ok())
@@ -98,6 +105,16 @@ mod tests {
         assert_eq!(read, record);
         assert!(!read.is_held());
         assert!(read.surviving_namespace().is_none());
+    }
+
+    #[test]
+    fn namespace_of_the_caller_is_never_taken_for_that_of_the_node() {
+        // The test's own command line names it.
+        let named = members::arguments(std::process::id()).remove(0);
+
+        let record = Record::new(std::process::id(), &named, &IdMap::of_caller(None)).unwrap();
+
+        assert!(record.surviving_namespace().is_none());
     }
 
     #[test]

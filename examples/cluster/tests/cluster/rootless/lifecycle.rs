@@ -85,6 +85,40 @@ fn pods_start_afresh_after_the_holder_was_killed() {
 }
 
 #[test]
+fn down_ends_containers_whose_holder_and_shims_were_killed() {
+    let Some(mut machine) = Workstation::new(&[]) else {
+        return;
+    };
+    // A gateway would name the run directory, as the holder and the shims do.
+    machine.hide("pasta slirp4netns");
+    machine.start(&[]);
+    machine.run_pod("orphan", "", "");
+
+    machine.cluster.kill(0);
+    let holder = format!(r#"sed -n 's/.*"holder":\([0-9]*\).*/\1/p' {DATA}/namespaces"#);
+    let list = format!(
+        r#"users=$(readlink /proc/$({holder})/ns/user); [ -n "$users" ] || exit 1
+        for process in /proc/[0-9]*; do
+            [ "$(readlink $process/ns/user)" != "$users" ] || echo $process
+        done"#
+    );
+    let members = machine.as_user(&list).replace('\n', " ");
+    machine.as_user(&format!(
+        "for process in {members}; do
+            grep -qs luthier- $process/cmdline || continue
+            kill -9 ${{process#/proc/}} || continue
+            while [ -e $process/ns/net ]; do :; done
+        done"
+    ));
+    let running = format!("for one in {members}; do [ ! -e $one/ns/net ] || echo $one; done");
+    assert_ne!(machine.as_user(&running), "");
+
+    machine.cluster.down(0).unwrap();
+
+    assert_eq!(machine.as_user(&running), "");
+}
+
+#[test]
 fn host_program_of_a_run_without_namespaces_is_adopted() {
     let Some(mut machine) = Workstation::new(&[]) else {
         return;
