@@ -161,6 +161,10 @@ impl Limits {
 
 /// Interval for picking up leases that other members changed, and for retrying a failed expiry.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A follower that knows of a lease with no more time left looks for its own election more often.
+/// Each lease starts afresh when it notices, and a short one is meant for a fast failover.
+const SHORT_LEASE: Duration = Duration::from_secs(2);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<S: Sequencer> LocalStore<S> {
     /// Creates a store that reads from `machine`. `sequencer` must apply commands to the same
@@ -278,6 +282,10 @@ impl<S: Sequencer> Inner<S> {
         }
         let next_sync = last_sync.map(|(_, due)| due);
         if leads == Some(false) {
+            let next_deadline = self.expiry().next();
+            if next_deadline.is_some_and(|deadline| deadline <= now + SHORT_LEASE) {
+                return next_sync.min(Some(now + ELECTION_POLL_INTERVAL));
+            }
             return next_sync;
         }
         let due = self.expiry().take_expired(now);
@@ -702,6 +710,45 @@ mod tests {
         fn leads(&self) -> Option<bool> {
             Some(true)
         }
+    }
+
+    /// A follower, until it is elected.
+    #[derive(Debug)]
+    struct Candidate {
+        machine: StateMachine,
+        is_elected: AtomicBool,
+    }
+
+    #[async_trait]
+    impl Sequencer for Candidate {
+        async fn submit(&self, command: Command) -> Result<ApplyResult> {
+            self.machine.apply(&command)
+        }
+
+        fn leads(&self) -> Option<bool> {
+            Some(self.is_elected.load(Ordering::Relaxed))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_lease_expires_one_ttl_after_an_election() {
+        let env = Env::simulated(1);
+        let machine = StateMachine::default();
+        let candidate = Candidate {
+            machine: machine.clone(),
+            is_elected: AtomicBool::new(false),
+        };
+        let store = LocalStore::with(&env, machine, candidate, Limits::default());
+        let id = store.grant(SHORT_LEASE, None).await.unwrap().id;
+
+        // Just after a scan for leases.
+        env.sleep(LEASE_POLL_INTERVAL + SECOND / 20).await;
+        store.sequencer().is_elected.store(true, Ordering::Relaxed);
+
+        env.sleep(SHORT_LEASE - ELECTION_POLL_INTERVAL).await;
+        assert_eq!(Leases::list(&store).await.unwrap(), [id]);
+        env.sleep(3 * ELECTION_POLL_INTERVAL).await;
+        assert_eq!(Leases::list(&store).await.unwrap(), []);
     }
 
     #[tokio::test(start_paused = true)]
