@@ -16,7 +16,8 @@ use luthier::{
 use std::{env, os::unix::process::CommandExt, path::Path};
 
 /// The reason why an agent, or one of several servers, has no containers without root.
-pub(crate) const ONE_NODE: &str = "without root, containers run only on a single server, because other nodes cannot reach its pods";
+pub(crate) const ONE_NODE: &str = "without root, containers run only on a single server, because \
+    other nodes cannot reach its pods";
 
 /// Returns the reason why the flags of a server rule out containers without root.
 pub(crate) fn obstacle(args: &Server) -> Option<&'static str> {
@@ -72,7 +73,8 @@ pub(crate) fn for_agent(args: &Agent) -> Outcome {
     stay_outside(&args.node, &args.data.data_dir, Some(ONE_NODE))
 }
 
-/// Enters the namespaces of a server's node, unless the user, the flags or the machine rule them out.
+/// Enters the namespaces of a server's node, unless the user, the flags or the machine rule them
+/// out.
 pub(crate) fn for_server(args: &Server) -> Outcome {
     let dir = &args.data.data_dir;
     let is_held = is_held(dir);

@@ -29,8 +29,8 @@ impl PortForwarder {
         }
     }
 
-    /// Leaves exactly the `wanted` ports open, each leading to its target. Returns those that cannot
-    /// be opened, which the next call tries again. Established TCP connections are kept.
+    /// Leaves exactly the `wanted` ports open, each leading to its target. Returns those that
+    /// cannot be opened, which the next call tries again. Established TCP connections are kept.
     pub async fn set(
         &mut self,
         wanted: &BTreeMap<(Protocol, SocketAddr), SocketAddr>,

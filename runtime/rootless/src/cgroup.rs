@@ -17,7 +17,8 @@ const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 const CONSEQUENCE: &str = "so the limits of pods are not enforced";
 
 /// Returns the directory of the highest cgroup that the user may change above this process, or
-/// above one [in a scope](in_user_scope), if it has the controllers for CPU, memory and PIDs. Blocks.
+/// above one [in a scope](in_user_scope), if it has the controllers for CPU, memory and PIDs.
+/// Blocks.
 ///
 /// # Errors
 /// [`ErrorKind::NoDelegation`] with a remedy.
@@ -34,7 +35,8 @@ pub fn in_user_scope(program: impl AsRef<OsStr>) -> Option<Command> {
     try_scope().and_then(|_| scope_command(program.as_ref()))
 }
 
-/// Returns the `/proc/PID/cgroup` of a process in a new scope, if only that is in a delegated cgroup.
+/// Returns the `/proc/PID/cgroup` of a process in a new scope, if only that is in a delegated
+/// cgroup.
 fn try_scope() -> Option<String> {
     let manager = Path::new(&std::env::var_os("XDG_RUNTIME_DIR")?).join("systemd");
     // The root of a namespace is unknown to the user's systemd.

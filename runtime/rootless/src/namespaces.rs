@@ -195,7 +195,8 @@ impl Namespaces {
         self.in_network(|| Ok(socket(family, kind, flags, None)?))
     }
 
-    /// Kills every other process in the namespaces, the holder too, and waits for their end. Blocks.
+    /// Kills every other process in the namespaces, the holder too, and waits for their end.
+    /// Blocks.
     ///
     /// # Errors
     /// A process does not exit.

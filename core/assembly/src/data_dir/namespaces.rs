@@ -68,8 +68,8 @@ impl DataDir {
         namespaces.destroy().map_err(failed)
     }
 
-    /// Returns the file in the directory at `path` that names the holder of its namespaces. It exists
-    /// from [`enter_namespaces`](Self::enter_namespaces) to
+    /// Returns the file in the directory at `path` that names the holder of its namespaces. It
+    /// exists from [`enter_namespaces`](Self::enter_namespaces) to
     /// [`destroy_namespaces`](Self::destroy_namespaces).
     pub fn namespaces_record(path: &Path) -> PathBuf {
         path.join(RECORD_FILE)

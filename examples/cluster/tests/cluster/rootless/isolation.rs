@@ -4,7 +4,8 @@ use super::{DATA, Workstation};
 use luthier_lab::User;
 use std::net::TcpListener;
 
-/// The address of pasta and slirp4netns on the node's link, and that of the name server of the latter.
+/// The address of pasta and slirp4netns on the node's link, and that of the name server of the
+/// latter.
 const GATEWAY_ADDRESSES: &str = "169.254.41.2 169.254.41.3";
 
 #[test]

@@ -203,7 +203,8 @@ impl Relays {
     }
 }
 
-/// Lists the machine's listeners on `addresses`. Those on loopback are never relayed for being there.
+/// Lists the machine's listeners on `addresses`. Those on loopback are never relayed for being
+/// there.
 async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> Vec<SocketAddr> {
     addresses.retain(|address| !address.is_loopback());
     if addresses.is_empty() {
