@@ -1,4 +1,5 @@
 //! Clusters with real containers, each test as an unprivileged user.
+#![allow(clippy::unwrap_used, reason = "the helpers of tests")]
 
 mod ends;
 mod images;
