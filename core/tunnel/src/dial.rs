@@ -21,6 +21,7 @@ const MAX_SILENT_INTERVALS: u32 = 3;
 /// A source of streams to one node. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Tunnel {
+    env: Env,
     requests: SendRequest<Bytes>,
     streams: Arc<Semaphore>,
     closed: Cancel,
@@ -45,6 +46,7 @@ impl Tunnel {
             .handshake::<_, Bytes>(connection);
         let (requests, connection) = handshake.await.map_err(io::Error::other)?;
         let tunnel = Self {
+            env: env.clone(),
             requests,
             streams: Arc::new(Semaphore::new(MAX_STREAMS as usize)),
             closed: Cancel::new(),
@@ -87,7 +89,7 @@ impl Tunnel {
         if let Some(error) = DialError::of(&response) {
             return Err(error);
         }
-        let reader = Reader::new(response.into_body(), Some(permit));
+        let reader = Reader::start(&self.env, response.into_body(), Some(permit));
         Ok(Box::new(tokio::io::join(reader, Writer::new(frames))))
     }
 

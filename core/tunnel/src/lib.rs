@@ -40,7 +40,6 @@
 //! |---|---|---|
 //! | streams of a tunnel | 4,096 | [`DialError::Full`] |
 //! | unread bytes of a stream, in each direction | 256 KiB | the sender waits |
-//! | h2's overhead for unread frames below 256 bytes, at each end | 512 MiB | the tunnel ends |
 //! | silence of the server, which the node pings every 5 s | 10 to 15 s | the tunnel ends |
 //! | silence of the node | 15 to 20 s | the tunnel ends |
 

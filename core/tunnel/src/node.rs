@@ -63,7 +63,7 @@ fn serve_erased(
             };
             let pings = connection.ping_pong();
             luthier_env::select! {
-                result = accept(&mut connection, &*connect) => ended(result),
+                result = accept(&env, &mut connection, &*connect) => ended(result),
                 error = ping(&env, pings) => error,
             }
         };
@@ -76,6 +76,7 @@ fn serve_erased(
 }
 
 async fn accept(
+    env: &Env,
     connection: &mut Connection<Box<dyn Duplex>, Bytes>,
     connect: &Connect,
 ) -> Result<(), h2::Error> {
@@ -85,7 +86,7 @@ async fn accept(
             accepted = connection.accept() => match accepted.transpose()? {
                 Some((request, respond)) => {
                     let connecting = Destination::of(&request).map(connect);
-                    streams.push(open(connecting, request, respond));
+                    streams.push(open(env, connecting, request, respond));
                 }
                 None => return Ok(()),
             },
@@ -97,6 +98,7 @@ async fn accept(
 /// Responds to a request, and relays its stream. A response fails only if the server has dropped
 /// the stream.
 async fn open(
+    env: &Env,
     connecting: Option<Connecting>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
@@ -111,7 +113,7 @@ async fn open(
     match connected {
         Ok(local) => {
             if let Ok(frames) = respond.send_response(Response::new(()), false) {
-                let reader = Reader::new(request.into_body(), None);
+                let reader = Reader::start(env, request.into_body(), None);
                 relay(reader, Writer::new(frames), local).await;
             }
         }
@@ -168,7 +170,7 @@ async fn copy_output(mut local: impl AsyncRead + Unpin, writer: &mut Writer) -> 
 /// be on the way.
 async fn copy_input(reader: &mut Reader, mut local: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut is_accepted = true;
-    while let Some(data) = reader.next().await {
+    while let Some(data) = reader.next(BUFFER_BYTES).await {
         let data = data?;
         is_accepted = is_accepted && local.write_all(&data).await.is_ok();
     }

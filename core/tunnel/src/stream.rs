@@ -1,12 +1,14 @@
 //! The two directions of an HTTP/2 stream as byte streams, and their flow control.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream, SendStream};
+use luthier_env::{Env, Task, lock};
 use std::{
     future::poll_fn,
     io,
     pin::Pin,
-    task::{Context, Poll, ready},
+    sync::{Arc, Mutex},
+    task::{Context, Poll, Waker, ready},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -26,53 +28,122 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The incoming direction. The peer may send more as it is read.
+///
+/// A task moves each frame to one buffer as it arrives. h2 charges the connection up to 255 bytes
+/// for each small frame that it holds, which no window limits, and closes it over too many.
 pub(crate) struct Reader {
-    frames: RecvStream,
-    /// The unread part of the last frame.
-    rest: Bytes,
+    inbox: Arc<Mutex<Inbox>>,
+    filling: Task<()>,
     /// The stream's share of [`MAX_STREAMS`], at the end that counts them.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
+struct Inbox {
+    frames: RecvStream,
+    /// At most a window, because capacity is released only for what has left it.
+    unread: BytesMut,
+    /// The end of the stream, which follows `unread`.
+    end: Option<io::Result<()>>,
+    reader: Option<Waker>,
+}
+
 impl Reader {
-    pub(crate) fn new(frames: RecvStream, permit: Option<OwnedSemaphorePermit>) -> Self {
-        Self {
+    pub(crate) fn start(
+        env: &Env,
+        frames: RecvStream,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
+        let inbox = Arc::new(Mutex::new(Inbox {
             frames,
-            rest: Bytes::new(),
+            unread: BytesMut::new(),
+            end: None,
+            reader: None,
+        }));
+
+        // Weak, so that the stream ends with its reader and not when the task next runs.
+        let weak = Arc::downgrade(&inbox);
+        let filling = poll_fn(move |task| {
+            let Some(inbox) = weak.upgrade() else {
+                return Poll::Ready(());
+            };
+            lock(&inbox).poll_fill(task)
+        });
+        Self {
+            inbox,
+            filling: env.spawn("tunnel/stream", filling),
             _permit: permit,
         }
     }
 
-    /// Returns the next frame's data, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Option<io::Result<Bytes>> {
-        poll_fn(|task| self.poll_next(task)).await
+    /// Returns up to `max_bytes`, or `None` at the end.
+    pub(crate) async fn next(&mut self, max_bytes: usize) -> Option<io::Result<Bytes>> {
+        poll_fn(|task| lock(&self.inbox).poll_take(task, max_bytes)).await
     }
+}
 
-    fn poll_next(&mut self, task: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        let frame = ready!(self.frames.poll_data(task)).map(|frame| {
-            let data = frame.map_err(broken)?;
-            let released = self.frames.flow_control().release_capacity(data.len());
-            released.map(|()| data).map_err(broken)
-        });
-        Poll::Ready(frame)
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.filling.abort();
     }
 }
 
 impl AsyncRead for Reader {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         task: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.rest.is_empty() {
-            match ready!(self.poll_next(task)) {
-                Some(data) => self.rest = data?,
-                None => return Poll::Ready(Ok(())),
+        let taken = lock(&self.inbox).poll_take(task, buffer.remaining());
+        if let Some(data) = ready!(taken) {
+            buffer.put_slice(&data?);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Inbox {
+    /// Takes all frames from h2. It is ready at the end of the stream.
+    fn poll_fill(&mut self, task: &mut Context<'_>) -> Poll<()> {
+        while self.end.is_none() {
+            match ready!(self.frames.poll_data(task)) {
+                Some(Ok(data)) => self.unread.extend_from_slice(&data),
+                Some(Err(error)) => self.end = Some(Err(broken(error))),
+                None => self.end = Some(Ok(())),
+            }
+            if let Some(reader) = self.reader.take() {
+                reader.wake();
             }
         }
-        let count = self.rest.len().min(buffer.remaining());
-        buffer.put_slice(&self.rest.split_to(count));
-        Poll::Ready(Ok(()))
+        Poll::Ready(())
+    }
+
+    fn poll_take(
+        &mut self,
+        task: &Context<'_>,
+        max_bytes: usize,
+    ) -> Poll<Option<io::Result<Bytes>>> {
+        if !self.unread.is_empty() {
+            let count = self.unread.len().min(max_bytes);
+            let data = self.unread.split_to(count).freeze();
+            if self.unread.is_empty() {
+                // An idle stream keeps no memory.
+                self.unread = BytesMut::new();
+            }
+            let released = self.frames.flow_control().release_capacity(count);
+            return Poll::Ready(Some(released.map(|()| data).map_err(broken)));
+        }
+
+        match &self.end {
+            Some(Ok(())) => Poll::Ready(None),
+            Some(Err(error)) => {
+                let copy = io::Error::new(error.kind(), error.to_string());
+                Poll::Ready(Some(Err(copy)))
+            }
+            None => {
+                self.reader = Some(task.waker().clone());
+                Poll::Pending
+            }
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 use crate::{
     Destination, DialError, Duplex, Tunnel, serve,
-    stream::{MAX_STREAMS, STREAM_WINDOW_BYTES},
+    stream::{MAX_STREAMS, Reader, STREAM_WINDOW_BYTES, Writer},
 };
 use futures::FutureExt;
 use luthier_env::{Env, Task};
@@ -148,6 +148,36 @@ async fn unread_streams_hold_one_window_each_and_delay_no_other() {
     written.and(read).unwrap();
     assert!(received == sent);
     assert_eq!(pair.env.now(), start);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_frames_of_single_bytes_do_not_end_the_connection() {
+    // With h2's default windows, the connection ends at 101 such frames and not at two million.
+    let env = Env::simulated(1);
+    let (near, far) = duplex(PIPE_BYTES);
+    let (requests, client) = h2::client::handshake(near).await.unwrap();
+    env.spawn("client", client).detach();
+    let mut server = h2::server::handshake(far).await.unwrap();
+
+    let mut requests = requests.ready().await.unwrap();
+    let request = Destination::Kubelet.to_request().unwrap();
+    let (_response, frames) = requests.send_request(request, false).unwrap();
+    let (request, _respond) = server.accept().await.unwrap().unwrap();
+    let serving = async move { server.accept().await.is_some() };
+    env.spawn("server", serving).detach();
+    let mut reader = Reader::start(&env, request.into_body(), None);
+    let mut writer = Writer::new(frames);
+
+    let sent = Vec::from_iter((0..=250_u8).cycle().take(1000));
+    for byte in sent.chunks(1) {
+        writer.write_all(byte).await.unwrap();
+        env.sleep(Duration::from_millis(1)).await;
+    }
+    writer.shutdown().await.unwrap();
+
+    let mut received = vec![];
+    reader.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, sent);
 }
 
 #[tokio::test(start_paused = true)]
