@@ -14,7 +14,7 @@ pub(crate) mod tunnels;
 
 pub(crate) use endpoints::{Address, Unresolved, is_global, ready_endpoints};
 pub use local::LocalServices;
-pub(crate) use owner::{Owner, pod_has_address};
+pub(crate) use owner::Owner;
 pub(crate) use target::Target;
 pub(crate) use tls::{check_authorities, read_bundle};
 
@@ -26,7 +26,7 @@ use http_body_util::{BodyExt, Full};
 use luthier_env::error_chain;
 use luthier_object::limits::abridged;
 use luthier_outbound::{Proxies, Proxy, Redirects};
-use nodes::{NodeDialer, NodeStream};
+use nodes::{NodeAddress, NodeDialer, NodeStream};
 use pool::{Pool, Route};
 use std::{
     net::{IpAddr, SocketAddr},
@@ -51,6 +51,8 @@ const MAX_QUOTED_BYTES: usize = 1 << 10;
 pub(crate) struct Settings {
     pub(crate) local: LocalServices,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
+    /// Like `nodes`, but it uses no tunnel and has no time limit.
+    pub(crate) direct_nodes: Option<Arc<dyn NodeDialer>>,
     pub(crate) tunnels: Arc<Tunnels>,
     /// Whether endpoints may have loopback addresses.
     pub(crate) loopback: LoopbackPolicy,
@@ -327,9 +329,27 @@ impl Dialer {
             return directly().await;
         };
 
-        let is_verified = route.tls.as_ref().is_some_and(|tls| !tls.is_unverified);
+        let confirm = || self.excludes_other_machines(cx, route, &to.node).boxed();
         let tunnels = &self.settings.tunnels;
-        tunnels.dial(&cx.env, &to, is_verified, &directly).await
+        tunnels.dial(&cx.env, &to, &confirm, &directly).await
+    }
+
+    /// Returns whether a direct connection is safe from reaching another machine than `node`: its
+    /// peer will be verified, or the kubelet at that address has the node's certificate.
+    async fn excludes_other_machines(&self, cx: &Context, route: &Route, node: &str) -> bool {
+        if route.tls.as_ref().is_some_and(|tls| !tls.is_unverified) {
+            return true;
+        }
+        let Some(kubelets) = &self.settings.direct_nodes else {
+            return false;
+        };
+        let found = cx.view().get("", "nodes", "", node).cloned();
+        let Some(mut kubelet) = found.map(|node| NodeAddress::of(&node.tree())) else {
+            return false;
+        };
+
+        kubelet.hosts = vec![route.host.clone()];
+        kubelets.dial(&kubelet).await.is_ok()
     }
 
     async fn connect_directly(&self, route: &Route) -> std::io::Result<NodeStream> {

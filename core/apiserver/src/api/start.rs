@@ -67,6 +67,7 @@ impl Builder {
             loopback: loopback.clone(),
         };
         let tunnels = Arc::new(Tunnels::default());
+        let direct_nodes = self.dialer.clone();
         self.dialer = self
             .dialer
             .take()
@@ -75,6 +76,7 @@ impl Builder {
         let dialer = Arc::new(Dialer::new(dial::Settings {
             local: self.local_services.clone(),
             nodes: self.dialer.clone(),
+            direct_nodes,
             tunnels: tunnels.clone(),
             loopback: loopback.clone(),
             pod_proxy: self.pod_proxy,

@@ -14,8 +14,8 @@ pub(crate) struct Unresolved {
 /// A ready endpoint of a Service.
 pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
-    /// The name in its `targetRef`, if that is in the Service's namespace.
-    pub(crate) pod: Option<String>,
+    /// Its `targetRef`, if that is in the Service's namespace.
+    pub(crate) pod: Option<Owner>,
 }
 
 /// A host and a port that may be dialed.
@@ -96,7 +96,7 @@ impl Dialer {
         let allowed = Vec::from_iter(allowed.map(|endpoint| Address {
             host: endpoint.address.ip().to_string(),
             port: endpoint.address.port(),
-            owner: endpoint.pod.as_ref().map(|pod| Owner::pod(namespace, pod)),
+            owner: endpoint.pod.clone(),
         }));
         match ready.first() {
             None => no_endpoints("MissingEndpoints", "none is ready"),
@@ -137,7 +137,9 @@ pub(crate) fn ready_endpoints(
                 && !endpoint.peek("conditions.ready").is_false()
             {
                 let is_own = endpoint.peek("targetRef.namespace").is(namespace);
-                let pod = is_own.then(|| endpoint.peek("targetRef.name").text().into_owned());
+                let pod_name = endpoint.peek("targetRef.name").text();
+                let uid = endpoint.peek("targetRef.uid").text();
+                let pod = is_own.then(|| Owner::pod(namespace, &pod_name, &uid));
                 found.push(Endpoint {
                     address: SocketAddr::new(ip, port),
                     pod,

@@ -4,15 +4,26 @@
 //! the node is the one to which the address's pod is bound.
 
 use super::nodes::NodeAddress;
-use crate::{storage::View, validation::Field};
+use crate::{
+    storage::{Object, View},
+    validation::Field,
+};
 use luthier_object::tree::Tree;
 use luthier_tunnel::Destination;
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 /// The object in whose name an address is dialed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
-    Pod { namespace: String, name: String },
+    Pod {
+        namespace: String,
+        name: String,
+        /// Empty for whichever pod has the name.
+        uid: String,
+    },
     Node(String),
 }
 
@@ -26,17 +37,36 @@ pub(super) struct Placement {
 }
 
 impl Owner {
-    pub(crate) fn pod(namespace: &str, name: &str) -> Self {
+    pub(crate) fn pod(namespace: &str, name: &str, uid: &str) -> Self {
         Self::Pod {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
+            uid: uid.to_owned(),
         }
+    }
+
+    /// Returns the owner if it is a pod that still exists and has `ip`. A successor under its name
+    /// may have the same address on another site.
+    pub(crate) fn pod_at(&self, view: &View, ip: IpAddr) -> Option<Arc<Object>> {
+        let Self::Pod {
+            namespace,
+            name,
+            uid,
+        } = self
+        else {
+            return None;
+        };
+        let pod = view.get("", "pods", namespace, name)?;
+        let is_meant = uid.is_empty() || pod.uid() == uid.as_str();
+        (is_meant && pod_has_address(&pod.tree(), ip)).then(|| Arc::clone(pod))
     }
 
     /// Returns the place of `address`, unless the owner is a pod that is gone or has another one.
     pub(super) fn place(&self, view: &View, address: SocketAddr) -> Option<Placement> {
         let (namespace, name) = match self {
-            Self::Pod { namespace, name } => (namespace, name),
+            Self::Pod {
+                namespace, name, ..
+            } => (namespace, name),
             Self::Node(node) => {
                 return Some(Placement {
                     node: node.clone(),
@@ -46,10 +76,8 @@ impl Owner {
             }
         };
 
-        let pod = view.get("", "pods", namespace, name)?.tree();
-        if !pod_has_address(&pod, address.ip()) {
-            return None;
-        }
+        let pod = self.pod_at(view, address.ip())?;
+        let pod = pod.tree();
         let node = pod.text(pod.root(), &["spec", "nodeName"]).into_owned();
         let hosts = NodeAddress::of(&view.get("", "nodes", "", &node)?.tree()).hosts;
         Some(Placement {
@@ -65,7 +93,7 @@ impl Owner {
 }
 
 /// Returns whether a pod's status lists `ip`.
-pub(crate) fn pod_has_address(pod: &Tree, ip: IpAddr) -> bool {
+fn pod_has_address(pod: &Tree, ip: IpAddr) -> bool {
     let status = Field::root(pod).peek("status");
     let is_it = |field: &Field<'_>| field.text().parse() == Ok(ip);
     is_it(&status.peek("podIP"))

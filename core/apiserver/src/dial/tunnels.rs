@@ -22,7 +22,10 @@ use tokio::sync::Notify;
 const MAX_TUNNELS: usize = 16_384;
 /// The time that a call waits for the next tunnel of a node which has no other way in.
 const RECONNECT_WAIT: Duration = Duration::from_secs(5);
+/// The time for a kubelet to prove that a direct connection leads to its node.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
+type Confirming<'a> = BoxFuture<'a, bool>;
 type Connecting<'a> = BoxFuture<'a, io::Result<NodeStream>>;
 
 /// At most one tunnel for each node, by the node's name.
@@ -38,6 +41,8 @@ struct Entry {
     tunnel: Tunnel,
     /// Whether it came from an address that the Node does not list as internal.
     is_behind_nat: bool,
+    /// Whether calls wait for the next tunnel once this one has ended.
+    is_next_expected: bool,
     replaced: Cancel,
 }
 
@@ -69,6 +74,7 @@ impl Tunnels {
         let entry = Entry {
             tunnel,
             is_behind_nat,
+            is_next_expected: true,
             replaced: replaced.clone(),
         };
         let mut nodes = lock(&self.nodes);
@@ -85,36 +91,46 @@ impl Tunnels {
         }
     }
 
-    /// Connects to a pod or a host port. `is_verified` is whether the caller will authenticate the
-    /// peer. `directly` is also used for an address that the node does not connect to.
+    /// Connects to a pod or a host port. `directly` is also used for an address that the node does
+    /// not connect to. `confirm` returns whether a direct connection is sure to reach the node or
+    /// to fail, and is called only in doubt.
     pub(super) async fn dial<'a>(
         &'a self,
-        env: &Env,
+        env: &'a Env,
         to: &'a Placement,
-        is_verified: bool,
+        confirm: &'a (dyn Fn() -> Confirming<'a> + Sync),
         directly: &'a (dyn Fn() -> Connecting<'a> + Sync),
     ) -> io::Result<NodeStream> {
         // On this server's network, the private address of another site is some other machine's.
-        let is_ambiguous =
-            move || to.is_node_address && !is_verified && self.is_behind_nat(&to.node);
-        let through = move |tunnel: Tunnel| {
-            let work = async move {
-                match tunnel.dial(&to.destination).await {
-                    Ok(stream) => Ok(Box::new(stream) as NodeStream),
-                    Err(DialError::NotAllowed) if !is_ambiguous() => directly().await,
-                    Err(error) => Err(io::Error::other(error)),
+        // But a tunnel through a load balancer or a second interface looks like NAT too.
+        let unless_ambiguous = move |refusal: io::Error| -> Connecting<'a> {
+            Box::pin(async move {
+                if to.is_node_address && self.is_behind_nat(&to.node) {
+                    let confirmed = env.timeout(CONFIRM_TIMEOUT, confirm()).await;
+                    if !confirmed.unwrap_or(false) {
+                        return Err(refusal);
+                    }
                 }
-            };
-            work.boxed()
+                directly().await
+            })
         };
-        let unless_ambiguous = move || {
-            if is_ambiguous() {
-                let error = io::Error::other("the address is private to the node's network");
-                return std::future::ready(Err(error)).boxed();
-            }
-            directly()
+        let through = move |tunnel: Tunnel| -> Connecting<'a> {
+            Box::pin(async move {
+                let error = match tunnel.dial(&to.destination).await {
+                    Ok(stream) => return Ok(Box::new(stream) as NodeStream),
+                    Err(error) => error,
+                };
+                if error != DialError::NotAllowed {
+                    return Err(io::Error::other(error));
+                }
+                unless_ambiguous(io::Error::other(error)).await
+            })
         };
-        self.reach(env, &to.node, &through, &unless_ambiguous).await
+        let otherwise = move || {
+            let why = "the address is private to the node's network";
+            unless_ambiguous(io::Error::other(why))
+        };
+        self.reach(env, &to.node, &through, &otherwise).await
     }
 
     /// Connects through the node's tunnel. Without one it connects directly, unless a tunnel opens
@@ -131,7 +147,7 @@ impl Tunnels {
                 tunnel = self.open_tunnel(node) => tunnel,
                 connected = async { directly().await } => match connected {
                     Err(error) if self.is_behind_nat(node) => {
-                        let next = env.timeout(RECONNECT_WAIT, self.open_tunnel(node)).await;
+                        let next = env.timeout(self.reconnect_wait(node), self.open_tunnel(node)).await;
                         next.map_err(|_| without_tunnel(node, &error))?
                     }
                     connected => return connected,
@@ -158,6 +174,15 @@ impl Tunnels {
         }
     }
 
+    fn reconnect_wait(&self, node: &str) -> Duration {
+        let nodes = lock(&self.nodes);
+        if nodes.get(node).is_some_and(|entry| entry.is_next_expected) {
+            RECONNECT_WAIT
+        } else {
+            Duration::ZERO
+        }
+    }
+
     fn is_behind_nat(&self, node: &str) -> bool {
         let nodes = lock(&self.nodes);
         nodes.get(node).is_some_and(|entry| entry.is_behind_nat)
@@ -173,11 +198,20 @@ fn without_tunnel(node: &str, direct: &io::Error) -> io::Error {
 
 impl Registration {
     pub(crate) fn set_behind_nat(&self, is_behind_nat: bool) {
+        self.update(|entry| entry.is_behind_nat = is_behind_nat);
+    }
+
+    /// Lets calls fail without waiting for a tunnel: the agent is down, or opens none any more.
+    pub(crate) fn expect_no_tunnel(&self) {
+        self.update(|entry| entry.is_next_expected = false);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Entry)) {
         let mut nodes = lock(&self.tunnels.nodes);
         if !self.replaced.is_cancelled()
             && let Some(entry) = nodes.get_mut(&self.node)
         {
-            entry.is_behind_nat = is_behind_nat;
+            change(entry);
         }
     }
 }

@@ -31,6 +31,8 @@ use std::{
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for the client to read the 101 response and the start of HTTP/2.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after the end of a tunnel in which the node is taken to be opening the next.
+const RETURN_TIME: Duration = Duration::from_secs(60);
 
 /// A node's request for a tunnel.
 struct Claim {
@@ -161,6 +163,8 @@ impl Claim {
                 status = self.until_revoked() => status.message,
             };
             tracing::debug!(node = self.node, "a tunnel has closed: {why}");
+            env.sleep(RETURN_TIME).await;
+            registration.expect_no_tunnel();
             std::future::pending().await
         };
         luthier_env::select! {

@@ -144,6 +144,36 @@ async fn proxies_use_the_tunnel_of_the_owners_node_which_has_no_seat_or_deadline
 }
 
 #[tokio::test(start_paused = true)]
+async fn endpoint_of_an_earlier_pod_does_not_lead_to_the_tunnel_of_its_successor() {
+    let fixture = Fixture::new().await;
+    let _b = fixture.open("b", "B").await;
+    let service = json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}]}});
+    let services = "/api/v1/namespaces/default/services";
+    write(&fixture.api, &format!("POST {services}"), service).await;
+
+    let slice = |uid: &str| {
+        let pod = json!({"kind": "Pod", "namespace": "default", "name": "on-b", "uid": uid});
+        json!({
+            "metadata": {"name": "web", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4",
+            "ports": [{"name": "", "port": 81}],
+            "endpoints": [{"addresses": [SHARED_IP], "targetRef": pod}],
+        })
+    };
+    let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    let proxy = format!("{services}/web/proxy/");
+    write(&fixture.api, &format!("POST {slices}"), slice("earlier")).await;
+    let refusal = fixture.text(&proxy).await;
+    assert!(refusal.contains("no endpoints available"), "{refusal}");
+
+    let pod = fixture.text(&format!("{PODS}/on-b")).await;
+    let pod: serde_json::Value = serde_json::from_str(&pod).unwrap();
+    let current = slice(pod["metadata"]["uid"].as_str().unwrap());
+    write(&fixture.api, &format!("PATCH {slices}/web"), current).await;
+    assert_eq!(fixture.text(&proxy).await, "B on-b 192.168.1.2:81");
+}
+
+#[tokio::test(start_paused = true)]
 async fn tunnel_ends_with_a_newer_one_with_its_node_and_with_its_rights() {
     let fixture = Fixture::new().await;
     let mut old = fixture.open("a", "old").await;

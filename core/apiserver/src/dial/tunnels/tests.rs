@@ -50,7 +50,7 @@ impl Fixture {
     }
 
     /// Returns the text from a port at the address of `node`, or the error.
-    async fn read(&self, node: &str, port: u16, is_verified: bool, direct: Direct) -> String {
+    async fn read(&self, node: &str, port: u16, is_confirmed: bool, direct: Direct) -> String {
         let to = Placement {
             node: node.to_owned(),
             destination: Destination::HostPort(([192, 168, 1, 2], port).into()),
@@ -66,7 +66,8 @@ impl Fixture {
             };
             work.boxed()
         };
-        let dialed = self.tunnels.dial(&self.env, &to, is_verified, &directly);
+        let confirm = move || std::future::ready(is_confirmed).boxed();
+        let dialed = self.tunnels.dial(&self.env, &to, &confirm, &directly);
         let mut text = String::new();
         match dialed.await {
             Ok(mut stream) => drop(stream.read_to_string(&mut text).await.unwrap()),
@@ -130,7 +131,7 @@ async fn private_address_of_a_node_behind_nat_is_dialed_directly_only_with_verif
     let fixture = Fixture::new();
     let (_near, near) = fixture.open("near", "", false).await;
     let (_far, far) = fixture.open("far", "", true).await;
-    let read = |node, is_verified| fixture.read(node, FORBIDDEN_PORT, is_verified, Direct::Works);
+    let read = |node, is_confirmed| fixture.read(node, FORBIDDEN_PORT, is_confirmed, Direct::Works);
     assert_eq!(read("near", false).await, "direct");
     assert_eq!(read("far", true).await, "direct");
     assert_eq!(read("far", false).await, DialError::NotAllowed.to_string());
@@ -141,4 +142,19 @@ async fn private_address_of_a_node_behind_nat_is_dialed_directly_only_with_verif
     assert_eq!(read("far", true).await, "direct");
     let error = read("far", false).await;
     assert!(error.starts_with("node far has no tunnel"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_call_does_not_wait_for_a_node_that_opens_no_more_tunnels() {
+    let fixture = Fixture::new();
+    let (registration, serving) = fixture.open("a", "", true).await;
+    serving.abort();
+    let start = fixture.env.now();
+    fixture.read("a", 80, true, Direct::Fails).await;
+    assert_eq!((fixture.env.now() - start).as_secs(), 5);
+
+    registration.expect_no_tunnel();
+    let error = fixture.read("a", 80, true, Direct::Fails).await;
+    assert!(error.ends_with("unreachable"), "{error}");
+    assert_eq!((fixture.env.now() - start).as_secs(), 5);
 }

@@ -4,7 +4,7 @@ use crate::{
     testbed::Testbed,
     wait::{check, eventually},
 };
-use luthier_lab::{Topology, manual::block};
+use luthier_lab::{Network, Topology, manual::block};
 
 /// No route leads from the server to a pod, so that only a tunnel can.
 const SERVER_WITHOUT_NODE: [&str; 2] = ["--disable-agent", "--flannel-backend=none"];
@@ -88,6 +88,26 @@ fn server_without_a_node_reaches_two_agents_that_have_the_same_private_address()
     // The proxy's health port is the machine's, and no pod's.
     let error = testbed.fails("kubectl get --raw /api/v1/nodes/node-1:10256/proxy/healthz");
     assert!(error.contains("none of the node's pods"), "{error}");
+}
+
+#[test]
+fn machines_port_is_proxied_although_the_tunnel_comes_from_another_address() {
+    let Some(mut testbed) = Testbed::with(2, Topology::Link, &[]) else {
+        return;
+    };
+    let second = Network::address(200);
+    testbed.on_host(1, &format!("ip address add {second}/32 dev eth0"));
+    testbed.cluster.start_with_defaults(0, &[]).unwrap();
+
+    let node_ip = format!("--node-ip={second}");
+    let kubectl = format!("kubectl --server https://{}:6443", Network::address(0));
+    let path = "/api/v1/nodes/node-1:10256/proxy/livez";
+    let probe = format!("{kubectl} get --raw {path} | grep -c lastUpdated");
+    for flags in [&[&*node_ip][..], &[&*node_ip, "--disable-tunnels"][..]] {
+        testbed.cluster.kill(1);
+        testbed.cluster.start_with_defaults(1, flags).unwrap();
+        await_output(&testbed, &probe, "1");
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! `pkg/registry/core/node/strategy.go` and `pkg/registry/core/service/storage/storage.go`.
 
 use super::{Connection, Proxied};
-use crate::dial::{Owner, is_global, nodes::NodeAddress, pod_has_address, ready_endpoints};
+use crate::dial::{Owner, is_global, nodes::NodeAddress, ready_endpoints};
 use luthier_object::{
     status::{Result, Status, go_quote},
     tree::{NodeId, Tree},
@@ -72,7 +72,7 @@ impl Connection<'_> {
                 let first = declared.find_map(|at| port_number(&pod, at, "containerPort"));
                 let port = number()?.or(first).unwrap_or(if tls { 443 } else { 80 });
                 (
-                    Owner::pod(self.namespace(), name),
+                    Owner::pod(self.namespace(), name, ""),
                     SocketAddr::new(ip, port),
                 )
             }
@@ -122,20 +122,15 @@ impl Connection<'_> {
             Vec::from_iter(ready.filter_map(|endpoint| Some((endpoint.pod?, endpoint.address))));
         // Any editor of a namespace can write endpoints, so only the addresses of its pods are
         // trusted.
-        let is_pod = |(name, address): &(String, SocketAddr)| {
-            view.get("", "pods", namespace, name).is_some_and(|pod| {
-                let pod = pod.tree();
-                pod_has_address(&pod, address.ip()) && self.may_dial(&pod, address.ip())
-            })
+        let is_pod = |(owner, address): &(Owner, SocketAddr)| {
+            let pod = owner.pod_at(&view, address.ip());
+            pod.is_some_and(|pod| self.may_dial(&pod.tree(), address.ip()))
         };
         if !candidates.is_empty() {
             let first = self.cx.draw(candidates.len() as u64);
             candidates.rotate_left(first as usize);
         }
-        let found = candidates
-            .into_iter()
-            .find(is_pod)
-            .map(|(pod, address)| (Owner::pod(namespace, &pod), address));
+        let found = candidates.into_iter().find(is_pod);
         found.ok_or_else(|| {
             unavailable(format!(
                 "no endpoints available for service {}",
