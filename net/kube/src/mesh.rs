@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::objects::annotated_route;
+use crate::{AddressPool, objects::annotated_route, occupied};
 use futures::{Stream, stream};
 use ipnet::IpNet;
 use k8s_openapi::api::{core::v1::Node, discovery::v1::EndpointSlice};
@@ -16,13 +16,25 @@ use luthier_kube::{Informers, Objects};
 use luthier_net::NodeRoute;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::{Arc, Mutex},
 };
 use tokio::sync::Notify;
 
 /// NodeRestriction keeps a node from giving itself this label.
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+
+/// The metadata services of clouds, other than those at link-local addresses.
+const METADATA_ADDRESSES: [IpAddr; 8] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)), // Alibaba
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),   // Azure
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),     // Oracle
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)), // Oracle
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)), // EC2
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)), // EKS' pod identities
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)), // Google
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42)), // Scaleway
+];
 
 /// A node's view of its peers in an encrypted overlay. Clones share it.
 ///
@@ -34,19 +46,35 @@ const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// - Every Node is a peer until it is deleted, the oldest first. A node whose own Node is missing
 ///   has no peers.
 /// - A peer's addresses are its first InternalIP of each family, unless that is in a pod range, is
-///   not a global unicast address, or is this node's too. Of several Nodes with one address, only a
-///   sole server keeps it.
+///   not a global unicast address, is a cloud's metadata address, is
+///   [reserved](Self::with_reserved), or is this node's too. Only a server has a server's address.
+/// - Of several Nodes with one address, only a sole server keeps it, or else its
+///   [holder](Self::set_holders).
 /// - A pod range outside the cluster's ranges is left out if it contains a node's address.
 #[derive(Clone, Debug)]
 pub struct MeshView {
     node: String,
     nodes: Objects<Node>,
-    cluster: Vec<IpNet>,
+    slices: Option<Objects<EndpointSlice>>,
+    limits: Limits,
     latest: Arc<Latest>,
+}
+
+/// The addresses that a node cannot claim.
+#[derive(Clone, Debug, Default)]
+struct Limits {
+    /// The ranges from which nodes get their pod ranges.
+    cluster: Vec<IpNet>,
+    reserved: Vec<IpNet>,
+    pool: AddressPool,
+    api_servers: Vec<IpNet>,
+    /// The node that keeps an address against later claims.
+    holders: BTreeMap<IpAddr, String>,
 }
 
 #[derive(Debug, Default)]
 struct Latest {
+    holders: Mutex<BTreeMap<IpAddr, String>>,
     plan: Mutex<Arc<MeshPlan>>,
     detours_changed: Notify,
 }
@@ -61,6 +89,9 @@ pub struct MeshPlan {
     pub peers: Vec<NodeRoute>,
     /// The addresses of the other nodes, including those that lead to none.
     pub addresses: BTreeSet<IpAddr>,
+    /// The addresses that a node reports but may not have. Traffic to them must not be dropped,
+    /// unless they are among `addresses` too.
+    pub ignored: BTreeSet<IpAddr>,
     pub(crate) detours: Detours,
 }
 
@@ -85,19 +116,61 @@ impl MeshView {
         Self {
             node: node.into(),
             nodes,
-            cluster,
+            slices: None,
+            limits: Limits {
+                cluster,
+                ..Limits::default()
+            },
             latest: Arc::default(),
         }
     }
 
-    /// Waits until the Nodes have been listed.
+    /// Sets addresses that lead to no node, whichever reports them: `ranges`, such as those of
+    /// Services and the servers' virtual IP, and the `pool` of load balancers.
+    pub fn with_reserved(mut self, ranges: Vec<IpNet>, pool: AddressPool) -> Self {
+        self.limits.reserved = ranges;
+        self.limits.pool = pool;
+        self
+    }
+
+    /// Also counts those in the EndpointSlice `default/kubernetes` as servers' addresses, since a
+    /// server may have no Node.
+    pub fn with_api_servers(mut self, slices: Objects<EndpointSlice>) -> Self {
+        self.slices = Some(slices);
+        self
+    }
+
+    /// Sets the peers that keep an address when another agent reports it too, from the next
+    /// [`refresh`](Self::refresh). A holder has had the address, and is reached directly at it. A
+    /// node behind NAT is not, so that no site gets the traffic for another's equal address.
+    pub fn set_holders(&self, holders: BTreeMap<IpAddr, String>) {
+        *lock(&self.latest.holders) = holders;
+    }
+
+    pub(crate) fn slices(&self) -> Option<&Objects<EndpointSlice>> {
+        self.slices.as_ref()
+    }
+
+    /// Waits until the Nodes and the API servers have been listed.
     pub async fn ready(&self) {
         self.nodes.ready().await;
+        if let Some(slices) = &self.slices {
+            slices.ready().await;
+        }
     }
 
     /// Derives the plan from the Nodes, puts it in force, and returns it.
     pub fn refresh(&self) -> Arc<MeshPlan> {
-        let plan = Arc::new(MeshPlan::of(self.nodes.list(), &self.node, &self.cluster));
+        let slices = self.slices();
+        let servers = slices.and_then(|slices| slices.get(&occupied::api_servers_key()));
+        let servers = servers.and_then(|slice| occupied::of_api_servers(&slice));
+        let limits = Limits {
+            api_servers: servers.unwrap_or_default(),
+            holders: lock(&self.latest.holders).clone(),
+            ..self.limits.clone()
+        };
+
+        let plan = Arc::new(MeshPlan::of(self.nodes.list(), &self.node, &limits));
         self.set(plan.clone());
         plan
     }
@@ -109,6 +182,7 @@ impl MeshView {
 
     /// Withdraws the plan, when another overlay takes over.
     pub fn clear(&self) {
+        self.set_holders(BTreeMap::new());
         self.set(Arc::default());
     }
 
@@ -141,27 +215,62 @@ impl MeshView {
 struct Claims {
     nodes: usize,
     servers: usize,
+    /// Whether its holder is among them.
+    is_held: bool,
 }
 
 impl Claims {
-    fn are_won_by(self, is_server: bool) -> bool {
-        self.nodes == 1 || (is_server && self.servers == 1)
+    fn are_won_by(self, is_server: bool, is_holder: bool) -> bool {
+        self.nodes == 1 || (is_server && self.servers == 1) || (is_holder && self.servers == 0)
+    }
+
+    /// Returns whether one of several Nodes keeps the address.
+    fn are_settled(self) -> bool {
+        self.servers == 1 || (self.is_held && self.servers == 0)
+    }
+}
+
+impl Limits {
+    fn is_reserved(&self, address: IpAddr) -> bool {
+        self.pool.contains(address) || self.reserved.iter().any(|range| range.contains(&address))
+    }
+
+    fn is_holder(&self, node: &str, address: IpAddr) -> bool {
+        self.holders
+            .get(&address)
+            .is_some_and(|holder| holder == node)
     }
 }
 
 impl MeshPlan {
-    fn of(mut nodes: Vec<Arc<Node>>, name: &str, cluster: &[IpNet]) -> Self {
+    fn of(mut nodes: Vec<Arc<Node>>, name: &str, limits: &Limits) -> Self {
+        let cluster = &limits.cluster[..];
+        let servers = nodes.iter().filter(|node| is_server(node));
+        let mut of_servers = BTreeSet::from_iter(servers.flat_map(|node| occupied::of_node(node)));
+        of_servers.extend(limits.api_servers.iter().copied());
+
         nodes.sort_by_key(|node| node.creation_timestamp());
         let mut plan = Self::default();
         let mut claims = BTreeMap::<IpAddr, Claims>::new();
         let mut peers = Vec::new();
         for node in &nodes {
             let mut route = annotated_route(node);
-            let addresses = usable_addresses(&route.via, cluster);
+            let mut addresses = Vec::new();
+            for address in usable_addresses(&route.via, cluster) {
+                let is_taken = !is_server(node) && of_servers.contains(&IpNet::from(address));
+                if !is_taken && !limits.is_reserved(address) {
+                    addresses.push(address);
+                } else if route.node != name {
+                    // Another site may use that address rightly, so its endpoints stay reachable.
+                    plan.detours.add(&route, address, false);
+                    plan.ignored.insert(address);
+                }
+            }
             for address in &addresses {
                 let claims = claims.entry(*address).or_default();
                 claims.nodes += 1;
                 claims.servers += usize::from(is_server(node));
+                claims.is_held |= limits.is_holder(&route.node, *address);
             }
             if route.node == name {
                 plan.own = Some(route);
@@ -181,7 +290,8 @@ impl MeshPlan {
             peer.pods.retain(is_harmless);
             for address in std::mem::take(&mut peer.via) {
                 let is_own = own_addresses.contains(&address);
-                let is_won = claims[&address].are_won_by(is_server);
+                let is_holder = limits.is_holder(&peer.node, address);
+                let is_won = claims[&address].are_won_by(is_server, is_holder);
                 if !is_own {
                     plan.addresses.insert(address);
                 }
@@ -189,8 +299,8 @@ impl MeshPlan {
                     peer.via.push(address);
                     continue;
                 }
-                plan.detours.add(&peer, address, is_won);
-                if !is_own && claims[&address].servers != 1 {
+                plan.detours.add(&peer, address, is_won && is_server);
+                if !is_own && !claims[&address].are_settled() {
                     plan.detours.shared.insert(address);
                 }
             }
@@ -252,8 +362,10 @@ fn usable_addresses(all: &[IpAddr], cluster: &[IpNet]) -> Vec<IpAddr> {
             IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
             IpAddr::V6(address) => address.is_unicast_link_local(),
         };
-        let is_special =
-            address.is_loopback() || address.is_unspecified() || address.is_multicast();
+        let is_special = address.is_loopback()
+            || address.is_unspecified()
+            || address.is_multicast()
+            || METADATA_ADDRESSES.contains(address);
         !is_local && !is_special && cluster.iter().all(|range| !range.contains(address))
     };
     let first = |is_ipv6| all.iter().copied().find(|a| a.is_ipv6() == is_ipv6);

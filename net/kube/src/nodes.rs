@@ -379,6 +379,11 @@ impl ControlLoop for Routes {
         watch_nodes(sources, &self.nodes, |node| {
             (annotated_route(node), is_lost(node), is_server(node))
         });
+        if let Some(slices) = self.mesh.as_ref().and_then(MeshView::slices) {
+            sources.watch(&**slices, |slice: &EndpointSlice| {
+                Vec::from_iter(occupied::of_api_servers(slice).map(drop))
+            });
+        }
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {

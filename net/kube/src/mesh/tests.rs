@@ -22,8 +22,15 @@ fn nodes(lines: &[&str]) -> Vec<Arc<Node>> {
     all
 }
 
+fn limits() -> Limits {
+    Limits {
+        cluster: vec!["10.42.0.0/16".parse().unwrap()],
+        ..Limits::default()
+    }
+}
+
 fn plan(own: &str, lines: &[&str]) -> MeshPlan {
-    MeshPlan::of(nodes(lines), own, &["10.42.0.0/16".parse().unwrap()])
+    MeshPlan::of(nodes(lines), own, &limits())
 }
 
 fn peers(plan: &MeshPlan) -> Vec<String> {
@@ -113,4 +120,68 @@ fn deleted_node_has_no_peers_and_still_guards_their_addresses() {
 
     assert!(plan.peers.is_empty());
     assert_eq!(plan.addresses.len(), 1);
+}
+
+#[test]
+fn agent_neither_draws_nor_blocks_the_addresses_of_servers_services_pools_and_metadata() {
+    let limits = Limits {
+        reserved: vec![
+            "10.43.0.0/16".parse().unwrap(),
+            "192.0.2.100/32".parse().unwrap(),
+        ],
+        pool: "192.0.2.200-192.0.2.220".parse().unwrap(),
+        api_servers: vec![
+            "192.0.2.1/32".parse().unwrap(),
+            "192.0.2.9/32".parse().unwrap(),
+        ],
+        ..limits()
+    };
+    let plan_with = |address: &str| {
+        let claim = format!("a 10.42.2.0/24 {address}");
+        let server = "server 10.42.0.0/24 192.0.2.1 203.0.113.1";
+        let lines = [server, "own 10.42.1.0/24 192.0.2.2", claim.as_str()];
+        MeshPlan::of(nodes(&lines), "own", &limits)
+    };
+
+    for address in [
+        "192.0.2.1",
+        "203.0.113.1",
+        "192.0.2.9",
+        "192.0.2.100",
+        "192.0.2.210",
+        "10.43.0.10",
+        "100.100.100.200",
+        "fd00:ec2::254",
+    ] {
+        let plan = plan_with(address);
+        let expected = ["server [10.42.0.0/24] [192.0.2.1]", "a [10.42.2.0/24] []"];
+        assert_eq!(peers(&plan), expected, "{address}");
+        assert_eq!(plan.addresses.len(), 1, "{address}");
+    }
+
+    let plan = plan_with("192.0.2.9");
+    assert_eq!(reached(&plan, "192.0.2.9", Some("a")), "10.42.2.0");
+    assert_eq!(reached(&plan, "192.0.2.9", None), "192.0.2.9");
+}
+
+#[test]
+fn holder_keeps_its_address_when_an_older_agent_reports_it_later() {
+    let lines = [
+        "server 10.42.0.0/24 192.0.2.1",
+        "late 10.42.1.0/24 192.0.2.2",
+        "holder 10.42.2.0/24 192.0.2.2",
+    ];
+    let limits = Limits {
+        holders: [(IpAddr::from([192, 0, 2, 2]), "holder".to_owned())].into(),
+        ..limits()
+    };
+
+    let plan = MeshPlan::of(nodes(&lines), "server", &limits);
+    let expected = [
+        "late [10.42.1.0/24] []",
+        "holder [10.42.2.0/24] [192.0.2.2]",
+    ];
+    assert_eq!(peers(&plan), expected);
+    assert!(plan.detours.shared.is_empty());
+    assert_eq!(reached(&plan, "192.0.2.2", Some("late")), "10.42.1.0");
 }

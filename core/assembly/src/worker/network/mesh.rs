@@ -10,7 +10,7 @@ use luthier_env::{Env, MonotonicTime, error_chain, lock};
 use luthier_net::{Error, ErrorKind, NodeRoute, Overlay, Result};
 use luthier_net_kube::MeshView;
 use luthier_net_linux::{Nft, NodeId};
-use luthier_net_wireguard::{WireGuard, WireGuardOptions};
+use luthier_net_wireguard::{PeerPath, WireGuard, WireGuardOptions};
 use saved::Saved;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -160,12 +160,30 @@ impl Mesh {
         for address in peers.iter().chain(&plan.own).flat_map(|node| &node.via) {
             blocked.remove(address);
         }
+        for address in plan.ignored.difference(&plan.addresses) {
+            blocked.remove(address);
+        }
 
         let mut all = peers.to_vec();
         if !blocked.is_empty() {
             all.push(NodeRoute::new(NOBODY, vec![], Vec::from_iter(blocked)));
         }
         all
+    }
+
+    /// Lets each peer keep the address at which this node reaches it directly, if it has that now.
+    async fn record_holders(&self, peers: &[NodeRoute]) {
+        // Without a status, the earlier holders stay.
+        let Ok(status) = self.wireguard.status().await else {
+            return;
+        };
+        let direct = status
+            .peers
+            .iter()
+            .filter(|peer| peer.path == PeerPath::Direct);
+        let reached = direct.filter_map(|peer| Some((peer.node.as_str(), peer.endpoint?.ip())));
+        let holders = holders(peers, &reached.collect());
+        self.view.set_holders(holders);
     }
 
     async fn save(&self, peers: &[NodeRoute]) -> Result<()> {
@@ -224,6 +242,7 @@ impl Overlay for Mesh {
     async fn reconcile(&self, peers: &[NodeRoute]) -> Result<()> {
         let peers = self.with_nobody(peers);
         let routed = self.wireguard.reconcile(&peers).await;
+        self.record_holders(&peers).await;
         // A full disk must not keep a node from publishing its key.
         if let Err(error) = self.save(&peers).await {
             debug!("a start without the API will have earlier peers: {error}");
@@ -234,6 +253,17 @@ impl Overlay for Mesh {
     async fn teardown(&self) -> Result<()> {
         self.wireguard.teardown().await
     }
+}
+
+/// Returns the peers that have the address at which they are `reached`, by that address.
+fn holders(peers: &[NodeRoute], reached: &BTreeMap<&str, IpAddr>) -> BTreeMap<IpAddr, String> {
+    let held = |peer: &NodeRoute| {
+        let address = reached.get(peer.node.as_str())?.to_canonical();
+        peer.via
+            .contains(&address)
+            .then(|| (address, peer.node.clone()))
+    };
+    peers.iter().filter_map(held).collect()
 }
 
 /// Removes the mesh with its key. Returns whether there was one.
@@ -263,6 +293,20 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_peer_that_is_reached_at_its_own_address_holds_it() {
+        let [near, private, public] = [1, 2, 3].map(|last: u8| IpAddr::from([192, 0, 2, last]));
+        let peers = [
+            NodeRoute::new("near", vec![], vec![near]),
+            NodeRoute::new("behind-nat", vec![], vec![private]),
+            NodeRoute::new("late", vec![], Vec::<IpAddr>::new()),
+        ];
+        let reached = BTreeMap::from([("near", near), ("behind-nat", public), ("late", near)]);
+
+        let expected = BTreeMap::from([(near, "near".to_owned())]);
+        assert_eq!(holders(&peers, &reached), expected);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn address_of_a_deleted_node_stays_blocked_for_ten_minutes() {

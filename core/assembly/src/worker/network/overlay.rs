@@ -85,6 +85,13 @@ impl NodeOverlay {
         if cluster.is_empty() {
             cluster.extend(DEFAULT_CLUSTER_CIDR.parse::<IpNet>().ok());
         }
+        let mut reserved = cx.access.ranges.services.clone();
+        reserved.extend(cx.network.virtual_ip.map(IpNet::from));
+        // The worker has checked the pool with its other settings.
+        let view = MeshView::new(&cx.informers, &cx.name, cluster.clone())
+            .with_reserved(reserved, cx.network.pool().unwrap_or_default())
+            .with_api_servers(cx.informers.all());
+
         let inputs = Inputs {
             env: cx.env.clone(),
             informers: cx.informers.clone(),
@@ -95,7 +102,7 @@ impl NodeOverlay {
             addresses: cx.latest_addresses.clone(),
             external_addresses: cx.settings.external_addresses.clone(),
             mtu: cx.settings.mtu,
-            view: MeshView::new(&cx.informers, &cx.name, cluster.clone()),
+            view,
             cluster,
             own: cx.settings.parts.overlay.clone(),
         };
