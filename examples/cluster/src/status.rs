@@ -38,9 +38,14 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     if let Ok(version) = &version {
         let summary = format!("{url}, Kubernetes {}", version.git_version);
         sections.push(("Cluster", Ok(Section::new(summary))));
-        let both = futures::future::join(api_sections(&env, &client), mesh::section(&env, &client));
-        let (general, mesh) = both.await;
+        let (general, shared, mesh) = futures::future::join3(
+            api_sections(&env, &client),
+            control_plane::virtual_ip(&env, &client),
+            mesh::section(&env, &client),
+        )
+        .await;
         sections.extend(general);
+        sections.extend(shared.map(|shared| ("Virtual IP", Ok(shared))));
         sections.extend(mesh.map(|mesh| ("Mesh", mesh)));
     }
     let (dir, now) = (data_dir.as_deref(), env.wall());

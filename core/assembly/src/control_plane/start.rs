@@ -512,6 +512,9 @@ impl Starting {
         if let Some(data) = &self.data {
             api = reports::add(api, &self.env, &self.name, data.path());
         }
+        if let Some(ip) = settings.network.virtual_ip {
+            api = virtual_ip::add_report(api, &self.env, ip, state.store.clone());
+        }
         if let Some(address) = advertised {
             api = api
                 .with_port(address.port())
@@ -536,12 +539,11 @@ impl Starting {
         }
         if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
             warn!("cannot publish the cluster's settings for agents: {error}");
-            // Until then the agents send in the clear, and no Node is marked.
-            if state.settings.network.is_encrypted() {
-                let settings = state.settings.clone();
-                let retrying = publish::retry(self.env.clone(), cluster.admin(), settings);
-                self.resources.spawn(&self.env, "settings", retrying);
-            }
+            // Until then the agents follow no change, such as of encryption in either direction.
+            let store = state.store.clone();
+            let settings = state.settings.clone();
+            let retrying = publish::retry(self.env.clone(), cluster.admin(), store, settings);
+            self.resources.spawn(&self.env, "settings", retrying);
         }
         if state.settings.network.is_encrypted() || marker::has_marks(cluster.api()) {
             let marking = marker::run(&self.env, cluster.api());

@@ -5,14 +5,16 @@
 
 use super::served::Resources;
 use crate::{Error, ErrorKind, https::ReservedPort};
+use luthier_apiserver::Builder;
 use luthier_core::{Elector, Leadership};
 use luthier_env::{Cancel, Check, Env, Impact, error_chain};
 use luthier_net_linux::FloatingAddress;
 use luthier_orchestrator::StoreElector;
-use luthier_store::Store;
+use luthier_store::{Store, StoreExt};
+use serde_json::json;
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::Duration,
 };
 use tokio::net::TcpListener;
@@ -73,6 +75,27 @@ fn refuse_loopback(bound: SocketAddr, ip: IpAddr) -> Result<(), Error> {
          listen on the link, or remove the virtual IP"
     );
     Err(Error::message(ErrorKind::Config, text))
+}
+
+/// Serves the address and its holder, or null, at `/reports/virtual-ip`. Each request reads the key
+/// of the election, so nothing is written for it.
+pub(crate) fn add_report(api: Builder, env: &Env, ip: IpAddr, store: Arc<dyn Store>) -> Builder {
+    let env = env.clone();
+    api.with_report("virtual-ip", move || {
+        // A report is made on a thread that may block.
+        let (sender, receiver) = mpsc::channel();
+        let store = store.clone();
+        let reading = env.spawn("virtual IP report", async move {
+            let found = store.get(KEY).await;
+            let _ = sender.send(found);
+        });
+        let found = receiver.recv_timeout(TERM);
+        reading.abort();
+
+        let found = found.map_err(|_| "the store does not respond")??;
+        let holder = found.map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
+        Ok(json!({ "address": ip.to_string(), "holder": holder }))
+    })
 }
 
 /// Makes the server `name` a candidate until it stops. Returns once a server holds the address, so

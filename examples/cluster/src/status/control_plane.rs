@@ -1,8 +1,13 @@
 //! The sections on the servers and their health checks.
 
 use super::screen::Section;
-use crate::{Outcome, health::Health, servers::Servers};
-use kube::Client;
+use crate::{
+    Outcome,
+    health::{Health, ask},
+    servers::Servers,
+};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client};
 use luthier::{admin::Member, env::Env};
 
 pub(super) async fn health(env: &Env, client: &Client) -> Outcome<Section> {
@@ -34,6 +39,25 @@ pub(super) async fn servers(env: &Env, client: &Client) -> Outcome<Section> {
             names.join(", ")
         )),
     })
+}
+
+/// Returns `None` for a cluster without a virtual IP.
+pub(super) async fn virtual_ip(env: &Env, client: &Client) -> Option<Section> {
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), "kube-public");
+    let settings = ask(env, maps.get("luthier-settings")).await.ok()?.data?;
+    let address = settings.get("virtual-ip")?;
+
+    Some(Section::new(match holder(env, client).await {
+        Ok(Some(name)) => format!("{address}, held by {name}"),
+        Ok(None) => format!("{address}, held by no server"),
+        Err(why) => format!("{address}, holder unknown: {why}"),
+    }))
+}
+
+async fn holder(env: &Env, client: &Client) -> Outcome<Option<String>> {
+    let request = http::Request::get("/reports/virtual-ip").body(Vec::new())?;
+    let report: serde_json::Value = ask(env, client.request(request)).await?;
+    Ok(report["holder"].as_str().map(str::to_owned))
 }
 
 fn describe_members(members: &[Member]) -> Section {

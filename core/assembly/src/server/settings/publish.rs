@@ -1,7 +1,7 @@
 //! Publishes the recorded settings as a ConfigMap for agents and standalone controllers, and
 //! `cluster-info` for holders of a bootstrap token. Servers write them and never read them.
 
-use super::{Settings, first_address};
+use super::{Settings, first_address, load};
 use crate::published::{AUTHORITY, NAME, NAMESPACE};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::{
@@ -15,8 +15,9 @@ use kube::{
 };
 use luthier_env::Env;
 use luthier_kube::ApiError;
+use luthier_store::Store;
 use serde_json::json;
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -49,9 +50,18 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
 
 /// Repeats a failed [`publish`] until it succeeds. A webhook whose pod has yet to start can refuse
 /// the write.
-pub(crate) async fn retry(env: Env, admin: Client, settings: Settings) {
+pub(crate) async fn retry(env: Env, admin: Client, store: Arc<dyn Store>, mut settings: Settings) {
+    let first = load(&*store).await.ok().map(|(_, revision)| revision);
     loop {
         env.sleep(RETRY_INTERVAL).await;
+
+        // Another server may have changed the record meanwhile, as to turn encryption on again.
+        let Ok((recorded, revision)) = load(&*store).await else {
+            continue;
+        };
+        if first != Some(revision) && !recorded.is_empty() {
+            settings.recorded = recorded;
+        }
         match publish(admin.clone(), &settings).await {
             Ok(()) => return info!("published the cluster's settings for agents"),
             Err(error) => debug!("cannot publish the cluster's settings: {error}"),

@@ -9,14 +9,15 @@ const SECRET: &str = "/registry/core/secrets/default/a";
 
 struct Cluster {
     env: Env,
-    store: MemoryStore,
+    store: Arc<MemoryStore>,
     dirs: TempDir,
 }
 
 impl Cluster {
     fn new() -> Self {
         let env = Env::real();
-        let (store, dirs) = (MemoryStore::new(&env), tempfile::tempdir().unwrap());
+        let store = Arc::new(MemoryStore::new(&env));
+        let dirs = tempfile::tempdir().unwrap();
         Self { env, store, dirs }
     }
 
@@ -53,7 +54,7 @@ impl Cluster {
         let generated = keys::Generated::in_dir(&pki_dir);
         let pki = PkiDir::open(self.env.clone(), &pki_dir).unwrap();
         let settings = request
-            .reconcile(&self.env, &self.store, &pki, &pki_dir)
+            .reconcile(&self.env, &*self.store, &pki, &pki_dir)
             .await?;
         generated.keep();
         self.put("/registry/core/namespaces/default", "{}").await;
@@ -172,10 +173,20 @@ async fn encryption_is_turned_off_only_by_naming_another_overlay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn encryption_is_published_once_the_write_is_accepted() {
+async fn latest_choice_of_encryption_is_published_once_the_write_is_accepted() {
+    const ON: &str = "--flannel-backend wireguard-native --change-setting network";
+    const OFF: &str = "--flannel-backend auto --change-setting network";
+
+    assert!(is_encrypted_after_retries(ON, "").await);
+    assert!(!is_encrypted_after_retries(OFF, "").await);
+    assert!(is_encrypted_after_retries(OFF, ON).await);
+}
+
+/// Refuses the settings of a start with `flags` until after another start with `later`, and returns
+/// whether the published ones then ask for encryption.
+async fn is_encrypted_after_retries(flags: &str, later: &str) -> bool {
     let cluster = Cluster::new();
-    let settings = cluster.start("a", "--flannel-backend wireguard-native");
-    let settings = settings.await.unwrap();
+    let settings = cluster.start("a", flags).await.unwrap();
     let env = Env::simulated(1);
     let api = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
     let api = api.build().await.unwrap();
@@ -185,15 +196,17 @@ async fn encryption_is_published_once_the_write_is_accepted() {
     let obstacle = serde_json::from_value(obstacle).unwrap();
     maps.create(&Default::default(), &obstacle).await.unwrap();
 
-    let mut retrying = Box::pin(publish::retry(env.clone(), admin.clone(), settings));
+    let store: Arc<dyn Store> = cluster.store.clone();
+    let mut retrying = Box::pin(publish::retry(env.clone(), admin.clone(), store, settings));
     let refused = env.timeout(Duration::from_secs(12), &mut retrying).await;
     assert!(refused.is_err());
+    cluster.start("a", later).await.unwrap();
 
     let params = kube::api::DeleteParams::default();
     maps.delete(published::NAME, &params).await.unwrap();
     retrying.await;
     let values = published::read(&admin).await.unwrap();
-    assert!(published::is_encrypted(&values));
+    published::is_encrypted(&values)
 }
 
 #[tokio::test]

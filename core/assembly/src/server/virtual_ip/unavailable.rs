@@ -2,6 +2,7 @@
 
 use super::served::Resources;
 use crate::{Error, ErrorKind};
+use luthier_apiserver::Builder;
 use luthier_env::Env;
 use luthier_store::Store;
 use std::{
@@ -16,6 +17,10 @@ pub(crate) fn check(_: &Env, ip: IpAddr, _: Option<SocketAddr>) -> Result<(), Er
 
 pub(crate) fn listener(_: SocketAddr, shared: SocketAddr) -> Result<Option<TcpListener>, Error> {
     Err(refusal(shared.ip()))
+}
+
+pub(crate) fn add_report(api: Builder, _: &Env, _: IpAddr, _: Arc<dyn Store>) -> Builder {
+    api
 }
 
 pub(crate) async fn start(

@@ -64,6 +64,8 @@ fn address_follows_a_healthy_server_and_every_credential_names_it() {
     hosts.start(AGENT, &agent, "pods can run here");
 
     let killed = holder(&hosts);
+    let shown = format!("Virtual IP *{}, held by h{killed}$", shared_ip());
+    hosts.until(&format!("luthier status | grep '{shown}'"));
     hosts.running.remove(&killed);
     wait_for_api(&hosts, "killed");
     assert_ne!(holder(&hosts), killed);
