@@ -147,7 +147,8 @@ impl Tunnels {
                 tunnel = self.open_tunnel(node) => tunnel,
                 connected = async { directly().await } => match connected {
                     Err(error) if self.is_behind_nat(node) => {
-                        let next = env.timeout(self.reconnect_wait(node), self.open_tunnel(node)).await;
+                        let wait = self.reconnect_wait(node);
+                        let next = env.timeout(wait, self.open_tunnel(node)).await;
                         next.map_err(|_| without_tunnel(node, &error))?
                     }
                     connected => return connected,
