@@ -105,6 +105,8 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
                 "--profile" => {
                     read("Cargo.toml").contains(&format!("[profile.{}]", words.next().unwrap()))
                 }
+                // The URL is a placeholder, so the next word is the package.
+                "--git" => workspace.package(words.next().unwrap()).is_object(),
                 "--path" => {
                     let directory = root().join(words.next().unwrap());
                     directory.join("src/main.rs").is_file()

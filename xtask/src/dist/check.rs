@@ -34,7 +34,11 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         formats.extend(FORMATS);
     }
 
-    check_files(&root().join(OUTPUT))?;
+    let output = root().join(OUTPUT);
+    let files = list(&output).map_err(|why| format!("{why}: run `cargo xtask dist` first"))?;
+    let mut sums = Command::new("sha256sum");
+    succeed(sums.args(["--check", "SHA256SUMS"]).current_dir(&output))?;
+
     bootstrap_debian()?;
     let tools = tools::install(&root().join("target"));
     for missing in &tools.missing {
@@ -45,23 +49,25 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     inside.arg("--mount");
     inside.arg(env::current_exe().map_err(|e| e.to_string())?);
     inside.args(["test-dist", INSIDE]).args(formats);
-    succeed(inside.env("LUTHIER_TOOLS", tools.dir))
+    succeed(inside.env("LUTHIER_TOOLS", tools.dir))?;
+    check_sizes(&files)
 }
 
-fn check_files(directory: &Path) -> Outcome {
-    let files = list(directory).map_err(|why| format!("{why}: run `cargo xtask dist` first"))?;
+fn check_sizes(files: &[PathBuf]) -> Outcome {
+    let mut too_large = vec![];
     for file in files {
-        let bytes = fs::metadata(&file).map_err(|e| e.to_string())?.len();
+        let bytes = fs::metadata(file).map_err(|e| e.to_string())?.len();
         if bytes >= MAX_DOWNLOAD_BYTES {
-            let file = file.display();
-            return Err(format!(
-                "{file} has {bytes} bytes, over {MAX_DOWNLOAD_BYTES}"
-            ));
+            too_large.push(format!("{} has {bytes}", file.display()));
         }
     }
-
-    let mut sums = Command::new("sha256sum");
-    succeed(sums.args(["--check", "SHA256SUMS"]).current_dir(directory))
+    if too_large.is_empty() {
+        return Ok(());
+    }
+    let too_large = too_large.join(", ");
+    Err(format!(
+        "a download must be below {MAX_DOWNLOAD_BYTES} bytes: {too_large}"
+    ))
 }
 
 fn debian_root() -> PathBuf {

@@ -34,6 +34,7 @@ service_responds() {
 }
 
 run_pod() {
+  await test -s "$KUBECONFIG"
   await kubectl get serviceaccount default
   kubectl run web --image lab.test/busybox:1 --port 80 --expose -- httpd -f -h /etc >/dev/null
   await is_ready
@@ -58,6 +59,9 @@ in_debian() {
   mount --rbind /dev "$new/dev"
   mount -t tmpfs tmpfs "$new/run"
   hostname debian
+  # debootstrap writes no such file, and copies the resolver of this machine.
+  echo "127.0.0.1 localhost debian" >"$new/etc/hosts"
+  : >"$new/etc/resolv.conf"
 
   cd "$new"
   pivot_root . old
@@ -102,7 +106,7 @@ archive() {
 
 package() {
   # There is no mirror to fetch the recommended packages from.
-  echo 'APT::Install-Recommends "false"; quiet "2";' >/etc/apt/apt.conf.d/check
+  echo 'APT::Install-Recommends "false"; quiet "2"; Dpkg::Use-Pty "0";' >/etc/apt/apt.conf.d/check
   SECONDS=0
   source "$HERE/package.sh"
   # systemd does not run here, so the script starts the unit's command.
@@ -126,6 +130,34 @@ package() {
   check_nothing_is_left
 }
 
+# For --privileged, Docker 20.10 asks for every capability, and so fails on a machine that lacks
+# one. This puts a script over runc that leaves those out, in this mount namespace only.
+omit_missing_capabilities() {
+  local runc name number=0 edits=
+  local held=0x$(sed -n 's/^CapBnd:\s*//p' /proc/self/status)
+  for name in $(setpriv --list-caps); do
+    if ! ((held >> number & 1)); then
+      echo "the container runs without CAP_${name^^}, which this machine lacks"
+      edits+="s/\"CAP_${name^^}\"/\"CAP_CHOWN\"/g;"
+    fi
+    number=$((number + 1))
+  done
+  [ -n "$edits" ] || return 0
+
+  runc=$(PATH=$LUTHIER_TOOLS:$PATH:/usr/sbin command -v runc)
+  cp "$runc" "$HERE/runc"
+  cat >"$HERE/runc.sh" <<END
+#!/bin/sh
+for word; do
+  [ "\$previous" != --bundle ] || sed -i '$edits' "\$word/config.json"
+  previous=\$word
+done
+exec "$HERE/runc" "\$@"
+END
+  chmod +x "$HERE/runc.sh"
+  mount --bind "$HERE/runc.sh" "$runc"
+}
+
 # image CLIENT: runs the image with that `docker` program.
 image() {
   local client=$1
@@ -133,6 +165,7 @@ image() {
   export KUBECONFIG=$HERE/kubeconfig
   trap "[ \$? = 0 ] || '$client' logs luthier" EXIT
 
+  omit_missing_capabilities
   docker volume create luthier >/dev/null
   cp "$HERE/registries.yaml" "$(docker volume inspect luthier --format '{{.Mountpoint}}')"
   SECONDS=0
@@ -142,6 +175,10 @@ image() {
 
   docker restart luthier >/dev/null
   SECONDS=0
+  has_restarted() {
+    [ "$(kubectl get pod web -o 'jsonpath={.status.containerStatuses[0].restartCount}')" = 1 ]
+  }
+  await has_restarted
   await service_responds
   echo "the pod serves again $SECONDS s after a restart of the container"
 

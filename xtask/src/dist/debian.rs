@@ -15,14 +15,22 @@ pub(super) fn package(release: &Release, scratch: &Path, output: &Path) -> Resul
     for ((_, path), script) in COMPLETIONS.iter().zip(&release.completions) {
         tree.add(format!("usr/share/{path}"), script)?;
     }
-    tree.add("DEBIAN/control", control(release))?;
-    tree.add_program("DEBIAN/prerm", include_str!("prerm.sh"))?;
+
+    let metadata = Tree::create(scratch.join("control"))?;
+    metadata.add("control", control(release))?;
+    metadata.add_program("prerm", include_str!("prerm.sh"))?;
+
+    // The members of deb(5), in their order. dpkg-deb would not pass options to xz.
+    let members = Tree::create(scratch.join("members"))?;
+    members.add("debian-binary", "2.0\n")?;
+    metadata.pack(&members.path().join("control.tar.xz"), &release.time)?;
+    tree.pack(&members.path().join("data.tar.xz"), &release.time)?;
 
     let name = format!("luthier_{VERSION}_{}.deb", release.target.architecture);
-    let mut dpkg = Command::new("dpkg-deb");
-    dpkg.args(["--root-owner-group", "-Zxz", "--build"]);
-    dpkg.arg(tree.path()).arg(output.join(&name));
-    capture(dpkg.env("SOURCE_DATE_EPOCH", &release.time))?;
+    let mut ar = Command::new("ar");
+    ar.arg("rcD").arg(output.join(&name));
+    ar.args(["debian-binary", "control.tar.xz", "data.tar.xz"]);
+    capture(ar.current_dir(members.path()))?;
     Ok(name)
 }
 

@@ -9,6 +9,9 @@ use std::{
     process::Command,
 };
 
+/// With the filter for x86's jumps and a large dictionary, the files are a twentieth smaller.
+const XZ_OPTIONS: &str = "--x86 --lzma2=preset=9,pb=0,lc=4";
+
 /// A directory that is removed on drop. The modes of its entries do not depend on the umask, and
 /// their paths start at the directory, with or without a leading slash.
 pub(super) struct Tree(PathBuf);
@@ -51,7 +54,7 @@ impl Tree {
         tar.args(["--owner=0", "--group=0", "--numeric-owner"]);
         tar.arg(format!("--mtime=@{time}")).arg("--file").arg(file);
         tar.args(entries.iter().filter_map(|entry| entry.file_name()));
-        capture(tar.env_remove("XZ_OPT").current_dir(&self.0)).map(drop)
+        capture(tar.env("XZ_OPT", XZ_OPTIONS).current_dir(&self.0)).map(drop)
     }
 
     fn make(
