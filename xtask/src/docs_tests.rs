@@ -23,7 +23,10 @@ fn every_test_that_the_threat_model_cites_exists() {
     let folders = ["core", "examples", "net", "runtime", "sched", "store"];
     let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
     let page = fs::read_to_string(root().join("docs/operate/security.md")).unwrap();
-    let is_test_name = |span: &&str| span.matches('_').count() >= 2 && !span.contains(['/', ' ']);
+    let is_test_name = |span: &&str| {
+        let is_other = |c: char| c.is_ascii_uppercase() || matches!(c, '/' | ' ');
+        span.matches('_').count() >= 2 && !span.contains(is_other)
+    };
     let cited: Vec<_> = page
         .split('`')
         .skip(1)
