@@ -5,6 +5,7 @@ pub use crate::manifests::{
     apply::{Applier, DEFINITION_KIND, described, is_established, rank},
     parse::{Manifest, flatten, has_manifest_extension, parse},
 };
+pub use crate::node_rights::allow_node_network;
 #[cfg(all(feature = "worker", feature = "testing"))]
 pub use crate::worker::given::{GivenCluster, cluster_dns, connect_to_kubelet, image_store_in};
 

@@ -50,6 +50,8 @@ pub mod kit;
 pub mod machine;
 #[cfg(any(feature = "server", feature = "testing"))]
 pub mod manifests;
+#[cfg(any(feature = "server", feature = "testing"))]
+mod node_rights;
 #[cfg(any(feature = "server", feature = "worker"))]
 mod published;
 #[cfg(feature = "client")]

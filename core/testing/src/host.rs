@@ -237,6 +237,7 @@ impl TestCluster {
         super::node::agent::follow_volume_tasks(shared);
         #[cfg(feature = "containers")]
         if let Some(node) = &shared.plan.real_node {
+            luthier_assembly::kit::allow_node_network(&self.client()).await?;
             node.serve_pods(self)?;
         }
         let nodes = Vec::from_iter(shared.plan.nodes.iter().enumerate());
