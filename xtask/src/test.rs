@@ -59,16 +59,22 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         tools: tools::directory(&root.join("target")),
         is_ci: env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str())),
         has_nextest: tools::on_path("cargo-nextest"),
+        image_cache: env::temp_dir().join(format!("luthier-test-{}", std::process::id())),
         root,
         tier,
     };
-    thread::scope(|threads| run.steps(threads)).summarize(run.is_ci)
+    let report = thread::scope(|threads| run.steps(threads));
+    // It exists only if a test has run real containers.
+    let _ = fs::remove_dir_all(&run.image_cache);
+    report.summarize(run.is_ci)
 }
 
 /// The settings of one run.
 struct Run {
     root: PathBuf,
     tools: PathBuf,
+    /// The cache of clusters with containers. A path in `target` may be too long for its sockets.
+    image_cache: PathBuf,
     tier: Tier,
     is_ci: bool,
     has_nextest: bool,
@@ -227,6 +233,8 @@ impl Run {
             .env("LUTHIER_TOOLS", &self.tools)
             // Keeps the tests away from a cluster that is installed on this machine.
             .env("LUTHIER_CONFIG_FILE", "/dev/null")
+            // The default is in the user's home.
+            .env("LUTHIER_TEST_CACHE", &self.image_cache)
             .env("RUST_BACKTRACE", "1");
         command
     }
