@@ -100,7 +100,10 @@ fn pods_behind_two_nats_and_firewalls_have_services_dns_policies_logs_and_a_stat
     let relayed = "node-2: relayed by node-0, handshake ";
     assert!(status.contains(&format!("node-1 to {relayed}")), "{status}");
     assert!(status.contains(" s ago, MTU 1420"), "{status}");
-    let report = testbed.on_host(1, "luthier doctor --data-dir node-1 2>&1 || true");
+    // The sandbox's `--network none` would skip the checks of the network.
+    let doctor = "unset LUTHIER_NETWORK
+        luthier doctor --data-dir node-1 --resolv-conf /dev/null 2>&1 || true";
+    let report = testbed.on_host(1, doctor);
     assert!(report.contains(relayed), "{report}");
     assert!(!report.contains("ranges "), "{report}");
 
@@ -271,15 +274,33 @@ fn packets_with_another_nodes_pod_address_or_from_a_deleted_node_are_dropped() {
     let Some(mut testbed) = testbed(Topology::Link, &["tcpdump"]) else {
         return;
     };
-    let pods = start(&mut testbed);
+    start_server(&mut testbed);
+    testbed.cluster.start(1, &[]).unwrap();
+    // Otherwise it logs only the first cause of a lasting failure, which may be the cut below.
+    testbed.cluster.start(2, &["--debug"]).unwrap();
+    testbed.cluster.wait_until_ready().unwrap();
+    let pods = Pod::start(&testbed, [0, 1, 2]);
     assert_connected(&pods);
     let machine = Client::node(&testbed, 2);
     let receiver = capture::socket(&pods[0], PORT);
     let target = SocketAddr::from((pods[0].addresses[0], PORT));
 
-    // Both datagrams take one session, so the first would arrive first.
+    // The sender would masquerade a tracked datagram. The counter, which comes after NAT, shows
+    // that this one enters the tunnel with the foreign address.
     let foreign = pods[1].addresses[0];
-    testbed.on_host(2, &format!("ip address add {foreign} dev lo"));
+    let forge = format!(
+        r#"ip address add {foreign} dev lo
+        nft 'table ip forge {{
+            chain out {{ type filter hook output priority -300; ip saddr {foreign} notrack; }}
+            chain sent {{
+                type filter hook postrouting priority 200
+                oifname "lw*" ip saddr {foreign} udp dport {PORT} counter
+            }}
+        }}'"#
+    );
+    testbed.on_host(2, &forge);
+
+    // Both datagrams take one session, so the first would arrive first.
     let bind = || UdpSocket::bind((foreign, 0)).unwrap();
     let forger = luthier_lab::within(&machine.namespace, bind).unwrap();
     forger.send_to(b"forged", target).unwrap();
@@ -287,6 +308,8 @@ fn packets_with_another_nodes_pod_address_or_from_a_deleted_node_are_dropped() {
         .send_to(b"own", target)
         .unwrap();
     assert_eq!(capture::receive(&receiver), "own");
+    let table = testbed.on_host(2, "nft list table ip forge; nft delete table ip forge");
+    assert!(table.contains("counter packets 1 "), "{table}");
     testbed.on_host(2, &format!("ip address delete {foreign}/32 dev lo"));
 
     // Cut off from the API, the agent keeps its peers and goes on sending to them.
