@@ -59,6 +59,15 @@ impl Workstation {
         self.await_ready(name);
     }
 
+    /// Starts a pod whose `host:` program runs a script. `kubectl run` refuses such an image.
+    fn run_program(&self, name: &str, script: &str) {
+        self.apply(&format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{
+              containers: [{{name: main, image: 'host:/bin/sh', args: [-c, '{script}']}}]}}}}"
+        ));
+        self.await_ready(name);
+    }
+
     fn await_ready(&self, pod: &str) {
         self.sh(&format!(
             "kubectl wait --for=condition=Ready pod/{pod} --timeout=1m"

@@ -124,10 +124,7 @@ fn host_program_of_a_run_without_namespaces_is_adopted() {
         return;
     };
     machine.start(&["--rootless=false"]);
-    machine.sh(
-        "kubectl run old --image=host:/bin/sh -- -c 'echo $$$$ >>$HOME/starts; exec sleep 1000'",
-    );
-    machine.await_ready("old");
+    machine.run_program("old", "echo $$$$ >>$HOME/starts; exec sleep 1000");
 
     machine.cluster.kill(0);
     machine.start(&[]);
@@ -174,7 +171,7 @@ fn imported_image_runs_under_up_whose_directory_can_then_be_deleted() {
         kubectl run box --image=lab.test/box:1 --restart=Never >/dev/null --overrides='{{"spec": {{
             "volumes": [{{"name": "v"}}], "containers": [{{"name": "box", "image": "lab.test/box:1",
             "volumeMounts": [{{"name": "v", "mountPath": "/v"}}],
-            "command": ["install", "-d", "-m", "0", "-o", "70", "/v/closed"]}}]}}}}'
+            "command": ["sh", "-c", "mkdir -m 0 /v/closed && chown 70 /v/closed"]}}]}}}}'
         kubectl wait --for=jsonpath={{.status.phase}}=Succeeded pod/box --timeout=1m"#,
         User::HOME
     );

@@ -85,12 +85,14 @@ fn application_has_a_service_dns_logs_and_published_ports() {
     let api = "nc -w 3 $KUBERNETES_SERVICE_HOST $KUBERNETES_SERVICE_PORT -e true && echo reached";
     machine.await_in_pod("client", api, "reached");
     for port in [30080, 8080, 8000] {
-        await_page("a local client", || {
-            machine.as_user(&get(&format!("127.0.0.1:{port}")))
-        });
-        await_page("another machine", || {
-            machine.sh(&get(&format!("{node}:{port}")))
-        });
+        let request = get(&format!("{node}:{port}"));
+        await_page(&request, || machine.as_user(&request));
+        await_page(&request, || machine.sh(&request));
+    }
+    // A load balancer's port is only on its own address, as on a node with root.
+    for port in [30080, 8080] {
+        let request = get(&format!("127.0.0.1:{port}"));
+        await_page(&request, || machine.as_user(&request));
     }
     assert_eq!(machine.sh(&forwarded("web", 80)), PAGE);
     let proxied = machine.sh("kubectl get --raw /api/v1/namespaces/default/pods/web:80/proxy/");
@@ -256,4 +258,18 @@ fn application_of_the_readme_answers_at_its_node_port() {
     machine.sh(&commands.join("\n"));
 
     assert_eq!(machine.as_user(request), PAGE);
+}
+
+#[test]
+fn helm_starter_chart_installs_and_passes_its_test() {
+    let Some(machine) = offline_workstation() else {
+        return;
+    };
+
+    machine.sh("helm create chart
+        helm install web chart --set image.tag=latest --wait --timeout 1m");
+
+    // The chart's test asks only once, and the node may learn of the endpoint after Helm.
+    machine.await_in_pod("deployment/web-chart", &get("web-chart"), PAGE);
+    assert!(machine.sh("helm test web").contains("Succeeded"));
 }

@@ -90,9 +90,8 @@ fn node_runs_host_programs_where_user_namespaces_are_forbidden() {
             "host:/bin/sh",
         ],
     );
-    machine.sh("kubectl wait --for=create serviceaccount/default
-        kubectl run program --image=host:/bin/sleep -- 1000");
-    machine.await_ready("program");
+    machine.sh("kubectl wait --for=create serviceaccount/default");
+    machine.run_program("program", "exec sleep 1000");
 }
 
 #[test]
