@@ -56,7 +56,7 @@ pub(super) async fn virtual_ip(env: &Env, client: &Client) -> Option<Section> {
 
 async fn holder(env: &Env, client: &Client) -> Outcome<Option<String>> {
     let request = http::Request::get("/reports/virtual-ip").body(Vec::new())?;
-    let report: serde_json::Value = ask(env, client.request(request)).await?;
+    let report: k8s_openapi::serde_json::Value = ask(env, client.request(request)).await?;
     Ok(report["holder"].as_str().map(str::to_owned))
 }
 
