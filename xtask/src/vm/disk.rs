@@ -35,7 +35,7 @@ const TOOLS: [&str; 5] = [
     "runc",
 ];
 /// The files that the packages' installation scripts would write.
-const FILES: [(&str, &str); 9] = [
+const FILES: [(&str, &str); 10] = [
     (
         "etc/passwd",
         "root:x:0:0::/root:/bin/sh\nmessagebus:x:100:100::/:/bin/false\ndev:x:1000:1000::/home/dev:/bin/sh\n",
@@ -47,6 +47,8 @@ const FILES: [(&str, &str); 9] = [
         "etc/pam.d/systemd-user",
         "account required pam_permit.so\nsession required pam_permit.so\nsession optional pam_systemd.so\n",
     ),
+    // PAM reads it for every service, and the packaged one includes files that do not exist.
+    ("etc/pam.d/other", "account required pam_deny.so\n"),
     ("etc/hostname", "vm\n"),
     ("etc/hosts", "127.0.0.1 localhost vm\n"),
     ("etc/machine-id", "0123456789abcdef0123456789abcdef\n"),
