@@ -237,8 +237,9 @@ mod tests {
     #[test]
     fn bench_commands_in_the_manual_parse() {
         let mut commands = luthier_lab::manual::invocations("cargo xtask bench");
-        // xtask passes these two to other programs.
-        let is_standalone = |name: &String| name == "sched" || name == "store";
+        // xtask passes these to other programs.
+        let is_standalone =
+            |name: &String| ["sched", "store", "wireguard"].contains(&name.as_str());
         commands.retain(|command| !command.words.first().is_some_and(is_standalone));
         assert!(!commands.is_empty());
         for command in commands {
