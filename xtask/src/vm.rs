@@ -20,23 +20,25 @@ use std::{
     process::{Command, Stdio},
 };
 
-const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [rootless] [wireguard] [shutdown]";
+const USAGE: &str = "usage: cargo xtask test-vm [--luthier FILE] [oci] [nested] [containerd] [firewalld] [rootless] [wireguard] [mesh] [shutdown]";
 /// The functions `test_*` of the guest's script. The last one powers the guest off.
-const GROUPS: [&str; 7] = [
+const GROUPS: [&str; 8] = [
     "oci",
     "nested",
     "containerd",
     "firewalld",
     "rootless",
     "wireguard",
+    "mesh",
     "shutdown",
 ];
 const MAX_RUN_SECONDS: u32 = 3600;
 /// The prefix of the guest's reports among the other output of its console.
 const REPORT_PREFIX: &str = "test-vm: ";
-/// The kernel has NVMe and ext4 built in, so it needs no initrd.
+/// The kernel has NVMe and ext4 built in, so it needs no initrd. With `norandmaps`, qemu need not
+/// translate a program again for each of its processes.
 const KERNEL_ARGUMENTS: &str = "root=/dev/nvme0n1 rw rootwait console=ttyS0 quiet panic=-1 \
-    mitigations=off apparmor=0 no_timer_check cgroup_no_v1=all hugepages=8 \
+    mitigations=off apparmor=0 no_timer_check cgroup_no_v1=all hugepages=8 norandmaps \
     init=/lib/systemd/systemd systemd.unit=test-vm.service";
 
 pub(crate) fn run(args: &[String]) -> Outcome {

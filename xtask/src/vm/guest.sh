@@ -167,6 +167,20 @@ await_pages() {
   check "$1" "agent vm" $(cat /out/vm /out/agent)
 }
 
+# Joins the machine `agent` to the server, and runs web.yaml on both.
+join_agent() {
+  mkdir -p /agent/images
+  cp /test/busybox.tar /agent/images
+  must systemd-run --unit agent -p Delegate=yes /usr/bin/nsenter --net=/run/netns/agent \
+    luthier agent --data-dir /agent --node-name agent --server https://192.0.2.1:6443 \
+    --token "$(luthier token create --kubeconfig $KUBECONFIG)"
+  await 'kubectl get node agent'
+  { sed 's/NODE/vm/g; s/OTHER/agent/; s/PORT/30001/' /test/web.yaml; echo ---
+    sed 's/NODE/agent/g; s/OTHER/vm/; s/PORT/30002/' /test/web.yaml; } >/test/both.yaml
+  must kubectl create --validate=false -f /test/both.yaml
+  await_pages "pods reach Services on the other node, DNS and the API"
+}
+
 # The server is behind firewalld. The agent and a stranger have network namespaces of their own.
 test_firewalld() {
   add_machine agent 198.51.100
@@ -180,16 +194,7 @@ test_firewalld() {
   local size=$(cat $sizes)
 
   must luthier install server $FLAGS
-  mkdir -p /agent/images
-  cp /test/busybox.tar /agent/images
-  must systemd-run --unit agent -p Delegate=yes /usr/bin/nsenter --net=/run/netns/agent \
-    luthier agent --data-dir /agent --node-name agent --server https://192.0.2.1:6443 \
-    --token "$(luthier token create --kubeconfig $KUBECONFIG)"
-  await 'kubectl get node agent'
-  { sed 's/NODE/vm/g; s/OTHER/agent/; s/PORT/30001/' /test/web.yaml; echo ---
-    sed 's/NODE/agent/g; s/OTHER/vm/; s/PORT/30002/' /test/web.yaml; } >/test/both.yaml
-  must kubectl create --validate=false -f /test/both.yaml
-  await_pages "pods reach Services on the other node, DNS and the API"
+  join_agent
   check "node ports lead to both nodes" "vm agent" \
     $(stranger wget -qO- 192.0.2.1:30001) $(stranger wget -qO- 192.0.2.1:30002)
   check "the kubelet's port is closed to a stranger" closed \
@@ -245,6 +250,8 @@ test_rootless() {
   check "pods survive a restart with the default KillMode" "$before" $(processes_in $POD)
 
   must as_user systemctl --user stop luthier
+  as_user systemctl --user daemon-reload
+  check "limits survive a reload without the service" "50000 100000 59 67108864 40" $(limits_of $POD)
   as_user luthier server --data-dir $DATA $FLAGS >/out/server 2>&1 &
   await 'grep -q "is ready" /out/server'
   check "a server outside the user's systemd moves into it" "*/user@1000.service/*.scope" \
@@ -252,13 +259,22 @@ test_rootless() {
   await 'kubectl exec limits -- cat /sys/fs/cgroup/memory.max >/out/adopted'
   check "it adopts the pod with its limit" "67108864 $before" $(cat /out/adopted) $(processes_in $POD)
 
+  # The end of the last session stops the user's systemd, and the next login starts it.
+  must systemctl stop user@1000.service
+  check "a logout leaves no process" "" $(ps -o args | grep -E '^(luthier|sleep 1000)')
+  must systemctl start user@1000.service
+  await 'as_user systemctl --user --quiet is-active luthier'
+  must kubectl delete pod limits --timeout ${MAX_WAIT_SECONDS}s
+  rm /out/started /out/limits
+  start_pods name=limits
+
   must as_user luthier uninstall --user --remove-data
   check "uninstall leaves no cgroup" "" $(find $top -name 'luthier-*')
   check "uninstall leaves no process" "" $(ps -o args | grep -E '^(luthier|sleep 1000)')
   check "uninstall leaves no data" "" $(find /home/dev/.local -type f)
 }
 
-# The mesh's own tests, with the kernel's WireGuard on some nodes and the userspace one on the others.
+# The mesh's own tests, with the kernel's WireGuard beside the userspace one, and alone.
 test_wireguard() {
   must modprobe -a tun wireguard
   local tests="$(wireguard-tests --list tests::kernel:: | sed -n 's/: test$//p')" name
@@ -268,6 +284,25 @@ test_wireguard() {
     check "${name##*:}" "0 0" $? $(grep -c SKIPPED /out/log)
     cat /out/log
   done
+}
+
+# A server and an agent, which both find the kernel's WireGuard.
+test_mesh() {
+  add_machine agent 198.51.100
+  must luthier install server $FLAGS --flannel-backend=wireguard-native
+  join_agent
+  check "the interfaces are the kernel's" 2 $(/bin/ip -oneline link show type wireguard | grep -c lw)
+  await "luthier status --data-dir $DATA | grep -q '2 direct'"
+
+  must systemctl stop agent
+  await_pages "pods talk while the agent is stopped"
+  must systemctl restart luthier
+  await_pages "they do so after a restart of the server"
+
+  must /usr/bin/nsenter --net=/run/netns/agent luthier down --data-dir /agent
+  down
+  check "down leaves no interface or table" "" $(/bin/ip link show type wireguard) \
+    $(nft list tables | grep luthier)
 }
 
 test_shutdown() {
@@ -294,5 +329,8 @@ for group; do
   systemctl stop luthier nested agent 2>/dev/null
   luthier down --data-dir $DATA >/dev/null
   systemctl stop containerd firewalld 2>/dev/null
+  /bin/ip link delete to-agent 2>/dev/null
+  /bin/ip -all netns delete
+  rm -rf /agent
 done
 poweroff -f

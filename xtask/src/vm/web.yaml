@@ -1,5 +1,5 @@
-# The application of the group firewalld. Each node has a server, and a client that writes what the
-# other node's server responds to /out. guest.sh replaces the words in capitals.
+# The application of the groups firewalld and mesh. Each node has a server, and a client that writes
+# what the other node's server responds to /out. guest.sh replaces the words in capitals.
 apiVersion: v1
 kind: Pod
 metadata: { name: web-NODE, labels: { app: web-NODE } }
