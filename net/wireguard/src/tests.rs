@@ -9,7 +9,7 @@ mod peers;
 mod two_nodes;
 
 /// Defines a test of each scenario in the module `userspace`, and one in `kernel` that runs it
-/// with the two implementations on alternate nodes, both ways round.
+/// with the two implementations on alternate nodes, both ways round, and with the kernel's on all.
 ///
 /// `cargo xtask test-vm wireguard` runs the latter, for a machine whose kernel has no WireGuard.
 macro_rules! scenarios {
@@ -31,6 +31,7 @@ macro_rules! scenarios {
                 if lab::is_available() && lab::has_kernel_wireguard() {
                     super::$module::$name([Kernel, Userspace]);
                     super::$module::$name([Userspace, Kernel]);
+                    super::$module::$name([Kernel; 2]);
                 }
             })*
         }

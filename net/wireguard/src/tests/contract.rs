@@ -72,7 +72,7 @@ pub(super) fn overlay_keeps_its_contract([first, second]: [Implementation; 2]) {
     let run = async || testing::run(overlay::test_cases(), &fixture).await;
     for outcome in fixture.lab.nodes[2].host.run(run) {
         assert!(outcome.result.is_ok(), "{outcome}");
-        if first == second {
+        if [first, second] == [Implementation::Userspace; 2] {
             eprintln!("CLAUSE Overlay | wireguard | yes | {}", outcome.name);
         }
     }
