@@ -45,7 +45,7 @@ pub(super) fn is_available() -> bool {
 pub(super) fn has_kernel_wireguard() -> bool {
     let has_it = device::best_implementation().unwrap() == Implementation::Kernel;
     if !has_it {
-        eprintln!("SKIPPED a test of the kernel's WireGuard: run `cargo xtask test-vm wireguard`");
+        eprintln!("SKIPPED on this kernel: WireGuard, which `cargo xtask test-vm wireguard` has");
     }
     has_it
 }
