@@ -65,7 +65,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     };
     let report = thread::scope(|threads| run.steps(threads));
     // It exists only if a test has run real containers.
-    let _ = fs::remove_dir_all(&run.image_cache);
+    let _ = luthier_fstree::remove(&run.image_cache);
     report.summarize(run.is_ci)
 }
 
