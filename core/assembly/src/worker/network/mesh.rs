@@ -53,6 +53,13 @@ pub(super) struct Mesh {
 struct Addresses(BTreeMap<IpAddr, MonotonicTime>);
 
 impl Addresses {
+    /// Starts with the addresses of the last run, whose Nodes may have been deleted since.
+    fn of_saved(saved: Option<&Saved>, now: MonotonicTime) -> Self {
+        let peers = saved.into_iter().flat_map(|saved| &saved.peers);
+        let addresses = peers.flat_map(|peer| &peer.via);
+        Self(addresses.map(|address| (*address, now)).collect())
+    }
+
     /// Records the `current` addresses, and returns them with the recent ones.
     fn update(&mut self, current: &BTreeSet<IpAddr>, now: MonotonicTime) -> BTreeSet<IpAddr> {
         self.0.extend(current.iter().map(|address| (*address, now)));
@@ -95,13 +102,14 @@ impl Mesh {
         let wireguard = WireGuard::open(env, options, nft).await?;
         let mtu = wireguard.pod_mtu(&inputs.addresses.get()).await?;
 
+        let saved = Saved::read(&directory);
         let mesh = Self {
             env: env.clone(),
             wireguard,
             view: inputs.view.clone(),
             listener: listen(&directory).map_err(|e| Error::io("listen in", subject, e))?,
-            addresses: Mutex::default(),
-            saved: Mutex::new(Saved::read(&directory)),
+            addresses: Mutex::new(Addresses::of_saved(saved.as_ref(), env.now())),
+            saved: Mutex::new(saved),
             directory,
         };
         // The loop of the routes tries again, and reports a failure that lasts.
@@ -320,5 +328,16 @@ mod tests {
         assert_eq!(addresses.update(&[kept].into(), soon), both);
         let later = start + FORMER_ADDRESS_TIME;
         assert_eq!(addresses.update(&[kept].into(), later), [kept].into());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_of_a_deleted_node_stays_blocked_after_a_restart() {
+        let now = Env::simulated(1).now();
+        let former = IpAddr::from([192, 0, 2, 2]);
+        let saved = Saved::new(None, &[NodeRoute::new(NOBODY, vec![], vec![former])]);
+
+        let mut addresses = Addresses::of_saved(Some(&saved), now);
+
+        assert_eq!(addresses.update(&BTreeSet::new(), now), [former].into());
     }
 }
