@@ -133,8 +133,12 @@ impl Owners {
         let mounts = MountTable::read().map_err(during("read the table of mounts"))?;
         for directory in &self.directories {
             // A link to another disk counts as the directory.
-            let Ok(root) = directory.canonicalize() else {
-                continue;
+            let root = match directory.canonicalize() {
+                Err(e) if e.kind() == io::ErrorKind::NotFound && !directory.is_symlink() => {
+                    continue;
+                }
+                // To skip a disk that is not mounted would drop its files from the record.
+                root => root.map_err(during(format!("open {}", directory.display())))?,
             };
             // A mount point shows a file from elsewhere, such as the `subPath` of a `hostPath`.
             let points = mounts.within(&root).map(|mount| &mount.point);
@@ -304,7 +308,7 @@ mod tests {
     /// Creates [`NAMES`] in `storage`. Returns `None` without root.
     fn volume() -> Option<tempfile::TempDir> {
         if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: it needs root");
+            eprintln!("SKIPPED the owners of files: the test needs root");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -330,6 +334,26 @@ mod tests {
             data.join("owners"),
             [data.join("storage"), data.join("absent")],
         )
+    }
+
+    #[test]
+    fn record_is_kept_while_a_linked_directory_is_unreachable() {
+        let Some(dir) = volume() else {
+            return;
+        };
+        let data = dir.path().join("data");
+        let link = dir.path().join("link");
+        symlink(data.join("storage"), &link).unwrap();
+        let owners = Owners::new(data.join("owners"), [link.clone()]);
+        owners.hand_back().unwrap();
+        let record = fs::read(data.join("owners")).unwrap();
+
+        fs::remove_file(&link).unwrap();
+        symlink("unmounted", &link).unwrap();
+
+        assert!(owners.restore().is_err());
+        assert!(owners.hand_back().is_err());
+        assert_eq!(fs::read(data.join("owners")).unwrap(), record);
     }
 
     fn describe(data: &Path) -> [(u32, u32, u32); 5] {
