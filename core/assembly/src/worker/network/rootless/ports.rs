@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-/// The number of a machine's listeners that pods reach at one address without declaring them.
+/// The number of a machine's listeners that pods reach without declaring them.
 const MAX_DISCOVERED_PORTS: usize = 256;
 
 /// The target of each listening port.

@@ -38,6 +38,8 @@ pub(super) struct Relays {
     addresses: Latest<Vec<IpAddr>>,
     /// The addresses that the namespace has been given.
     mirrored: Vec<IpAddr>,
+    /// The machine's listeners, as last listed.
+    listeners: Vec<SocketAddr>,
     api: Option<Api>,
     denies_host_programs: bool,
     /// `None` if no port is published on the machine.
@@ -74,6 +76,7 @@ impl Relays {
             conditions,
             addresses: cx.latest_addresses.clone(),
             mirrored: Vec::new(),
+            listeners: Vec::new(),
             api,
             denies_host_programs: cx.settings.deny_host_programs,
             inward: is_publishing.then(|| PortForwarder::new(&cx.env, into_node)),
@@ -121,12 +124,17 @@ impl Relays {
     }
 
     async fn sync(&mut self, addresses: Vec<IpAddr>, has_pod_network: bool) {
+        match listeners(&self.env, addresses.clone()).await {
+            Ok(found) => self.listeners = found,
+            Err(error) => debug!("the machine's listeners stay as last listed: {error}"),
+        }
+
         let node = self.nodes.get(&self.node);
         let status = node.as_ref().and_then(|node| node.status.as_ref());
         let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
         let state = State {
             kubelet_port: endpoints.and_then(|all| Some(all.kubelet_endpoint.as_ref()?.port)),
-            listeners: listeners(&self.env, addresses.clone()).await,
+            listeners: self.listeners.clone(),
             pods: self.pods.list(),
             services: self.services.list(),
             addresses,
@@ -205,10 +213,10 @@ impl Relays {
 
 /// Lists the machine's listeners on `addresses`. Those on loopback are never relayed for being
 /// there.
-async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> Vec<SocketAddr> {
+async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> io::Result<Vec<SocketAddr>> {
     addresses.retain(|address| !address.is_loopback());
     if addresses.is_empty() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
 
     let list = move || -> io::Result<Vec<SocketAddr>> {
@@ -219,11 +227,7 @@ async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> Vec<SocketAddr> {
         }
         Ok(all)
     };
-    let listed = env.blocking(list).await.map_err(io::Error::other);
-    listed.flatten().unwrap_or_else(|error| {
-        debug!("cannot list the machine's listeners: {error}");
-        Vec::new()
-    })
+    env.blocking(list).await.map_err(io::Error::other)?
 }
 
 /// Returns the lowest port on which the user may listen.
