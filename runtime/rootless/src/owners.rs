@@ -408,7 +408,7 @@ mod tests {
 
         let in_own_mounts = || {
             if let Err(errno) = unshare(CloneFlags::CLONE_NEWNS) {
-                eprintln!("skipped: it needs a mount namespace ({errno})");
+                eprintln!("SKIPPED a test that needs a mount namespace: {errno}");
                 return;
             }
             let none = None::<&str>;
