@@ -69,7 +69,7 @@ pub(crate) fn tunnel_addresses(pods: &[IpNet]) -> Vec<IpAddr> {
     [false, true].into_iter().filter_map(first).collect()
 }
 
-/// What has been given out so far, each with the name of its node.
+/// The assignments so far, each with the name of its node.
 struct Claims<'a> {
     options: &'a WireGuardOptions,
     /// The addresses of all nodes.

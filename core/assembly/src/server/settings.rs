@@ -323,7 +323,7 @@ impl Request {
                     unrecorded.insert(key.to_owned(), new.clone());
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
-                // Whoever changes another setting must not lose encryption by an omission.
+                // A change of another setting must not turn encryption off by an omission.
                 (Some(old), None) if is_change && old == published::ENCRYPTED_OVERLAY => {
                     let option = ClusterNetwork::option(key);
                     let message = format!(

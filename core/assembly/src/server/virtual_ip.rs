@@ -181,7 +181,7 @@ impl Candidate {
                 self.ip
             );
         }
-        // Also after a loss: if the quorum is back, nobody need wait for the lease to expire.
+        // Also after a loss: if the quorum is back, the next election need not wait for expiry.
         self.elector.resign(term).await;
         held.and(released)
     }

@@ -185,7 +185,7 @@ async fn recorded_settings(
         }
         return Ok(cached.unwrap_or_default());
     };
-    // Whoever removes the right to read the settings must not turn encryption off.
+    // Losing the right to read the settings must not turn encryption off.
     if let Some(cached) =
         cached.filter(|cached| values.is_empty() && published::is_encrypted(cached))
     {

@@ -7,7 +7,7 @@
 //! <key>/bytes      the content's size. It exists only while the content is complete
 //! ```
 //!
-//! The kernel releases the locks of a process that is killed, and whoever comes next finds an entry
+//! The kernel releases the locks of a process that is killed, and the next process finds an entry
 //! without `bytes` and starts again. Every function here may block.
 
 use ring::digest::{Context, SHA256};

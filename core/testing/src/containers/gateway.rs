@@ -35,7 +35,7 @@ const NAMES: [&str; 4] = [
     "kubernetes.default.svc.cluster.local",
 ];
 
-/// Serves the agent of the node `name`, whose socket nobody else can reach.
+/// Serves the agent of the node `name`, whose socket is private to it.
 pub(super) fn serve_node(shared: &Arc<Shared>, env: &Env, name: &str, listener: UnixListener) {
     let identity = Identity::new(format!("system:node:{name}")).group("system:nodes");
     let client = shared.client(name, identity);

@@ -30,7 +30,7 @@ impl Node {
             result = result.and(with_netlink(&self.env, "resize", key.to_string(), resize).await);
         }
 
-        // A bridge drops a frame that is too large for its port, and tells nobody.
+        // A bridge drops a frame that is too large for its port, and sends no ICMP error.
         if self.options.mode == Mode::Bridge {
             let name = self.options.id.device();
             let resize =

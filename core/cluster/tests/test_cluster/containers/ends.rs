@@ -1,4 +1,4 @@
-//! What remains when a test with real containers ends or is killed.
+//! The clean-up after a test with real containers ends or is killed.
 
 use super::{
     start, start_with_web,

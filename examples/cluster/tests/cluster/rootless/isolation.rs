@@ -1,4 +1,4 @@
-//! What pods can reach of their user's machine.
+//! The isolation of pods from their user's machine.
 
 use super::{DATA, Workstation};
 use luthier_lab::User;
