@@ -1,14 +1,14 @@
 //! Authentication by client certificate, service account token, bootstrap token or static token.
 //! [`Access`](crate::Access) adds OpenID Connect and a webhook.
 //!
+//! Source: `pkg/kubeapiserver/authenticator/config.go`.
+//!
 //! ```
 //! use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator};
 //! use luthier_env::Env;
 //! use luthier_pki::TokenKey;
 //! use luthier_store::MemoryStore;
 //! use std::sync::Arc;
-//!
-//! Source: `pkg/kubeapiserver/authenticator/config.go`.
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
 //! let authenticator = Authenticator::new(Arc::new(TokenKey::generate()?))
