@@ -33,6 +33,7 @@
 //! - A holder has 10 s for each step of its start, a gateway 5 s for its start, and killed
 //!   processes 10 s to exit.
 //! - [`Owners`] needs about 100 bytes of memory for each file that it changes.
+//! - [`PodSockets`] keeps one number for each socket of the pods on the machine's network.
 
 mod cgroup;
 mod error;
@@ -45,6 +46,7 @@ mod members;
 mod namespaces;
 mod os;
 mod owners;
+mod pod_sockets;
 mod program;
 mod record;
 
@@ -56,3 +58,4 @@ pub use ids::IdMap;
 pub use listeners::listening_ports;
 pub use namespaces::{Namespaces, Transport, is_machine_root};
 pub use owners::Owners;
+pub use pod_sockets::PodSockets;

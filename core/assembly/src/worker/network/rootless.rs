@@ -9,6 +9,7 @@
 //! | pods | the API, the kubelet and other programs at the node's address | [`relays`] |
 //! | pods | other machines | a [`Gateway`] |
 
+mod loopback;
 mod plugin;
 mod ports;
 mod relays;
@@ -51,7 +52,7 @@ pub(super) async fn start(
     cx.network.overlay = Some(OverlayKind::None);
 
     let conditions = NodeConditions::new(&cx.informers, &cx.name);
-    let mut relays = Relays::new(&cx, conditions.clone());
+    let mut relays = Relays::new(&cx, namespaces.run_dir(), conditions.clone());
     let mirrored = relays.mirror_addresses().await;
     mirrored.map_err(|error| Error::caused(ErrorKind::Network, &error))?;
     let gateway = open_gateway(&cx, namespaces, &conditions).await;

@@ -87,6 +87,12 @@ impl State {
             .collect()
     }
 
+    /// Returns the addresses of the kubelet's server.
+    pub(super) fn kubelet(&self) -> impl Iterator<Item = SocketAddr> {
+        let at = |ip: &IpAddr| Some(SocketAddr::new(*ip, port(None, self.kubelet_port)?.1));
+        self.addresses.iter().filter_map(at)
+    }
+
     /// Returns the ports of load balancers.
     pub(super) fn balanced_ports(&self) -> BTreeSet<u16> {
         let specs = self.services.iter().filter_map(|one| one.spec.as_ref());

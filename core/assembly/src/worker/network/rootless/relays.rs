@@ -2,6 +2,7 @@
 
 use super::{
     super::{Context, NETWORK_ISOLATED, PORTS_UNAVAILABLE},
+    loopback::Loopback,
     ports::{Forwards, State},
     sockets::{IntoNode, OutOfNode},
 };
@@ -16,6 +17,7 @@ use luthier_net_linux::set_loopback_addresses;
 use std::{
     fs, io,
     net::{IpAddr, SocketAddr},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -42,6 +44,7 @@ pub(super) struct Relays {
     listeners: Vec<SocketAddr>,
     api: Option<Api>,
     denies_host_programs: bool,
+    loopback: Arc<Loopback>,
     /// `None` if no port is published on the machine.
     inward: Option<PortForwarder>,
     outward: Arc<Mutex<PortForwarder>>,
@@ -57,14 +60,18 @@ struct Api {
 }
 
 impl Relays {
-    pub(super) fn new(cx: &Context, conditions: NodeConditions) -> Self {
+    pub(super) fn new(cx: &Context, run_dir: &Path, conditions: NodeConditions) -> Self {
         let api = cx.access.api.map(|local| {
             let advertised = cx.access.advertised_api.unwrap_or(local).ip();
             let fixed = (!cx.addresses.contains(&advertised)).then_some(advertised);
             Api { fixed, local }
         });
         let into_node = Arc::new(IntoNode::new(cx));
-        let out_of_node = Arc::new(OutOfNode(cx.machine.clone()));
+        let loopback = Arc::new(Loopback::new(&cx.env, run_dir));
+        let out_of_node = Arc::new(OutOfNode {
+            machine: cx.machine.clone(),
+            loopback: loopback.clone(),
+        });
         let is_publishing = !cx.settings.no_published_ports;
 
         Self {
@@ -79,6 +86,7 @@ impl Relays {
             listeners: Vec::new(),
             api,
             denies_host_programs: cx.settings.deny_host_programs,
+            loopback,
             inward: is_publishing.then(|| PortForwarder::new(&cx.env, into_node)),
             outward: Arc::new(Mutex::new(PortForwarder::new(&cx.env, out_of_node))),
         }
@@ -154,6 +162,12 @@ impl Relays {
             let at = |ip: &IpAddr| ((Protocol::Tcp, SocketAddr::new(*ip, local.port())), local);
             outward.extend(self.mirrored.iter().map(at));
         }
+        let own = state.kubelet().chain(self.api.map(|api| api.local));
+        self.loopback.set_own(own.collect());
+        if let Err(error) = self.loopback.restrict(&mut outward).await {
+            debug!("pods reach no port of a pod on the machine's loopback: {error}");
+        }
+
         let forwarder = self.outward.clone();
         let failures = in_node(async move { forwarder.lock().await.set(&outward).await }).await;
         for (address, error) in failures {

@@ -1,19 +1,20 @@
 //! The sockets with which a relay on one of the two networks reaches the other.
 
-use super::super::Context;
+use super::{super::Context, loopback::Loopback};
 use crate::{
     machine::latest::Latest,
     rootless::{Machine, in_node},
 };
 use async_trait::async_trait;
 use ipnet::IpNet;
-use luthier_net::{EndpointSockets, LocalSockets};
+use luthier_net::{EndpointSockets, LocalSockets, Protocol};
 use luthier_net_linux::NftPolicies;
 use nix::sys::socket::{setsockopt, sockopt::Mark};
 use std::{
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
     os::fd::AsFd,
+    sync::Arc,
 };
 use tokio::net::TcpSocket;
 
@@ -79,18 +80,29 @@ fn is_inside(endpoint: IpAddr, pods: &[IpNet], addresses: &[IpAddr]) -> bool {
 
 /// Sockets on the machine's network.
 #[derive(Debug)]
-pub(super) struct OutOfNode(pub(super) Machine);
+pub(super) struct OutOfNode {
+    pub(super) machine: Machine,
+    pub(super) loopback: Arc<Loopback>,
+}
 
 #[async_trait]
 impl EndpointSockets for OutOfNode {
     async fn tcp(&self, client: IpAddr, endpoint: SocketAddr) -> io::Result<TcpSocket> {
-        let create = async move { LocalSockets.tcp(client, endpoint).await };
-        self.0.run(create).await
+        let loopback = self.loopback.clone();
+        let create = async move {
+            loopback.admit(Protocol::Tcp, endpoint).await?;
+            LocalSockets.tcp(client, endpoint).await
+        };
+        self.machine.run(create).await
     }
 
     async fn udp(&self, client: IpAddr, endpoint: SocketAddr) -> io::Result<UdpSocket> {
-        let create = async move { LocalSockets.udp(client, endpoint).await };
-        self.0.run(create).await
+        let loopback = self.loopback.clone();
+        let create = async move {
+            loopback.admit(Protocol::Udp, endpoint).await?;
+            LocalSockets.udp(client, endpoint).await
+        };
+        self.machine.run(create).await
     }
 }
 
