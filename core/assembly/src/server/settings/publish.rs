@@ -13,7 +13,7 @@ use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams},
 };
-use luthier_env::Env;
+use luthier_env::{Env, Impact, error_chain};
 use luthier_kube::ApiError;
 use luthier_store::Store;
 use serde_json::json;
@@ -49,22 +49,28 @@ pub(crate) async fn publish(admin: Client, settings: &Settings) -> kube::Result<
 }
 
 /// Repeats a failed [`publish`] until it succeeds. A webhook whose pod has yet to start can refuse
-/// the write.
+/// the write. Until then the check `settings` fails.
 pub(crate) async fn retry(env: Env, admin: Client, store: Arc<dyn Store>, mut settings: Settings) {
+    let subject = "publishing the cluster's settings for agents";
+    let check = env.check("settings", subject, Impact::Advisory);
     let first = load(&*store).await.ok().map(|(_, revision)| revision);
     loop {
         env.sleep(RETRY_INTERVAL).await;
 
         // Another server may have changed the record meanwhile, as to turn encryption on again.
-        let Ok((recorded, revision)) = load(&*store).await else {
-            continue;
+        let (recorded, revision) = match load(&*store).await {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                check.failed(error_chain(&error));
+                continue;
+            }
         };
         if first != Some(revision) && !recorded.is_empty() {
             settings.recorded = recorded;
         }
         match publish(admin.clone(), &settings).await {
             Ok(()) => return info!("published the cluster's settings for agents"),
-            Err(error) => debug!("cannot publish the cluster's settings: {error}"),
+            Err(error) => check.failed(error),
         }
     }
 }

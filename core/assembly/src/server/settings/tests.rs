@@ -200,11 +200,13 @@ async fn is_encrypted_after_retries(flags: &str, later: &str) -> bool {
     let mut retrying = Box::pin(publish::retry(env.clone(), admin.clone(), store, settings));
     let refused = env.timeout(Duration::from_secs(12), &mut retrying).await;
     assert!(refused.is_err());
+    assert!(env.health().failure("settings").is_some());
     cluster.start("a", later).await.unwrap();
 
     let params = kube::api::DeleteParams::default();
     maps.delete(published::NAME, &params).await.unwrap();
     retrying.await;
+    assert_eq!(env.health().failure("settings"), None);
     let values = published::read(&admin).await.unwrap();
     published::is_encrypted(&values)
 }

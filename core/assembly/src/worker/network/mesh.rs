@@ -11,13 +11,13 @@ use luthier_net::{Error, ErrorKind, NodeRoute, Overlay, Result};
 use luthier_net_kube::MeshView;
 use luthier_net_linux::{Nft, NodeId};
 use luthier_net_wireguard::{PeerPath, WireGuard, WireGuardOptions};
-use saved::Saved;
+use saved::{Saved, SavedFile};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
     net::IpAddr,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -41,11 +41,9 @@ pub(super) struct Mesh {
     env: Env,
     wireguard: WireGuard,
     view: MeshView,
-    directory: PathBuf,
     listener: UnixListener,
     addresses: Mutex<Addresses>,
-    /// The content of the file.
-    saved: Mutex<Option<Saved>>,
+    saved: SavedFile,
 }
 
 /// The addresses of other nodes, each with the time at which a Node last had it.
@@ -102,15 +100,14 @@ impl Mesh {
         let wireguard = WireGuard::open(env, options, nft).await?;
         let mtu = wireguard.pod_mtu(&inputs.addresses.get()).await?;
 
-        let saved = Saved::read(&directory);
+        let saved = SavedFile::open(env, &directory);
         let mesh = Self {
             env: env.clone(),
             wireguard,
             view: inputs.view.clone(),
             listener: listen(&directory).map_err(|e| Error::io("listen in", subject, e))?,
-            addresses: Mutex::new(Addresses::of_saved(saved.as_ref(), env.now())),
-            saved: Mutex::new(saved),
-            directory,
+            addresses: Mutex::new(Addresses::of_saved(saved.content().as_ref(), env.now())),
+            saved,
         };
         // The loop of the routes tries again, and reports a failure that lasts.
         if let Err(error) = mesh.connect().await {
@@ -146,8 +143,7 @@ impl Mesh {
                 .apply(plan.own.as_ref(), &self.with_nobody(&plan.peers))
                 .await;
         }
-        let saved = lock(&self.saved).clone();
-        match saved {
+        match self.saved.content() {
             Some(saved) => self.apply(saved.own.as_ref(), &saved.peers).await,
             None => Ok(()),
         }
@@ -194,22 +190,6 @@ impl Mesh {
         self.view.set_holders(holders);
     }
 
-    async fn save(&self, peers: &[NodeRoute]) -> Result<()> {
-        let next = Saved::new(self.view.plan().own.as_ref(), peers);
-        if lock(&self.saved).as_ref() == Some(&next) {
-            return Ok(());
-        }
-
-        let directory = self.directory.clone();
-        let written = self
-            .env
-            .blocking(move || next.write(&directory).map(|()| next));
-        let written = written.await.unwrap_or_else(|e| Err(io::Error::other(e)));
-        let subject = self.directory.display().to_string();
-        *lock(&self.saved) = Some(written.map_err(|e| Error::io("write", subject, e))?);
-        Ok(())
-    }
-
     async fn serve_status(&self) {
         loop {
             let Ok((mut stream, _)) = self.listener.accept().await else {
@@ -252,9 +232,8 @@ impl Overlay for Mesh {
         let routed = self.wireguard.reconcile(&peers).await;
         self.record_holders(&peers).await;
         // A full disk must not keep a node from publishing its key.
-        if let Err(error) = self.save(&peers).await {
-            debug!("a start without the API will have earlier peers: {error}");
-        }
+        let next = Saved::new(self.view.plan().own.as_ref(), &peers);
+        self.saved.save(next).await;
         routed
     }
 

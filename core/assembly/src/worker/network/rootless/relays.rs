@@ -9,12 +9,13 @@ use super::{
 use crate::{machine::latest::Latest, rootless::in_node};
 use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use luthier_env::Env;
+use luthier_env::{Check, Env, Impact};
 use luthier_kube::{ObjectKey, Objects};
 use luthier_net::{PortForwarder, Protocol};
 use luthier_net_kube::NodeConditions;
 use luthier_net_linux::set_loopback_addresses;
 use std::{
+    fmt::Display,
     fs, io,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -48,6 +49,27 @@ pub(super) struct Relays {
     /// `None` if no port is published on the machine.
     inward: Option<PortForwarder>,
     outward: Arc<Mutex<PortForwarder>>,
+    checks: Checks,
+}
+
+/// The health of each step that is repeated until it succeeds.
+struct Checks {
+    addresses: Check,
+    listeners: Check,
+    loopback: Check,
+    outward: Check,
+}
+
+impl Checks {
+    fn new(env: &Env) -> Self {
+        let check = |subject: &str| env.check("relays", subject, Impact::Advisory);
+        Self {
+            addresses: check("giving the node's namespace its addresses"),
+            listeners: check("listing the machine's ports"),
+            loopback: check("finding the pods' ports on the machine's loopback"),
+            outward: check("relaying from pods to the machine"),
+        }
+    }
 }
 
 /// The API server's addresses.
@@ -89,6 +111,7 @@ impl Relays {
             loopback,
             inward: is_publishing.then(|| PortForwarder::new(&cx.env, into_node)),
             outward: Arc::new(Mutex::new(PortForwarder::new(&cx.env, out_of_node))),
+            checks: Checks::new(&cx.env),
         }
     }
 
@@ -117,9 +140,8 @@ impl Relays {
         loop {
             while changes.next().now_or_never().is_some() {}
             let addresses = self.addresses.get();
-            if let Err(error) = self.mirror_addresses().await {
-                warn!("the node's namespace cannot follow its addresses: {error}");
-            }
+            let mirrored = self.mirror_addresses().await;
+            record(&self.checks.addresses, mirrored);
             self.sync(addresses.clone(), has_pod_network).await;
             self.report_other_nodes();
 
@@ -132,10 +154,9 @@ impl Relays {
     }
 
     async fn sync(&mut self, addresses: Vec<IpAddr>, has_pod_network: bool) {
-        match listeners(&self.env, addresses.clone()).await {
-            Ok(found) => self.listeners = found,
-            Err(error) => debug!("the machine's listeners stay as last listed: {error}"),
-        }
+        let listed = listeners(&self.env, addresses.clone()).await;
+        let listed = listed.map(|found| self.listeners = found);
+        record(&self.checks.listeners, listed);
 
         let node = self.nodes.get(&self.node);
         let status = node.as_ref().and_then(|node| node.status.as_ref());
@@ -164,16 +185,12 @@ impl Relays {
         }
         let own = state.kubelet().chain(self.api.map(|api| api.local));
         self.loopback.set_own(own.collect());
-        if let Err(error) = self.loopback.restrict(&mut outward).await {
-            debug!("pods reach no port of a pod on the machine's loopback: {error}");
-        }
+        let restricted = self.loopback.restrict(&mut outward).await;
+        record(&self.checks.loopback, restricted);
 
         let forwarder = self.outward.clone();
         let failures = in_node(async move { forwarder.lock().await.set(&outward).await }).await;
-        for (address, error) in failures {
-            // A container with hostNetwork has the port, and so gets the connections.
-            debug!("{address} does not lead to the machine: {error}");
-        }
+        record(&self.checks.outward, first_fault(failures));
     }
 
     fn report_ports(&self, state: &State, failures: &[(SocketAddr, io::Error)]) {
@@ -225,6 +242,26 @@ impl Relays {
     }
 }
 
+fn record(check: &Check, outcome: Result<(), impl Display>) {
+    match outcome {
+        Ok(()) => check.passed(),
+        Err(error) => check.failed(error),
+    }
+}
+
+/// Returns the first of the `failures` to listen in the node's network that is a fault. A port in
+/// use is none: a container with hostNetwork has it, and so gets the connections.
+fn first_fault(failures: Vec<(SocketAddr, io::Error)>) -> io::Result<()> {
+    for (address, error) in failures {
+        if error.kind() != io::ErrorKind::AddrInUse {
+            let message = format!("cannot listen on {address}: {error}");
+            return Err(io::Error::new(error.kind(), message));
+        }
+        debug!("{address} does not lead to the machine: {error}");
+    }
+    Ok(())
+}
+
 /// Lists the machine's listeners on `addresses`. Those on loopback are never relayed for being
 /// there.
 async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> io::Result<Vec<SocketAddr>> {
@@ -251,4 +288,29 @@ fn first_unprivileged_port() -> u16 {
     text.ok()
         .and_then(|text| text.trim().parse().ok())
         .unwrap_or(DEFAULT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_failure_to_listen_fails_the_check_unless_the_port_is_in_use() {
+        let env = Env::simulated(1);
+        let checks = Checks::new(&env);
+        let failure_after = async |kind: io::ErrorKind| {
+            for _ in 0..4 {
+                let failures = vec![(SocketAddr::from(([192, 0, 2, 1], 80)), kind.into())];
+                record(&checks.outward, first_fault(failures));
+                env.sleep(INTERVAL).await;
+            }
+            env.health().failure("relays")
+        };
+
+        let failure = failure_after(io::ErrorKind::AddrNotAvailable)
+            .await
+            .unwrap();
+        assert!(failure.contains("192.0.2.1:80"), "{failure}");
+        assert_eq!(failure_after(io::ErrorKind::AddrInUse).await, None);
+    }
 }
