@@ -5,7 +5,7 @@ use super::{
     keeper::Layout,
     node::NODE_ADDRESS,
     node_images::{CachedImages, Library},
-    protocol::{NODE_API_SOCKET, NodeDir, Request, Settings, receive, send},
+    protocol::{NODE_API_SOCKET, NodeDir, RemoteError, Request, Response, Settings, receive, send},
 };
 use crate::{Result, node::pod_range, process::log_to_stderr, relay::join, report::described};
 use hyper_util::rt::TokioIo;
@@ -82,9 +82,12 @@ async fn serve(listener: UnixListener, layout: &Layout) -> io::Result<()> {
     };
     let agent = match started {
         Ok(agent) => Arc::new(agent),
-        Err(error) => return send(&mut power, &Err::<(), _>(described(&*error))).await,
+        Err(error) => {
+            let failed: Response = Err(RemoteError::new(described(&*error)));
+            return send(&mut power, &failed).await;
+        }
     };
-    send(&mut power, &Ok::<(), String>(())).await?;
+    send(&mut power, &Response::Ok(())).await?;
 
     loop {
         let (connection, _) = select! {
@@ -163,14 +166,14 @@ impl Agent {
     }
 
     async fn answer(self: Arc<Self>, mut test: UnixStream) -> io::Result<()> {
-        let done = Ok::<(), String>(());
+        let done: Response = Ok(());
         match receive(&mut test).await? {
             Request::Start(_) => return Err(io::Error::other("the node runs already")),
             Request::Load(source) => {
                 let library = self.library.clone();
                 let loaded = self.env.blocking(move || library.load(&source)).await;
                 let loaded = loaded.unwrap_or_else(|error| Err(io::Error::other(error)));
-                send(&mut test, &loaded.map_err(|error| error.to_string())).await?;
+                send(&mut test, &loaded.map_err(RemoteError::new)).await?;
             }
             Request::Kubelet => {
                 send(&mut test, &done).await?;
@@ -187,7 +190,9 @@ impl Agent {
                         send(&mut test, &done).await?;
                         join(test, stream).await;
                     }
-                    Err(error) => send(&mut test, &Err::<(), _>(error.to_string())).await?,
+                    Err(error) => {
+                        send(&mut test, &Response::<()>::Err(RemoteError::new(error))).await?;
+                    }
                 }
             }
         }

@@ -3,7 +3,7 @@
 use super::keeper;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use std::{
-    env,
+    env, io,
     os::unix::ffi::OsStrExt,
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -62,13 +62,13 @@ pub fn run_node_if_asked() {
     HAS_ENTRY_POINT.store(true, Ordering::Relaxed);
 }
 
-pub(super) fn check() -> Result<(), String> {
+pub(super) fn check() -> io::Result<()> {
     if HAS_ENTRY_POINT.load(Ordering::Relaxed) {
         return Ok(());
     }
-    Err(
+    Err(io::Error::new(
+        io::ErrorKind::Unsupported,
         "with_containers() needs the line `luthier::testing::enable_containers!();` in the test \
-         binary, and Linux with glibc"
-            .into(),
-    )
+         binary, and Linux with glibc",
+    ))
 }

@@ -7,14 +7,14 @@
 //! ```
 //!
 //! Its standard input is a socket to the test. It writes a line when it is ready, one for each
-//! byte that asks for a boot, and one at the end. A line is a `Result<(), String>` in JSON. If a
+//! byte that asks for a boot, and one at the end. A line is a [`Response`] in JSON. If a
 //! keeper is killed too, its node dies, and the next keeper to end removes the files.
 
 use super::{
     agent, at,
     cache::{is_at, open, own_names},
     options::remedy,
-    protocol::{AGENT_SOCKET, LOG_FILE, NodeDir},
+    protocol::{AGENT_SOCKET, LOG_FILE, NodeDir, RemoteError, Response},
 };
 use luthier_env::{Env, error_chain, lock};
 use luthier_rootless::Namespaces;
@@ -144,11 +144,11 @@ fn read_outcome(keeper: &UnixStream) -> io::Result<()> {
     if BufReader::with_capacity(1, keeper).read_line(&mut line)? == 0 {
         return Err(io::Error::other(format!("the process {NAME} has ended")));
     }
-    serde_json::from_str::<Result<(), String>>(&line)?.map_err(io::Error::other)
+    serde_json::from_str::<Response>(&line)?.map_err(io::Error::other)
 }
 
 fn write_outcome(mut test: &UnixStream, outcome: io::Result<()>) {
-    let line = serde_json::json!(outcome.map_err(|error| error.to_string()));
+    let line = serde_json::json!(outcome.map_err(RemoteError::new));
     // If the test is gone, the next read shows it.
     drop(writeln!(test, "{line}"));
 }

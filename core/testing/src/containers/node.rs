@@ -5,7 +5,8 @@ use super::{
     keeper::{ID_BYTES, Keeper, Layout},
     node_images::Source,
     protocol::{
-        AGENT_SOCKET, LOG_FILE, NODE_API_SOCKET, NodeDir, Request, Settings, receive, send,
+        AGENT_SOCKET, LOG_FILE, NODE_API_SOCKET, NodeDir, Request, Response, Settings, receive,
+        send,
     },
 };
 use crate::{
@@ -208,7 +209,7 @@ impl RealNode {
     ) -> io::Result<(T, UnixStream)> {
         let mut agent = UnixStream::connect(self.dir.socket(AGENT_SOCKET)).await?;
         send(&mut agent, request).await?;
-        let response = receive::<Result<T, String>>(&mut agent).await;
+        let response = receive::<Response<T>>(&mut agent).await;
         let response =
             response.map_err(|error| io::Error::other(format!("its agent has ended: {error}")))?;
         Ok((response.map_err(io::Error::other)?, agent))

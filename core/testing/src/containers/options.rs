@@ -1,6 +1,6 @@
 //! The settings of a node with real containers.
 
-use std::{env, path::PathBuf};
+use std::{env, io, path::PathBuf};
 
 const CACHE_VARIABLE: &str = "LUTHIER_TEST_CACHE";
 const DEFAULT_MAX_CACHE_BYTES: u64 = 8 << 30;
@@ -56,7 +56,7 @@ impl ContainerOptions {
         self
     }
 
-    pub(super) fn cache_dir(&self) -> Result<PathBuf, String> {
+    pub(super) fn cache_dir(&self) -> io::Result<PathBuf> {
         let variable = |name| {
             let value = env::var_os(name).filter(|value| !value.is_empty());
             value.map(PathBuf::from)
@@ -65,8 +65,9 @@ impl ContainerOptions {
         let dir = self.cache_dir.clone().or_else(|| variable(CACHE_VARIABLE));
         let dir = dir.or_else(|| Some(caches?.join("luthier-test")));
 
-        let dir = dir.ok_or(format!("HOME is not set; {}", remedy()))?;
-        std::path::absolute(&dir).map_err(|error| format!("{dir:?}: {error}; {}", remedy()))
+        let unusable = |kind, why: &str| io::Error::new(kind, format!("{why}; {}", remedy()));
+        let dir = dir.ok_or_else(|| unusable(io::ErrorKind::NotFound, "HOME is not set"))?;
+        std::path::absolute(&dir).map_err(|e| unusable(e.kind(), &format!("{dir:?}: {e}")))
     }
 }
 

@@ -1,8 +1,8 @@
 //! The messages and sockets between a test and its node. Both ends are the same program.
 //!
 //! Unix sockets in the node's directory connect them, so no other user can. The test opens a
-//! connection to the agent for each [`Request`], which gets one `Result<_, String>`. A message is
-//! JSON after its length.
+//! connection to the agent for each [`Request`], which gets one [`Response`]. A message is JSON
+//! after its length.
 
 use super::node_images::Source;
 use crate::NodeOptions;
@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
+    fmt,
     fs::File,
     io,
     net::SocketAddr,
@@ -40,6 +41,26 @@ pub(super) enum Request {
     /// Turns the connection into a TCP connection from the node.
     Connect(SocketAddr),
 }
+
+pub(super) type Response<T = ()> = Result<T, RemoteError>;
+
+/// An error of the agent or the keeper. Only its message reaches the test.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RemoteError(String);
+
+impl RemoteError {
+    pub(super) fn new(error: impl fmt::Display) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl fmt::Display for RemoteError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for RemoteError {}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Settings {

@@ -17,12 +17,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the findings, and a line for each peer.
 pub(super) async fn check(start: &Start<'_>) -> (Findings, Vec<String>) {
     let status = match read(start).await {
-        Ok(Ok(status)) => status,
-        Ok(Err(cause)) => {
-            let remedy = "see its log, as with `journalctl -u luthier`";
-            return (Ok(vec![Problem::new(cause, remedy)]), Vec::new());
-        }
-        Err(skipped) => return (Err(skipped), Vec::new()),
+        Ok(status) => status,
+        Err(error) => return (error.into_findings(), Vec::new()),
     };
 
     let mut problems = Vec::new();
@@ -42,7 +38,32 @@ pub(super) async fn check(start: &Start<'_>) -> (Findings, Vec<String>) {
     (Ok(problems), lines)
 }
 
-async fn read(start: &Start<'_>) -> Result<Result<MeshStatus, String>, Skipped> {
+/// The reason why there is no status.
+enum ReadError {
+    Skipped(Skipped),
+    Failed(luthier::Error),
+    TimedOut,
+}
+
+impl From<Skipped> for ReadError {
+    fn from(skipped: Skipped) -> Self {
+        Self::Skipped(skipped)
+    }
+}
+
+impl ReadError {
+    fn into_findings(self) -> Findings {
+        let cause = match self {
+            Self::Skipped(skipped) => return Err(skipped),
+            Self::Failed(error) => error_chain(&error),
+            Self::TimedOut => format!("the node did not respond within {STATUS_TIMEOUT:?}"),
+        };
+        let remedy = "see its log, as with `journalctl -u luthier`";
+        Ok(vec![Problem::new(cause, remedy)])
+    }
+}
+
+async fn read(start: &Start<'_>) -> Result<MeshStatus, ReadError> {
     skip_if(!start.is_running, "nothing is running")?;
     start.needs_pod_network()?;
     let is_foreign = std::fs::read_dir(start.data_dir).is_err();
@@ -50,11 +71,9 @@ async fn read(start: &Start<'_>) -> Result<Result<MeshStatus, String>, Skipped> 
 
     let status = Worker::mesh_status(start.data_dir);
     match start.env.timeout(STATUS_TIMEOUT, status).await {
-        Ok(Ok(Some(status))) => Ok(Ok(status)),
-        Ok(Ok(None)) => Err(Skipped("the node does not use wireguard-native")),
-        Ok(Err(error)) => Ok(Err(error_chain(&error))),
-        Err(_) => Ok(Err(format!(
-            "the node did not respond within {STATUS_TIMEOUT:?}"
-        ))),
+        Ok(Ok(Some(status))) => Ok(status),
+        Ok(Ok(None)) => Err(Skipped("the node does not use wireguard-native").into()),
+        Ok(Err(error)) => Err(ReadError::Failed(error)),
+        Err(_) => Err(ReadError::TimedOut),
     }
 }
