@@ -1,17 +1,18 @@
 //! Snapshots of the Raft store on a schedule.
 
-use crate::{Error, ErrorKind, data_dir::explain, join::expiry::timestamp, server::snapshot_file};
+use crate::{
+    Error, ErrorKind,
+    data_dir::{create_private_dir, explain},
+    join::expiry::timestamp,
+    server::snapshot_file,
+};
 use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
 use luthier_apimachinery::cron::Schedule;
 use luthier_env::{Env, Impact, error_chain, replace_file};
 use std::{
     ffi::OsString,
-    fs::{self, DirBuilder},
-    io,
-    os::unix::{
-        ffi::{OsStrExt, OsStringExt},
-        fs::DirBuilderExt,
-    },
+    fs, io,
+    os::unix::ffi::{OsStrExt, OsStringExt},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -97,7 +98,7 @@ impl SnapshotSchedule {
             return Err(invalid("it matches no date"));
         }
         if let Some(dir) = &self.dir {
-            let writable = create(dir).and_then(|()| tempfile::tempfile_in(dir));
+            let writable = create_private_dir(dir).and_then(|()| tempfile::tempfile_in(dir));
             writable.map_err(|e| {
                 Error::message(
                     ErrorKind::Snapshot,
@@ -161,7 +162,7 @@ impl Snapshotter {
     }
 
     async fn save(&self, now: Timestamp) -> Result<(), Error> {
-        create(&self.dir).map_err(|e| explain(&self.dir, &e))?;
+        create_private_dir(&self.dir).map_err(|e| explain(&self.dir, &e))?;
         let file = self.dir.join(format!("{}{}", self.prefix, now.as_second()));
         let saved = snapshot_file::save(&self.env, self.data.as_ref(), &file).await;
         saved.map_err(|e| e.with_op("save"))?;
@@ -194,10 +195,6 @@ fn record_dir(data: &Path, dir: Option<&Path>) -> io::Result<()> {
         None if file.exists() => fs::remove_file(file),
         None => Ok(()),
     }
-}
-
-fn create(dir: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 /// Removes this server's interrupted snapshots, which are named `.<prefix><time>.<random>`.
