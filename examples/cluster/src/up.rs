@@ -168,10 +168,28 @@ async fn stop(cluster: ControlPlane, worker: Option<Worker>) {
 fn kubeconfig_path(cluster: &ControlPlane) -> String {
     let path = cluster.kubeconfig_path().unwrap_or(Path::new(""));
     let cwd = std::env::current_dir().and_then(|d| d.canonicalize()).ok();
-    let short = cwd.and_then(|cwd| {
-        path.strip_prefix(cwd)
-            .ok()
-            .map(|p| format!("./{}", p.display()))
-    });
-    short.unwrap_or_else(|| path.display().to_string())
+    shorten(path, cwd.as_deref())
+}
+
+fn shorten(path: &Path, cwd: Option<&Path>) -> String {
+    // Every path is inside the root, and none is shorter for it.
+    let cwd = cwd.filter(|cwd| cwd.parent().is_some());
+    match cwd.and_then(|cwd| path.strip_prefix(cwd).ok()) {
+        Some(relative) => format!("./{}", relative.display()),
+        None => path.display().to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_is_relative_only_to_a_working_directory_other_than_the_root() {
+        let seen_from = |cwd| shorten(Path::new("/home/a/kubeconfig"), Some(Path::new(cwd)));
+
+        assert_eq!(seen_from("/home"), "./a/kubeconfig");
+        assert_eq!(seen_from("/"), "/home/a/kubeconfig");
+        assert_eq!(seen_from("/tmp"), "/home/a/kubeconfig");
+    }
 }
