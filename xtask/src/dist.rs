@@ -15,6 +15,7 @@ use crate::{
     process::{capture, root, succeed},
 };
 use std::{
+    collections::BTreeSet,
     fs,
     path::{self, Path, PathBuf},
     process::Command,
@@ -74,9 +75,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let scratch = Tree::create(root().join("target/artifacts.new"))?;
     let release = Release::collect(&binary, target, scratch.path())?;
     let output = root().join(OUTPUT);
-    luthier_fstree::remove(&output)
-        .and_then(|()| fs::create_dir_all(&output))
-        .map_err(|e| format!("{}: {e}", output.display()))?;
+    let of_other_targets = make_room(&output, target)?;
 
     let mut files = vec![
         archive(&release, scratch.path(), &output)?,
@@ -88,7 +87,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         println!("no image is made: it takes its other programs from this machine");
     }
 
-    let sums = capture(Command::new("sha256sum").args(&files).current_dir(&output))?;
+    let all = BTreeSet::from_iter(files.iter().chain(&of_other_targets));
+    let sums = capture(Command::new("sha256sum").args(all).current_dir(&output))?;
     fs::write(output.join("SHA256SUMS"), sums).map_err(|e| format!("SHA256SUMS: {e}"))?;
 
     let megabytes = |bytes: u64| bytes as f64 / 1e6;
@@ -102,6 +102,22 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         println!("{OUTPUT}/{file}: {:.1} MB", megabytes(metadata.len()));
     }
     Ok(())
+}
+
+/// Empties `output` of all but this version's files for other targets, and returns their names.
+fn make_room(output: &Path, target: Target) -> Result<Vec<String>, String> {
+    fs::create_dir_all(output).map_err(|e| format!("{}: {e}", output.display()))?;
+
+    let mut kept = Vec::new();
+    for file in list(output)? {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        if Target::of_file(&name).is_some_and(|owner| owner != target) {
+            kept.push(name.into_owned());
+        } else {
+            luthier_fstree::remove(&file).map_err(|e| format!("{}: {e}", file.display()))?;
+        }
+    }
+    Ok(kept)
 }
 
 fn parse(args: &[String]) -> Result<(Option<PathBuf>, Target), String> {
@@ -151,6 +167,16 @@ fn build(target: Target) -> Result<PathBuf, String> {
 }
 
 impl Target {
+    /// Returns the target of the release file `name`, if that is one of this version.
+    fn of_file(name: &str) -> Option<Self> {
+        let prefixes = [format!("luthier-{VERSION}-"), format!("luthier_{VERSION}_")];
+        let rest = prefixes
+            .iter()
+            .find_map(|prefix| name.strip_prefix(prefix))?;
+        let mut targets = TARGETS.into_iter();
+        targets.find(|target| rest.contains(target.architecture))
+    }
+
     fn triple(self) -> String {
         format!("{}-unknown-linux-gnu", self.cpu)
     }
@@ -275,6 +301,27 @@ mod tests {
         let packed = format!("{symbols} Name: GLIBC_ABI_DT_RELR");
         assert_eq!(required_glibc(&packed).unwrap(), "2.36");
         assert_eq!(required_glibc("No version information found"), None);
+    }
+
+    #[test]
+    fn only_this_versions_files_for_other_targets_are_kept() {
+        let name = format!("luthier-artifacts-{}", std::process::id());
+        let output = Tree::create(std::env::temp_dir().join(name)).unwrap();
+        let of_amd64 = [
+            format!("luthier-{VERSION}-image-amd64.tar.xz"),
+            format!("luthier_{VERSION}_amd64.deb"),
+        ];
+        let own = format!("luthier-{VERSION}-linux-arm64.tar.xz");
+        let stale = [own.as_str(), "luthier_0.0.0_amd64.deb", "SHA256SUMS"];
+        for name in of_amd64.iter().map(String::as_str).chain(stale) {
+            output.add(name, "").unwrap();
+        }
+        let [_, arm64] = TARGETS;
+
+        assert_eq!(make_room(output.path(), arm64).unwrap(), of_amd64);
+
+        let paths = of_amd64.map(|name| output.path().join(name));
+        assert_eq!(list(output.path()).unwrap(), paths);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `cargo xtask test-dist`: installs the files of `cargo xtask dist` by the manual's commands, and
 //! runs a pod with each. `check.sh` has the steps.
 
-use super::{OUTPUT, list, tree::Tree};
+use super::{OUTPUT, Target, list, tree::Tree};
 use crate::{
     Outcome,
     process::{capture, root, succeed},
@@ -113,6 +113,10 @@ fn install_each(formats: &[&str]) -> luthier_lab::Outcome {
     work.add("check/image.sh", block("install-image").text)?;
     for file in list(&root().join(OUTPUT))? {
         let name = file.file_name().unwrap_or_default();
+        // The manual's patterns must match one file each.
+        if Target::of_file(&name.to_string_lossy()).is_some_and(|target| !target.is_native()) {
+            continue;
+        }
         work.add(Path::new("check/files").join(name), fs::read(&file)?)?;
     }
     let script = work.path().join("check/check.sh");
