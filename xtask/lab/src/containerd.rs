@@ -1,8 +1,11 @@
 //! The `containerd` program, with all its files in one directory.
 
-use crate::{Daemon, Image, Outcome, find_program, machine::Machine, output};
+use crate::{
+    Daemon, Image, Outcome, find_program,
+    machine::{Machine, unmount_below},
+    output,
+};
 use nix::{
-    mount::{MntFlags, umount2},
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
 };
@@ -217,13 +220,7 @@ impl Containerd {
             let address = fs::read_to_string(bundle.path().join("address")).unwrap_or_default();
             let _ = fs::remove_file(address.trim_start_matches("unix://"));
         }
-        let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
-        let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        for point in points.rev() {
-            if Path::new(point).starts_with(&self.directory) {
-                umount2(point, MntFlags::MNT_DETACH).map_err(|e| format!("{point}: {e}"))?;
-            }
-        }
+        unmount_below(&self.directory)?;
         result
     }
 }

@@ -1,6 +1,6 @@
 //! The surroundings of Kubernetes' kubelet, which keep it from changing the machine.
 
-use crate::{Outcome, containerd::Containerd};
+use crate::{Outcome, containerd::Containerd, machine::unmount_below};
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
@@ -78,6 +78,19 @@ pub fn config(containerd: &Containerd, directory: &Path, cgroup: &str) -> Value 
         "evictionHard": { "memory.available": "100Mi" },
         "imageGCHighThresholdPercent": 100,
     })
+}
+
+/// The kubelet's `--root-dir`. A kubelet that is killed leaves its pods' volumes mounted there, so
+/// that the directory cannot be removed. Dropping this unmounts them.
+#[derive(Debug)]
+pub struct RootDir(pub PathBuf);
+
+impl Drop for RootDir {
+    fn drop(&mut self) {
+        if let Err(why) = unmount_below(&self.0) {
+            eprintln!("cannot unmount the kubelet's volumes: {why}");
+        }
+    }
 }
 
 /// The cgroup below which the kubelet creates its own. It is removed when dropped, by which time

@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use nix::{
-    mount::{MsFlags, mount},
+    mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
 };
 use std::{
@@ -95,4 +95,16 @@ impl Machine {
 /// Returns the path at which other processes can open a namespace.
 pub(crate) fn path_of(namespace: &File) -> String {
     format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd())
+}
+
+/// Unmounts everything at or below `directory` in the calling thread's mount namespace.
+pub(crate) fn unmount_below(directory: &Path) -> Outcome {
+    let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
+    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    for point in points.rev() {
+        if Path::new(point).starts_with(directory) {
+            umount2(point, MntFlags::MNT_DETACH).map_err(|e| format!("{point}: {e}"))?;
+        }
+    }
+    Ok(())
 }

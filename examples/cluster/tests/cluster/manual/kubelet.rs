@@ -8,7 +8,7 @@ use luthier_lab::{
     Daemon,
     containerd::Containerd,
     find_program,
-    kubelet::{self, RootCgroup},
+    kubelet::{self, RootCgroup, RootDir},
     manual::block,
 };
 
@@ -33,6 +33,7 @@ fn upstream_kubelet_joins_by_the_recipe_and_serves_logs_exec_and_top() {
     testbed.file("kubelet.yaml", block("kubelet-config").text);
 
     // A drop-in keeps the kubelet within the test's directory and cgroup.
+    let root_dir = RootDir(directory.join("kubelet"));
     let cgroup = RootCgroup::create().unwrap();
     let mirror = testbed.cluster.registry.address();
     let mut containerd =
@@ -50,7 +51,7 @@ fn upstream_kubelet_joins_by_the_recipe_and_serves_logs_exec_and_top() {
         .args(&start[1..]);
     command.args(["--config-dir=kubelet.d", "--hostname-override=upstream"]);
     command.arg(format!("--node-ip={}", network.ipv4(HOST)));
-    command.arg("--root-dir").arg(directory.join("kubelet"));
+    command.arg("--root-dir").arg(&root_dir.0);
     let log = directory.join("kubelet.log");
     let _kubelet = Daemon::start(command, &log, "Successfully registered node").unwrap();
 
