@@ -158,6 +158,7 @@ fn xtask_commands_name_existing_subcommands_flags_and_targets() {
             }
             "differential-pods" => read("xtask/src/differential_pods/options.rs"),
             "sweep" => read(workspace.target("luthier-store-raft", "example", "sweep")),
+            "test-vm" => read("xtask/src/vm.rs"),
             _ => read(format!("xtask/src/{name}.rs")),
         };
         for flag in args.iter().filter(|word| word.starts_with("--")) {
