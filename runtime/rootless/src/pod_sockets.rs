@@ -1,4 +1,4 @@
-//! [`PodSockets`], which tells the ports of a node's pods from those of other programs.
+//! The search of `/proc` for the ports on which only a node's pods listen.
 
 use crate::{
     Transport,
