@@ -105,6 +105,10 @@ impl Storage {
         if view.revision() >= revision {
             return Ok(view);
         }
+        // Every write waits here. With the view held, the cache could not reuse it as its spare
+        // one, and would copy the nodes of its maps for each change.
+        drop(view);
+
         let waited = self
             .env
             .timeout(CATCH_UP_TIMEOUT, self.cache.reached(revision))

@@ -284,7 +284,11 @@ fn within<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luthier_env::Rng;
+    use crate::storage::Storage;
+    use futures::FutureExt;
+    use luthier_env::{Env, Rng};
+    use luthier_store::MemoryStore;
+    use std::pin::pin;
 
     fn put(view: &mut View, key: &str, labels: &str, node: &str) {
         let text = format!(
@@ -292,6 +296,19 @@ mod tests {
         );
         let pod = Object::new("/pods", key, text.into(), 1).unwrap();
         view.change(&"/pods".into(), key, 1, Some(Arc::new(pod)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_that_waits_for_a_revision_holds_no_view() {
+        let env = Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let storage = Storage::new(env, store, None, Vec::new());
+        let view = storage.view();
+        let holders = Arc::strong_count(&view.0);
+
+        let mut waiting = pin!(storage.reached(1));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&view.0), holders);
     }
 
     #[test]
