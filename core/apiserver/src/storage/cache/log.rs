@@ -375,7 +375,8 @@ impl Cache {
     ) -> Result<Watcher, Lagged> {
         let mut state = self.lock();
         let floor = state.floor;
-        let quiet_since = state.quiet.as_ref().map(|quiet| quiet.since(resource));
+        let quiet = state.quiet.as_ref();
+        let quiet_since = quiet.map(|quiet| quiet.since(resource, &scope));
         let resource: Arc<str> = resource.into();
         let log = state.log(resource.clone());
         let oldest = if log.dropped > floor {

@@ -2,12 +2,16 @@
 //!
 //! The logs begin with the first load of the cache, so every older watch would expire, and all
 //! nodes would list at once. But the store's history shows since when a resource has not changed,
-//! and a watch from a later revision misses nothing.
+//! and a watch from a later revision misses nothing. In a large cluster some pod has always just
+//! changed, so the last change is also recorded for the pods of each node.
 
+use super::{Object, Scope, view::INDEXED_BY_NODE};
 use crate::storage::keys;
 use futures::StreamExt;
 use luthier_env::Env;
-use luthier_store::{Error, ErrorKind, KeyRange, Result, Revision, Store, WatchRequest};
+use luthier_store::{
+    Error, ErrorKind, Event, EventKind, KeyRange, KeyValue, Result, Revision, Store, WatchRequest,
+};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The size of a cluster from which on lists cost more than a reading of the history.
@@ -24,6 +28,10 @@ pub(super) struct Quiet {
     /// All changes after this revision were read.
     start: u64,
     last_changes: BTreeMap<String, u64>,
+    /// The last change of a pod, by the name of its node.
+    last_changes_on_nodes: BTreeMap<String, u64>,
+    /// The last change of a pod whose node cannot be read. It counts for every node.
+    last_change_on_unknown_node: u64,
 }
 
 impl Quiet {
@@ -38,10 +46,47 @@ impl Quiet {
         None
     }
 
-    /// Returns a revision after which no object of `resource` was written or deleted until the load.
-    pub(super) fn since(&self, resource: &str) -> u64 {
-        let last_change = self.last_changes.get(resource);
-        last_change.copied().unwrap_or(self.start)
+    /// Returns a revision after which no object of `resource` in `scope` was written or deleted
+    /// until the load.
+    pub(super) fn since(&self, resource: &str, scope: &Scope) -> u64 {
+        let or_start = |last_change: Option<&u64>| last_change.copied().unwrap_or(self.start);
+        match scope {
+            Scope::Node(node) if resource == INDEXED_BY_NODE => {
+                let own = or_start(self.last_changes_on_nodes.get(&**node));
+                own.max(self.last_change_on_unknown_node)
+            }
+            _ => or_start(self.last_changes.get(resource)),
+        }
+    }
+
+    fn record(&mut self, event: &Event, revision: u64) {
+        let Some((resource, key)) = keys::split(&event.kv.key) else {
+            return;
+        };
+        self.last_changes.insert(resource.to_owned(), revision);
+        if resource != INDEXED_BY_NODE {
+            return;
+        }
+
+        if !event.is_create() {
+            self.record_pod(key, event.prev.as_ref(), revision);
+        }
+        if event.kind == EventKind::Put {
+            self.record_pod(key, Some(&event.kv), revision);
+        }
+    }
+
+    /// Records a change on the node that a pod had before or after it. `state` is `None` if the
+    /// store no longer has that state.
+    fn record_pod(&mut self, key: &str, state: Option<&KeyValue>, revision: u64) {
+        let decode = |kv: &KeyValue| Object::new(INDEXED_BY_NODE, key, kv.value.clone(), revision);
+        match state.map(decode) {
+            Some(Ok(pod)) => {
+                let node = pod.node().into_owned();
+                self.last_changes_on_nodes.insert(node, revision);
+            }
+            Some(Err(_)) | None => self.last_change_on_unknown_node = revision,
+        }
     }
 }
 
@@ -50,6 +95,8 @@ async fn scan(store: &dyn Store, loaded: Revision) -> Result<Quiet> {
     let mut quiet = Quiet {
         start: compacted.0.max(loaded.0.saturating_sub(MAX_REVISIONS)),
         last_changes: BTreeMap::new(),
+        last_changes_on_nodes: BTreeMap::new(),
+        last_change_on_unknown_node: 0,
     };
     if quiet.start >= loaded.0 {
         return Ok(quiet);
@@ -57,18 +104,73 @@ async fn scan(store: &dyn Store, loaded: Revision) -> Result<Quiet> {
 
     // All keys, so that the revision `loaded` has an event, which marks the end.
     let request = WatchRequest::new(KeyRange::all()).with_after(Revision(quiet.start));
-    let mut history = store.watch(request).await?;
+    let mut history = store.watch(request.with_prev()).await?;
     while let Some(changes) = history.next().await {
         let changes = changes?;
         for event in &changes.events {
-            if let Some((resource, _)) = keys::split(&event.kv.key) {
-                let resource = resource.to_owned();
-                quiet.last_changes.insert(resource, changes.revision.0);
-            }
+            quiet.record(event, changes.revision.0);
         }
         if changes.revision >= loaded {
             return Ok(quiet);
         }
     }
     Err(Error::new(ErrorKind::Unavailable, "watch"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_store::{MemoryStore, StoreExt};
+
+    async fn put_pod(store: &MemoryStore, name: &str, node: &str) -> u64 {
+        let pod = format!(
+            r#"{{"kind":"Pod","apiVersion":"v1","metadata":{{}},"spec":{{"nodeName":"{node}"}}}}"#
+        );
+        let key = format!("/registry/core/pods/a/{name}");
+        store.put(key, pod).await.unwrap().0
+    }
+
+    async fn since_on(env: &Env, store: &MemoryStore, node: &str) -> u64 {
+        let loaded = store.status().await.unwrap().revision;
+        let quiet = Quiet::read(env, store, loaded).await.unwrap();
+        assert_eq!(quiet.since("/pods", &Scope::All), loaded.0);
+        quiet.since("/pods", &Scope::Node(node.into()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_is_quiet_since_a_pod_was_last_written_on_it_or_left_it() {
+        let env = Env::simulated(1);
+        let store = MemoryStore::new(&env);
+        put_pod(&store, "deleted", "emptied").await;
+        let compacted = put_pod(&store, "old", "idle").await;
+        store.compact(Revision(compacted)).await.unwrap();
+
+        let created = put_pod(&store, "new", "filled").await;
+        put_pod(&store, "moved", "left").await;
+        let moved = put_pod(&store, "moved", "entered").await;
+        store.delete("/registry/core/pods/a/deleted").await.unwrap();
+
+        for (node, expected) in [
+            ("idle", compacted),
+            ("filled", created),
+            ("left", moved),
+            ("entered", moved),
+            ("emptied", moved + 1),
+        ] {
+            assert_eq!(since_on(&env, &store, node).await, expected, "{node}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_of_an_unreadable_pod_counts_for_every_node() {
+        let env = Env::simulated(1);
+        let store = MemoryStore::new(&env);
+        let first = put_pod(&store, "first", "early").await;
+        store.compact(Revision(first)).await.unwrap();
+        let unreadable = store.put("/registry/core/pods/a/bad", "?").await.unwrap();
+        let last = put_pod(&store, "last", "late").await;
+
+        assert_eq!(since_on(&env, &store, "early").await, unreadable.0);
+        assert_eq!(since_on(&env, &store, "late").await, last);
+    }
 }
