@@ -54,6 +54,8 @@ struct Registry {
     /// The name of the check that each alias stands for.
     aliases: BTreeMap<&'static str, &'static str>,
     next_id: u64,
+    /// By check name. Nodes may share it, so it is locked after a registry.
+    log_windows: Arc<Mutex<BTreeMap<&'static str, LogWindow>>>,
 }
 
 /// The checks that share a name.
@@ -61,8 +63,13 @@ struct Registry {
 struct Group {
     failures: BTreeMap<u64, Failure>,
     total: u64,
-    window_start: MonotonicTime,
-    lines_in_window: u32,
+}
+
+/// The recent warnings of the checks that share a name.
+#[derive(Debug, Default)]
+struct LogWindow {
+    start: MonotonicTime,
+    lines: u32,
 }
 
 #[derive(Debug)]
@@ -139,6 +146,15 @@ impl Health {
     /// either name excludes both. Logs and metrics have only `name`.
     pub fn add_alias(&self, name: &'static str, alias: &'static str) {
         self.lock().aliases.insert(alias, name);
+    }
+
+    /// Counts this node's warnings towards the limit of `other`, which must have the same clock.
+    ///
+    /// Use it for many nodes that write to one log, so that a cause which they have in common does
+    /// not flood it. Their checks and metrics stay apart.
+    pub fn share_log_limit(&self, other: &Self) {
+        let windows = other.lock().log_windows.clone();
+        self.lock().log_windows = windows;
     }
 
     /// Returns the subject and cause of the most severe failure of the check `name`, if any.
@@ -248,6 +264,18 @@ impl Group {
     }
 }
 
+impl LogWindow {
+    /// Counts a warning, unless the limit is reached.
+    fn admits(&mut self, now: MonotonicTime) -> bool {
+        if now - self.start >= LOG_WINDOW {
+            (self.start, self.lines) = (now, 0);
+        }
+        let has_room = self.lines < MAX_LINES_PER_WINDOW;
+        self.lines += u32::from(has_room);
+        has_room
+    }
+}
+
 impl Check {
     /// Sets the grace period for which failures must persist before they are reported. With zero,
     /// the first failure is reported.
@@ -286,7 +314,7 @@ impl Check {
     /// Returns how long the failure has lasted, if a warning is due.
     fn record(&self, message: &str) -> Option<Duration> {
         let now = self.clock.now();
-        let mut registry = self.health.lock();
+        let registry = &mut *self.health.lock();
         self.has_failed.store(true, Relaxed);
         let group = registry.groups.entry(self.name).or_default();
         group.total += 1;
@@ -300,15 +328,13 @@ impl Check {
             return None;
         }
         failure.reported = Some((self.impact, message.to_owned()));
-        if now - group.window_start >= LOG_WINDOW {
-            (group.window_start, group.lines_in_window) = (now, 0);
-        }
+
         let is_recent = |at| now - at < REMINDER_INTERVAL;
-        if failure.logged_at.is_some_and(is_recent) || group.lines_in_window >= MAX_LINES_PER_WINDOW
-        {
+        let mut windows = lock(&registry.log_windows);
+        let window = windows.entry(self.name).or_default();
+        if failure.logged_at.is_some_and(is_recent) || !window.admits(now) {
             return None;
         }
-        group.lines_in_window += 1;
         failure.logged_at = Some(now);
         Some(lasted)
     }
@@ -407,5 +433,22 @@ mod tests {
         assert_eq!(warnings(), 2);
         env.sleep(REMINDER_INTERVAL).await;
         assert_eq!(warnings(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_that_share_the_log_limit_keep_their_own_failures() {
+        let env = Env::simulated(1);
+        let mut warnings = 0;
+        for name in ["a", "b", "c", "d", "e", "f", "g"] {
+            let node = env.node(name, None);
+            node.health().share_log_limit(env.health());
+            let check = node.check("api", name, Impact::Advisory);
+            let check = check.with_grace(Duration::ZERO);
+
+            warnings += u32::from(check.record(name).is_some());
+            assert_eq!(node.health().failure("api").as_deref(), Some(name));
+            assert_eq!(env.health().failure("api"), None);
+        }
+        assert_eq!(warnings, 5);
     }
 }
