@@ -26,6 +26,7 @@ pub(crate) mod timings;
 pub(crate) mod volume_plugin;
 pub(crate) mod watches;
 pub(crate) mod worker_state;
+pub(crate) mod write_limit;
 
 use crate::{
     agent::{capacity::ResourceTracker, node_state::NodeState, stats_cache::StatsCache},

@@ -132,7 +132,7 @@
 //! | the delay of a new pod's first status while its setup runs | 1 s | it is reported as `ContainerCreating` |
 //! | the wait of a pod's sync for its teardown, or for the end of a status write that its cache shows | 200 ms | the sync goes ahead |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
-//! | status writes and deletions of pods in flight | 2 | the others wait their turn |
+//! | status writes and deletions of pods in flight | 2, within a shared [`WriteLimit`] if there is one | the others wait their turn, and only a pod's newest status is sent |
 //! | reviews in flight | 8 | a request waits 5 s, and then gets 429 |
 //! | the age of a pod's disk usage | 10 s | |
 //! | the wait of a scrape for the runtime; for the storage of pods | 2 s a call; 1 s | the series are left out; the last values are served for 5 min |
@@ -196,6 +196,7 @@ pub use agent::device_manager::{
 };
 pub use agent::volume_plugin::{VolumeContext, VolumePlugin, VolumeSource, VolumeStats};
 pub use agent::watches::VolumeWatches;
+pub use agent::write_limit::WriteLimit;
 #[allow(deprecated)]
 pub use compat::*;
 pub use error::{Error, ErrorKind, Result};

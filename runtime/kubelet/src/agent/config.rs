@@ -1,7 +1,7 @@
 //! The settings for pods that the builder gives to the agent.
 
 use crate::{
-    agent::{devices::DeviceManagers, volume_plugin::VolumePlugin},
+    agent::{devices::DeviceManagers, volume_plugin::VolumePlugin, write_limit::WriteLimit},
     settings::options::{KubeletOptions, policies::SwapBehavior},
     spec::sysctls,
 };
@@ -15,6 +15,7 @@ pub(crate) struct PodConfig {
     pub(crate) swap_behavior: SwapBehavior,
     pub(crate) devices: DeviceManagers,
     pub(crate) volume_plugins: Vec<Arc<dyn VolumePlugin>>,
+    pub(crate) write_limit: Option<WriteLimit>,
     /// Records the durations of operations on volumes.
     pub(crate) metrics: MetricRecorder,
     /// The hard eviction threshold. It is not allocatable, but the cgroup of all pods has it, so

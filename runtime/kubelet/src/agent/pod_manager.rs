@@ -5,6 +5,7 @@ use crate::{
     agent::{
         config::PodConfig,
         worker_state::{PodWorkerState, Progress},
+        write_limit::WriteQueue,
     },
     lifecycle::record::Termination,
     spec::{self, is_mirror, rejection::Rejection, uid_of},
@@ -19,12 +20,7 @@ use std::{
     fmt,
     sync::{Arc, Mutex},
 };
-use tokio::sync::{Notify, Semaphore};
-
-/// The number of status writes and deletions of pods that a node has in flight. Kubernetes' status
-/// manager sends one at a time (`pkg/kubelet/status/status_manager.go`). Without a limit, deleting
-/// a large namespace would queue a request for each pod in the API server, until they time out.
-const MAX_POD_WRITES_IN_FLIGHT: usize = 2;
+use tokio::sync::Notify;
 
 type Gate = Box<dyn Fn(&Pod) -> Result<(), Rejection> + Send + Sync>;
 
@@ -70,8 +66,8 @@ pub(crate) struct PodManager {
     pub(crate) requests_changed: Notify,
     /// Each pod that is being set up or torn down holds a clone.
     pub(crate) busy: Arc<()>,
-    /// Each status write and deletion in flight holds a permit.
-    pub(crate) writes: Semaphore,
+    /// Each status write and deletion waits for its turn here.
+    pub(crate) writes: WriteQueue,
 }
 
 impl fmt::Debug for PodManager {
@@ -89,6 +85,7 @@ impl PodManager {
         config: PodConfig,
         memory_capacity: u64,
     ) -> Self {
+        let writes = WriteQueue::new(config.write_limit.clone());
         Self {
             config,
             memory_capacity,
@@ -102,7 +99,7 @@ impl PodManager {
             synced: Notify::new(),
             requests_changed: Notify::new(),
             busy: Arc::default(),
-            writes: Semaphore::new(MAX_POD_WRITES_IN_FLIGHT),
+            writes,
         }
     }
 

@@ -67,6 +67,8 @@ pub(crate) struct PodWorkerState {
     pub(crate) messages: BTreeMap<ContainerId, String>,
     /// The containers whose back-off was recorded as an event.
     pub(crate) back_off_reported: BTreeSet<ContainerId>,
+    /// The status whose write waits for its turn, and the version of the pod that it patches.
+    pub(crate) queued: Option<Box<(PodStatus, Arc<Pod>)>>,
     /// The status that was last written, and the pod's resource version after that write, until the
     /// cache shows both.
     pub(crate) sent: Option<Box<(PodStatus, u64)>>,

@@ -9,6 +9,7 @@ use crate::{
         pages::Pages,
         volume_plugin::VolumePlugin,
         watches::VolumeWatches,
+        write_limit::WriteLimit,
     },
     server::AccessPolicy,
     settings::{
@@ -17,11 +18,11 @@ use crate::{
         options::{KubeletOptions, policies::SwapBehavior},
     },
 };
-use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::api::core::v1::{Namespace, Taint};
 use kube::Client;
 use luthier_core::MetricRecorder;
 use luthier_env::Env;
-use luthier_kube::Informers;
+use luthier_kube::{Informers, Objects};
 use luthier_net::NetworkPlugin;
 use luthier_pki::ServerTls;
 use luthier_runtime::ContainerRuntime;
@@ -81,6 +82,7 @@ pub struct Builder {
     pub(super) takes_over: bool,
     pub(super) informers: Option<Informers>,
     pub(super) volume_watches: Option<VolumeWatches>,
+    pub(super) namespaces: Option<Objects<Namespace>>,
     pub(super) network: Option<Arc<dyn NetworkPlugin>>,
     pub(super) is_network_stable: bool,
     pub(super) events: bool,
@@ -149,6 +151,7 @@ impl Builder {
             takes_over: false,
             informers: None,
             volume_watches: None,
+            namespaces: None,
             network: None,
             is_network_stable: false,
             events: true,
@@ -297,6 +300,20 @@ impl Builder {
     /// default the agent has its own.
     pub fn volume_watches(mut self, watches: VolumeWatches) -> Self {
         self.volume_watches = Some(watches);
+        self
+    }
+
+    /// Counts the status writes and deletions of pods towards a limit that is shared within this
+    /// process. The agent's own limit applies too.
+    pub fn write_limit(mut self, limit: WriteLimit) -> Self {
+        self.pod_config.write_limit = Some(limit);
+        self
+    }
+
+    /// Sends no events to the namespaces that this cache shows as terminating, where the API would
+    /// refuse them. A node may not read Namespaces, so by default it learns that from a refusal.
+    pub fn namespaces(mut self, namespaces: Objects<Namespace>) -> Self {
+        self.namespaces = Some(namespaces);
         self
     }
 

@@ -145,7 +145,7 @@ impl Builder {
             pages: self.pages,
             id_ranges: Arc::new(id_ranges),
             watches,
-            events: Events::new(events, node.clone()),
+            events: Events::new(events, node.clone()).with_namespaces(self.namespaces),
             services: informers.all(),
             node,
             addresses: self.addresses,

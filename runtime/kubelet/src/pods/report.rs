@@ -56,8 +56,9 @@ impl StatusSync {
 
 /// Writes the status if it differs from that in the API.
 ///
-/// At most one write per pod is in flight, and changes in the meantime go into the next. So the API
-/// gets the newest state, and a pod's writes never queue up.
+/// At most one write per pod is in flight, and changes in the meantime go into the next. A write
+/// that still waits for its turn takes them along. So the API gets the newest state, and a pod's
+/// writes never queue up.
 ///
 /// Kubernetes replaces a container whose spec changed within one sync, and never reports the gap.
 /// So while the pod `is_replacing` one, even its readiness is batched.
@@ -72,6 +73,7 @@ pub(super) fn status(
     if has_status(pod.status.as_ref(), &status) {
         let mut state = lock(&pod_sync.state);
         state.stale = None;
+        state.queued = None;
         state.sent.take_if(|sent| sent.1 <= version_of(&**pod));
         if pod.metadata.deletion_timestamp.is_none() {
             state.record(&pod_sync.agent.env, "pod-status", None);
@@ -86,6 +88,11 @@ pub(super) fn status(
         return StatusSync::InFlight;
     }
     if pod_sync.cx.running("status") {
+        let mut state = lock(&pod_sync.state);
+        if let Some(queued) = state.queued.as_deref_mut().filter(|_| !is_replacing) {
+            status.start_time = queued.0.start_time.take().or(status.start_time);
+            *queued = (status, pod.clone());
+        }
         return StatusSync::InFlight;
     }
     {
@@ -117,15 +124,19 @@ pub(super) fn status(
             return StatusSync::Delayed(until - now);
         }
         state.stale = None;
+        state.queued = Some(Box::new((status, pod.clone())));
     }
-    let pod = pod.clone();
     pod_sync.spawn(
         "status",
         "the status has changed",
         |agent, state| async move {
-            let permit = agent.pods.writes.acquire().await;
+            let turn = agent.pods.writes.turn().await;
+            let queued = lock(&state).queued.take();
+            let Some((status, pod)) = queued.map(|queued| *queued) else {
+                return; // the API has the status by now, or the pod is gone
+            };
             let written = write_status(agent.api(), &pod, &status).await;
-            drop(permit);
+            drop(turn);
 
             match written {
                 Ok(version) => {
@@ -259,9 +270,9 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
         "delete",
         "nothing of the pod runs",
         |agent, state| async move {
-            let permit = agent.pods.writes.acquire().await;
+            let turn = agent.pods.writes.turn().await;
             let deleted = delete_now(agent.api(), &pod).await;
-            drop(permit);
+            drop(turn);
 
             match deleted {
                 Ok(()) => agent.env.sleep(REPEAT_DELETE_DELAY).await,

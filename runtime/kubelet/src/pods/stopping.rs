@@ -24,6 +24,8 @@ use std::sync::Arc;
 impl PodSync<'_> {
     /// Terminates and removes a pod that is not in its source. Returns `None` once nothing is left.
     pub(super) fn clean_up(&self) -> Option<Next> {
+        lock(&self.state).queued = None;
+
         let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
         if !exists && lock(&self.state).cleanup == Cleanup::Removed {
             self.cx.stop_child("delete");

@@ -84,6 +84,24 @@ async fn slow_status_write_does_not_delay_a_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn status_write_that_waits_for_its_turn_sends_the_newest_status() {
+    let node = test_node();
+    node.delay_requests(Duration::from_secs(5));
+    node.add(pod("a", one("web")));
+    node.add(pod("b", one("web")));
+    node.after(0.5).await;
+
+    // It starts and ends while the writes of the other two are in flight.
+    let mut spec = one("job");
+    spec["restartPolicy"] = json!("Never");
+    node.add(pod("job", spec));
+    node.after(10.5).await;
+    let summary = node.summary("job");
+    assert!(summary.starts_with("Succeeded"), "{summary}");
+    assert_eq!(node.writes(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_secs(1), 0))))
