@@ -142,7 +142,8 @@ impl Builder {
     /// watches of mounted objects. Use it for hundreds of nodes or more: by default each node
     /// receives and keeps its own copy of its pods and of every Service.
     ///
-    /// Each kubelet still writes, and reads ConfigMaps and Secrets, under its own identity.
+    /// Each kubelet still writes, and reads ConfigMaps and Secrets, under its own identity. Together
+    /// they have at most 256 writes of pods in flight, and log no more warnings than one node.
     ///
     /// # Caveats
     /// The nodes are then part of the master, and not on the [network](TestCluster::network). They

@@ -21,6 +21,10 @@ pub(super) const LOAD_BALANCER: &str = "load-balancer";
 pub(super) const RESERVED_NAMES: [&str; 3] = [STORE, TEST, LOAD_BALANCER];
 
 const MAX_JOURNAL_ENTRIES: usize = 100;
+/// The writes of pods that all nodes with shared caches have in flight. It keeps the API server
+/// busy, and its queue far shorter than a request's timeout.
+#[cfg(feature = "nodes")]
+const MAX_POD_WRITES_IN_FLIGHT: usize = 256;
 
 pub(super) struct Shared {
     pub(super) env: Env,
@@ -31,6 +35,8 @@ pub(super) struct Shared {
     pub(super) scripts: super::images::Scripts,
     #[cfg(feature = "nodes")]
     pub(super) environments: luthier_runtime::EnvironmentPool,
+    #[cfg(feature = "nodes")]
+    pub(super) pod_writes: luthier_kubelet::WriteLimit,
     pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
@@ -116,6 +122,8 @@ impl Shared {
             scripts: super::images::Scripts::default(),
             #[cfg(feature = "nodes")]
             environments: luthier_runtime::EnvironmentPool::default(),
+            #[cfg(feature = "nodes")]
+            pod_writes: luthier_kubelet::WriteLimit::new(MAX_POD_WRITES_IN_FLIGHT),
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
             started_at: env.wall(),

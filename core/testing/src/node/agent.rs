@@ -8,7 +8,10 @@ use crate::{
     shared::{Boot, Shared},
 };
 use futures::StreamExt;
-use k8s_openapi::{api::core::v1::Node, apimachinery::pkg::api::resource::Quantity};
+use k8s_openapi::{
+    api::core::v1::{Namespace, Node},
+    apimachinery::pkg::api::resource::Quantity,
+};
 use kube::{Client, ResourceExt};
 use luthier_apiserver::Identity;
 use luthier_controllers::LocalDirectories;
@@ -61,7 +64,12 @@ pub(crate) async fn start(shared: &Arc<Shared>, index: usize, boot: &Boot) -> Re
         .network(Arc::new(luthier_net::Simulated::new(addresses)))
         .stable_network();
     if let Some((informers, watches)) = caches.clone() {
-        builder = builder.informers(informers).volume_watches(watches);
+        builder = builder
+            .namespaces(informers.all::<Namespace>())
+            .informers(informers)
+            .volume_watches(watches)
+            .write_limit(shared.pod_writes.clone());
+        env.health().share_log_limit(shared.env.health());
     }
     let started = builder.start().await;
     let kubelet = started.map_err(|e| failure(format!("{name}: {}", described(&e))))?;
