@@ -11,6 +11,7 @@ use mimalloc::{MiMalloc, sys};
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::UnsafeCell,
+    ffi::c_long,
     hint::black_box,
     time::Duration,
 };
@@ -20,7 +21,9 @@ const RELEASE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The part of the heap that uses small pages, in KiB. Huge pages save a large cluster many misses
 /// of the TLB, but would add a third to the memory of a small one.
-const SMALL_PAGE_HEAP_KIB: std::ffi::c_long = 512 << 10;
+pub(crate) const SMALL_PAGE_HEAP_KIB: c_long = 512 << 10;
+/// The same for a test server, which shares its machine with the tests. It holds a thousand nodes.
+pub(crate) const TEST_SMALL_PAGE_HEAP_KIB: c_long = 1536 << 10;
 
 #[global_allocator]
 static ALLOCATOR: Switching = Switching {
@@ -86,18 +89,18 @@ unsafe impl GlobalAlloc for Switching {
     }
 }
 
-/// Takes new blocks from mimalloc.
+/// Takes new blocks from mimalloc, whose first `small_page_heap_kib` use small pages.
 ///
 /// # Safety
 ///
 /// The process must have only one thread.
-pub(crate) unsafe fn switch() {
+pub(crate) unsafe fn switch(small_page_heap_kib: c_long) {
     // mimalloc asks for huge pages when it reserves an arena, and the first block reserves the first
     // one. A kernel that is set to `always` hands them out unasked. The crate's feature `no_thp`
     // would stop that with `prctl`, but containers would inherit it.
     // SAFETY: no other thread reads the options or the flag.
     unsafe {
-        sys::mi_option_set_default(sys::mi_option_arena_reserve, SMALL_PAGE_HEAP_KIB);
+        sys::mi_option_set_default(sys::mi_option_arena_reserve, small_page_heap_kib);
         sys::mi_option_set_default(sys::mi_option_allow_thp, 0);
         *ALLOCATOR.is_switched.get() = true;
         drop(black_box(Box::new(0_u8)));

@@ -55,7 +55,12 @@ mod up;
 use cli::Command;
 use failure::{Context, Failure, Outcome};
 use invocation::Invocation;
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
+
+/// The time after which an idle thread of the blocking pool ends, and gives up its heap. The
+/// threads take jobs in turn, so with tokio's 10 s a node's periodic checks would keep all that the
+/// largest burst has ever started.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
@@ -77,10 +82,14 @@ fn main() -> ExitCode {
     if matches!(invocation.cli.command, Command::Cni) {
         return cni::run();
     }
+    let small_page_heap_kib = match invocation.cli.command {
+        Command::TestServer(_) => allocator::TEST_SMALL_PAGE_HEAP_KIB,
+        _ => allocator::SMALL_PAGE_HEAP_KIB,
+    };
     // SAFETY: nothing above starts a thread.
     #[expect(unsafe_code, reason = "the allocator's flag is not synchronized")]
     unsafe {
-        allocator::switch();
+        allocator::switch(small_page_heap_kib);
     }
     invocation.cli.logging.install();
     // kubectl passes its limit on to editors and plugins.
@@ -102,6 +111,7 @@ fn main() -> ExitCode {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
         .enable_all()
         .build();
     let result = match runtime {
