@@ -21,7 +21,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::{MonotonicTime, lock};
+use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, key_of};
 use luthier_macros::async_impl;
 use std::{
@@ -36,6 +36,10 @@ const QUARANTINE_TIME: Duration = Duration::from_secs(40);
 const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which terminal pods are counted.
 const GC_INTERVAL: Duration = Duration::from_secs(60);
+/// A reconcile starts no further deletion of a terminal pod after this time.
+const STEP_TIME: Duration = Duration::from_secs(10);
+/// The pause after such a step, in which the cache catches up with it.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
 /// The only value in the index of terminal pods.
 const TERMINAL: &str = "terminal";
 
@@ -106,20 +110,7 @@ impl ControlLoop for PodGcController {
         let at = now(&cx.env);
         let Key::Pod(key) = key else {
             lock(&self.missing).retain(|name, _| self.pods.count("node", name) > 0);
-            if self.terminated_threshold > 0
-                && self.terminal.count(TERMINAL) > self.terminated_threshold
-            {
-                let out =
-                    excess_terminal_pods(self.terminal.get(TERMINAL), self.terminated_threshold);
-                let deletions = Vec::from_iter(
-                    out.iter()
-                        .map(|p| self.force_delete(p, "too many pods have ended", None, at)),
-                );
-                for done in concurrently(deletions).await {
-                    done?;
-                }
-            }
-            return Ok(Next::After(GC_INTERVAL));
+            return self.delete_excess(&cx.env).await.map(Next::After);
         };
         let Some(pod) = self.pods.get(key) else {
             return Ok(Next::Done);
@@ -186,6 +177,37 @@ impl PodGcController {
         }
     }
 
+    /// Deletes terminal pods above the threshold for one step. Returns the time until the next.
+    async fn delete_excess(&self, env: &Env) -> Result<Duration> {
+        let threshold = self.terminated_threshold;
+        if threshold == 0 || self.terminal.count(TERMINAL) <= threshold {
+            return Ok(GC_INTERVAL);
+        }
+
+        let mut excess = excess_terminal_pods(self.terminal.get(TERMINAL), threshold);
+        // Deleting these again changes nothing, and could use up every step.
+        excess.retain(|pod| {
+            pod.metadata.deletion_grace_period_seconds != Some(0) || pod.finalizers().is_empty()
+        });
+
+        let until = env.now() + STEP_TIME;
+        let deletions = Vec::from_iter(excess.iter().map(|p| self.delete_before(env, until, p)));
+        for done in concurrently(deletions).await {
+            done?;
+        }
+        let is_finished = env.now() < until;
+        Ok(if is_finished { GC_INTERVAL } else { STEP_PAUSE })
+    }
+
+    /// Deletes a terminal pod, unless the step is over or the pod has gone in the meantime.
+    async fn delete_before(&self, env: &Env, until: MonotonicTime, pod: &Pod) -> Result<()> {
+        if env.now() < until && self.pods.get(&key_of(pod)).is_some() {
+            self.force_delete(pod, "too many pods have ended", None, now(env))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Marks a pod as failed, unless it is already terminal, and deletes it without a grace period.
     async fn force_delete(
         &self,
@@ -239,7 +261,49 @@ fn excess_terminal_pods(mut pods: Vec<Arc<Pod>>, terminated_threshold: usize) ->
 mod tests {
     use super::*;
     use crate::{pod_status::test_pods::pod, time::at};
+    use futures::FutureExt;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+    use kube::client::Body;
+    use luthier_core::MemoryCache;
+    use std::convert::Infallible;
+
+    #[tokio::test(start_paused = true)]
+    async fn terminal_pods_are_deleted_in_steps_of_bounded_time() {
+        let env = Env::simulated(1);
+        let pods = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
+        for number in 0..200 {
+            let mut pod = pod(&format!("p{number:03}"), "n", None);
+            pod.status.get_or_insert_default().phase = Some("Succeeded".into());
+            pods.put(key_of(&pod), pod);
+        }
+
+        let shared = (env.clone(), pods.clone());
+        let slow_server = tower::service_fn(move |request: http::Request<Body>| {
+            let (env, pods) = shared.clone();
+            let name = request.uri().path().rsplit('/').next().unwrap().to_owned();
+            async move {
+                env.sleep(Duration::from_secs(4)).await;
+                pods.remove(&ObjectKey::new("default", name));
+                let status = Body::from(br#"{"kind":"Status"}"#.to_vec());
+                Ok::<_, Infallible>(http::Response::new(status))
+            }
+        });
+        let writer = Writer::new(kube::Client::new(slow_server, "default"));
+        let gc = PodGcController::new(pods.clone(), Arc::new(()), 10, writer);
+        let mut events = gc.terminal.subscribe();
+        while events.next().now_or_never().is_some() {}
+
+        let mut steps = 0;
+        let mut pause = STEP_PAUSE;
+        while pause == STEP_PAUSE {
+            let start = env.now();
+            pause = gc.delete_excess(&env).await.unwrap();
+            assert!(env.now() - start < 2 * STEP_TIME);
+            steps += 1;
+        }
+        assert!(steps > 1);
+        assert_eq!(gc.pods.list().len(), 10);
+    }
 
     #[test]
     fn evicted_and_oldest_terminal_pods_are_deleted_first() {
