@@ -1,5 +1,6 @@
 //! Indexed in-memory caches with change subscriptions.
 
+mod growth;
 mod index;
 mod packed;
 mod packer;
@@ -16,8 +17,9 @@ use futures::{
     future::{BoxFuture, ready},
     stream::{self, BoxStream},
 };
+use growth::Growth;
 use luthier_env::Env;
-use packed::{Object, TypedCodec, keep_decoded, peeked, unpacked};
+use packed::{Object, Packed, TypedCodec, keep_decoded, peeked, unpacked};
 use packer::Packer;
 use std::{collections::BTreeSet, fmt::Debug, iter::once, marker::PhantomData, sync::Arc};
 use subscriber::{Merged, Notification};
@@ -179,13 +181,15 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     }
 
     /// Makes the cache replace each idle object by the result of `encode`, and `decode` it when it
-    /// is next read. Both must depend on their argument alone. Packing begins once the cache has
-    /// synced.
+    /// is next read. Both must depend on their argument alone.
     ///
     /// # Guarantees
     /// Readers and subscribers get the same values as without packing. An object stays as it is
     /// while a reader holds its `Arc`, and if it does not decode to an equal one. The work is in
     /// proportion to the objects that were used; a cache at rest sets no timer.
+    ///
+    /// While the cache is first filled or all of it is read in turn, an object also counts as idle
+    /// once 10,000 to 20,000 others were added or decoded since its last use.
     ///
     /// # Caveats
     /// The first use of a lazy index decodes each packed object under the cache's lock. A `Weak`
@@ -205,7 +209,11 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     where
         T: PartialEq,
     {
-        let codec = Arc::new(TypedCodec { encode, decode });
+        let codec = Arc::new(TypedCodec {
+            encode,
+            decode,
+            growth: Growth::default(),
+        });
         let packer = Packer::new(env.clone(), packing, codec);
         self.untyped.set_packer(packer);
         self
@@ -230,14 +238,46 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     /// [`get`](Cache::get), this leaves an unchanged object [packed](Self::with_packing). The check
     /// and the write are not atomic.
     pub fn put_unless(&self, key: K, object: T, is_same: impl FnOnce(&T, &T) -> bool) {
-        if let Some(stored) = self.untyped.peek(&key) {
-            let old = peeked(&stored);
-            if is_same(old.downcast_ref().expect(WRONG_TYPE), &object) {
-                return;
-            }
-            keep_decoded(&stored, old);
+        if !self.holds(&key, &object, is_same) {
+            self.put(key, object);
         }
-        self.put(key, object);
+    }
+
+    /// Acts like [`put_unless`](Self::put_unless) for an object that was decoded from `source`. A
+    /// cache that packs keeps those bytes, and never has to encode the object.
+    ///
+    /// # Assumptions
+    /// The `decode` of [`with_packing`](Self::with_packing) returns `object` for `source`. That is
+    /// not checked: later readers get its result, and panic if it has none.
+    pub fn put_decoded_unless(
+        &self,
+        key: K,
+        object: T,
+        source: &[u8],
+        is_same: impl FnOnce(&T, &T) -> bool,
+    ) {
+        if self.holds(&key, &object, is_same) {
+            return;
+        }
+        let mut object: Object = Arc::new(object);
+        if let Some(codec) = self.untyped.codec_in_use() {
+            object = Arc::new(Packed::with_source(object, source, codec));
+        }
+        self.untyped.change(key, Some(object));
+    }
+
+    /// Returns whether the object of `key` is the same as `new`. Any other is about to be replaced,
+    /// and stays decoded for the indexes and subscribers.
+    fn holds(&self, key: &K, new: &T, is_same: impl FnOnce(&T, &T) -> bool) -> bool {
+        let Some(stored) = self.untyped.peek(key) else {
+            return false;
+        };
+        let old = peeked(&stored);
+        if is_same(old.downcast_ref().expect(WRONG_TYPE), new) {
+            return true;
+        }
+        keep_decoded(&stored, old);
+        false
     }
 
     /// Inserts or replaces an object that is already in an `Arc`.

@@ -265,6 +265,9 @@ impl Informers {
     /// # Caveats
     /// Reading a packed object decodes it, so a loop that lists the cache periodically undoes the
     /// gain. A shared cache keeps the setting of the handle that started it.
+    ///
+    /// The JSON is the server's, so the same text must always decode to the same `K`. It includes
+    /// the fields that `K` lacks, unless [`without_fields`](Self::without_fields) omits them.
     #[must_use = "only the returned handle packs objects"]
     pub fn with_packing<K>(mut self, packing: Packing) -> Self
     where

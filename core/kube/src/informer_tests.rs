@@ -229,12 +229,16 @@ async fn fields_are_omitted_only_for_the_handles_that_ask_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_object_is_packed_unless_json_would_change_it() {
+async fn idle_object_is_packed_without_a_change_of_its_value() {
     let h = Harness::new(|call, _| {
-        // k8s-openapi writes whole seconds.
+        // k8s-openapi writes whole seconds. Only the third object keeps the server's text.
         let precise = r#","creationTimestamp":"2026-01-01T00:00:00.5Z""#;
         let ports = r#"},"spec":{"ports":[{"port":80}]"#;
-        let objects = [object("exact", 1, ports), object("precise", 1, precise)];
+        let objects = [
+            object("exact", 1, ports),
+            object("precise", 1, precise),
+            object("third", 1, precise),
+        ];
         match call {
             Call::Initial => Reply::Open(initial(&objects, 1)),
             _ => Reply::Never,
@@ -246,10 +250,11 @@ async fn idle_object_is_packed_unless_json_would_change_it() {
     h.wait(1).await;
     let values = || Vec::from_iter(services.list().into_iter().map(Arc::unwrap_or_clone));
     let before = values();
-    let exact = Arc::downgrade(&services.list()[0]);
+    let decoded = Vec::from_iter(services.list().iter().map(Arc::downgrade));
 
     h.wait(31).await;
-    assert!(exact.upgrade().is_none());
+    let is_packed = Vec::from_iter(decoded.iter().map(|object| object.upgrade().is_none()));
+    assert_eq!(is_packed, [true, false, true]);
     assert_eq!(values(), before);
 }
 

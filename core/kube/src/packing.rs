@@ -1,7 +1,10 @@
 //! The packing of an informer's idle objects as JSON.
 
 use crate::selectors::{LABEL_INDEX, SELECTOR_INDEX};
-use crate::{ObjectKey, sink::CachedResource, trim};
+use crate::{
+    ObjectKey,
+    sink::{self, CachedResource},
+};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Cache, MemoryCache, Packing};
 use luthier_env::Env;
@@ -58,7 +61,5 @@ fn encode<K: Serialize>(object: &K) -> Option<Vec<u8>> {
 
 fn decode<K: CachedResource>(json: &[u8]) -> Option<K> {
     // From text, as the watch does, so that a program holds one decoder of `K`.
-    let mut object = serde_json::from_str::<K>(str::from_utf8(json).ok()?).ok()?;
-    trim::shrink_object(&mut object);
-    Some(object)
+    sink::decode(str::from_utf8(json).ok()?).ok()
 }

@@ -34,6 +34,9 @@ const PROBE_TIMEOUT_SECONDS: u32 = 60;
 /// A watch that ends sooner counts as failed; one that lasts longer counts as recovered.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 const MAX_EVENT_BYTES: usize = 64 << 20;
+/// The number of initial events after which other tasks get a turn. A server in the same process
+/// need never make the watch wait, and a subscriber that cannot run keeps its objects decoded.
+const SLICE_OBJECTS: usize = 1000;
 
 pub(crate) struct Reflector {
     pub(crate) env: Env,
@@ -189,6 +192,10 @@ impl Reflector {
             let was_initial = initial_keys.is_some();
             let version = self.apply(&text_of(&line), &mut initial_keys)?;
             line = Vec::new(); // do not retain the capacity of one large event
+            let received = initial_keys.as_ref().map_or(0, BTreeSet::len);
+            if received > 0 && received.is_multiple_of(SLICE_OBJECTS) {
+                tokio::task::yield_now().await;
+            }
             if initial_keys.is_none() && version > 0 {
                 progress.version = Some(version.to_string());
                 self.cache.advance(version);

@@ -35,16 +35,21 @@ pub(crate) trait Sink: Debug + Send + Sync {
 
 impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
     fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)> {
-        let mut object: K = serde_json::from_str(json)?;
-        object.meta_mut().managed_fields = None;
-        if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>() {
-            dynamic.types.get_or_insert_with(|| types.clone());
-        }
-        trim::shrink_object(&mut object);
+        let mut object: K = decode(json)?;
         let (key, version) = (key_of(&object), version_of(&object));
+
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
         // versions is not enough, because a restored store reuses them.
-        self.put_unless(key.clone(), object, |old, new| old.meta() == new.meta());
+        let is_same = |old: &K, new: &K| old.meta() == new.meta();
+        if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>()
+            && dynamic.types.is_none()
+        {
+            // From here on the object is not what `json` decodes to.
+            dynamic.types = Some(types.clone());
+            self.put_unless(key.clone(), object, is_same);
+        } else {
+            self.put_decoded_unless(key.clone(), object, json.as_bytes(), is_same);
+        }
         Ok((key, version))
     }
 
@@ -72,6 +77,14 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
     fn rewind(&self, version: u64) {
         MemoryCache::rewind(self, version);
     }
+}
+
+/// Decodes an object as a cache holds it, from an event or from its packed form.
+pub(crate) fn decode<K: CachedResource>(json: &str) -> serde_json::Result<K> {
+    let mut object: K = serde_json::from_str(json)?;
+    object.meta_mut().managed_fields = None;
+    trim::shrink_object(&mut object);
+    Ok(object)
 }
 
 /// Writes objects, given as JSON text, to a [`Sink`].

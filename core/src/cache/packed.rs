@@ -3,6 +3,7 @@
 //! A [`Packed`] is an [`Object`] itself, so indexes and subscribers pass it on like any other. It is
 //! decoded where an object gets its type back, which is outside the cache's lock.
 
+use super::growth::Growth;
 use std::{
     any::Any,
     sync::{Arc, OnceLock},
@@ -14,13 +15,16 @@ pub(super) type Object = Arc<dyn Any + Send + Sync>;
 pub(super) trait Codec: Send + Sync {
     /// Returns the bytes of `object`, if they decode to an equal one.
     fn encode(&self, object: &dyn Any) -> Option<Box<[u8]>>;
-    /// Decodes a result of [`encode`](Self::encode).
+    /// Decodes a result of [`encode`](Self::encode), or the bytes that an object came with.
     fn decode(&self, bytes: &[u8]) -> Object;
+    /// Returns the cache's counter. It is here because a packed object has no other link to that.
+    fn growth(&self) -> &Growth;
 }
 
 pub(super) struct TypedCodec<T> {
     pub(super) encode: fn(&T) -> Option<Vec<u8>>,
     pub(super) decode: fn(&[u8]) -> Option<T>,
+    pub(super) growth: Growth,
 }
 
 impl<T: PartialEq + Send + Sync + 'static> Codec for TypedCodec<T> {
@@ -33,6 +37,10 @@ impl<T: PartialEq + Send + Sync + 'static> Codec for TypedCodec<T> {
 
     fn decode(&self, bytes: &[u8]) -> Object {
         Arc::new((self.decode)(bytes).expect("bytes that were decoded once should decode again"))
+    }
+
+    fn growth(&self) -> &Growth {
+        &self.growth
     }
 }
 
@@ -50,6 +58,23 @@ impl Packed {
             bytes: codec.encode(&**object)?,
             codec: codec.clone(),
             decoded: OnceLock::new(),
+        })
+    }
+
+    /// Holds `object` together with the `bytes` that it was decoded from.
+    pub(super) fn with_source(object: Object, bytes: &[u8], codec: Arc<dyn Codec>) -> Self {
+        Self {
+            bytes: bytes.into(),
+            codec,
+            decoded: OnceLock::from(object),
+        }
+    }
+
+    /// Returns the decoded object, and keeps the result of `decode` if there is none.
+    fn decoded_or(&self, decode: impl FnOnce() -> Object) -> &Object {
+        self.decoded.get_or_init(|| {
+            self.codec.growth().add();
+            decode()
         })
     }
 
@@ -75,8 +100,7 @@ pub(super) fn unpacked(object: &Object) -> &Object {
     let Some(packed) = object.downcast_ref::<Packed>() else {
         return object;
     };
-    let decode = || packed.codec.decode(&packed.bytes);
-    packed.decoded.get_or_init(decode)
+    packed.decoded_or(|| packed.codec.decode(&packed.bytes))
 }
 
 /// Returns `object` in its own type, and leaves a packed one as it is.
@@ -91,6 +115,6 @@ pub(super) fn peeked(object: &Object) -> Object {
 /// Hands a result of [`peeked`] to the later readers of `object`.
 pub(super) fn keep_decoded(object: &Object, decoded: Object) {
     if let Some(packed) = object.downcast_ref::<Packed>() {
-        packed.decoded.get_or_init(|| decoded);
+        packed.decoded_or(|| decoded);
     }
 }

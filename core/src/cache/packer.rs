@@ -7,8 +7,14 @@ use super::{
 use luthier_env::{Env, Task};
 use std::{sync::Arc, time::Duration};
 
-/// The number of objects that the task visits before it lets other tasks run.
-const SLICE_OBJECTS: usize = 32;
+/// The number of objects that the task visits between two readings of the clock.
+const STEP_OBJECTS: usize = 32;
+
+/// The time for which the task works before it lets other tasks run.
+const TIME_SLICE: Duration = Duration::from_millis(3);
+
+/// The time slice while the next pass is already due, so that the task keeps up with busy readers.
+const OVERDUE_TIME_SLICE: Duration = Duration::from_millis(50);
 
 /// The shortest pause between two passes. With none, the task would spin.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
@@ -40,7 +46,8 @@ impl Packing {
     }
 
     /// Sets the time for which an object must be neither read nor changed. It is packed within
-    /// about twice that time. The default is 15 s, and the minimum 1 ms.
+    /// about twice that time, and sooner while the cache gains more than 10,000 decoded objects in
+    /// that time. The default is 15 s, and the minimum 1 ms.
     #[must_use]
     pub fn with_idle_time(mut self, time: Duration) -> Self {
         self.idle_time = time.max(MIN_IDLE_TIME);
@@ -70,10 +77,15 @@ impl Packer {
         self.task.is_some()
     }
 
+    pub(super) fn codec(&self) -> Arc<dyn Codec> {
+        self.codec.clone()
+    }
+
     /// Takes note of the new `slot`, which is one of `all`.
     pub(super) fn added<K>(&mut self, slot: &Slot, all: &Slots<K>, candidates: &Arc<Candidates>) {
         if self.is_running() {
             slot.track(candidates);
+            self.codec.growth().add();
         } else {
             self.start_if_large(all, candidates);
         }
@@ -101,16 +113,26 @@ impl Drop for Packer {
 }
 
 async fn run(env: Env, idle_time: Duration, codec: Arc<dyn Codec>, candidates: Arc<Candidates>) {
+    let growth = codec.growth();
     loop {
         candidates.filled().await;
-        env.sleep(idle_time).await;
+        let is_early = env.timeout(idle_time, growth.limit_reached()).await.is_ok();
+        growth.reset();
 
+        let mut busy_since = env.now();
         for (number, candidate) in (1..).zip(candidates.take()) {
-            if candidate.visit(&codec) {
+            if candidate.visit(&codec, is_early) {
                 candidates.push(candidate);
             }
-            if number % SLICE_OBJECTS == 0 {
+
+            let slice = if growth.is_at_limit() {
+                OVERDUE_TIME_SLICE
+            } else {
+                TIME_SLICE
+            };
+            if number % STEP_OBJECTS == 0 && env.now() - busy_since >= slice {
                 tokio::task::yield_now().await;
+                busy_since = env.now();
             }
         }
     }

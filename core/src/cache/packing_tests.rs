@@ -1,9 +1,14 @@
 //! A cache that packs, in virtual time.
 
-use super::{Cache, Delta, MemoryCache, Packing};
+use super::{Cache, Delta, MemoryCache, Packing, growth::MAX_GROWTH_OBJECTS};
 use futures::{FutureExt, StreamExt, stream::BoxStream};
 use luthier_env::Env;
-use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 thread_local! {
     /// The numbers of encodings and decodings since the last call of `work`.
@@ -149,17 +154,69 @@ async fn subscribers_receive_the_states_of_packed_objects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_packed_before_the_sync() {
+async fn object_that_came_with_its_bytes_is_packed_without_encoding() {
     let env = Env::simulated(1);
-    let packing = Packing::default().with_min_objects(3);
-    let cache = MemoryCache::<u32, u32>::new().with_packing(&env, packing, encode, decode);
-    for key in 0..4 {
-        cache.put(key, key);
-    }
+    let cache = cache_of(&env, &[10, 11, 22]);
+    rest(&env).await;
+    assert_eq!(work(), [3, 3]);
+
+    cache.put_decoded_unless(3, 33, &[33], |old, new| old == new);
+    let idle = Arc::downgrade(&cache.get(&3).unwrap());
     rest(&env).await;
     assert_eq!(work(), [0, 0]);
+    assert!(idle.upgrade().is_none());
+    assert_eq!(values(cache.by_index("parity", "1")), [11, 33]);
+}
+
+/// Receives `count` objects, lets the packer run, and returns handles that do not keep them.
+async fn receive(
+    env: &Env,
+    deltas: &mut BoxStream<'static, Delta<u32>>,
+    count: usize,
+) -> Vec<Weak<u32>> {
+    let mut received = vec![];
+    while received.len() < count {
+        if let Some(Delta::Upsert { new, .. }) = deltas.next().await {
+            received.push(Arc::downgrade(&new));
+        }
+    }
+    env.sleep(Duration::from_millis(1)).await;
+    received
+}
+
+fn count_decoded(objects: &[Weak<u32>]) -> usize {
+    objects.iter().filter_map(Weak::upgrade).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_load_and_late_subscribers_keep_a_bounded_number_decoded() {
+    const BATCH: usize = MAX_GROWTH_OBJECTS / 2;
+    const BATCHES: usize = 8;
+    let env = Env::simulated(1);
+    let packing = Packing::default().with_min_objects(3);
+    let cache = MemoryCache::<usize, u32>::new().with_packing(&env, packing, encode, decode);
+
+    let mut early = cache.subscribe();
+    let mut objects = vec![];
+    for batch in 0..BATCHES {
+        for key in batch * BATCH..(batch + 1) * BATCH {
+            cache.put_decoded_unless(key, 7, &[7], |old, new| old == new);
+        }
+        objects.extend(receive(&env, &mut early, BATCH).await);
+        assert!(count_decoded(&objects) <= 2 * MAX_GROWTH_OBJECTS + BATCH);
+    }
+    assert_eq!(work(), [3, 3], "only the first three lack their bytes");
 
     cache.set_synced();
     rest(&env).await;
-    assert_eq!(work(), [4, 4]);
+    assert_eq!(count_decoded(&objects), 0);
+
+    let mut first = cache.subscribe();
+    let mut second = cache.subscribe();
+    for _ in 0..BATCHES {
+        objects.extend(receive(&env, &mut first, BATCH).await);
+        receive(&env, &mut second, BATCH).await;
+        assert!(count_decoded(&objects) <= 2 * MAX_GROWTH_OBJECTS + BATCH);
+    }
+    assert_eq!(work(), [0, BATCHES * BATCH], "subscribers share a decoding");
 }

@@ -10,8 +10,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The number of passes that wait for a reader to drop an idle object. After them the object stays
-/// as it is until its next use, so a reader that keeps objects causes no endless work.
+/// The number of timed passes that wait for a reader to drop an idle object. After them the object
+/// stays as it is until its next use, so a reader that keeps objects causes no endless work.
 const MAX_WAITS: u8 = 20;
 
 /// Objects by key. A cache, its indexes and its subscribers share one copy of each key.
@@ -34,7 +34,7 @@ enum Usage {
     Untracked,
     /// Read or changed since the last pass.
     Used,
-    /// Not used since the last pass. `waits` passes have found it held by a reader.
+    /// Not used since the last pass. `waits` timed passes have found it held by a reader.
     Idle { waits: u8 },
     /// Packed, or left as it is.
     Settled,
@@ -85,8 +85,9 @@ pub(super) struct Candidate(Weak<Mutex<Stored>>);
 
 impl Candidate {
     /// Packs the object if it has been idle since the last visit. Returns whether the slot needs
-    /// another visit.
-    pub(super) fn visit(&self, codec: &Arc<dyn Codec>) -> bool {
+    /// another visit. An early pass does not count as a wait, or a subscriber that is working
+    /// through a large cache would leave most of it decoded.
+    pub(super) fn visit(&self, codec: &Arc<dyn Codec>, is_early: bool) -> bool {
         let Some(slot) = self.0.upgrade() else {
             return false;
         };
@@ -103,7 +104,8 @@ impl Candidate {
                 stored.usage = Usage::Settled;
                 return false;
             }
-            stored.usage = Usage::Idle { waits: waits + 1 };
+            let waits = waits + u8::from(!is_early);
+            stored.usage = Usage::Idle { waits };
             return true;
         }
 

@@ -5,7 +5,7 @@
 
 use super::{
     index::{Index, IndexFn, missing_from},
-    packed::{Object, needs_decoding, unpacked},
+    packed::{Codec, Object, needs_decoding, unpacked},
     packer::Packer,
     slot::{Candidates, Slot, Slots},
     subscriber::{HashedKey, Notification, Subscriber},
@@ -80,6 +80,13 @@ impl<K: Key> UntypedCache<K> {
         let mut state = lock(&self.state);
         assert!(state.packer.is_none(), "with_packing was called twice");
         state.packer = Some(packer);
+    }
+
+    /// Returns the codec, once the cache has begun to pack.
+    pub(super) fn codec_in_use(&self) -> Option<Arc<dyn Codec>> {
+        let state = lock(&self.state);
+        let running = state.packer.as_ref().filter(|packer| packer.is_running());
+        running.map(Packer::codec)
     }
 
     #[cfg(test)]
@@ -338,11 +345,7 @@ impl<K: Key> State<K> {
         let key = Arc::new(key);
         let slot = Slot::new(object);
         self.objects.insert(hash, &key, &slot);
-        // Loops wait for the sync and then read everything. An object that was packed before would
-        // be decoded again, and held in both forms.
-        if self.synced
-            && let Some(packer) = &mut self.packer
-        {
+        if let Some(packer) = &mut self.packer {
             packer.added(&slot, self.objects.ordered(), candidates);
         }
         Some(Change {
