@@ -122,7 +122,7 @@ impl SchedulerCache {
         now: MonotonicTime,
         peers: impl Fn(&PodInfo) -> PodSelector,
     ) -> bool {
-        if !self.unsynced.is_empty() || self.cycle.as_ref().is_some_and(Cycle::awaits_extenders) {
+        if !self.is_synced() || self.cycle.as_ref().is_some_and(Cycle::awaits_extenders) {
             return false;
         }
         if let Some(cycle) = self.cycle.take() {
@@ -144,6 +144,11 @@ impl SchedulerCache {
             self.begin(now, first, peers);
         }
         true
+    }
+
+    /// Returns whether the initial lists of all kinds are complete.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.unsynced.is_empty()
     }
 
     /// Returns whether a cycle is between two steps, during which the snapshot must not change.

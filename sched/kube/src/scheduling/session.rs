@@ -28,6 +28,9 @@ pub(super) type UpdateStream = SelectAll<BoxStream<'static, CacheUpdate>>;
 
 /// Maximum time spent on applying updates, and again on deciding, before actions are executed.
 const TIME_SLICE: Duration = Duration::from_millis(50);
+/// The same before the cache has synced. There is no action to execute yet, and on a busy runtime
+/// each slice waits for its turn.
+const SYNC_TIME_SLICE: Duration = Duration::from_secs(1);
 
 /// A signal that a session has work to do.
 #[derive(Debug, Default)]
@@ -122,29 +125,37 @@ impl Session {
         self.cache.actions.drain(..).collect()
     }
 
-    /// Applies informer updates and call results to the cache, for at most [`TIME_SLICE`].
+    /// Applies informer updates and call results to the cache, for at most one time slice.
     fn apply_updates(&mut self) {
         let env = &self.executor.env;
         let mut apply = |update: CacheUpdate| {
             self.cache.progress().step(None);
             update(&mut self.cache, env.now());
+            self.cache.is_synced()
         };
         // Results are counted first and applied last, so that the cache sees a call's writes before
         // its completion.
         let results = || lock(&self.results);
         let completed = results().len();
-        let until = env.now() + TIME_SLICE;
+        let start = env.now();
         while let Poll::Ready(Some(update)) = self
             .updates
             .poll_next_unpin(&mut Context::from_waker(&self.wakeup))
         {
-            apply(update);
-            if env.now() > until {
+            let is_synced = apply(update);
+            let slice = if is_synced {
+                TIME_SLICE
+            } else {
+                SYNC_TIME_SLICE
+            };
+            if env.now() - start > slice {
                 return self.wakeup.wake_by_ref();
             }
         }
         let completed: Vec<_> = results().drain(..completed).collect();
-        completed.into_iter().for_each(apply);
+        for update in completed {
+            apply(update);
+        }
     }
 
     pub(super) fn execute(&self, action: Action) -> impl Future<Output = ()> + use<> {
