@@ -5,6 +5,7 @@
 //! for `getaddrinfo` and `getpwuid`, which works only if those are of the same glibc version.
 
 pub(crate) mod check;
+mod compression;
 mod debian;
 mod image;
 mod licenses;
@@ -26,6 +27,9 @@ const USAGE: &str = "usage: cargo xtask dist [--binary FILE] [--target TRIPLE]";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Not `target/dist`, which is cargo's directory for the profile of that name.
 const OUTPUT: &str = "target/artifacts";
+/// With full RELRO, rustc calls other crates' functions through a table. Direct calls need none,
+/// and compress better. The linker flag restores the protection.
+const RUSTFLAGS: &str = "-Crelro-level=partial -Clink-arg=-Wl,-z,now";
 /// Each shell, and the path below `/usr/share` from which it loads a package's completions.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "bash-completion/completions/luthier"),
@@ -57,6 +61,8 @@ const TARGETS: [Target; 2] = [
 struct Release {
     target: Target,
     binary: Vec<u8>,
+    /// The binary's section headers, as readelf prints them.
+    sections: String,
     /// The oldest glibc with which the binary starts, such as `2.36`.
     glibc: String,
     /// The licences and notices, by file name.
@@ -150,6 +156,7 @@ fn build(target: Target) -> Result<PathBuf, String> {
         "--package=luthier-cli",
     ]);
     cargo.arg("--target-dir").arg(&directory);
+    cargo.env("RUSTFLAGS", RUSTFLAGS);
 
     if !target.is_native() {
         let triple = target.triple();
@@ -219,8 +226,11 @@ impl Release {
             return Err(format!("the binary is `{version}`, not luthier {VERSION}"));
         }
 
-        let mut readelf = Command::new(target.tool("readelf"));
-        let versions = capture(readelf.args(["--wide", "--version-info"]).arg(&stripped))?;
+        let readelf = |subject: &str| {
+            let mut readelf = Command::new(target.tool("readelf"));
+            capture(readelf.args(["--wide", subject]).arg(&stripped))
+        };
+        let versions = readelf("--version-info")?;
         let completions = COMPLETIONS
             .iter()
             .map(|(shell, _)| capture(target.command(&stripped).args(["completion", shell])));
@@ -234,6 +244,7 @@ impl Release {
         Ok(Self {
             target,
             binary: read(&stripped)?,
+            sections: readelf("--section-headers")?,
             glibc: required_glibc(&versions).ok_or("the binary does not link glibc")?,
             documents,
             completions: completions.collect::<Result<_, _>>()?,

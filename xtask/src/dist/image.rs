@@ -1,7 +1,7 @@
 //! The container image, as an archive for `docker load`. It is made without a daemon or a base
 //! image, from files of this machine's Debian packages.
 
-use super::{Release, VERSION, list, read, read_text, tree::Tree};
+use super::{Release, VERSION, compression, list, read, read_text, tree::Tree};
 use crate::{
     Outcome,
     process::{capture, sha256},
@@ -78,7 +78,15 @@ pub(super) fn archive(release: &Release, scratch: &Path, output: &Path) -> Resul
     // A layer cannot be in xz, and is far larger in gzip, so the whole archive is compressed.
     let architecture = release.target.architecture;
     let name = format!("luthier-{VERSION}-image-{architecture}.tar.xz");
-    layout.pack(&output.join(&name), &release.time)?;
+    let tar = scratch.join("image.tar");
+    layout.pack(&tar, &release.time)?;
+    compression::write(
+        &output.join(&name),
+        &read(&tar)?,
+        &release.binary,
+        &release.sections,
+        scratch,
+    )?;
     Ok(name)
 }
 

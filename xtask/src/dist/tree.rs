@@ -10,7 +10,7 @@ use std::{
 };
 
 /// With the filter for x86's jumps and a large dictionary, the files are a twentieth smaller.
-const XZ_OPTIONS: &str = "--x86 --lzma2=preset=9,pb=0,lc=4";
+pub(super) const XZ_OPTIONS: &str = "--x86 --lzma2=preset=9,pb=0,lc=4";
 
 /// A directory that is removed on drop. The modes of its entries do not depend on the umask, and
 /// their paths start at the directory, with or without a leading slash.
