@@ -51,6 +51,8 @@
 //!   health check `reconcile` of [`Env::health`](luthier_env::Env::health) until it succeeds.
 //! - Resource use is bounded: a subscriber holds at most one pending change per key, a loop runs at
 //!   most [`Options::workers`] reconciles at once, and each times out after [`Options::limit`].
+//! - A loop that has worked for 10 ms without waiting yields its thread and receives its events
+//!   before the next reconcile.
 //!
 //! # Caveats
 //! - A reconcile that times out is dropped at its current await point and retried, so it must be

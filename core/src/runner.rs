@@ -16,7 +16,7 @@ use crate::{
 use futures::{
     FutureExt, StreamExt,
     future::BoxFuture,
-    stream::{FuturesUnordered, SelectAll},
+    stream::{BoxStream, FuturesUnordered, SelectAll},
 };
 use luthier_env::{Cancel, Check, Env, HashMap, Impact};
 use std::{
@@ -31,6 +31,9 @@ use tracing::Instrument;
 
 /// The health check under which failing keys are reported.
 const CHECK_NAME: &str = "reconcile";
+
+/// The time for which a loop works without waiting, before other tasks and its events get a turn.
+const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Concurrency, timeout and backoff settings for one control loop.
 ///
@@ -260,6 +263,8 @@ struct LoopState<K> {
     env: Env,
     cancel: Cancel,
     instrumentation: Instrumentation,
+    /// The number of sources that have yet to deliver their initial objects.
+    unsynced: usize,
     queue: Queue,
     recorder: QueueRecorder,
     slots: HashMap<K, u32>,
@@ -314,7 +319,6 @@ async fn run<K: Key>(
     let _listed = env.check(CHECK_NAME, control.name(), Impact::Advisory);
     let mut sources = Sources::new();
     control.sources(&mut sources);
-    let mut unsynced = sources.unsynced;
     let mut triggers: SelectAll<_> = sources.streams.into_iter().collect();
     let (ended, mut children) = mpsc::channel(64);
     let queues = &instrumentation.metrics.queues;
@@ -325,6 +329,7 @@ async fn run<K: Key>(
         env,
         cancel,
         instrumentation,
+        unsynced: sources.unsynced,
         queue: Queue::default(),
         slots: HashMap::default(),
         keys: vec![],
@@ -337,16 +342,30 @@ async fn run<K: Key>(
         }),
     };
     let mut jobs = FuturesUnordered::new();
+    let mut busy_since = state.env.now();
     loop {
+        // After a start most reconciles find nothing to do, and never wait. They would keep the
+        // thread, and the events of more urgent keys out of the queue, until the last had run.
+        if state.env.now() - busy_since >= TIME_SLICE {
+            tokio::task::yield_now().await;
+            state.receive_ready(&mut triggers);
+            busy_since = state.env.now();
+        }
+
         let due = state.queue.due(state.env.now());
-        while unsynced == 0 && jobs.len() < state.options.workers && !state.cancel.is_cancelled() {
+        while state.unsynced == 0
+            && jobs.len() < state.options.workers
+            && !state.cancel.is_cancelled()
+        {
             let Some((slot, failures)) = state.queue.pop() else {
                 break;
             };
             jobs.push(state.job(slot, failures));
         }
         state.recorder.update(state.queue.counts());
+        let mut has_waited = false;
         let timer = async {
+            has_waited = true; // it is polled last
             match due {
                 Some(at) => state.env.sleep_until(at).await,
                 None => std::future::pending().await,
@@ -359,14 +378,11 @@ async fn run<K: Key>(
                 state.queue.set_time(state.env.now());
                 state.queue.enqueue(slot);
             },
-            Some(trigger) = triggers.next(), if !triggers.is_empty() => match trigger {
-                Trigger::Synced => unsynced = unsynced.saturating_sub(1),
-                Trigger::Keys(keys) => {
-                    state.queue.set_time(state.env.now());
-                    keys.into_iter().for_each(|key| state.add(key));
-                }
-            },
+            Some(trigger) = triggers.next(), if !triggers.is_empty() => state.receive(trigger),
             () = timer => {}
+        }
+        if has_waited {
+            busy_since = state.env.now();
         }
     }
     while let Some(ended) = jobs.next().await {
@@ -375,6 +391,26 @@ async fn run<K: Key>(
 }
 
 impl<K: Key> LoopState<K> {
+    /// Receives the triggers that are ready, for at most [`TIME_SLICE`].
+    fn receive_ready(&mut self, triggers: &mut SelectAll<BoxStream<'static, Trigger<K>>>) {
+        let until = self.env.now() + TIME_SLICE;
+        while self.env.now() < until
+            && let Some(Some(trigger)) = triggers.next().now_or_never()
+        {
+            self.receive(trigger);
+        }
+    }
+
+    fn receive(&mut self, trigger: Trigger<K>) {
+        match trigger {
+            Trigger::Synced => self.unsynced = self.unsynced.saturating_sub(1),
+            Trigger::Keys(keys) => {
+                self.queue.set_time(self.env.now());
+                keys.into_iter().for_each(|key| self.add(key));
+            }
+        }
+    }
+
     fn add(&mut self, key: K) {
         let priority = self.control.priority(&key);
         let slot = match self.slots.get(&key) {
@@ -689,6 +725,54 @@ mod tests {
         let expected = "bad: stopped by a panic: injected failure";
         assert_eq!(failure.as_deref(), Some(expected));
         assert_eq!(env.health().respond("/healthz", "", false).unwrap().0, 500);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn urgent_key_passes_a_backlog_of_reconciles_that_never_wait() {
+        const URGENT: u8 = 100;
+        struct Busy {
+            keys: Arc<MemoryCache<u8, ()>>,
+            order: mpsc::Sender<u8>,
+        }
+        #[async_trait]
+        impl ControlLoop for Busy {
+            type Key = u8;
+            type Error = TestError;
+            fn name(&self) -> &'static str {
+                "busy"
+            }
+            fn sources(&self, s: &mut Sources<u8>) {
+                s.keys(&*self.keys);
+            }
+            fn priority(&self, key: &u8) -> i32 {
+                i32::from(*key == URGENT)
+            }
+            async fn reconcile(&self, _: &Ctx, key: &u8) -> Result<Next, TestError> {
+                // Its first poll moves the clock, as work on the CPU would.
+                tokio::time::advance(Duration::from_millis(1)).now_or_never();
+                self.order.try_send(*key).unwrap();
+                Ok(Next::Done)
+            }
+        }
+        let env = Env::simulated(1);
+        let keys = Arc::new(MemoryCache::<u8, ()>::synced());
+        (0..URGENT).for_each(|key| keys.put(key, ()));
+        let (order, mut reconciled) = mpsc::channel(128);
+        let busy = Busy {
+            keys: keys.clone(),
+            order,
+        };
+        let mut runner = Runner::new(env.clone());
+        runner.add(busy, Options::default());
+        env.spawn("runner", runner.run(Cancel::new())).detach();
+
+        assert_eq!(reconciled.recv().await, Some(0));
+        keys.put(URGENT, ());
+        let mut before = 1;
+        while reconciled.recv().await != Some(URGENT) {
+            before += 1;
+        }
+        assert!(before < 50, "{before} keys came first");
     }
 
     #[tokio::test(start_paused = true)]
