@@ -9,7 +9,7 @@ mod rollout;
 mod status;
 
 use crate::{
-    conditions, controller_ref,
+    changes, conditions, controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
     pacing::{MAX_LOAD_DELAY, Pacing},
@@ -18,7 +18,7 @@ use crate::{
     time::{now, requeue, until},
     writer::{DeleteOptions, Kind, Writer},
 };
-use futures::StreamExt;
+use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
     apps::v1::{Deployment, ReplicaSet},
     core::v1::Pod,
@@ -43,7 +43,7 @@ pub(crate) struct DeploymentController {
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
     /// This controller's writes to ReplicaSets, and to Deployments.
-    pub(crate) expectations: (Expectations<ObjectKey>, Expectations<ObjectKey>),
+    pub(crate) expectations: (Expectations<ObjectKey>, Arc<Expectations<ObjectKey>>),
     pub(crate) pacing: Pacing,
 }
 
@@ -57,9 +57,12 @@ impl ControlLoop for DeploymentController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.deployments);
+        let writes = self.expectations.1.clone();
+        let changed = changes::without_final_writes(&self.deployments, writes, status::is_at_rest);
+        s.objects(&changed);
+
         let deployments = self.deployments.clone();
-        s.watch(&*self.sets, move |set: &ReplicaSet| {
+        s.deltas(changes::after_sync(&self.sets), move |set: &ReplicaSet| {
             controller_ref::parents(set, &deployments, |_| true)
         });
         // Recreate waits for old pods to end. The status of their ReplicaSet need not report that,
@@ -68,7 +71,7 @@ impl ControlLoop for DeploymentController {
         let pods = self
             .pods
             .when(|old, new| is_terminal(new) || controller_of(old) != controller_of(new));
-        s.stream(pods.subscribe().map(move |change| {
+        let keys = pods.subscribe().map(move |change| {
             let ended = match change {
                 Delta::Delete(pod) => pod,
                 Delta::Upsert {
@@ -85,7 +88,8 @@ impl ControlLoop for DeploymentController {
             let deployment = controller(&*ended, &sets).and_then(|s| controller(&*s, &deployments));
             let recreating = deployment.filter(|d| rollout::Limits::of(d).recreate);
             recreating.iter().map(|d| key_of(&**d)).collect()
-        }));
+        });
+        s.stream(keys.filter(|keys: &Vec<ObjectKey>| ready(!keys.is_empty())));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -99,6 +103,7 @@ impl ControlLoop for DeploymentController {
             self.pacing.forget(key);
             return Ok(Next::Done);
         };
+        self.pacing.record_seen(key);
         let spec = d.spec.optional();
         let Some(selector) = spec.and_then(|s| controller_ref::selector(&s.selector)) else {
             self.recorder.warning(
@@ -157,7 +162,10 @@ impl ControlLoop for DeploymentController {
     }
 
     fn priority(&self, key: &ObjectKey) -> i32 {
-        self.pacing.priority(key)
+        self.pacing.priority(key, || {
+            let deployment = self.deployments.get(key);
+            deployment.is_some_and(|d| status::is_at_rest(&d))
+        })
     }
 }
 

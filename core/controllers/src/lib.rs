@@ -64,6 +64,7 @@ mod aliases;
 mod autoscaler;
 mod bootstrap_signer;
 mod certificates;
+mod changes;
 mod compat;
 mod conditions;
 mod controller_ref;

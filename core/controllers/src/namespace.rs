@@ -5,6 +5,7 @@
 //! several reconciles for one pass. While pods terminate, a pass reads only their cache.
 
 mod content;
+mod throttle;
 
 use crate::{
     conditions,
@@ -23,13 +24,14 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{KubeSources, ObjectKey, Objects, ObjectsExt};
+use luthier_kube::{KubeSources, ObjectKey, Objects};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
+use throttle::Throttle;
 
 /// The finalizer of `spec.finalizers` that stands for a namespace's content.
 const FINALIZER: &str = "kubernetes";
@@ -44,21 +46,27 @@ const PROPAGATION_TIME: Duration = Duration::from_secs(5);
 /// A reconcile asks for no further page after this time, and leaves the rest to the next one.
 const STEP_TIME: Duration = Duration::from_secs(5);
 
+/// A namespace with at most this many pods does not wait for the [`Throttle`].
+const MAX_UNTHROTTLED_PODS: usize = 100;
+/// The interval at which a namespace that waits asks the [`Throttle`] again.
+const THROTTLE_INTERVAL: Duration = Duration::from_millis(250);
+
 const PODS: &str = "pods.";
 
 /// The controller that empties and finalizes terminating namespaces.
 #[derive(Debug)]
 pub(crate) struct NamespaceController {
-    pub(crate) namespaces: Objects<Namespace>,
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) writer: Writer,
+    namespaces: Objects<Namespace>,
+    pods: Objects<Pod>,
+    throttle: Throttle,
+    writer: Writer,
     /// The terminating namespaces.
-    pub(crate) seen: Mutex<BTreeMap<ObjectKey, Arc<Deletion>>>,
+    seen: Mutex<BTreeMap<ObjectKey, Arc<Deletion>>>,
 }
 
 /// The state of one namespace's deletion. Losing it only repeats work.
 #[derive(Debug)]
-pub(crate) struct Deletion {
+struct Deletion {
     uid: Option<String>,
     /// A pass that begins at this time or later may finalize the namespace.
     propagated_at: MonotonicTime,
@@ -87,7 +95,7 @@ impl ControlLoop for NamespaceController {
         s.objects(&self.namespaces);
         let namespaces = self.namespaces.clone();
         // A pass waits for pods to be gone, whatever their status.
-        s.watch(&*self.pods.when(|_, _| false), move |pod: &Pod| {
+        s.deltas(self.throttle.subscribe(), move |pod: &Pod| {
             let key = ObjectKey::new("", pod.namespace().unwrap_or_default());
             let terminating = namespaces
                 .get(&key)
@@ -120,6 +128,11 @@ impl ControlLoop for NamespaceController {
             Pass::Due(_) => start,
             Pass::Running(since) => since,
         };
+        let is_large = self.pods.count("namespace", &key.name) > MAX_UNTHROTTLED_PODS;
+        let throttle = is_large.then_some(&self.throttle);
+        if throttle.is_some_and(|throttle| deletion.progress.waits_for(throttle, start)) {
+            return Ok(Next::After(THROTTLE_INTERVAL));
+        }
         *lock(&deletion.pass) = Pass::Running(began_at);
 
         let discovery = discovery::discover(self.writer.client()).await?;
@@ -132,6 +145,7 @@ impl ControlLoop for NamespaceController {
             client: self.writer.client(),
             namespace: &key.name,
             progress: &deletion.progress,
+            throttle,
             until: start + STEP_TIME,
         };
         let Ok(mut found) = self.delete_content(&content, discovery.kinds).await else {
@@ -173,6 +187,16 @@ impl ControlLoop for NamespaceController {
 }
 
 impl NamespaceController {
+    pub(crate) fn new(namespaces: Objects<Namespace>, pods: Objects<Pod>, writer: Writer) -> Self {
+        Self {
+            namespaces,
+            throttle: Throttle::new(&pods),
+            pods,
+            writer,
+            seen: Mutex::default(),
+        }
+    }
+
     fn deletion(
         &self,
         key: &ObjectKey,

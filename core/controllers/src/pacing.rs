@@ -33,6 +33,9 @@ pub(crate) const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
 
 /// The queue priority of a key that is settling. It passes the backlog of the largest cluster.
 const SETTLING_PRIORITY: i32 = 500;
+/// The queue priority of the first reconcile of an object that seems to be at rest. A new leader
+/// has one for nearly every object, and other work passes up to 100,000 of them.
+const REVIEW_PRIORITY: i32 = -100;
 
 /// The recent work of one controller, by queue key.
 ///
@@ -134,6 +137,14 @@ impl<K: Ord + Clone> Pacing<K> {
         *unloaded_at = latest.min(now.max(*unloaded_at) + LOAD_PER_WRITE);
     }
 
+    /// Records that a reconcile has read the object of `key`.
+    pub(crate) fn record_seen(&self, key: &K) {
+        let mut records = lock(&self.records);
+        if !records.contains_key(key) {
+            records.insert(key.clone(), Record::default());
+        }
+    }
+
     /// Records whether the status of `key` has yet to report the result of a scaling.
     pub(crate) fn set_settling(&self, key: &K, is_settling: bool) {
         let mut records = lock(&self.records);
@@ -146,9 +157,15 @@ impl<K: Ord + Clone> Pacing<K> {
 
     /// Returns the queue priority of `key`. Work that has begun is finished first, or each status
     /// would wait for the whole backlog of objects that have yet to get their pods.
-    pub(crate) fn priority(&self, key: &K) -> i32 {
-        let is_settling = lock(&self.records).get(key).is_some_and(|r| r.is_settling);
-        if is_settling { SETTLING_PRIORITY } else { 0 }
+    ///
+    /// `is_at_rest` is called only until the key has been [seen](Self::record_seen).
+    pub(crate) fn priority(&self, key: &K, is_at_rest: impl FnOnce() -> bool) -> i32 {
+        let is_settling = lock(&self.records).get(key).map(|r| r.is_settling);
+        match is_settling {
+            Some(true) => SETTLING_PRIORITY,
+            None if is_at_rest() => REVIEW_PRIORITY,
+            Some(false) | None => 0,
+        }
     }
 
     /// Drops the record of a key whose object was deleted.
@@ -166,9 +183,20 @@ mod tests {
         let pacing = Pacing::<u32>::default();
         pacing.set_settling(&1, true);
         pacing.set_settling(&2, false);
-        assert!(pacing.priority(&1) > pacing.priority(&2));
+        let priority = |key| pacing.priority(&key, || false);
+        assert!(priority(1) > priority(2));
 
         pacing.set_settling(&1, false);
-        assert_eq!(pacing.priority(&1), pacing.priority(&2));
+        assert_eq!(priority(1), priority(2));
+    }
+
+    #[test]
+    fn object_at_rest_yields_to_a_new_one_only_for_its_first_reconcile() {
+        let pacing = Pacing::<u32>::default();
+        let new = pacing.priority(&1, || false);
+        assert!(pacing.priority(&2, || true) < new);
+
+        pacing.record_seen(&2);
+        assert_eq!(pacing.priority(&2, || true), new);
     }
 }

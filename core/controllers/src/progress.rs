@@ -39,6 +39,11 @@ impl Progress {
             && !(all_ready && self.is_urgent_after(old))
     }
 
+    /// Returns whether the counts are those of `generation`, and nothing is left to wait for.
+    pub(crate) fn is_final(&self, generation: Option<i64>) -> bool {
+        self.observed_generation == generation && self.milestones() == [true; 4]
+    }
+
     fn milestones(&self) -> [bool; 4] {
         let created = self.replicas == self.desired && self.updated == self.desired;
         [

@@ -70,7 +70,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 pods: i.all(),
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
-                expectations: (Expectations::new(), Expectations::new()),
+                expectations: (Expectations::new(), Arc::new(Expectations::new())),
                 pacing: Default::default(),
             },
         );
@@ -85,12 +85,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         let i = &cx.informers;
         add(
             runner,
-            NamespaceController {
-                namespaces: i.all(),
-                pods: i.all(),
-                seen: Mutex::default(),
-                writer: cx.writer(),
-            },
+            NamespaceController::new(i.all(), i.all(), cx.writer()),
         );
     }),
     ("serviceaccount-controller", |cx, runner, _| {

@@ -6,7 +6,7 @@ mod counts;
 pub(crate) mod ranking;
 
 use crate::{
-    conditions, controller_ref,
+    changes, conditions, controller_ref,
     error::{Error, Result},
     expectations::Expectations,
     pacing::{MAX_LOAD_DELAY, Pacing},
@@ -48,6 +48,10 @@ pub(crate) trait Replicated: Kind + Selects {
     fn template(&self) -> Option<&PodTemplateSpec>;
     /// Returns the counts in the status.
     fn progress(&self) -> Progress;
+    /// Returns whether the status reports exactly the desired pods, all of them available.
+    fn is_at_rest(&self) -> bool {
+        self.progress().is_final(self.meta().generation)
+    }
     /// Returns whether the status has the condition `ReplicaFailure`.
     fn has_failure(&self) -> bool;
     /// Returns whether the status already reports these values for the current generation.
@@ -74,7 +78,7 @@ pub(crate) struct ReplicaSetController<K> {
     sets: Objects<K>,
     pods: PodControl,
     writer: Writer,
-    expectations: Expectations<ObjectKey>,
+    expectations: Arc<Expectations<ObjectKey>>,
     pacing: Pacing,
 }
 
@@ -89,7 +93,7 @@ impl<K: Replicated> ReplicaSetController<K> {
             sets,
             pods: PodControl::new(pods, writer.clone(), recorder),
             writer,
-            expectations: Expectations::new(),
+            expectations: Arc::new(Expectations::new()),
             pacing: Pacing::default(),
         }
     }
@@ -235,12 +239,15 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.objects(&self.sets);
+        let writes = self.expectations.clone();
+        let changed = changes::without_final_writes(&self.sets, writes, K::is_at_rest);
+        s.objects(&changed);
+
         let sets = self.sets.clone();
-        s.watch(
-            &*self.pods.cache().when(replica_changed),
-            move |pod: &Pod| controller_ref::parents(pod, &sets, |_| true),
-        );
+        let pods = self.pods.cache().when(replica_changed);
+        s.deltas(changes::after_sync(&pods), move |pod: &Pod| {
+            controller_ref::parents(pod, &sets, |_| true)
+        });
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -255,6 +262,7 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
             self.pacing.forget(key);
             return Ok(Next::Done);
         };
+        self.pacing.record_seen(key);
         let Some(selector) = set.selector().and_then(|s| controller_ref::selector(&s)) else {
             return Ok(Next::Done);
         };
@@ -315,7 +323,8 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     }
 
     fn priority(&self, key: &ObjectKey) -> i32 {
-        self.pacing.priority(key)
+        let is_at_rest = || self.sets.get(key).is_some_and(|set| set.is_at_rest());
+        self.pacing.priority(key, is_at_rest)
     }
 }
 

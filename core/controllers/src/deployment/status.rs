@@ -118,6 +118,14 @@ pub(crate) fn is_complete(d: &Deployment, limits: Limits, s: &DeploymentStatus) 
         && s.observed_generation >= d.metadata.generation
 }
 
+/// Returns whether the stored status reports a complete rollout that has left no old pod. That of a
+/// paused Deployment never does, because its next plan may depend on the status.
+pub(crate) fn is_at_rest(d: &Deployment) -> bool {
+    let is_paused = d.spec.optional().is_some_and(|s| s.paused == Some(true));
+    let counts = d.status.as_ref().map(|status| progress(d, status));
+    !is_paused && counts.is_some_and(|counts| counts.is_final(d.metadata.generation))
+}
+
 /// Returns whether `new` must replace the stored status at once.
 pub(crate) fn is_urgent(d: &Deployment, new: &DeploymentStatus) -> bool {
     let Some(old) = &d.status else {

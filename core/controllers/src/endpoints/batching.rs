@@ -6,10 +6,11 @@
 
 use super::backends::{self, addresses, has_managed_endpoints};
 use crate::{
+    changes,
     pacing::Pacing,
     pod_status::{is_ready, is_terminal, is_terminating, node, phase},
 };
-use futures::{StreamExt, future::ready};
+use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_core::{Ctx, Delta, Sources};
 use luthier_env::lock;
@@ -82,9 +83,7 @@ impl Batching {
         };
 
         // Unlike a plain stream, deltas delay the loop until the pods are cached.
-        let changes = pods.when(endpoint_changed).subscribe();
-        // The initial pods need no search: every Service is queued, and is read only after them.
-        let changes = changes.skip_while(|delta| ready(!matches!(delta, Delta::Synced)));
+        let changes = changes::after_sync(&pods.when(endpoint_changed));
         sources.deltas(changes.map(to_keys).boxed(), Vec::clone);
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Source: `pkg/controller/namespace/deletion/namespaced_resources_deleter.go`.
 
+use super::{PODS, throttle::Throttle};
 use crate::{discovery::ServedKind, live::concurrently};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ListMeta};
 use kube::{
@@ -14,7 +15,7 @@ use luthier_kube::{ApiError, Objects};
 use serde::Deserialize;
 use std::{collections::BTreeMap, sync::Mutex};
 
-const PAGE_OBJECTS: u32 = 500;
+pub(super) const PAGE_OBJECTS: u32 = 500;
 /// The number of pods that one pass deletes by name.
 const MAX_MISSED_PODS: usize = 64;
 /// The `Accept` header for a list of metadata. An aggregated API may have only the whole objects.
@@ -27,11 +28,13 @@ pub(super) struct Content<'a> {
     pub(super) client: &'a Client,
     pub(super) namespace: &'a str,
     pub(super) progress: &'a Progress,
+    /// The throttle that must admit each page of pods, if any.
+    pub(super) throttle: Option<&'a Throttle>,
     /// The end of the step. Each kind gets one page even after it.
     pub(super) until: MonotonicTime,
 }
 
-/// The error of a step whose time ran out. The next step continues it.
+/// The error of a step whose time ran out, or that was throttled. The next step continues it.
 pub(super) struct Unfinished;
 
 /// The state of each kind in a pass, by its name. It outlasts a reconcile that times out.
@@ -83,6 +86,15 @@ impl Progress {
     /// Prepares the next pass. If the kind `except` has been deleted, it is not deleted again.
     pub(super) fn restart(&self, except: Option<&str>) {
         lock(&self.0).retain(|name, sweep| Some(&**name) == except && *sweep == Sweep::Deleted);
+    }
+
+    /// Returns whether a page of pods is next, and `throttle` would not admit it.
+    pub(super) fn waits_for(&self, throttle: &Throttle, now: MonotonicTime) -> bool {
+        match lock(&self.0).get(PODS) {
+            None => !throttle.is_open(now, false),
+            Some(Sweep::At(token)) => !throttle.is_open(now, token.is_some()),
+            Some(_) => false,
+        }
     }
 
     fn get(&self, kind: &ServedKind) -> Sweep {
@@ -149,13 +161,20 @@ impl Content<'_> {
             is_first = false;
 
             let is_continued = token.is_some();
+            let throttle = self.throttle.filter(|_| kind.name() == PODS);
+            let permit = throttle.map(|t| t.admit(self.env.now(), is_continued).ok_or(Unfinished));
+            let _permit = permit.transpose()?;
+
             let next = match self.delete_page(kind, token).await {
                 Ok(page) => match page.next() {
                     Some(token) => Sweep::At(Some(token)),
                     None if !is_continued && page.is_empty_list() => Sweep::Empty,
                     None => Sweep::Deleted,
                 },
-                Err(e) => failure(&e).map_or(Sweep::Empty, Sweep::Failed),
+                Err(e) => match renewed_token(&e) {
+                    Some(token) => Sweep::At(Some(token)),
+                    None => failure(&e).map_or(Sweep::Empty, Sweep::Failed),
+                },
             };
             self.progress.set(kind, next);
         }
@@ -270,6 +289,16 @@ fn page_params(token: Option<String>) -> ListParams {
     let mut params = ListParams::default().limit(PAGE_OBJECTS);
     params.continue_token = token;
     params
+}
+
+/// Returns the continue token with which a server replaces one that has expired. Starting again
+/// instead, a slow sweep might never get past the objects that remain.
+fn renewed_token(error: &kube::Error) -> Option<String> {
+    let kube::Error::Api(status) = error else {
+        return None;
+    };
+    let token = status.metadata.as_ref()?.continue_.clone()?;
+    (status.code == 410 && !token.is_empty()).then_some(token)
 }
 
 /// Returns the text of an error, unless it means that the kind is no longer served.
