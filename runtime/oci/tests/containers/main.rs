@@ -96,7 +96,14 @@ impl TestNode {
 impl Drop for TestNode {
     fn drop(&mut self) {
         let (env, options) = (self.env.clone(), self.options());
-        let purge = async move { purge(&env, &options).await.unwrap() };
+        let purge = async move {
+            // `open` imports the archives in the background. That would go on writing to the
+            // directory during its removal, which would then fail.
+            while env.stragglers().iter().any(|task| task == "import images") {
+                env.sleep(Duration::from_millis(5)).await;
+            }
+            purge(&env, &options).await.unwrap();
+        };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(purge));
         // Fails unless it is on overlayfs
         let _ = umount2(&self.options().data_dir, MntFlags::MNT_DETACH);
