@@ -41,6 +41,7 @@ use nix::sys::{
     stat::{Mode, umask},
 };
 use std::{
+    ffi::CString,
     fmt::Debug,
     fs,
     os::{
@@ -142,7 +143,7 @@ fn become_shim(
     // If the agent ignores it, the kernel would discard the containers' exit codes
     os::default_action(Signal::SIGCHLD as i32)?;
     nix::sys::prctl::set_child_subreaper(true)?;
-    let _ = nix::sys::prctl::set_name(c"luthier-shim");
+    let _ = nix::sys::prctl::set_name(&CString::new(NAME)?);
     let nothing = fs::File::open("/dev/null")?;
     let log = fs::File::options()
         .create(true)
