@@ -1,4 +1,4 @@
-//! The API's port, its certificates and the administrator's kubeconfig.
+//! The API's certificates and the administrator's kubeconfig.
 
 use crate::{Error, ErrorKind};
 use luthier_env::{Env, error_chain};
@@ -7,16 +7,10 @@ use luthier_pki::{
     ServerTls,
 };
 use std::{
-    io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
-use tokio::net::{TcpListener, TcpSocket};
-
-/// The backlog of the API's listener. All nodes connect at once after a restart. The kernel caps it
-/// at `net.core.somaxconn`.
-const MAX_PENDING_CONNECTIONS: u32 = 16_384;
 
 /// The lifetime of certificates that are not renewed, because they end with the process.
 const EPHEMERAL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -40,7 +34,6 @@ pub(crate) struct Pki {
     dir: Option<PkiDir>,
 }
 
-#[allow(dead_code, reason = "which methods are used depends on the features")]
 impl Pki {
     /// Creates a CA that exists only in memory.
     pub(crate) fn ephemeral(env: &Env) -> Result<Self, Error> {
@@ -57,6 +50,7 @@ impl Pki {
         }
     }
 
+    #[cfg(feature = "server")]
     pub(crate) fn on_disk(env: &Env, dir: PkiDir) -> Self {
         Self {
             env: env.clone(),
@@ -65,11 +59,13 @@ impl Pki {
         }
     }
 
+    #[cfg(feature = "server")]
     pub(crate) fn authority(&self) -> &Arc<CertificateAuthority> {
         &self.authority
     }
 
     /// Returns the issuer of the kubelets' serving certificates.
+    #[cfg(all(feature = "server", feature = "worker"))]
     pub(crate) fn for_nodes(&self) -> pki::Result<Self> {
         Ok(match &self.dir {
             Some(dir) => Self::on_disk(&self.env, dir.for_nodes()?),
@@ -198,7 +194,10 @@ impl Pki {
 }
 
 /// A TLS identity whose certificate is issued again when the machine's addresses change.
-#[allow(dead_code, reason = "which fields are used depends on the features")]
+#[cfg_attr(
+    not(feature = "server"),
+    allow(dead_code, reason = "only a server's addresses change")
+)]
 pub(crate) struct ChangingIdentity {
     issuer: Pki,
     name: String,
@@ -211,13 +210,13 @@ pub(crate) struct ChangingIdentity {
     identity: ServerIdentity,
 }
 
-#[allow(dead_code, reason = "which methods are used depends on the features")]
 impl ChangingIdentity {
     pub(crate) fn identity(&self) -> &ServerIdentity {
         &self.identity
     }
 
     /// Presents a certificate for `addresses` from the next handshake on. Idempotent.
+    #[cfg(feature = "server")]
     pub(crate) fn set_addresses(&mut self, addresses: &[IpAddr]) -> pki::Result<()> {
         if self.addresses == addresses {
             return Ok(());
@@ -253,105 +252,4 @@ fn lock(template: &Mutex<CertificateTemplate>) -> MutexGuard<'_, CertificateTemp
 
 pub(crate) fn certificate_error(error: pki::Error) -> Error {
     Error::caused(ErrorKind::Certificate, &error)
-}
-
-/// The API's port, bound but not listening. While the store waits for a quorum, connections are
-/// refused, so that clients try another server instead of waiting for this one.
-#[derive(Debug)]
-pub(crate) struct ReservedPort {
-    socket: TcpSocket,
-    address: SocketAddr,
-}
-
-#[allow(dead_code, reason = "which methods are used depends on the features")]
-impl ReservedPort {
-    /// Reserves `address`. Port 0 picks a free port.
-    pub(crate) fn bind(address: SocketAddr) -> Result<Self, Error> {
-        Self::bind_after(address, |_| Ok(()))
-    }
-
-    /// Reserves an address that the machine has only at times.
-    #[cfg(all(feature = "server", feature = "net-linux"))]
-    pub(crate) fn bind_floating(address: SocketAddr) -> Result<Self, Error> {
-        use nix::sys::socket::{setsockopt, sockopt::IpFreebind};
-
-        Self::bind_after(address, |socket| Ok(setsockopt(socket, IpFreebind, &true)?))
-    }
-
-    fn bind_after(
-        address: SocketAddr,
-        prepare: fn(&TcpSocket) -> io::Result<()>,
-    ) -> Result<Self, Error> {
-        let bind = || {
-            let socket = match address {
-                SocketAddr::V4(_) => TcpSocket::new_v4()?,
-                SocketAddr::V6(_) => TcpSocket::new_v6()?,
-            };
-            socket.set_reuseaddr(true)?;
-            prepare(&socket)?;
-            socket.bind(address)?;
-            let address = socket.local_addr()?;
-            Ok(Self { socket, address })
-        };
-        bind().map_err(|e| listen_error(address, &e))
-    }
-
-    /// Returns the bound address.
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Returns the address to which clients on this machine connect.
-    pub(crate) fn local_address(&self) -> SocketAddr {
-        if self.address.ip().is_unspecified() {
-            (Ipv4Addr::LOCALHOST, self.address.port()).into()
-        } else {
-            self.address
-        }
-    }
-
-    /// Starts to accept connections. `SO_REUSEADDR` lets several sockets reserve one port, so this
-    /// can fail as [`bind`](Self::bind) does.
-    pub(crate) fn listen(self) -> Result<TcpListener, Error> {
-        let listener = self.socket.listen(MAX_PENDING_CONNECTIONS);
-        listener.map_err(|e| listen_error(self.address, &e))
-    }
-}
-
-fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
-    let (ip, port) = (address.ip(), address.port());
-    let message = match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            format!("port {port} is in use: choose another with `listen`, or stop its listener")
-        }
-        io::ErrorKind::PermissionDenied => {
-            format!("port {port} requires root: choose one above 1023 with `listen`")
-        }
-        io::ErrorKind::AddrNotAvailable => {
-            format!("{ip} is not an address of this machine: choose another with `listen`")
-        }
-        _ => format!("cannot listen on {ip} port {port}: {error}"),
-    };
-    Error::message(ErrorKind::Listen, message)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::net::TcpStream;
-
-    #[tokio::test]
-    async fn reserved_port_refuses_connections_and_only_one_server_gets_it() {
-        let first = ReservedPort::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let address = first.address();
-        let refused = TcpStream::connect(address).await.unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-        let early = ReservedPort::bind(address).unwrap();
-        let _listener = first.listen().unwrap();
-        TcpStream::connect(address).await.unwrap();
-        let late = ReservedPort::bind(address).unwrap_err();
-        for error in [early.listen().unwrap_err(), late] {
-            assert!(error.to_string().contains("is in use"), "{error}");
-        }
-    }
 }

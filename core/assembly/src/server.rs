@@ -58,6 +58,7 @@ pub(crate) mod pod_dialer;
 pub(crate) mod private_file;
 pub(crate) mod renewal;
 pub(crate) mod reports;
+pub(crate) mod reserved_port;
 mod rotation;
 pub(crate) mod served;
 pub(crate) mod settings;

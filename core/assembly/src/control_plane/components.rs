@@ -113,8 +113,7 @@ impl Builder {
     }
 
     /// Changes the controllers' options, whether they are the given or the default ones.
-    #[cfg(feature = "controllers")]
-    #[allow(dead_code, reason = "only some features use it")]
+    #[cfg(all(feature = "controllers", any(feature = "server", feature = "testing")))]
     pub(crate) fn adjust_controllers(
         mut self,
         adjust: impl FnOnce(Options) -> Options + Send + 'static,
@@ -190,12 +189,6 @@ impl Builder {
         }
         let candidacy = (holder, term);
         self.set("with_election", |b| &mut b.components.election, candidacy)
-    }
-
-    /// Returns whether [`with_election`](Self::with_election) was called.
-    #[allow(dead_code, reason = "only some features use it")]
-    pub(crate) fn has_election(&self) -> bool {
-        self.components.election.is_some()
     }
 
     /// Makes the controllers and the scheduler cache whole pods, not only the fields that they

@@ -5,7 +5,7 @@ use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     cluster_network::MESH_PORT,
     compaction::memory_store,
-    https::{Pki, ReservedPort, certificate_error},
+    https::{Pki, certificate_error},
     join::expiry,
     machine::{self, node_name},
     server::{
@@ -18,6 +18,7 @@ use crate::{
         peers::{self, PeerPort},
         renewal::{KUBELET_CLIENT_USER, Kubeconfigs},
         reports,
+        reserved_port::ReservedPort,
         served::{Resources, Served},
         settings::{self, Request, Setting, Settings, publish},
         store,
@@ -93,11 +94,12 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
         settings: access.settings,
         address: access.address,
         advertised_ip: starting.options.advertised_ip(),
+        #[cfg(feature = "worker")]
         external_ips: starting.options.external_ips.clone(),
         kubeconfig: access.kubeconfig,
         kubeconfig_path: access.kubeconfig_path,
-        node_name: starting.name,
         node_address: starting.ip.latest(),
+        #[cfg(feature = "worker")]
         is_address_followed: access.is_address_followed,
         data: starting.data,
         resources: starting.resources,
@@ -135,6 +137,7 @@ struct Access {
     pki: Pki,
     settings: Settings,
     address: Option<SocketAddr>,
+    #[cfg(feature = "worker")]
     is_address_followed: bool,
     kubeconfig: Option<String>,
     kubeconfig_path: Option<PathBuf>,
@@ -263,6 +266,7 @@ impl Starting {
             bound: self.options.bound_ip(),
             is_advertised: ip.is_none(),
         };
+        #[cfg(feature = "worker")]
         let is_address_followed = self.ip.is_followed();
         let following = self.ip.follow(self.env.clone(), dependents);
         self.resources.spawn(&self.env, "address", following);
@@ -272,6 +276,7 @@ impl Starting {
             pki: state.pki,
             settings: state.settings,
             address,
+            #[cfg(feature = "worker")]
             is_address_followed,
             kubeconfig,
             kubeconfig_path,

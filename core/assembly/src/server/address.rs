@@ -107,6 +107,7 @@ impl ServerAddress {
         self.current.clone()
     }
 
+    #[cfg(feature = "worker")]
     pub(crate) fn is_followed(&self) -> bool {
         self.follower.is_some()
     }

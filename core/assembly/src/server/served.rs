@@ -13,7 +13,6 @@ use std::{
 };
 
 /// The part of a control plane that `data_dir` or `listen` adds.
-#[allow(dead_code, reason = "only a local worker reads some fields")]
 pub(crate) struct Served {
     pub(crate) pki: Pki,
     /// The guard of the nodes in this process.
@@ -22,10 +21,11 @@ pub(crate) struct Served {
     pub(crate) address: Option<SocketAddr>,
     /// The IP of the API for pods and other machines, unless it is the machine's.
     pub(crate) advertised_ip: Option<IpAddr>,
+    #[cfg(feature = "worker")]
     pub(crate) external_ips: Vec<IpAddr>,
-    pub(crate) node_name: String,
     pub(crate) node_address: Latest<IpAddr>,
     /// Whether `node_address` follows the machine's address.
+    #[cfg(feature = "worker")]
     pub(crate) is_address_followed: bool,
     pub(crate) data: Option<DataDir>,
     pub(crate) settings: Settings,

@@ -3,8 +3,8 @@
 //! A server can renew its term only through a quorum, so one that is cut off gives the address up.
 //! Two holders for a moment do no harm, since every server serves the whole API.
 
-use super::served::Resources;
-use crate::{Error, ErrorKind, https::ReservedPort};
+use super::{reserved_port::ReservedPort, served::Resources};
+use crate::{Error, ErrorKind};
 use luthier_apiserver::Builder;
 use luthier_core::{Elector, Leadership};
 use luthier_env::{Cancel, Check, Env, Impact, error_chain};
