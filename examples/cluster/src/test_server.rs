@@ -7,7 +7,6 @@ use crate::{
     machine::shutdown_signal,
 };
 use luthier::{
-    core::Packing,
     env::Env,
     testing::{Served, TestCluster},
 };
@@ -15,12 +14,7 @@ use std::{
     fs::File,
     io::{self, Write},
     net::Ipv4Addr,
-    time::Duration,
 };
-
-/// The time after which a large cache packs an idle object. Simulated nodes start hundreds of pods
-/// a second and cache them whole, so with the default, thousands would stay decoded.
-const PACKING_IDLE_TIME: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(args: TestServer) -> Outcome {
     let stop = shutdown_signal(&Env::real());
@@ -50,9 +44,7 @@ async fn start(args: &TestServer) -> Outcome<Served> {
         builder.with_containers()
     } else {
         // No client of the port can partition a node or stop the master.
-        let builder = builder.with_nodes(args.nodes.into()).with_shared_caches();
-        let packing = Packing::default().with_idle_time(PACKING_IDLE_TIME);
-        builder.with_control_plane(move |builder| builder.with_packing(packing))
+        builder.with_nodes(args.nodes.into()).with_shared_caches()
     };
     let cluster = builder.start().await?;
     for ImageScript { pattern, steps } in &args.image {

@@ -200,7 +200,7 @@ impl Builder {
     }
 
     /// Sets when the caches of pods, workloads, Services and endpoints keep their idle objects as
-    /// JSON. See [`Informers::with_packing`].
+    /// JSON: by default after 2 s. See [`Informers::with_packing`].
     #[cfg(any(feature = "controllers", feature = "scheduler"))]
     pub fn with_packing(self, packing: luthier_core::Packing) -> Self {
         self.set_by(
@@ -350,7 +350,7 @@ impl Components {
         let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
         let whole = Informers::new(env.clone(), api.client(manager.clone()));
         #[cfg(any(feature = "controllers", feature = "scheduler"))]
-        let whole = super::packed_kinds::pack(whole, self.packing.unwrap_or_default());
+        let whole = super::packed_kinds::pack(whole, self.packing);
         #[allow(unused_variables, reason = "only some features have built-in loops")]
         let informers = self.for_built_in_loops(whole.clone());
         let mut tasks = Vec::from_iter(self.release_abandoned(env, api));

@@ -11,8 +11,14 @@ use k8s_openapi::api::{
 };
 use luthier_core::Packing;
 use luthier_kube::Informers;
+use std::time::Duration;
 
-pub(super) fn pack(informers: Informers, packing: Packing) -> Informers {
+/// The default time after which an idle object is packed. A busy cluster starts hundreds of pods a
+/// second, and decoding one again costs about a hundredth of its start.
+const IDLE_TIME: Duration = Duration::from_secs(2);
+
+pub(super) fn pack(informers: Informers, packing: Option<Packing>) -> Informers {
+    let packing = packing.unwrap_or_else(|| Packing::default().with_idle_time(IDLE_TIME));
     informers
         .with_packing::<Deployment>(packing)
         .with_packing::<EndpointSlice>(packing)
