@@ -54,9 +54,17 @@ pub(crate) enum Requeue {
 }
 
 impl Queue {
-    /// Enqueues a slot and updates its priority.
+    /// Enqueues a slot and updates its priority. A ready slot moves up if that has risen.
     pub(crate) fn add(&mut self, id: u32, priority: i32) {
-        self.slots.entry(id).or_default().priority = priority;
+        let slot = self.slots.entry(id).or_default();
+        let rise = i64::from(priority) - i64::from(slot.priority);
+        slot.priority = priority;
+
+        if let Some(rank) = slot.rank.as_mut().filter(|_| rise > 0) {
+            self.ready.remove(&(*rank, id));
+            *rank -= rise * POSITIONS_PER_PRIORITY;
+            self.ready.insert((*rank, id));
+        }
         self.enqueue(id);
     }
 
@@ -188,6 +196,16 @@ mod tests {
     const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
     fn at(ms: u64) -> MonotonicTime {
         MonotonicTime(Duration::from_millis(ms))
+    }
+
+    #[test]
+    fn ready_slot_moves_up_when_its_priority_rises_and_never_down() {
+        let mut queue = Queue::default();
+        for (id, priority) in [(0, -1), (1, -1), (2, 0), (3, 0), (1, 0), (2, -5)] {
+            queue.add(id, priority);
+        }
+        let order = std::iter::from_fn(|| queue.pop()).map(|(id, _)| id);
+        assert_eq!(Vec::from_iter(order), [1, 2, 3, 0]);
     }
 
     #[test]

@@ -34,8 +34,8 @@ pub(crate) const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
 /// The queue priority of a key that is settling. It passes the backlog of the largest cluster.
 const SETTLING_PRIORITY: i32 = 500;
 /// The queue priority of the first reconcile of an object that seems to be at rest. A new leader
-/// has one for nearly every object, and other work passes up to 100,000 of them.
-const REVIEW_PRIORITY: i32 = -100;
+/// has one for nearly every object, and other work passes up to 25,000 of them.
+const REVIEW_PRIORITY: i32 = -25;
 
 /// The recent work of one controller, by queue key.
 ///
@@ -158,12 +158,16 @@ impl<K: Ord + Clone> Pacing<K> {
     /// Returns the queue priority of `key`. Work that has begun is finished first, or each status
     /// would wait for the whole backlog of objects that have yet to get their pods.
     ///
-    /// `is_at_rest` is called only until the key has been [seen](Self::record_seen).
+    /// A key that `is_at_rest` yields to others only for the event that first queues it, and only if
+    /// it has not been [seen](Self::record_seen). Its status may not show the cause of a later one.
     pub(crate) fn priority(&self, key: &K, is_at_rest: impl FnOnce() -> bool) -> i32 {
         let is_settling = lock(&self.records).get(key).map(|r| r.is_settling);
         match is_settling {
             Some(true) => SETTLING_PRIORITY,
-            None if is_at_rest() => REVIEW_PRIORITY,
+            None if is_at_rest() => {
+                self.record_seen(key);
+                REVIEW_PRIORITY
+            }
             Some(false) | None => 0,
         }
     }
@@ -191,12 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn object_at_rest_yields_to_a_new_one_only_for_its_first_reconcile() {
+    fn object_at_rest_yields_to_a_new_one_only_for_its_first_event() {
         let pacing = Pacing::<u32>::default();
         let new = pacing.priority(&1, || false);
         assert!(pacing.priority(&2, || true) < new);
-
-        pacing.record_seen(&2);
         assert_eq!(pacing.priority(&2, || true), new);
+
+        pacing.record_seen(&3);
+        assert_eq!(pacing.priority(&3, || true), new);
     }
 }
