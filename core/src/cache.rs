@@ -193,8 +193,8 @@ impl<K: Key, T: Send + Sync + 'static> MemoryCache<K, T> {
     ///
     /// # Caveats
     /// The first use of a lazy index decodes each packed object under the cache's lock. A `Weak`
-    /// does not keep an object from being packed. An object that a reader holds for more than 20
-    /// idle times is not packed before its next use.
+    /// does not keep an object from being packed. An object that a reader holds for more than five
+    /// minutes, or 255 idle times, is not packed before its next use.
     ///
     /// # Panics
     /// Panics if called twice. The [`put`](Self::put) or [`set_synced`](Self::set_synced) with which

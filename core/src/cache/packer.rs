@@ -16,6 +16,10 @@ const TIME_SLICE: Duration = Duration::from_millis(3);
 /// The time slice while the next pass is already due, so that the task keeps up with busy readers.
 const OVERDUE_TIME_SLICE: Duration = Duration::from_millis(50);
 
+/// The time for which passes wait for a reader to drop an idle object. Then the object stays as it
+/// is until its next use, so a reader that keeps objects causes no endless work.
+const MAX_WAIT_TIME: Duration = Duration::from_secs(300);
+
 /// The shortest pause between two passes. With none, the task would spin.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
 
@@ -114,6 +118,9 @@ impl Drop for Packer {
 
 async fn run(env: Env, idle_time: Duration, codec: Arc<dyn Codec>, candidates: Arc<Candidates>) {
     let growth = codec.growth();
+    let max_waits = MAX_WAIT_TIME.as_millis().div_ceil(idle_time.as_millis());
+    let max_waits = u8::try_from(max_waits).unwrap_or(u8::MAX);
+
     loop {
         candidates.filled().await;
         let is_early = env.timeout(idle_time, growth.limit_reached()).await.is_ok();
@@ -121,7 +128,7 @@ async fn run(env: Env, idle_time: Duration, codec: Arc<dyn Codec>, candidates: A
 
         let mut busy_since = env.now();
         for (number, candidate) in (1..).zip(candidates.take()) {
-            if candidate.visit(&codec, is_early) {
+            if candidate.visit(&codec, is_early, max_waits) {
                 candidates.push(candidate);
             }
 

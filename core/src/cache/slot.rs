@@ -10,10 +10,6 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The number of timed passes that wait for a reader to drop an idle object. After them the object
-/// stays as it is until its next use, so a reader that keeps objects causes no endless work.
-const MAX_WAITS: u8 = 20;
-
 /// Objects by key. A cache, its indexes and its subscribers share one copy of each key.
 pub(super) type Slots<K> = BTreeMap<Arc<K>, Slot>;
 
@@ -85,9 +81,10 @@ pub(super) struct Candidate(Weak<Mutex<Stored>>);
 
 impl Candidate {
     /// Packs the object if it has been idle since the last visit. Returns whether the slot needs
-    /// another visit. An early pass does not count as a wait, or a subscriber that is working
-    /// through a large cache would leave most of it decoded.
-    pub(super) fn visit(&self, codec: &Arc<dyn Codec>, is_early: bool) -> bool {
+    /// another visit. An object that a reader holds is given up after `max_waits`. An early pass
+    /// does not count as a wait, or a subscriber that is working through a large cache would leave
+    /// most of it decoded.
+    pub(super) fn visit(&self, codec: &Arc<dyn Codec>, is_early: bool, max_waits: u8) -> bool {
         let Some(slot) = self.0.upgrade() else {
             return false;
         };
@@ -100,7 +97,7 @@ impl Candidate {
         if stored.object.is::<Packed>() || Arc::strong_count(&stored.object) > 1 {
             let only = Arc::get_mut(&mut stored.object);
             let packed = only.and_then(|only| only.downcast_mut::<Packed>());
-            if packed.is_some_and(Packed::release) || waits == MAX_WAITS {
+            if packed.is_some_and(Packed::release) || waits == max_waits {
                 stored.usage = Usage::Settled;
                 return false;
             }
