@@ -113,7 +113,7 @@ fn is_on_loopback(url: &str) -> bool {
 }
 
 fn parse(id: &str) -> Result<MemberId, String> {
-    let not_found = |_| format!("server {id} not found: see `luthier member list`");
+    let not_found = |_| format!("server {id} not found: see the IDs in `luthier member list`");
     id.parse().map_err(not_found)
 }
 

@@ -60,7 +60,7 @@ fn list(directory: &Path) -> Outcome {
     let all = Snapshot::list(directory)?;
     if all.is_empty() {
         remark(&format!(
-            "{} has no snapshots: `luthier snapshot save FILE` takes one now",
+            "{} has no scheduled snapshots yet: `luthier snapshot save FILE` writes one to FILE",
             directory.display()
         ));
         return Ok(());

@@ -235,7 +235,7 @@ fn find<'a>(
 ) -> Result<&'a ConfigMap, Error> {
     let found = all.iter().find(|(member, _)| member.id == id);
     found.map(|(_, map)| map).ok_or_else(|| {
-        let message = format!("server {id} not found: see `Members::list`");
+        let message = format!("server {id} not found: see the IDs in `Members::list`");
         let error = Error::message(ErrorKind::Member, message);
         error.with_op(op)
     })

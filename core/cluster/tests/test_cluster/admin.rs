@@ -34,7 +34,7 @@ async fn invited_learner_is_listed_promoted_and_removed() -> Result {
     let unknown = members.promote(MemberId(0xabc)).await.unwrap_err();
     assert_eq!(
         unknown.to_string(),
-        "server abc not found: see `Members::list`"
+        "server abc not found: see the IDs in `Members::list`"
     );
 
     let second = server(&temp.path().join("b")).with_learner();
