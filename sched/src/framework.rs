@@ -1,4 +1,6 @@
 //! The scheduling framework: runs filter and score plugins, and falls back to preemption.
+//!
+//! Source: `pkg/scheduler/schedule_one.go`.
 
 use crate::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, NodeSet, PodInfo, PodUid, Reason,

@@ -2,6 +2,8 @@
 //!
 //! They follow Kubernetes 1.36 and are tested against recorded decisions of kube-scheduler.
 //! [`kubernetes`] builds the profile.
+//!
+//! Source: `pkg/scheduler/apis/config/v1/default_plugins.go`.
 
 mod declared_features;
 mod domains;

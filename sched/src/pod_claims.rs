@@ -1,4 +1,6 @@
 //! The device claims of one pod, and the nodes that they allow.
+//!
+//! Source: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 pub(crate) mod allocator;
 mod charges;

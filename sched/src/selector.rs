@@ -1,4 +1,7 @@
 //! Node selectors and label requirements.
+//!
+//! Sources: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity/nodeaffinity.go` and
+//! `k8s.io/apimachinery/pkg/labels/selector.go`.
 
 use crate::NodeInfo;
 use std::sync::Arc;

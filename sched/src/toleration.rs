@@ -1,4 +1,6 @@
 //! Tolerations for the taints of nodes and devices.
+//!
+//! Source: `k8s.io/api/core/v1/toleration.go`.
 
 use crate::{Taint, TaintEffect};
 use std::sync::Arc;

@@ -29,6 +29,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! Sources: `vendor/github.com/robfig/cron/v3/parser.go` and
+//! `vendor/github.com/robfig/cron/v3/spec.go`.
+//!
 //! # Daylight saving time
 //! A local time that a transition skips does not fire. One that a transition repeats fires twice.
 

@@ -1,6 +1,7 @@
 //! Validates the formats of names and other short strings.
 //!
-//! Source: `k8s.io/apimachinery/pkg/util/validation` and `pkg/api/validate/content`.
+//! Sources: `k8s.io/apimachinery/pkg/util/validation` and
+//! `k8s.io/apimachinery/pkg/api/validate/content`.
 
 /// The error details for a string; empty if it is valid.
 pub type Faults = Vec<String>;

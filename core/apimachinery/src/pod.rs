@@ -2,6 +2,9 @@
 //!
 //! The API server holds a pod as a tree, and the other components as a struct. Each form implements
 //! [`View`], which only finds fields, so that the rules exist once.
+//!
+//! Sources: `k8s.io/component-helpers/resource/helpers.go` and
+//! `pkg/apis/core/v1/helper/qos/qos.go`.
 
 mod qos;
 mod totals;

@@ -7,6 +7,8 @@
 //! assert_eq!(quantity::parse("250m").map(|q| q.nano()), Some(250_000_000));
 //! # Ok::<(), luthier_apimachinery::Error>(())
 //! ```
+//!
+//! Source: `k8s.io/apimachinery/pkg/api/resource/quantity.go`.
 
 use crate::{Error, ErrorKind};
 use std::borrow::Cow;

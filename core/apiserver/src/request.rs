@@ -1,4 +1,6 @@
 //! The attributes of a request, parsed from its method, path and query before any other stage.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/request/requestinfo.go`.
 
 mod identity;
 mod options;

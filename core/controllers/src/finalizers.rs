@@ -1,4 +1,6 @@
 //! Protection finalizers, which block the deletion of an object while it is in use.
+//!
+//! Source: `pkg/controller/util/protectionutil/utils.go`.
 
 use crate::{
     error::Result,

@@ -14,6 +14,8 @@
 //! assert!(conditions::is_true(&all, "Ready"));
 //! # });
 //! ```
+//!
+//! Source: `k8s.io/apimachinery/pkg/api/meta/conditions.go`.
 
 use crate::time;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;

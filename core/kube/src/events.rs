@@ -1,4 +1,6 @@
 //! Asynchronous recording of Kubernetes events.
+//!
+//! Source: `k8s.io/client-go/tools/record/event.go`.
 
 mod spam;
 #[cfg(test)]

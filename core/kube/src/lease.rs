@@ -1,4 +1,6 @@
 //! Leader election with a `coordination.k8s.io` Lease.
+//!
+//! Source: `k8s.io/client-go/tools/leaderelection/leaderelection.go`.
 
 mod sole_server;
 #[cfg(test)]

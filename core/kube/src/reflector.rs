@@ -1,6 +1,8 @@
 //! The list-and-watch loop that fills an informer's cache.
 //!
 //! The loop is compiled once for all kinds: it passes objects to a [`Writer`] as JSON text.
+//!
+//! Source: `k8s.io/client-go/tools/cache/reflector.go`.
 
 use crate::{ApiError, ObjectKey, collection::Collection, sink::Writer};
 use futures::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};

@@ -1,4 +1,7 @@
 //! Decodes request bodies into objects of a kind.
+//!
+//! Sources: `k8s.io/apiserver/pkg/endpoints/handlers/create.go` and
+//! `k8s.io/apiserver/pkg/endpoints/handlers/rest.go`.
 
 use bytes::Bytes;
 

@@ -7,6 +7,9 @@
 //!
 //! Sets are parsed from `fieldsV1` on demand and written back as text; otherwise they stay part of
 //! the object's bytes. An entry is parsed only if its text names a field that has changed.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/util/managedfields/internal/fieldmanager.go` and
+//! `vendor/sigs.k8s.io/structured-merge-diff/v6/merge/update.go`.
 
 mod apply;
 mod compare;

@@ -1,4 +1,6 @@
 //! Pruning: removes the fields of a custom resource that its schema does not specify.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/pruning/algorithm.go`.
 
 use crate::{
     kinds::{Definition, Kind},

@@ -9,6 +9,8 @@
 //! let refused = Status::invalid("apps", "Deployment", "web", vec![error]);
 //! assert_eq!((refused.code, refused.reason), (422, "Invalid"));
 //! ```
+//!
+//! Source: `k8s.io/apimachinery/pkg/api/errors/errors.go`.
 
 mod field_error;
 

@@ -2,6 +2,8 @@
 //!
 //! As in Kubernetes, a pod's deletion waits for the first and not for the second (`TearDownAt` and
 //! `UnmountDevice` in pkg/volume/csi).
+//!
+//! Sources: `pkg/volume/csi/csi_mounter.go` and `pkg/volume/csi/csi_attacher.go`.
 
 use crate::{
     api::{self, PathRequest},

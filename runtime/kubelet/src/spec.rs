@@ -1,4 +1,7 @@
 //! Facts that follow from a pod's object, and from the objects that it references.
+//!
+//! Sources: `pkg/kubelet/types/pod_update.go` and
+//! `k8s.io/component-helpers/storage/ephemeral/ephemeral.go`.
 
 pub(crate) mod api_objects;
 pub(crate) mod containers;

@@ -14,6 +14,8 @@
 //! `$CONTAINER_SANDBOX_MOUNT_POINT`.
 //!
 //! Every change to a pod's directory holds that pod's lock, so nothing is mounted after teardown.
+//!
+//! Source: `pkg/kubelet/kubelet_getters.go`.
 
 mod atomic;
 mod built_in;

@@ -1,4 +1,6 @@
 //! The channels, protocol versions and messages of exec and attach.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/remotecommand/constants.go`.
 
 use crate::Error;
 use bytes::{BufMut, Bytes, BytesMut};

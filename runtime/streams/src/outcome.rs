@@ -1,4 +1,6 @@
 //! The final status of an exec or attach session.
+//!
+//! Source: `k8s.io/cri-streaming/pkg/streaming/remotecommand/exec.go`.
 
 use std::fmt::Write;
 

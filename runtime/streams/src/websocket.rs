@@ -1,4 +1,6 @@
 //! Negotiation and framing of the WebSocket subprotocols.
+//!
+//! Source: `k8s.io/streaming/pkg/httpstream/wsstream/conn.go`.
 
 use crate::{Channel, Error, Message, Outcome, Protocol};
 use base64::{Engine, engine::general_purpose::STANDARD};

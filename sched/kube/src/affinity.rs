@@ -1,5 +1,8 @@
 //! Converts label selectors, inter-pod affinity, topology spread constraints and disruption
 //! budgets.
+//!
+//! Sources: `k8s.io/kube-scheduler/framework/types.go` and
+//! `pkg/scheduler/framework/plugins/podtopologyspread/common.go`.
 
 use k8s_openapi::{
     api::{

@@ -1,5 +1,8 @@
 //! Parses kube-scheduler's configuration file: `KubeSchedulerConfiguration`, version
 //! `kubescheduler.config.k8s.io/v1`.
+//!
+//! Sources: `pkg/scheduler/apis/config/v1/defaults.go` and
+//! `pkg/scheduler/apis/config/validation/validation.go`.
 
 mod errors;
 mod plugins;

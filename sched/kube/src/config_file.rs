@@ -1,4 +1,6 @@
 //! The serialized form of `kubescheduler.config.k8s.io/v1`.
+//!
+//! Source: `k8s.io/kube-scheduler/config/v1/types.go`.
 
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::{Deserialize, Serialize};

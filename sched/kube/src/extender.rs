@@ -1,4 +1,6 @@
 //! A client for kube-scheduler's extender protocol (`k8s.io/kube-scheduler/extender/v1`).
+//!
+//! Source: `pkg/scheduler/extender.go`.
 
 use crate::{
     action::{Candidates, ExtenderRequest},

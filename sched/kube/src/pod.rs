@@ -1,3 +1,7 @@
+//! Converts pods to the scheduler's type.
+//!
+//! Source: `pkg/scheduler/framework/types.go`.
+
 use crate::{
     affinity::with_pod_constraints,
     image::tagged,

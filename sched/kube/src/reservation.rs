@@ -1,4 +1,6 @@
 //! The writes to ResourceClaims that a scheduling decision needs.
+//!
+//! Source: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use luthier_sched::{

@@ -1,4 +1,6 @@
 //! Device selectors in the Common Expression Language, as resource.k8s.io/v1 defines them.
+//!
+//! Source: `k8s.io/dynamic-resource-allocation/cel/compile.go`.
 
 use luthier_cel::{Program, Value, allowance, device};
 use luthier_sched::devices::{Attribute, Device, DeviceSelector};

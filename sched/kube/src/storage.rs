@@ -1,4 +1,6 @@
 //! Converts storage objects to the scheduler's types.
+//!
+//! Source: `pkg/scheduler/framework/plugins/volumebinding/binder.go`.
 
 use crate::{affinity::selector, image::tagged, node::node_selector};
 use k8s_openapi::{

@@ -1,3 +1,7 @@
+//! The Services and controllers that a pod belongs to, from which its default spreading follows.
+//!
+//! Source: `pkg/scheduler/framework/plugins/helper/spread.go`.
+
 use crate::affinity::selector;
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},

@@ -1,4 +1,6 @@
 //! Scheduling decisions that involve an extender, as in kube-scheduler.
+//!
+//! Source: `pkg/scheduler/schedule_one.go`.
 
 use super::{Framework, selection};
 use crate::{Decision, ExtenderResponse, NodeId, NodeSet, PodInfo, Rejection, Snapshot, Ticket};

@@ -1,4 +1,7 @@
 //! Preemption, as in kube-scheduler's DefaultPreemption plugin.
+//!
+//! Sources: `pkg/scheduler/framework/preemption/preemption.go` and
+//! `pkg/scheduler/framework/plugins/defaultpreemption/default_preemption.go`.
 
 use super::{Framework, Scope, prepare, selection::uid_hash};
 use crate::{NodeId, NodeSet, PodInfo, Rejection, Snapshot, scheduler::PreemptionCandidate};

@@ -1,4 +1,6 @@
 //! The message for an unschedulable pod, in kube-scheduler's wording.
+//!
+//! Source: `pkg/scheduler/framework/types.go`.
 
 use super::{Framework, preemption::lower_priority_pods};
 use crate::{

@@ -1,4 +1,6 @@
 //! Samples the nodes to score and selects the winner.
+//!
+//! Source: `pkg/scheduler/schedule_one.go`.
 
 use crate::{NodeId, NodeSet, PodInfo, Snapshot, node_set::bits};
 

@@ -1,4 +1,6 @@
 //! Nominated pods: preemptors for which capacity is held while their victims terminate.
+//!
+//! Source: `pkg/scheduler/backend/queue/nominator.go`.
 
 use super::{Change, Snapshot};
 use crate::{NodeId, NodeSet, PodInfo, PodUid};

@@ -1,4 +1,6 @@
 //! The group `admissionregistration.k8s.io`: webhook configurations, policies and their bindings.
+//!
+//! Source: `pkg/apis/admissionregistration/validation/static_suffix.go`.
 
 mod binding;
 mod client;

@@ -1,4 +1,6 @@
 //! The group `apps`.
+//!
+//! Source: `pkg/apis/apps/validation/validation.go`.
 
 mod controller_revision;
 mod daemon_set;

@@ -1,5 +1,7 @@
 //! The subresources that are served by a kubelet or an application: `log`, `exec`, `attach`,
 //! `portforward` and `proxy`.
+//!
+//! Source: `pkg/registry/core/pod/rest/subresources.go`.
 
 mod forward;
 mod proxy;

@@ -1,4 +1,6 @@
 //! The group `flowcontrol.apiserver.k8s.io`: FlowSchema and PriorityLevelConfiguration.
+//!
+//! Source: `pkg/apis/flowcontrol/validation/validation.go`.
 
 pub(crate) mod defaults;
 mod level;

@@ -1,5 +1,7 @@
 //! The group `resource.k8s.io`, for dynamic resource allocation. Admission plugins check admin
 //! access and the writers of a claim's status.
+//!
+//! Source: `pkg/apis/resource/validation/validation.go`.
 
 mod capacity;
 mod claim;

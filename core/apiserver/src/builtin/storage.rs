@@ -1,4 +1,6 @@
 //! The group `storage.k8s.io`.
+//!
+//! Source: `pkg/apis/storage/validation/validation.go`.
 
 mod attachment;
 mod capacity;

@@ -1,4 +1,6 @@
 //! The validations of a schema, compiled.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/validation/validation.go`.
 
 mod extensions;
 mod number;

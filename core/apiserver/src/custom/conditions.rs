@@ -1,4 +1,6 @@
 //! The conditions in a definition's status.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apihelpers/helpers.go`.
 
 use super::json::Json;
 use luthier_object::tree::{Tree, Value};

@@ -2,6 +2,8 @@
 //!
 //! Generated schemas repeat selectors, containers and the like many times. Equal parts become one
 //! type.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/convert.go`.
 
 use super::json::{Json, canonical};
 use luthier_object::{

@@ -1,4 +1,6 @@
 //! The kinds and resources of a definition, one for each version.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/customresource_handler.go`.
 
 use super::{check::Check, columns, json::Json, strategy, structure};
 use crate::{extend::Resource, tables::Printer};

@@ -1,4 +1,6 @@
 //! Warnings for the parts of a definition that are accepted but have no effect.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/registry/customresourcedefinition/strategy.go`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
 //! Resolves a Service to its ready endpoints, so that the server needs no service proxy or DNS.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/proxy/proxy.go`.
 
 use super::{Dialer, Owner, Target};
 use crate::{extend::Context, storage::View, validation::Field};

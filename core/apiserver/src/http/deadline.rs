@@ -1,4 +1,6 @@
 //! The time limit of a request.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/filters/request_deadline.go`.
 
 use luthier_env::{Env, MonotonicTime};
 use luthier_object::status::{Result, Status};

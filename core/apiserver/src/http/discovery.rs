@@ -1,4 +1,7 @@
 //! Legacy and aggregated discovery, of this server's kinds and those of aggregated servers.
+//!
+//! Sources: `k8s.io/apiserver/pkg/endpoints/discovery/aggregated/handler.go` and
+//! `k8s.io/apiserver/pkg/endpoints/installer.go`.
 
 use super::{Router, render};
 use crate::{

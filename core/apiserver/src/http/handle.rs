@@ -1,5 +1,7 @@
 //! The filters of a request, in order: catch panics, parse, authenticate, audit, impersonate,
 //! classify, authorize, and route to an aggregated server, a resource or another path.
+//!
+//! Source: `k8s.io/apiserver/pkg/server/config.go`.
 
 use super::{
     ClientAddress, Router,

@@ -1,4 +1,6 @@
 //! The paths that name no resource: health checks, the version, metrics, discovery and OpenAPI.
+//!
+//! Source: `k8s.io/apiserver/pkg/server/healthz/healthz.go`.
 
 use super::{
     Router,

@@ -1,4 +1,6 @@
 //! The Warning headers of a response.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/filters/warning.go`.
 
 use crate::response::ApiResponse;
 use http::{HeaderValue, header};

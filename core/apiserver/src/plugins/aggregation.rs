@@ -1,4 +1,6 @@
 //! API aggregation: an APIService with a Service hands one group and version to another server.
+//!
+//! Source: `k8s.io/kube-aggregator/pkg/apiserver/handler_proxy.go`.
 
 mod availability;
 mod discovery;

@@ -1,4 +1,6 @@
 //! Audit: a log of requests, as Events of `audit.k8s.io/v1`. `docs/features/audit.md` describes it.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/filters/audit.go`.
 
 mod log;
 mod policy;

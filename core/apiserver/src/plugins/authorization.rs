@@ -4,6 +4,9 @@
 //! read an index that follows the store, so their cost depends on the user's bindings and not on
 //! all bindings.
 //!
+//! Sources: `plugin/pkg/auth/authorizer/rbac/rbac.go` and
+//! `plugin/pkg/auth/authorizer/node/node_authorizer.go`.
+//!
 //! # Guarantees
 //! - Members of `system:masters` may do everything, whatever the roles and bindings are.
 //! - A component of the control plane may do what its roles allow, whatever the embedder's

@@ -1,4 +1,7 @@
 //! The verb `list`: at the latest revision, at an exact one, or paginated.
+//!
+//! Sources: `k8s.io/apiserver/pkg/storage/continue.go` and
+//! `k8s.io/apimachinery/pkg/apis/meta/internalversion/validation/validation.go`.
 
 mod options;
 mod token;

@@ -7,6 +7,9 @@
 //!
 //! The verbs differ only in how they obtain the desired object, and in what they repeat when the
 //! transaction fails. Each stage that follows a wait begins with a call of [`offload`].
+//!
+//! Sources: `k8s.io/apiserver/pkg/registry/rest/create.go` and
+//! `k8s.io/apiserver/pkg/registry/rest/update.go`.
 
 use super::{
     Call, Reply, admission,

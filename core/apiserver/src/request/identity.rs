@@ -1,4 +1,6 @@
 //! The identity of the user who makes a request.
+//!
+//! Source: `k8s.io/apiserver/pkg/authentication/user/user.go`.
 
 use serde_json::Value;
 use std::collections::BTreeMap;

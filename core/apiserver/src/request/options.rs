@@ -1,4 +1,6 @@
 //! The options of write requests.
+//!
+//! Source: `k8s.io/apimachinery/pkg/apis/meta/v1/validation/validation.go`.
 
 use super::{Query, Request};
 use bytes::Bytes;

@@ -1,4 +1,7 @@
 //! Label and field selectors, with Kubernetes' syntax and error messages.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/labels/selector.go` and
+//! `k8s.io/apimachinery/pkg/fields/selector.go`.
 
 mod parse;
 

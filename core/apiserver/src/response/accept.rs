@@ -1,4 +1,6 @@
 //! Content negotiation by the Accept header.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/negotiation/negotiate.go`.
 
 use http::{HeaderMap, HeaderName};
 use luthier_object::status::{Result, Status};

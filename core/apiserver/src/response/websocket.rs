@@ -1,4 +1,6 @@
 //! WebSocket (RFC 6455) for responses that only flow to the client: watches and logs.
+//!
+//! Source: `k8s.io/streaming/pkg/httpstream/wsstream/stream.go`.
 
 use super::{ApiResponse, Body, header_items};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};

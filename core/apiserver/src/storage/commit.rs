@@ -23,7 +23,7 @@ use std::{
 /// Expiring objects that are written within this time share a lease of the store.
 const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// The objects of a lease expire at once, which blocks writers and can overrun watchers.
-/// Kubernetes has the same limit (`etcd3/lease_manager.go`).
+/// Kubernetes has the same limit (`k8s.io/apiserver/pkg/storage/etcd3/lease_manager.go`).
 const MAX_LEASE_OBJECTS: usize = 1000;
 
 /// A lease of the store that further objects may get.

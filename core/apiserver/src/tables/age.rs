@@ -1,4 +1,6 @@
 //! Formats durations as `kubectl get` prints them.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/duration/duration.go`.
 
 use jiff::Timestamp;
 

@@ -1,4 +1,7 @@
 //! JSONPath in kubectl's dialect, for printer columns.
+//!
+//! Sources: `k8s.io/client-go/util/jsonpath/parser.go` and
+//! `k8s.io/client-go/util/jsonpath/jsonpath.go`.
 
 use luthier_object::tree::{Kind as Form, NodeId, Tree};
 use std::{borrow::Cow, cmp::Ordering};

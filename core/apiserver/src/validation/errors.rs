@@ -1,4 +1,6 @@
 //! The list of errors that validation finds.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/validation/field/errors.go`.
 
 use super::{
     Field,

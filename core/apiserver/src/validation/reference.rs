@@ -1,4 +1,7 @@
 //! Validates references to other objects.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/util/validation/validation.go` and
+//! `pkg/apis/networking/validation/validation.go`.
 
 use super::{Errors, Field, name};
 

@@ -1,4 +1,6 @@
 //! The declared type of a variable, with the sizes from which costs are estimated.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/common/schemas.go`.
 
 mod static_type;
 

@@ -1,4 +1,6 @@
 //! The selectors of devices in `resource.k8s.io`, for the API server and the scheduler.
+//!
+//! Source: `k8s.io/dynamic-resource-allocation/cel/compile.go`.
 
 use crate::{
     Budget, Declaration, Environment, MAX_EXPRESSION_COST, Program, Type, Value,

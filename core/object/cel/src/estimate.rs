@@ -2,6 +2,8 @@
 //!
 //! Definitions are written to pass that estimate, so this one has its oddities too. The cost of an
 //! evaluation is limited on its own.
+//!
+//! Source: `vendor/github.com/google/cel-go/checker/cost.go`.
 
 mod calls;
 

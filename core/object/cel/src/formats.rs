@@ -1,5 +1,7 @@
 //! The string formats that a schema can require, as Kubernetes checks them. An unknown format
 //! requires nothing; the definition gets a warning for it.
+//!
+//! Source: `vendor/k8s.io/kube-openapi/pkg/validation/strfmt/default.go`.
 
 mod timestamp;
 

@@ -1,4 +1,6 @@
 //! Defaults that are computed from other fields: the `$words` in `defaults.txt`.
+//!
+//! Source: `pkg/apis/core/v1/defaults.go`.
 
 use super::{TEMPLATE_GENERATION, pod};
 use crate::schema::{Condition, DefaultValue, Name, Rule};

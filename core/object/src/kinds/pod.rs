@@ -1,4 +1,6 @@
 //! The defaults of pods that are computed from other fields.
+//!
+//! Source: `pkg/apis/core/v1/defaults.go`.
 
 use super::{derived::copy_missing, pod_view::PodView};
 use crate::schema::quantity::Quantity;

@@ -1,4 +1,6 @@
 //! The error of an apply that would change the fields of other managers.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/managedfields/internal/conflict.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,6 @@
 //! The entries of `metadata.managedFields`.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/managedfields/internal/managedfields.go`.
 
 use std::borrow::Cow;
 

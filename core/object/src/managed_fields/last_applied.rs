@@ -1,4 +1,7 @@
 //! The annotation of kubectl's client-side apply, which lets users switch between the two forms.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/util/managedfields/internal/lastappliedmanager.go` and
+//! `k8s.io/apimachinery/pkg/util/managedfields/internal/lastappliedupdater.go`.
 
 use std::collections::BTreeSet;
 

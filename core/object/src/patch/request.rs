@@ -1,4 +1,6 @@
 //! PATCH requests: selects the patch type and applies the patch.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
 use bytes::Bytes;
 

@@ -3,6 +3,8 @@
 //! Lists with the merge strategy are merged item by item, matched by a key. Directives express what
 //! a plain merge cannot: `$patch` (replace, delete, merge), `$retainKeys`,
 //! `$setElementOrder/FIELD`, `$deleteFromPrimitiveList/FIELD`.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`.
 
 mod list;
 

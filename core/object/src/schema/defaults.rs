@@ -1,4 +1,7 @@
 //! Defaulting: sets the fields that an object omits.
+//!
+//! Sources: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/defaulting/algorithm.go` and
+//! `pkg/apis/core/v1/defaults.go`.
 
 use super::{Name, Schema, Shape, TypeId};
 use crate::limit_values::MAX_OBJECT_BYTES;

@@ -1,4 +1,6 @@
 //! Validation errors of single fields.
+//!
+//! Source: `k8s.io/apimachinery/pkg/util/validation/field/errors.go`.
 
 use super::{MAX_MESSAGE_BYTES, go_quote};
 use crate::limit_values::{MAX_PATH_BYTES, abridged};

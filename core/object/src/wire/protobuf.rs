@@ -3,6 +3,8 @@
 //! Field numbers are in the table of kinds, so one walk over the schema serves every kind. A
 //! message is wrapped in an envelope: `k8s`, a zero byte, and a `runtime.Unknown` that names its
 //! kind.
+//!
+//! Source: `k8s.io/apimachinery/pkg/runtime/serializer/protobuf/protobuf.go`.
 
 #[doc(hidden)]
 pub mod document;

@@ -2,6 +2,8 @@
 //!
 //! It is read once from the pod's RuntimeClass and stored in the sandbox. So a pod keeps its
 //! handler across restarts of the agent, and after the class was deleted or replaced.
+//!
+//! Source: `pkg/kubelet/runtimeclass/runtimeclass_manager.go`.
 
 use crate::{agent::api::ApiServer, spec::uid_of};
 use k8s_openapi::api::{core::v1::Pod, node::v1::RuntimeClass};

@@ -4,6 +4,8 @@
 //! A full file is rotated to `<attempt>.log.<YYYYMMDD-hhmmss>`, and the runtime opens a new one.
 //! Readers read the files in order and follow rotations. Earlier releases counted from
 //! `<attempt>.log.1`.
+//!
+//! Sources: `k8s.io/cri-client/pkg/logs/logs.go` and `pkg/kubelet/logs/container_log_manager.go`.
 
 mod filter;
 mod links;

@@ -120,7 +120,7 @@ async fn probe_once(
         return ControlFlow::Break(());
     };
 
-    // The period counts from the start of a run, like the ticker in prober/worker.go.
+    // The period counts from the start of a run, like the ticker in pkg/kubelet/prober/worker.go.
     let started = prober.env.now();
     let mut outcome = run_once(prober.runtime, prober.dialer, &pod, container, id, probe).await;
     let took = prober.env.now() - started;

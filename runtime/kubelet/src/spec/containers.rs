@@ -1,4 +1,6 @@
 //! A uniform view of a pod's containers in start order, with their restart policies and back-off.
+//!
+//! Source: `pkg/api/v1/pod/util.go`.
 
 use k8s_openapi::api::core::v1::{
     Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, Pod,

@@ -1,4 +1,6 @@
 //! Turns the results of a scheduling cycle into bindings, preemptions or requeues.
+//!
+//! Source: `pkg/scheduler/schedule_one.go`.
 
 use super::{
     Placed, SchedulerCache,

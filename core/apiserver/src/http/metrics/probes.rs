@@ -1,4 +1,6 @@
 //! The results of health probes, for `/metrics/slis`.
+//!
+//! Source: `k8s.io/component-base/metrics/prometheus/slis/metrics.go`.
 
 use luthier_core::MetricSet;
 use luthier_env::{Health, lock};

@@ -1,4 +1,6 @@
 //! The metrics of requests for resources. Only the first request of a series allocates.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/metrics/metrics.go`.
 
 use super::is_served;
 use crate::{

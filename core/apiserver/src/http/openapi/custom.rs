@@ -2,6 +2,8 @@
 //!
 //! OpenAPI v3 has the definition's schema. OpenAPI v2 cannot express all of it, and a client that
 //! validates by v2 must not reject what the server accepts, so there it is made less strict.
+//!
+//! Source: `k8s.io/apiextensions-apiserver/pkg/controller/openapi/v2/conversion.go`.
 
 use serde_json::{Map, Value, json};
 

@@ -1,4 +1,6 @@
 //! The paths of an OpenAPI document and their operations.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/installer.go`.
 
 use serde_json::{Map, Value, json};
 

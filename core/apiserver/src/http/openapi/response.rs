@@ -1,4 +1,6 @@
 //! Serves requests for OpenAPI documents.
+//!
+//! Source: `vendor/k8s.io/kube-openapi/pkg/handler3/handler.go`.
 
 use http::{HeaderValue, header};
 

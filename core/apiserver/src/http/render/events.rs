@@ -1,4 +1,6 @@
 //! Watch events on the wire, in a streamed body or as WebSocket messages.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/watch.go`.
 
 use super::{
     Encoder, Link,

@@ -1,4 +1,6 @@
 //! Compression of large responses, from kube-apiserver's size on and at its level.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/responsewriters/writers.go`.
 
 use crate::response::{ApiResponse, Body, header_items};
 use bytes::Bytes;

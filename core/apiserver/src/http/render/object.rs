@@ -1,4 +1,6 @@
 //! One object in each representation: whole, as metadata, and as a row of a Table.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/response.go`.
 
 use super::Encoder;
 use crate::{

@@ -1,4 +1,6 @@
 //! The webhook that a kubeconfig file describes.
+//!
+//! Source: `k8s.io/apiserver/pkg/util/webhook/webhook.go`.
 
 use super::file::{self, Result, Setting, read_named};
 use crate::{

@@ -1,4 +1,7 @@
 //! The grammars of label and field selectors.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/labels/selector.go` and
+//! `k8s.io/apimachinery/pkg/fields/selector.go`.
 
 use super::{Operator, Requirement};
 use luthier_apimachinery::name;

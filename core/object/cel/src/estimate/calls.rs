@@ -1,4 +1,6 @@
 //! The estimated cost and result size of each function. One that is not named here costs 1.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/cost.go`.
 
 use super::{Estimate, LIST_COST, OBJECT_COST, Origin, UNKNOWN, sum};
 use crate::{declaration::Type, syntax::Node, value::Value};

@@ -1,4 +1,6 @@
 //! Finds the start of a log's last lines. A line can consist of many entries.
+//!
+//! Source: `k8s.io/cri-client/pkg/logs/tail.go`.
 
 use super::filter::Entry;
 use std::{fs::File, io, os::unix::fs::FileExt};

@@ -2,6 +2,8 @@
 //! `systemd-inhibit`, and its `PrepareForShutdown` signal, received through `busctl`.
 //!
 //! Both programs exit when their standard input closes, so a killed agent leaves neither behind.
+//!
+//! Source: `pkg/kubelet/nodeshutdown/systemd/inhibit_linux.go`.
 
 use super::{REPORT_TIMEOUT, shut_down};
 use crate::{node::shutdown::NodeShutdown, settings::options::policies::Periods};

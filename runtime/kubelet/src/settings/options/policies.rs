@@ -1,4 +1,7 @@
 //! The policies for image garbage collection, node shutdown, restarts and swap.
+//!
+//! Sources: `pkg/kubelet/images/image_gc_manager.go` and
+//! `pkg/kubelet/nodeshutdown/nodeshutdown_manager.go`.
 
 use crate::spec::containers::MAX_BACK_OFF;
 use luthier_runtime::FsUsage;

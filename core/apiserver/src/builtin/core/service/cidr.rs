@@ -45,7 +45,7 @@ pub(super) fn open_ranges(cx: &Context, settings: &Settings) -> Vec<IpNet> {
 }
 
 /// Returns whether a ServiceCIDR gives out addresses. One without the condition `Ready` does, so
-/// that allocation needs no controller (`ipallocator/cidrallocator.go` of Kubernetes).
+/// that allocation needs no controller (`pkg/registry/core/service/ipallocator/cidrallocator.go`).
 fn is_open(cidr: &Field<'_>) -> bool {
     let mut conditions = cidr.peek("status.conditions").each();
     let ready = conditions.find(|condition| condition.peek("type").is("Ready"));

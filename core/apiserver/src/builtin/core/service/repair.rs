@@ -1,5 +1,5 @@
 //! Deletes the IPAddresses that were reserved for a Service which was never stored, and restores
-//! those of Services that have lost theirs (`ipallocator/controller/repairip.go` of Kubernetes).
+//! those of Services that have lost theirs.
 //!
 //! Source: `pkg/registry/core/service/ipallocator/controller/repairip.go`.
 

@@ -154,7 +154,7 @@ impl Mapping {
 }
 
 /// Makes every number a `double` in CEL, as Go's JSON decoder does for Kubernetes
-/// (`newClaimsValue` in plugin/pkg/authenticator/token/oidc).
+/// (`newClaimsValue` in `k8s.io/apiserver/plugin/pkg/authenticator/token/oidc/oidc.go`).
 fn with_doubles(mut claims: Value) -> Value {
     let mut pending = vec![&mut claims];
     while let Some(value) = pending.pop() {

@@ -3,6 +3,8 @@
 //! Evaluation cannot wait. A `check` whose result is not known ends it with
 //! [`Pending`](crate::ErrorKind::Pending). The caller then decides [`Decisions::take_pending`], and
 //! evaluates again.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/authz.go`.
 
 use crate::{
     error::Error,

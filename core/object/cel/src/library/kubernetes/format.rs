@@ -1,4 +1,6 @@
 //! Named formats of strings.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/format.go`.
 
 use super::{Called, Meter, Overloads, entry, url};
 use crate::{

@@ -1,4 +1,7 @@
 //! IP addresses and CIDRs.
+//!
+//! Sources: `k8s.io/apiserver/pkg/cel/library/ip.go` and
+//! `k8s.io/apiserver/pkg/cel/library/cidr.go`.
 
 use super::{Called, Meter, Overloads, convert, converts, entry, get, text};
 use crate::{error::Error, value::Value};

@@ -1,4 +1,6 @@
 //! Resource quantities.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/quantity.go`.
 
 use super::{Called, Overloads, convert, converts, entry, get};
 use crate::{error::Error, value::Value};

@@ -1,4 +1,6 @@
 //! URLs, as Go's `net/url` reads them.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/urls.go`.
 
 use super::{Called, Meter, Overloads, convert, entry, get};
 use crate::{

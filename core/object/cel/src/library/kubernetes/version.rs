@@ -1,4 +1,6 @@
 //! Semantic versions.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/semverlib.go`.
 
 use super::{Overloads, convert, converts, entry, get};
 use crate::value::Value;

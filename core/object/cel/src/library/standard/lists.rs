@@ -1,4 +1,7 @@
 //! Functions of lists: Kubernetes' own, cel-go's extension in version 3, and sets.
+//!
+//! Sources: `k8s.io/apiserver/pkg/cel/library/lists.go` and
+//! `vendor/github.com/google/cel-go/ext/lists.go`.
 
 use super::{
     ITEM_BYTES, Result,

@@ -1,4 +1,6 @@
 //! The functions that take a regular expression.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/library/regex.go`.
 
 use super::{ITEM_BYTES, Result};
 use crate::{
