@@ -74,7 +74,8 @@ impl ReservedPort {
 }
 
 fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
-    let (ip, port) = (address.ip(), address.port());
+    let ip = address.ip();
+    let port = address.port();
     let message = match error.kind() {
         io::ErrorKind::AddrInUse => {
             format!("port {port} is in use: choose another with `listen`, or stop its listener")

@@ -43,6 +43,7 @@ impl WriteQueue {
     /// Waits for the turn of a write, which lasts until the permits are dropped.
     pub(crate) async fn turn(&self) -> [Option<SemaphorePermit<'_>>; 2] {
         // The node's own comes first, so that a node with many pods cannot crowd out the others.
+        // Neither semaphore is ever closed, so acquiring cannot fail.
         let own = self.own.acquire().await.ok();
         let shared = match &self.shared {
             Some(limit) => limit.0.acquire().await.ok(),
