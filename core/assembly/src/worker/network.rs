@@ -26,6 +26,8 @@ mod own;
 #[cfg(feature = "rootless")]
 mod rootless;
 #[cfg(feature = "net-linux")]
+mod taken_ranges;
+#[cfg(feature = "net-linux")]
 mod traffic;
 #[cfg(feature = "net-linux")]
 mod uplink;

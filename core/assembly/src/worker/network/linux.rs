@@ -9,6 +9,7 @@ use super::{
     kind_error, mesh,
     overlay::NodeOverlay,
     own,
+    taken_ranges::{WithRemedies, add_remedy},
     uplink::Uplink,
 };
 use crate::{DataDir, Error, ErrorKind, data_dir::explain, worker::mesh_status};
@@ -65,7 +66,8 @@ pub(super) async fn start(
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
     let node_dns = dns::NodeDns::open(cx, zone).await?;
-    let opened = match open(cx, kind, id, node_dns.listening()).await {
+    let opened = open(cx, kind, id, node_dns.listening()).await;
+    let opened = match opened.map_err(|e| add_remedy(e, cx.settings.wording)) {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
             return Err(Error::message(
@@ -110,7 +112,10 @@ async fn add_loops(
     runner: &mut Runner,
 ) -> luthier_net::Result<PodNetwork> {
     let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
-    let mut plugin = open_plugin(cx, kind, &opened.engine).await?;
+    let mut plugin: Arc<dyn NetworkPlugin> = Arc::new(Wrapped(WithRemedies {
+        plugin: open_plugin(cx, kind, &opened.engine).await?,
+        wording: cx.settings.wording,
+    }));
     let router = opened.engine.clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
         .with_api_servers(informers.all())
