@@ -106,9 +106,9 @@ async fn deepest_object_is_decodable_in_a_table_in_a_watch_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn warnings_are_bounded_in_number_and_bytes() {
+async fn warnings_are_bounded_in_number_and_length() {
     let api = simulated().await;
-    for (count, name_bytes, expected) in [(3, 1, 3), (5_000, 1, 100), (100, 20_000, 17)] {
+    for (count, name_bytes, expected) in [(3, 1, 3), (5_000, 1, 100), (100, 20_000, 16)] {
         let fields = joined(count, |n| format!(r#""{n}{}":0"#, "u".repeat(name_bytes)));
         let body = format!(r#"{{"metadata":{{"name":"m"}},{fields}}}"#);
         let response = send(&api, &format!("POST {MAPS}?dryRun=All"), &[], body).await;
