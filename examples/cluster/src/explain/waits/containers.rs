@@ -107,6 +107,12 @@ pub(super) fn exit_text(exit: &ContainerStateTerminated) -> String {
     }
 }
 
+/// Returns the error in an event with the message `Failed to pull image "NAME": ERROR`.
+fn pull_error(event: &Event) -> &str {
+    let message = event.message.as_deref().unwrap_or_default().trim();
+    message.split_once(": ").map_or(message, |(_, error)| error)
+}
+
 impl Member<'_> {
     fn has_started(&self) -> bool {
         self.status.is_some_and(|s| s.started == Some(true))
@@ -196,7 +202,10 @@ impl Member<'_> {
             },
             "ImagePullBackOff" => {
                 // The status may name only the back-off, and the event has the registry's error.
-                let failure = self.event("Failed", "Failed to pull", None).map(event_text);
+                let failure = self
+                    .event("Failed", "Failed to pull", None)
+                    .filter(|event| !cause.contains(pull_error(event)))
+                    .map(event_text);
                 self.step("image", since).because(cause).because(failure)
             }
             "CreateContainerConfigError" => self.step("configuration", since).because(cause),

@@ -127,6 +127,17 @@ fn container_state_names_the_step_and_events_of_its_run_add_the_cause() {
 }
 
 #[test]
+fn pull_error_that_the_status_has_is_not_repeated_from_the_event() {
+    let message = r#"Back-off pulling image "x:1": failed to pull image "x:1": 404"#;
+    let state = json!({ "waiting": { "reason": "ImagePullBackOff", "message": message } });
+    let pod = web(container("web", false, state));
+    let events = [event(1, "Failed", r#"Failed to pull image "x:1": 404"#)];
+
+    let expected = format!("image of container web @0: ImagePullBackOff: {message}");
+    assert_eq!(explain(&pod, &events), [expected]);
+}
+
+#[test]
 fn first_incomplete_init_container_or_sidecar_hides_those_after_it() {
     let spec = json!({
         "initContainers": [
