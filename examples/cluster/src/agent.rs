@@ -13,16 +13,25 @@ use luthier::{
     env::{Env, replace_file},
     kube::Monitoring,
 };
+use std::{fs, io, path::Path};
 
-/// The file in the data directory with the last value of `--server`, for `luthier doctor`.
+/// The file in the data directory with the last value of `--server`, for a start without
+/// that flag and for `luthier doctor`.
 pub(crate) const SERVERS_FILE: &str = "given-servers";
 
 pub(crate) async fn run(args: Agent) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
+    // First, so that a start without any server creates no directory.
+    let servers = match &args.server {
+        Some(given) => given.clone(),
+        None => recorded_servers(&args.data.data_dir)?,
+    };
     let data = DataDir::open(&args.data.data_dir)?;
-    if let Err(error) = replace_file(&data.join(SERVERS_FILE), args.server.as_bytes()) {
-        tracing::warn!("cannot record the servers for `luthier doctor`: {error}");
+    if args.server.is_some()
+        && let Err(error) = replace_file(&data.join(SERVERS_FILE), servers.as_bytes())
+    {
+        tracing::warn!("cannot record --server for the next start: {error}");
     }
     if let Some(address) = args.metrics_bind_address {
         let process = || MetricSet::default().with_process().to_string();
@@ -31,7 +40,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         (server.context(format!("cannot serve metrics on {address}"))?).detach();
     }
     let progress = Progress::new(&env);
-    let builder = Worker::builder(env).data_dir(&data).join(&args.server);
+    let builder = Worker::builder(env).data_dir(&data).join(&servers);
     let mut builder = node::configure(builder, &args.node, &data, &progress)?;
     if let Some(token) = token(&args.token)? {
         builder = builder.with_token(token);
@@ -55,11 +64,37 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     Ok(())
 }
 
+/// Returns the value of `--server` at the last start in `data_dir` that had one.
+fn recorded_servers(data_dir: &Path) -> Outcome<String> {
+    let file = data_dir.join(SERVERS_FILE);
+    let text = match fs::read_to_string(&file) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read.context(file.display())?,
+    };
+
+    if text.trim().is_empty() {
+        return Err(format!(
+            "no server is recorded in {}: pass --server https://HOST:6443, or the --data-dir of an \
+             agent that has joined",
+            data_dir.display()
+        )
+        .into());
+    }
+    Ok(text.trim().to_owned())
+}
+
+/// Returns whether `data_dir` has the keys that a node gets when it joins.
+pub(crate) fn has_node_keys(data_dir: &Path) -> bool {
+    let files = fs::read_dir(data_dir.join("pki")).into_iter().flatten();
+    let mut names = files.flatten().map(|file| file.file_name());
+    names.any(|name| name.as_encoded_bytes().starts_with(b"node-"))
+}
+
 /// Parses the join token from `--token` or `--token-file`, if either is set.
 pub(crate) fn token(args: &JoinToken) -> Outcome<Option<luthier::pki::JoinToken>> {
     let text = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
-        (None, Some(file)) => std::fs::read_to_string(file).context(file.display())?,
+        (None, Some(file)) => fs::read_to_string(file).context(file.display())?,
         (None, None) => return Ok(None),
     };
     let invalid = |_| "invalid join token: expected L1.<hash>.<id>.<secret>";

@@ -266,10 +266,10 @@ pub(crate) struct Node {
 
 #[derive(Args, Debug)]
 pub(crate) struct Agent {
-    /// URLs of servers to join (https://host:port), comma-separated. One is enough: the agent
-    /// learns the others
+    /// Server URLs (https://host:port), comma-separated. One is enough: the agent learns the others
+    /// [default: those last given]
     #[arg(short, long, value_name = "URLS", env = "LUTHIER_URL")]
-    pub(crate) server: String,
+    pub(crate) server: Option<String>,
     /// Serve /metrics, /livez, /readyz and /healthz at this address, over plain HTTP and without
     /// authentication
     #[arg(long, value_name = "IP:PORT")]

@@ -18,6 +18,10 @@ impl Command {
             Self::Doctor(doctor) => check_server(&doctor.up.server),
             Self::Install(install) => match &install.role {
                 Role::Server(server) => check_server(server),
+                // A service that knows no server would be restarted forever.
+                Role::Agent(agent) if agent.server.is_none() => {
+                    Err("an agent's service requires --server".into())
+                }
                 Role::Agent(agent) => check_agent(&agent.node),
             },
             _ => Ok(()),

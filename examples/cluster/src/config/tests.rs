@@ -49,7 +49,8 @@ fn drop_ins_replace_or_append_and_the_command_line_wins() {
 
 #[test]
 fn file_can_supply_a_required_flag() {
-    assert!(parse("agent", &[""]).unwrap_err().contains("--server"));
+    let refusal = parse("install agent", &[""]).unwrap_err();
+    assert!(refusal.contains("--server"), "{refusal}");
     parse("agent", &["server: https://a:6443"]).unwrap();
     parse("install agent", &["server: https://a:6443"]).unwrap();
 }

@@ -139,12 +139,7 @@ fn is_agent(args: &Server) -> bool {
     if dir.join(crate::kubeconfig::FILE_NAME).exists() || dir.join("store").exists() {
         return false;
     }
-    let files = fs::read_dir(dir.join("pki"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut names = files.map(|file| file.file_name());
-    if names.any(|name| name.as_encoded_bytes().starts_with(b"node-")) {
+    if agent::has_node_keys(dir) {
         return true;
     }
 

@@ -87,10 +87,14 @@ fn agent_without_server_logs_its_address_without_colors_and_exits_on_sigterm() {
         "--token",
         token.trim(),
     ];
+    let refusal = sandbox.fails("luthier agent -d agent");
+    assert!(refusal.contains("pass --server"), "{refusal}");
+    assert!(!sandbox.path().join("agent").exists());
     drop(sandbox.run("agent", &args, "pods can run here"));
     drop(server);
 
-    let mut agent = sandbox.run("alone", &args, &format!("the API server: {url}"));
+    // After the join, the data directory is enough.
+    let mut agent = sandbox.run("alone", &args[..3], &format!("the API server: {url}"));
     agent.signal("TERM");
     assert!(agent.wait());
     let log = std::fs::read_to_string(sandbox.path().join("alone.log")).unwrap();
