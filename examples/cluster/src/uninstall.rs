@@ -1,9 +1,9 @@
 //! `luthier uninstall`: the reverse of `luthier install`, and then `luthier down`.
 
 use crate::{
-    Context, Outcome,
+    Context, Outcome, agent,
     args::install::Uninstall,
-    down,
+    down, kubeconfig,
     output::announce,
     unit::{self, Manager, Unit},
 };
@@ -50,10 +50,7 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
         if args.remove_data {
             remove_data(&data)?;
         } else {
-            announce(&format!(
-                "the data is kept: `luthier uninstall --remove-data --data-dir {}` deletes it",
-                path.display()
-            ));
+            announce_kept_data(&path);
         }
     }
 
@@ -67,6 +64,21 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
         manager.systemctl(&["daemon-reload"])?;
     }
     Ok(())
+}
+
+fn announce_kept_data(path: &Path) {
+    announce(&format!(
+        "the data is kept: `luthier uninstall --remove-data --data-dir {}` deletes it",
+        path.display()
+    ));
+
+    let is_server = path.join(kubeconfig::FILE_NAME).exists();
+    if !is_server && agent::has_node_keys(path) {
+        announce(
+            "it includes the node's keys, with which this machine can rejoin without a token: to \
+             remove the node for good, delete the data and then run `kubectl delete node`",
+        );
+    }
 }
 
 /// Returns the directory to clean up. It is never guessed, because it may be deleted.

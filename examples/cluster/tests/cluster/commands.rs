@@ -268,7 +268,9 @@ fn uninstall_removes_the_service_and_its_pods_and_the_data_only_when_asked() {
     assert_has(&refusal, &["the service keeps its data in"]);
     let shims = format!("grep -las '^luthier-shim.*/{pod}/' /proc/[0-9]*/cmdline | wc -l || true");
     assert_ne!(sandbox.sh(&shims), "0\n");
-    assert_has(&sandbox.sh(uninstall), &["the data is kept"]);
+    let output = sandbox.sh(uninstall);
+    assert_has(&output, &["the data is kept"]);
+    assert!(!output.contains("rejoin"), "{output}");
 
     assert!(server.wait());
     assert_eq!(sandbox.sh(&shims), "0\n");
@@ -293,6 +295,12 @@ fn uninstall_removes_the_service_and_its_pods_and_the_data_only_when_asked() {
     let output = sandbox.sh(&format!("{uninstall} --remove-data -d shared"));
     assert_has(&output, &["did not create, such as photos"]);
     assert_eq!(sandbox.sh("ls shared"), "manifests\nphotos\n");
+
+    for name in ["id", "pki/node-a"] {
+        sandbox.file(&format!("joined/{name}"), "0123abcd");
+    }
+    let output = sandbox.sh(&format!("{uninstall} -d joined"));
+    assert_has(&output, &["--remove-data", "keys", "can rejoin"]);
 
     sandbox.file("units/luthier.service", "[Unit]");
     assert_has(
