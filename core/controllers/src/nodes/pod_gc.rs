@@ -25,7 +25,7 @@ use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, key_of};
 use luthier_macros::async_impl;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -63,6 +63,8 @@ pub(crate) struct PodGcController {
     writer: Writer,
     /// The time at which each node that a pod refers to was first found missing.
     missing: Arc<Mutex<BTreeMap<String, MonotonicTime>>>,
+    /// The terminal pods whose deletion has begun and not succeeded.
+    undeleted: Mutex<BTreeSet<ObjectKey>>,
 }
 
 #[async_impl]
@@ -174,11 +176,14 @@ impl PodGcController {
             terminated_threshold,
             writer,
             missing: Arc::default(),
+            undeleted: Mutex::default(),
         }
     }
 
     /// Deletes terminal pods above the threshold for one step. Returns the time until the next.
     async fn delete_excess(&self, env: &Env) -> Result<Duration> {
+        lock(&self.undeleted).retain(|key| self.pods.get(key).is_some());
+
         let threshold = self.terminated_threshold;
         if threshold == 0 || self.terminal.count(TERMINAL) <= threshold {
             return Ok(GC_INTERVAL);
@@ -189,6 +194,8 @@ impl PodGcController {
         excess.retain(|pod| {
             pod.metadata.deletion_grace_period_seconds != Some(0) || pod.finalizers().is_empty()
         });
+        // So could deletions that time out, as under a webhook that is unreachable.
+        excess.sort_by_cached_key(|pod| lock(&self.undeleted).contains(&key_of(&**pod)));
 
         let until = env.now() + STEP_TIME;
         let deletions = Vec::from_iter(excess.iter().map(|p| self.delete_before(env, until, p)));
@@ -201,9 +208,13 @@ impl PodGcController {
 
     /// Deletes a terminal pod, unless the step is over or the pod has gone in the meantime.
     async fn delete_before(&self, env: &Env, until: MonotonicTime, pod: &Pod) -> Result<()> {
-        if env.now() < until && self.pods.get(&key_of(pod)).is_some() {
+        let key = key_of(pod);
+        if env.now() < until && self.pods.get(&key).is_some() {
+            // The record comes first, because the reconcile's time limit may cancel the request.
+            lock(&self.undeleted).insert(key.clone());
             self.force_delete(pod, "too many pods have ended", None, now(env))
                 .await?;
+            lock(&self.undeleted).remove(&key);
         }
         Ok(())
     }
@@ -267,9 +278,9 @@ mod tests {
     use luthier_core::MemoryCache;
     use std::convert::Infallible;
 
-    #[tokio::test(start_paused = true)]
-    async fn terminal_pods_are_deleted_in_steps_of_bounded_time() {
-        let env = Env::simulated(1);
+    /// Returns a collector that keeps 10 of the terminal pods `p000` to `p199`. `answer` gives the
+    /// time that the deletion of a pod takes, and whether it succeeds.
+    fn collector(env: &Env, answer: fn(&str) -> (Duration, bool)) -> PodGcController {
         let pods = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
         for number in 0..200 {
             let mut pod = pod(&format!("p{number:03}"), "n", None);
@@ -278,20 +289,52 @@ mod tests {
         }
 
         let shared = (env.clone(), pods.clone());
-        let slow_server = tower::service_fn(move |request: http::Request<Body>| {
+        let server = tower::service_fn(move |request: http::Request<Body>| {
             let (env, pods) = shared.clone();
             let name = request.uri().path().rsplit('/').next().unwrap().to_owned();
             async move {
-                env.sleep(Duration::from_secs(4)).await;
-                pods.remove(&ObjectKey::new("default", name));
+                let (delay, succeeds) = answer(&name);
+                env.sleep(delay).await;
+
                 let status = Body::from(br#"{"kind":"Status"}"#.to_vec());
-                Ok::<_, Infallible>(http::Response::new(status))
+                let mut response = http::Response::new(status);
+                if succeeds {
+                    pods.remove(&ObjectKey::new("default", name));
+                } else {
+                    *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
+                }
+                Ok::<_, Infallible>(response)
             }
         });
-        let writer = Writer::new(kube::Client::new(slow_server, "default"));
-        let gc = PodGcController::new(pods.clone(), Arc::new(()), 10, writer);
+        let writer = Writer::new(kube::Client::new(server, "default"));
+        let gc = PodGcController::new(pods, Arc::new(()), 10, writer);
         let mut events = gc.terminal.subscribe();
         while events.next().now_or_never().is_some() {}
+        gc
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deletions_that_time_out_do_not_hold_up_the_others() {
+        let env = Env::simulated(1);
+        let gc = collector(&env, |name| {
+            if name < "p020" {
+                (STEP_TIME, false)
+            } else {
+                (Duration::from_millis(1), true)
+            }
+        });
+
+        // Two steps try each of the 20 pods once.
+        for _ in 0..3 {
+            gc.delete_excess(&env).await.unwrap_err();
+        }
+        assert_eq!(gc.pods.list().len(), 20 + 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn terminal_pods_are_deleted_in_steps_of_bounded_time() {
+        let env = Env::simulated(1);
+        let gc = collector(&env, |_| (Duration::from_secs(4), true));
 
         let mut steps = 0;
         let mut pause = STEP_PAUSE;
