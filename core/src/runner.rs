@@ -18,7 +18,7 @@ use futures::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered, SelectAll},
 };
-use luthier_env::{Cancel, Check, Env, HashMap, Impact};
+use luthier_env::{Cancel, Check, Env, HashMap, Impact, TimeSlice};
 use std::{
     collections::BTreeMap,
     fmt::{self, Debug},
@@ -342,14 +342,14 @@ async fn run<K: Key>(
         }),
     };
     let mut jobs = FuturesUnordered::new();
-    let mut busy_since = state.env.now();
+    let mut slice = TimeSlice::start(&state.env);
     loop {
         // After a start most reconciles find nothing to do, and never wait. They would keep the
         // thread, and the events of more urgent keys out of the queue, until the last had run.
-        if state.env.now() - busy_since >= TIME_SLICE {
+        if slice.is_over(&state.env, TIME_SLICE) {
             tokio::task::yield_now().await;
             state.receive_ready(&mut triggers);
-            busy_since = state.env.now();
+            slice = TimeSlice::start(&state.env);
         }
 
         let due = state.queue.due(state.env.now());
@@ -382,7 +382,7 @@ async fn run<K: Key>(
             () = timer => {}
         }
         if has_waited {
-            busy_since = state.env.now();
+            slice = TimeSlice::start(&state.env);
         }
     }
     while let Some(ended) = jobs.next().await {
@@ -393,8 +393,8 @@ async fn run<K: Key>(
 impl<K: Key> LoopState<K> {
     /// Receives the triggers that are ready, for at most [`TIME_SLICE`].
     fn receive_ready(&mut self, triggers: &mut SelectAll<BoxStream<'static, Trigger<K>>>) {
-        let until = self.env.now() + TIME_SLICE;
-        while self.env.now() < until
+        let slice = TimeSlice::start(&self.env);
+        while !slice.is_over(&self.env, TIME_SLICE)
             && let Some(Some(trigger)) = triggers.next().now_or_never()
         {
             self.receive(trigger);

@@ -42,9 +42,11 @@ mod health;
 mod linux;
 mod panics;
 mod rng;
+mod search_path;
 mod sync;
 mod tasks;
 mod text;
+mod time_slice;
 
 pub use cancel::Cancel;
 pub use clock::{Clock, MonotonicTime, SkewedClock, SystemClock, VirtualClock, WallTime};
@@ -64,7 +66,10 @@ pub use text::decode_text;
 
 // Shared by Luthier's crates, and no part of the public API.
 #[doc(hidden)]
-pub use {cancel::CancelOnDrop, sync::lock, text::hex};
+pub use {
+    cancel::CancelOnDrop, search_path::program_candidates, sync::lock, text::hex,
+    time_slice::TimeSlice,
+};
 
 #[doc(hidden)]
 pub use tokio as __tokio;

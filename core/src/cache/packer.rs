@@ -4,7 +4,7 @@ use super::{
     packed::Codec,
     slot::{Candidates, Slot, Slots},
 };
-use luthier_env::{Env, Task};
+use luthier_env::{Env, Task, TimeSlice};
 use std::{sync::Arc, time::Duration};
 
 /// The number of objects that the task visits between two readings of the clock.
@@ -126,20 +126,20 @@ async fn run(env: Env, idle_time: Duration, codec: Arc<dyn Codec>, candidates: A
         let is_early = env.timeout(idle_time, growth.limit_reached()).await.is_ok();
         growth.reset();
 
-        let mut busy_since = env.now();
+        let mut slice = TimeSlice::start(&env);
         for (number, candidate) in (1..).zip(candidates.take()) {
             if candidate.visit(&codec, is_early, max_waits) {
                 candidates.push(candidate);
             }
 
-            let slice = if growth.is_at_limit() {
+            let length = if growth.is_at_limit() {
                 OVERDUE_TIME_SLICE
             } else {
                 TIME_SLICE
             };
-            if number % STEP_OBJECTS == 0 && env.now() - busy_since >= slice {
+            if number % STEP_OBJECTS == 0 && slice.is_over(&env, length) {
                 tokio::task::yield_now().await;
-                busy_since = env.now();
+                slice = TimeSlice::start(&env);
             }
         }
     }

@@ -27,9 +27,8 @@ pub(crate) fn is_installed() -> bool {
 
 /// Returns the first kubectl on PATH.
 pub(crate) fn find() -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let mut candidates = env::split_paths(&path).map(|directory| directory.join(PROGRAM));
-    candidates.find(|candidate| candidate.is_file())
+    let candidates = luthier::env::program_candidates(PROGRAM, &[]);
+    candidates.into_iter().find(|candidate| candidate.is_file())
 }
 
 /// Replaces this process with kubectl. Returns only if that fails.

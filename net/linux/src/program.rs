@@ -1,6 +1,6 @@
 //! Finds and runs the machine's programs, such as `nft` and `iptables`.
 
-use luthier_env::Env;
+use luthier_env::{Env, program_candidates};
 use luthier_net::{Error, ErrorKind, Result};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::{
@@ -27,12 +27,9 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn find(env: &Env, name: &str) -> Option<Self> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path)
-            .filter(|directory| directory.is_absolute())
-            .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
-            .map(|directory| directory.join(name))
-            .find(|program| is_executable(program))
+        program_candidates(name, &SYSTEM_DIRECTORIES)
+            .into_iter()
+            .find(|program| program.is_absolute() && is_executable(program))
             .map(|path| Self {
                 env: env.clone(),
                 path,

@@ -1,10 +1,11 @@
 //! The description of an image that is made of this machine's programs.
 
 use super::{libraries, tree::Tree};
+use luthier_env::program_candidates;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
-    env, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -179,9 +180,8 @@ fn find(program: &Path) -> io::Result<PathBuf> {
         return std::path::absolute(program);
     }
 
-    let path = env::var_os("PATH").unwrap_or_default();
-    let dirs = env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
-    let found = dirs.map(|dir| dir.join(program)).find(|at| at.is_file());
+    let candidates = program_candidates(program, &SYSTEM_DIRECTORIES);
+    let found = candidates.into_iter().find(|at| at.is_file());
     let missing = || io::Error::new(io::ErrorKind::NotFound, "no such program is in PATH");
     std::path::absolute(found.ok_or_else(missing)?)
 }

@@ -8,7 +8,7 @@ use futures::{
     stream::{BoxStream, SelectAll},
 };
 use luthier_core::Delta;
-use luthier_env::{Cancel, MonotonicTime, lock};
+use luthier_env::{Cancel, MonotonicTime, TimeSlice, lock};
 use luthier_kube::Objects;
 use luthier_sched::PodInfo;
 use std::{
@@ -109,14 +109,14 @@ impl Session {
         let Executor { env, caches, .. } = &*self.executor;
         let peers_of = caches.workloads.batch_peers();
         let peers = |pod: &PodInfo| caches.pod(pod).map(&peers_of).unwrap_or_default();
-        let until = env.now() + TIME_SLICE;
+        let slice = TimeSlice::start(env);
         let free_slots =
             Scheduling::MAX_CALLS_IN_FLIGHT.saturating_sub(Arc::strong_count(&self.in_flight) - 1);
         while (self.cache.actions.len() < free_slots || self.cache.is_deciding())
             && !self.shutdown.is_cancelled()
             && self.cache.step(env.now(), peers)
         {
-            if env.now() > until {
+            if slice.is_over(env, TIME_SLICE) {
                 self.wakeup.wake_by_ref();
                 break;
             }
@@ -137,18 +137,18 @@ impl Session {
         // its completion.
         let results = || lock(&self.results);
         let completed = results().len();
-        let start = env.now();
+        let slice = TimeSlice::start(env);
         while let Poll::Ready(Some(update)) = self
             .updates
             .poll_next_unpin(&mut Context::from_waker(&self.wakeup))
         {
             let is_synced = apply(update);
-            let slice = if is_synced {
+            let length = if is_synced {
                 TIME_SLICE
             } else {
                 SYNC_TIME_SLICE
             };
-            if env.now() - start > slice {
+            if slice.is_over(env, length) {
                 return self.wakeup.wake_by_ref();
             }
         }
