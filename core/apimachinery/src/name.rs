@@ -3,6 +3,10 @@
 //! Sources: `k8s.io/apimachinery/pkg/util/validation` and
 //! `k8s.io/apimachinery/pkg/api/validate/content`.
 
+/// The prefix of an image name that stands for a program of the node. `luthier-runtime`, which uses
+/// no Kubernetes crate, has the same constant.
+pub const HOST_PROGRAM_PREFIX: &str = "host:";
+
 /// The error details for a string; empty if it is valid.
 pub type Faults = Vec<String>;
 

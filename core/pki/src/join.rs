@@ -9,7 +9,7 @@ use crate::{
     tls,
     verify::{RootSource, ServerVerifier},
 };
-use luthier_env::Env;
+use luthier_env::{Env, hex};
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::{
@@ -177,8 +177,7 @@ impl fmt::Display for JoinToken {
         } = self;
         write!(f, "{VERSION}.{authority}.{id}.{secret}")?;
         let Some(key) = master_key else { return Ok(()) };
-        f.write_str(".")?;
-        key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, ".{}", hex(key))
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod sysctls;
 use crate::spec::containers::{ContainerRole, PodContainer, pod_containers};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use luthier_net::{HostPort, Protocol};
+use luthier_runtime::ImageReference;
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 pub(crate) fn uid_of(pod: &Pod) -> &str {
@@ -146,9 +147,6 @@ pub(crate) fn host_ports(pod: &Pod) -> BTreeSet<HostPort> {
         .collect()
 }
 
-/// The prefix of image names that refer to a program on the host.
-const HOST_PROGRAM_PREFIX: &str = "host:";
-
 /// Returns whether the spec has `hostNetwork`.
 pub(crate) fn uses_host_network(pod: &Pod) -> bool {
     is(pod, |s| s.host_network, true)
@@ -156,7 +154,7 @@ pub(crate) fn uses_host_network(pod: &Pod) -> bool {
 
 pub(crate) fn is_host_program(pod_container: &PodContainer<'_>) -> bool {
     let image = pod_container.container.image.as_deref();
-    image.is_some_and(|image| image.starts_with(HOST_PROGRAM_PREFIX))
+    image.is_some_and(ImageReference::is_host_program)
 }
 
 pub(crate) fn is(pod: &Pod, field: fn(&PodSpec) -> Option<bool>, value: bool) -> bool {

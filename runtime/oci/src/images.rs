@@ -191,7 +191,7 @@ impl Images {
 #[async_trait]
 impl ContainerBackend for Images {
     fn takes(&self, image: &str) -> bool {
-        !image.starts_with("host:")
+        !ImageReference::is_host_program(image)
     }
 
     fn features(&self) -> Option<BTreeSet<Feature>> {

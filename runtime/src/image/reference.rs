@@ -28,6 +28,16 @@ pub struct ImageReference {
 }
 
 impl ImageReference {
+    /// The prefix of an image name that stands for a program of the node, as in `host:/bin/sh`.
+    #[doc(hidden)]
+    pub const HOST_PROGRAM_PREFIX: &str = "host:";
+
+    /// Returns whether an image name stands for a program of the node.
+    #[doc(hidden)]
+    pub fn is_host_program(text: &str) -> bool {
+        text.starts_with(Self::HOST_PROGRAM_PREFIX)
+    }
+
     /// Returns registry and repository, without tag and digest.
     pub fn name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)

@@ -2,8 +2,8 @@
 
 use super::backend::{ContainerBackend, PrepareContext, PreparedContainer};
 use crate::{
-    ContainerConfig, ContainerUser, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageService,
-    MappedIds, Mount, PullRequest, Result,
+    ContainerConfig, ContainerUser, Error, ErrorKind, FsUsage, Image, ImageFailure, ImageReference,
+    ImageService, MappedIds, Mount, PullRequest, Result,
     confine::{CapabilitySet, SeccompFilter},
     marker::MARKER_VARIABLE,
     shim::{HostMount, HostSpec},
@@ -28,13 +28,13 @@ pub(super) struct HostPrograms {
 }
 
 /// The image name prefix of host programs.
-pub(super) const SCHEME: &str = "host:";
+pub(super) const SCHEME: &str = ImageReference::HOST_PROGRAM_PREFIX;
 pub(super) const DENIED_REASON: &str = "host programs are turned off on this node";
 
 #[async_trait]
 impl ContainerBackend for HostPrograms {
     fn takes(&self, image: &str) -> bool {
-        image.starts_with(SCHEME)
+        ImageReference::is_host_program(image)
     }
 
     async fn prepare(&self, p: &PrepareContext<'_>) -> Result<PreparedContainer> {

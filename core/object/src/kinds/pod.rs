@@ -5,7 +5,10 @@
 use super::{derived::copy_missing, pod_view::PodView};
 use crate::schema::quantity::Quantity;
 use crate::tree::{FieldIndex, NodeId, Tree};
-use luthier_apimachinery::pod::{Side, Totals, is_pod_level_resource};
+use luthier_apimachinery::{
+    name::HOST_PROGRAM_PREFIX,
+    pod::{Side, Totals, is_pod_level_resource},
+};
 use std::collections::BTreeMap;
 
 /// The annotations that held init containers before Kubernetes 1.8. Old kubelets would obey them.
@@ -16,9 +19,6 @@ const INIT_ANNOTATIONS: [&str; 4] = [
     "pod.beta.kubernetes.io/init-container-statuses",
 ];
 const MAX_IMAGE_PATH_BYTES: usize = 255;
-/// The prefix of a program on the node. Its path counts as an image's: stored templates have that
-/// default, and another would start a rollout.
-const HOST_PROGRAM: &str = "host:";
 
 /// Returns the most that the containers of a pod's `spec` need at one time, by resource. `list` is
 /// `requests` or `limits`. Init containers run one by one, beside the sidecars before them.
@@ -152,9 +152,11 @@ pub(super) fn is_latest(image: &str) -> bool {
         None => image.strip_suffix(":latest").or(Some(image)),
     };
     name.is_some_and(|name| {
+        // The path of a host program counts as an image's: stored templates have that default, and
+        // another would start a rollout.
         let path = name
             .split_once('/')
-            .filter(|(host, _)| is_registry(host) || host.starts_with(HOST_PROGRAM))
+            .filter(|(host, _)| is_registry(host) || host.starts_with(HOST_PROGRAM_PREFIX))
             .map_or(name, |(_, path)| path);
         let implied = if name.contains('/') { "" } else { "library/" };
         implied.len() + path.len() <= MAX_IMAGE_PATH_BYTES && path.split('/').all(is_path_component)

@@ -227,6 +227,6 @@ impl CachedImages {
 
 /// Returns the full form of a name that a registry may have, which an ID is not.
 fn full_name(image: &str) -> Option<String> {
-    let is_name = !ImageReference::is_digest(image) && !image.starts_with("host:");
+    let is_name = !ImageReference::is_digest(image) && !ImageReference::is_host_program(image);
     reference(image).ok().filter(|_| is_name)
 }

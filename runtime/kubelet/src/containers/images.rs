@@ -203,7 +203,7 @@ pub(crate) async fn ensure(
 /// Explains why a runtime that takes only names with one of `prefixes` cannot run an image.
 fn unsupported_image(name: &str, prefixes: &[String]) -> String {
     let remedy = match prefixes {
-        [only] if only == "host:" => {
+        [only] if only == ImageReference::HOST_PROGRAM_PREFIX => {
             ". Container images need a node that runs as root, with a runtime other than `process`"
         }
         _ => "",

@@ -13,7 +13,7 @@ mod process;
 mod resources;
 mod rootless;
 
-use luthier_env::Env;
+use luthier_env::{Env, hex};
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, Exit, Mount,
     NO_GRACE, Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim,
@@ -168,11 +168,7 @@ fn image_of(layers: &[&[(&str, &[u8])]], volumes: &[&str]) -> Vec<u8> {
     let second = [&[(".wh.old", &b""[..]), ("new", b"new")], layers[0]].concat();
     let mut tars = vec![layer(&files), layer(&second)];
     tars.extend(layers[1..].iter().map(|files| layer(files)));
-    let sum = |bytes: &[u8]| -> String {
-        let sum = digest(&SHA256, bytes);
-        sum.as_ref().iter().map(|b| format!("{b:02x}")).collect()
-    };
-    let sums: Vec<_> = tars.iter().map(|tar| sum(tar)).collect();
+    let sums: Vec<_> = tars.iter().map(|tar| hex(digest(&SHA256, tar))).collect();
     let diff_ids: Vec<_> = sums.iter().map(|sum| format!("sha256:{sum}")).collect();
     let volumes = volumes
         .iter()

@@ -4,6 +4,7 @@
 //! prefix. So its pod gets a hostPath volume of `/`, which all of them understand.
 
 use super::CONTAINER_LISTS;
+use luthier_apimachinery::name::HOST_PROGRAM_PREFIX;
 use luthier_object::tree::{NodeId, Tree, Value};
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -13,7 +14,7 @@ const VOLUME: &str = "luthier-host";
 /// Returns whether an image names a program. Runtimes take only this prefix, in lower case. The
 /// image of a template may have white space around it.
 pub(crate) fn is_host_program(image: &str) -> bool {
-    image.trim_start().starts_with("host:")
+    image.trim_start().starts_with(HOST_PROGRAM_PREFIX)
 }
 
 /// Returns the name and image of each container of a pod or template that is a host program.

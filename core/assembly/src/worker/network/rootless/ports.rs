@@ -4,6 +4,7 @@ use super::super::traffic::{host_endpoints::target_ports, port};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service};
 use luthier_net::Protocol;
 use luthier_net_kube::PROXY_HEALTH_PORT;
+use luthier_runtime::ImageReference;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -155,7 +156,9 @@ impl State {
 }
 
 fn has_host_program(pod: &Pod) -> bool {
-    containers(pod).any(|one| one.image.as_ref().is_some_and(|i| i.starts_with("host:")))
+    containers(pod)
+        .filter_map(|one| one.image.as_deref())
+        .any(ImageReference::is_host_program)
 }
 
 fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
