@@ -137,7 +137,8 @@ impl<K: Ord + Clone> Pacing<K> {
         *unloaded_at = latest.min(now.max(*unloaded_at) + LOAD_PER_WRITE);
     }
 
-    /// Records that a reconcile has read the object of `key`.
+    /// Records that `key` is known, so that its later events do not yield to others. A reconcile
+    /// calls this, because [`priority`](Self::priority) records only the keys that it lets yield.
     pub(crate) fn record_seen(&self, key: &K) {
         let mut records = lock(&self.records);
         if !records.contains_key(key) {

@@ -13,7 +13,7 @@ use kube::{
 };
 use luthier_controllers::{ControllerContext, Options};
 use luthier_core::Runner;
-use luthier_env::Cancel;
+use luthier_env::{Cancel, Env};
 use luthier_kube::Informers;
 use serde_json::json;
 use std::{
@@ -45,13 +45,7 @@ impl Observed {
             }
         });
 
-        let client = Client::new(service, "default");
-        let informers = Informers::new(env.clone(), client.clone());
-        let options = Options::default().with_controllers([name]);
-        let context = ControllerContext::new(env.clone(), client, informers).with_options(options);
-        let mut runner = Runner::new(env.clone());
-        register(&mut runner, &context);
-        env.spawn("controller", runner.run(Cancel::new())).detach();
+        run_controller(&env, Client::new(service, "default"), name);
         Self(requests)
     }
 
@@ -59,6 +53,57 @@ impl Observed {
         let requests = self.0.lock().unwrap();
         requests.iter().filter(|r| r.starts_with(start)).count()
     }
+}
+
+fn run_controller(env: &Env, client: Client, name: &str) {
+    let informers = Informers::new(env.clone(), client.clone());
+    let options = Options::default().with_controllers([name]);
+    let context = ControllerContext::new(env.clone(), client, informers).with_options(options);
+    let mut runner = Runner::new(env.clone());
+    register(&mut runner, &context);
+    env.spawn("controller", runner.run(Cancel::new())).detach();
+}
+
+/// Returns a client for which each continue token of a deletion of [`TEAM_MAPS`] has expired, and
+/// only the token in the 410 response is valid. It records the kind of each token in `tokens`.
+///
+/// kube-apiserver's tokens expire at a compaction. Those of Luthier's deletions never do.
+fn with_expiring_tokens(client: Client, tokens: Arc<Mutex<Vec<&'static str>>>) -> Client {
+    const RENEWED: &str = "renewed-";
+
+    let service = tower::service_fn(move |mut request: http::Request<Body>| {
+        let client = client.clone();
+        let tokens = tokens.clone();
+        async move {
+            if request.method() != http::Method::DELETE || request.uri().path() != TEAM_MAPS {
+                return client.send(request).await;
+            }
+
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            let token = form_urlencoded::parse(query.as_bytes())
+                .find(|(name, _)| name == "continue")
+                .map(|(_, token)| token.into_owned());
+            match token {
+                None => tokens.lock().unwrap().push("none"),
+                Some(token) if token.starts_with(RENEWED) => {
+                    tokens.lock().unwrap().push("renewed");
+                    let uri = format!("{TEAM_MAPS}?{}", query.replacen(RENEWED, "", 1));
+                    *request.uri_mut() = uri.parse().unwrap();
+                }
+                Some(token) => {
+                    tokens.lock().unwrap().push("expired");
+                    let status = json!({
+                        "kind": "Status", "status": "Failure", "code": 410, "reason": "Expired",
+                        "metadata": { "continue": format!("{RENEWED}{token}") },
+                    });
+                    let body = Body::from(status.to_string().into_bytes());
+                    return Ok(http::Response::builder().status(410).body(body).unwrap());
+                }
+            }
+            client.send(request).await
+        }
+    });
+    Client::new(service, "default")
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,6 +192,33 @@ async fn deletion_of_content_that_outlasts_a_reconcile_continues_at_its_page() {
     assert!(maps.iter().all(is_marked));
     // The second pass has begun.
     assert!(seen.count("DELETE /api/v1/namespaces/team/secrets") <= 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_of_content_whose_continue_token_expires_goes_on_with_the_renewed_one() {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    // The first page stays, so a deletion that started again would never reach the second.
+    for n in 0..510 {
+        let mut map = named(&format!("m{n}"));
+        map["metadata"]["finalizers"] = json!(["example.com/hold"]);
+        cluster.create(TEAM_MAPS, map).await;
+    }
+
+    let tokens = Arc::<Mutex<Vec<&'static str>>>::default();
+    let client = with_expiring_tokens(cluster.inner.client.clone(), tokens.clone());
+    run_controller(&cluster.inner.env, client, "namespace-controller");
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(4).await;
+
+    let first_pass: Vec<_> = tokens.lock().unwrap().iter().copied().take(3).collect();
+    assert_eq!(first_pass, ["none", "expired", "renewed"]);
+    let maps = cluster.items(TEAM_MAPS).await;
+    let is_marked = |map: &serde_json::Value| map["metadata"]["deletionTimestamp"].is_string();
+    assert_eq!(maps.len(), 510);
+    assert!(maps.iter().all(is_marked));
+    let conditions = &cluster.get(NAMESPACES, "team").await["status"]["conditions"];
+    assert_eq!(conditions[2]["reason"], "ContentDeleted");
 }
 
 #[tokio::test(start_paused = true)]
