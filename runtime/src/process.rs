@@ -29,14 +29,14 @@ use crate::{
 };
 use backend::AllImages;
 use host_programs::HostPrograms;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use placement::Placement;
 use record::private_dir;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
 };
 use table::{Entry, Table};
 
@@ -292,10 +292,7 @@ impl ProcessRuntime {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.inner
-            .table
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner.table)
     }
 
     /// Applies `f` to a sandbox, and sends a hint if `f` reports a change.
@@ -314,11 +311,7 @@ impl ProcessRuntime {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let pod_lock = {
-            let mut pod_locks = self
-                .inner
-                .pod_locks
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut pod_locks = lock(&self.inner.pod_locks);
             pod_locks.retain(|_, pod_lock| pod_lock.strong_count() > 0);
             match pod_locks.get(pod_uid).and_then(Weak::upgrade) {
                 Some(pod_lock) => pod_lock,

@@ -1,7 +1,8 @@
 //! The record of which plugin is running.
 
+use luthier_env::lock;
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc, Mutex,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
@@ -22,12 +23,12 @@ impl PluginActivity {
     /// Returns the name of the plugin whose call has not returned, or `None` between calls.
     pub fn plugin(&self) -> Option<&'static str> {
         let index = self.0.running.load(Relaxed).checked_sub(1)?;
-        let names = self.0.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let names = lock(&self.0.names);
         names.get(index).copied()
     }
 
     pub(crate) fn trace<P>(&self, name: &'static str, plugin: P) -> Traced<P> {
-        let mut names = self.0.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.0.names);
         names.push(name);
         let marker = Marker(self.clone(), names.len());
         Traced { plugin, marker }

@@ -4,11 +4,11 @@ use crate::{
     WatchRequest, WatchStream, expiry::LeaseExpiry, state::lease_not_found,
 };
 use async_trait::async_trait;
-use luthier_env::{Env, MonotonicTime, Rng, Task};
+use luthier_env::{Env, MonotonicTime, Rng, Task, lock};
 use std::{
     fmt::Debug,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -232,7 +232,7 @@ impl<S> Drop for LocalStore<S> {
 
 impl<S: Sequencer> Inner<S> {
     fn expiry(&self) -> MutexGuard<'_, LeaseExpiry> {
-        self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.expiry)
     }
 
     /// Raises the NOSPACE alarm and fails if `growth` more bytes would exceed the quota.
@@ -316,7 +316,7 @@ impl<S: Sequencer> Inner<S> {
 
     /// Returns an unused lease ID. A restarted member may draw the same random IDs as before.
     fn new_lease_id(&self) -> LeaseId {
-        let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = lock(&self.ids);
         loop {
             let id = LeaseId((ids.next_u64() >> 1).max(1) as i64);
             if !self.machine.read(|state| state.leases.contains_key(&id)) {
@@ -328,7 +328,7 @@ impl<S: Sequencer> Inner<S> {
     /// Returns the initial renewal count for [`Command::Grant`]. The time is mixed in, because a
     /// restarted member may draw the same random numbers as before.
     fn initial_renewal_count(&self) -> u32 {
-        let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = lock(&self.ids);
         (ids.next_u64() ^ self.env.wall().0) as u32
     }
 

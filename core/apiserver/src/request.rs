@@ -14,11 +14,12 @@ pub use selector::Selector;
 pub use write::{Operation, Write};
 
 use http::{HeaderMap, Method, Uri, header};
+use luthier_env::lock;
 use luthier_object::kinds::Kind;
 use std::{
     borrow::Cow,
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// A request without its body.
@@ -387,7 +388,7 @@ impl Request {
     }
 
     fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.notes)
     }
 }
 

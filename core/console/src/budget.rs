@@ -8,11 +8,11 @@ pub(crate) mod estimate;
 
 use crate::error::{Error, Result};
 use bytes::Bytes;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -39,7 +39,7 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn share(&self, tenant: &str) -> Arc<Share> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = lock(&self.shares);
         shares.retain(|_, share| Arc::strong_count(share) > 1);
         let share = shares.entry(tenant.to_owned());
         share

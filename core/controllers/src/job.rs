@@ -28,7 +28,7 @@ use futures::{StreamExt, future::join_all};
 use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
 use kube::{ResourceExt, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::HashMap;
+use luthier_env::{HashMap, lock};
 use luthier_kube::{
     ObjectKey, Objects, ObjectsExt, Recorder, controller_of, key_of, owned_by, version_of,
 };
@@ -37,7 +37,7 @@ pub(crate) use plan::is_finished;
 pub(crate) use pods::TRACKING_FINALIZER;
 use pods::is_tracked;
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -86,7 +86,7 @@ impl JobController {
     }
 
     fn backoffs(&self) -> MutexGuard<'_, HashMap<ObjectKey, (String, Backoff)>> {
-        self.backoffs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.backoffs)
     }
 }
 

@@ -12,11 +12,11 @@ use crate::{
 use futures::{FutureExt, future::join_all};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::OwnerReference};
 use kube::{Api, ResourceExt, api::ListParams, core::Selector};
-use luthier_env::{Env, HashMap, MonotonicTime, Rng};
+use luthier_env::{Env, HashMap, MonotonicTime, Rng, lock};
 use luthier_kube::{ObjectKey, Objects, Recorder, Selects, controller_of, key_of, version_of};
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
@@ -86,7 +86,7 @@ impl PodControl {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(crate) fn cache(&self) -> &Objects<Pod> {

@@ -7,14 +7,14 @@ use crate::{
     tls::WeakIdentity,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     fmt,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::Path,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// A directory that holds a cluster's CA, keys and certificates:
@@ -196,10 +196,7 @@ impl PkiDir {
         let (directory, name) = (self.clone(), name.to_owned());
         let next = move || directory.credentials(&name, &template());
         let identity = ServerIdentity::renewed(&self.env, next)?;
-        let mut all = self
-            .identities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.identities);
         all.retain(|other| other.upgrade().is_some());
         all.push(identity.downgrade());
         Ok(identity)
@@ -227,10 +224,7 @@ impl PkiDir {
     }
 
     fn live_identities(&self) -> Vec<ServerIdentity> {
-        let all = self
-            .identities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let all = lock(&self.identities);
         all.iter().filter_map(WeakIdentity::upgrade).collect()
     }
 

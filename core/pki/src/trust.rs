@@ -6,6 +6,7 @@ use crate::{
     provider,
     verify::{RootSource, ServerVerifier},
 };
+use luthier_env::lock;
 use rustls::{
     ClientConfig, ConfigBuilder, WantsVersions,
     client::danger::ServerCertVerifier,
@@ -15,7 +16,7 @@ use rustls::{
 use rustls_pki_types::CertificateDer;
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// The server certificates that a client accepts.
@@ -121,7 +122,7 @@ impl RootSource for Reloading {
         _: &[CertificateDer<'_>],
     ) -> std::result::Result<Roots, CertificateError> {
         let loaded = Self::load(&self.path);
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         match loaded {
             Ok(new) => *last = new,
             Err(e) => tracing::warn!("keeping the last CAs: {}", luthier_env::error_chain(&e)),

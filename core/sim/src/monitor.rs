@@ -2,10 +2,11 @@
 
 use crate::{Failure, FailureKind};
 use futures::task::AtomicWaker;
+use luthier_env::lock;
 use std::{
     panic::PanicHookInfo,
     path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     task::Waker,
     time::Duration,
 };
@@ -144,7 +145,7 @@ impl Monitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -1,11 +1,11 @@
 //! A simulated network with latency, loss and partitions.
 
 use futures::{Stream, StreamExt, stream};
-use luthier_env::{Env, MonotonicTime, Rng};
+use luthier_env::{Env, MonotonicTime, Rng, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -267,7 +267,7 @@ impl Network {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -281,10 +281,7 @@ struct Route {
 
 impl Route {
     fn random_unit(&self) -> f64 {
-        self.rng
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .unit()
+        lock(&self.rng).unit()
     }
 
     async fn transmit(&self, may_drop: bool) -> Result<(), LinkError> {

@@ -16,11 +16,11 @@ use hickory_proto::{
     op::ResponseCode,
     rr::{Name, RecordType},
 };
-use luthier_env::{Env, MonotonicTime, Rng};
+use luthier_env::{Env, MonotonicTime, Rng, lock};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -256,7 +256,7 @@ impl Forwarder {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Runs the `nft` program.
 
 use crate::program::Program;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_net::{Error, ErrorKind, Result};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 const MAX_CAUSE_CHARS: usize = 300;
 const KERNEL_REMEDY: &str = "the kernel needs nf_tables with the modules nft_ct, nft_fib_inet, \
@@ -95,12 +95,12 @@ impl LoadFailure {
     /// Records the result of a load, and returns it with the remedy.
     pub(crate) fn record(&self, result: Result<()>) -> Result<()> {
         let result = result.map_err(with_remedy);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = result.clone().err();
+        *lock(&self.0) = result.clone().err();
         result
     }
 
     pub(crate) fn status(&self) -> Result<()> {
-        let failure = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = lock(&self.0);
         failure.clone().map_or(Ok(()), Err)
     }
 }

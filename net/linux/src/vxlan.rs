@@ -15,7 +15,7 @@ use crate::{
 use async_trait::async_trait;
 use guard::Guard;
 use ipnet::IpNet;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_net::{Error, NodeRoute, Overlay, Result};
 use paths::Paths;
 use probe::Prober;
@@ -23,7 +23,7 @@ use std::{
     collections::BTreeSet,
     io,
     net::IpAddr,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 use tokio::sync::{Mutex, Notify};
 
@@ -228,7 +228,7 @@ impl Vxlan {
     }
 
     fn settings(&self) -> MutexGuard<'_, Settings> {
-        self.settings.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.settings)
     }
 
     /// Adopts the addresses of `own` if the machine has them. Otherwise they are those of an

@@ -2,12 +2,12 @@
 
 use crate::{error::ImageResult, registry::Scope};
 use futures::future::{AbortHandle, BoxFuture, FutureExt, Shared, abortable};
-use luthier_env::{Env, TaskError};
+use luthier_env::{Env, TaskError, lock};
 use luthier_runtime::Progress;
 use std::{
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -45,7 +45,7 @@ impl<K: PartialEq, T> Flights<K, T> {
         key: K,
         start: impl FnOnce() -> ImageResult<Flight<T>>,
     ) -> ImageResult<Arc<Flight<T>>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|(_, flight)| flight.strong_count() > 0);
 
         let running = (all.iter().filter(|(other, _)| *other == key))
@@ -89,7 +89,7 @@ impl<T: Clone + Send + Sync + 'static> Flight<T> {
     }
 
     pub(crate) fn progress(&self) -> Progress {
-        *self.meter.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.meter.0)
     }
 
     pub(crate) async fn result(&self) -> ImageResult<T> {
@@ -105,7 +105,7 @@ impl<T> Drop for Flight<T> {
 
 impl Meter {
     pub(crate) fn set(&self, progress: Progress) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *lock(&self.0) = progress;
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::{Shim, Spawner};
 use crate::{marker::NAME, os};
+use luthier_env::lock;
 use nix::{
     errno::Errno,
     fcntl::{FcntlArg, SealFlag, fcntl},
@@ -21,7 +22,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 /// Starts the shims of one runtime.
@@ -85,7 +86,7 @@ impl ShimProgram {
         if !self.seal {
             return Ok(self.path.clone());
         }
-        let mut sealed = self.sealed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sealed = lock(&self.sealed);
         let file = match &mut *sealed {
             Some(file) => file,
             none => none.insert(read_only_view(&self.path).or_else(|error| {

@@ -8,11 +8,11 @@ use crate::{
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
-use luthier_env::{Env, WallTime};
+use luthier_env::{Env, WallTime, lock};
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
@@ -116,17 +116,13 @@ impl Fixture for FaultyFixture {
         self.fixture.env()
     }
     fn runtime(&self) -> Arc<dyn ContainerRuntime> {
-        let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner);
+        let runtime = lock(&self.runtime);
         runtime
             .clone()
             .expect("runtime() must not be called after reopen()")
     }
     async fn reopen(&self) -> Option<Arc<dyn ContainerRuntime>> {
-        let old = self
-            .runtime
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let old = lock(&self.runtime).take();
         drop(old);
         let next = self.fixture.reopen().await?;
         if self.fault == Fault::TruncatesLog {

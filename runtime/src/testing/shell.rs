@@ -4,11 +4,11 @@ use super::{Fixture, Script};
 use crate::{ContainerConfig, ContainerRuntime, Result};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use std::{
     fmt::Debug,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -62,21 +62,17 @@ impl Fixture for ShellFixture {
     }
 
     fn runtime(&self) -> Runtime {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = lock(&self.current);
         current
             .clone()
             .expect("runtime() must not be called during reopen() or after it failed")
     }
 
     async fn reopen(&self) -> Option<Runtime> {
-        let old = self
-            .current
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let old = lock(&self.current).take();
         drop(old);
         let new = (self.open)().await.ok()?;
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.current);
         *current = Some(new.clone());
         Some(new)
     }

@@ -2,11 +2,12 @@
 
 use super::Snapshot;
 use crate::{NodeId, PodInfo};
+use luthier_env::lock;
 use std::{
     collections::VecDeque,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
@@ -69,7 +70,7 @@ const LOG_ENTRIES_PER_NODE: usize = 16;
 
 impl History {
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log)
     }
 
     pub(super) fn version(&self) -> u64 {

@@ -6,9 +6,10 @@ use crate::{
     NodeInfo,
     device_types::{CounterSets, Device, DeviceSelector, DeviceSlice, NodeSelection},
 };
+use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// A pool's driver and name.
@@ -63,7 +64,7 @@ impl CachedSlice {
         selector: &dyn DeviceSelector,
         devices: &[usize],
     ) -> Result<Vec<usize>, String> {
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut results = lock(&self.results);
         if results.len() >= MAX_CACHED_SELECTORS && !results.contains_key(selector.key()) {
             results.clear();
         }

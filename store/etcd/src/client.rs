@@ -16,7 +16,7 @@ use crate::{
 use async_trait::async_trait;
 pub use channel::Channel;
 use futures::StreamExt;
-use luthier_env::{Check, Env, Impact};
+use luthier_env::{Check, Env, Impact, lock};
 use luthier_store::{
     Backup, BackupStream, Error, ErrorKind, KeyRange, Leases, RangeRequest, RangeResponse, Result,
     Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
@@ -25,7 +25,7 @@ use std::{
     error::Error as StdError,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -211,7 +211,7 @@ type RpcResult<T> = std::result::Result<T, Status>;
 
 impl Shared {
     fn watches(&self) -> MutexGuard<'_, Vec<Weak<watch::ProgressTarget>>> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.watches)
     }
 
     /// Sends an idempotent request, trying each endpoint in turn until one responds.

@@ -3,7 +3,7 @@ mod thread;
 use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
-use luthier_env::{Cancel, Check, Env, Impact};
+use luthier_env::{Cancel, Check, Env, Impact, lock};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -11,7 +11,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt, io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use thread::ThreadGuard;
@@ -163,7 +163,7 @@ impl TcpTransport {
     /// Stops receiving, and returns once the port is free again.
     pub async fn close(&self) {
         self.stop.cancel();
-        *self.listener.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.listener) = None;
         drop(self.accepting.acquire().await);
     }
 }
@@ -176,11 +176,7 @@ impl Drop for TcpTransport {
 
 impl Transport for TcpTransport {
     fn open(&self, inbox: Inbox) {
-        let listener = &self.listener;
-        let listener = listener
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let listener = lock(&self.listener).take();
         let Some(listener) = listener else {
             return tracing::error!("a transport can be opened only once");
         };
@@ -227,7 +223,7 @@ impl Transport for TcpTransport {
     }
 
     fn send(&self, to: &Peer, message: PeerMessage) {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = lock(&self.queues);
         let queue = queues.entry(to.address.clone()).or_insert_with(|| {
             let (queue, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
             let run_sender = run_sender(

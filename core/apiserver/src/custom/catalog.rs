@@ -17,10 +17,11 @@ use crate::{
     extend::{Catalog, Resource},
     storage::{Object, Observer},
 };
+use luthier_env::lock;
 use luthier_object::tree::Tree;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::sync::Notify;
 
@@ -98,7 +99,7 @@ impl Definitions {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn entry(&self, object: &Arc<Object>, previous: Option<&Entry>) -> Entry {

@@ -5,7 +5,7 @@ use crate::{
     request::Identity,
     storage::{Object, Storage, View, key_of, resource_of},
 };
-use luthier_env::{Cancel, Env, Rng};
+use luthier_env::{Cancel, Env, Rng, lock};
 use luthier_object::{
     kinds::{Kind, Table},
     status::{Result, Status},
@@ -13,7 +13,7 @@ use luthier_object::{
 };
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -126,19 +126,19 @@ impl Context {
 
     /// Generates a UID.
     pub(crate) fn uid(&self) -> String {
-        let mut rng = self.uids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = lock(&self.uids);
         rng.uuid()
     }
 
     /// Generates the five-character suffix for `generateName`.
     pub(crate) fn suffix(&self) -> String {
-        let mut rng = self.suffixes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = lock(&self.suffixes);
         rng.text("bcdfghjklmnpqrstvwxz2456789", 5)
     }
 
     /// Returns a random number below `n`.
     pub(crate) fn draw(&self, n: u64) -> u64 {
-        let mut rng = self.draws.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = lock(&self.draws);
         rng.below(n)
     }
 

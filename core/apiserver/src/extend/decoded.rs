@@ -3,12 +3,13 @@
 
 use crate::request::Request;
 use http::header;
+use luthier_env::lock;
 use luthier_object::tree::Tree;
 use memchr::memmem;
 use std::{
     collections::VecDeque,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 const MAX_ENTRIES: usize = 32;
@@ -73,7 +74,7 @@ impl Decoded {
     }
 
     fn entries(&self) -> MutexGuard<'_, VecDeque<(usize, Arc<Entry>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -3,10 +3,11 @@
 //! h2 flushes after each DATA frame of more than 256 bytes. Here a flush does nothing, and the
 //! task of the connection calls [`Coalesced::poll_send`] each time that h2 has no more to do.
 
+use luthier_env::lock;
 use std::{
     io::{self, IoSlice},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, ready},
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -42,7 +43,7 @@ impl<S> Coalesced<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Output<S>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -17,7 +17,7 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
 };
-use luthier_env::{Cancel, Env, MonotonicTime};
+use luthier_env::{Cancel, Env, MonotonicTime, lock};
 use luthier_pki::{CertificateError, ServerTls, Subject};
 use rustls::{pki_types::CertificateDer, server::Acceptor};
 use std::{
@@ -25,7 +25,7 @@ use std::{
     future::poll_fn,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
@@ -73,7 +73,7 @@ impl RejectionLog {
     ) {
         let subject = chain.first().and_then(|leaf| Subject::of(leaf).ok());
         let user = subject.unwrap_or_default().user;
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.0);
         let is_recent = last.is_some_and(|last| env.now() < last + REJECTION_LOG_INTERVAL);
         // A client may well have a certificate for another service, and a token for this one.
         if why.is_unknown_authority() || is_recent {

@@ -25,9 +25,10 @@ use crate::{
 };
 use bytes::Bytes;
 use luthier_core::MetricSet;
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -265,6 +266,6 @@ impl Backend {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }

@@ -16,11 +16,11 @@ use crate::{
 };
 use http::{HeaderMap, Uri};
 use log::Sink;
-use luthier_env::{Env, Rng};
+use luthier_env::{Env, Rng, lock};
 use std::{
     fmt, io,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 /// The length of an Audit-ID that a client may choose.
@@ -64,11 +64,7 @@ impl Auditor {
     pub(crate) fn id(&self, headers: &HeaderMap) -> String {
         match headers.get("audit-id").and_then(|id| id.to_str().ok()) {
             Some(id) if (1..=MAX_ID_BYTES).contains(&id.len()) => id.to_owned(),
-            _ => self
-                .ids
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .uuid(),
+            _ => lock(&self.ids).uuid(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! A value that one task changes and others follow.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use luthier_env::lock;
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// A shared value with a way to wait for its next change. Clones share it.
@@ -34,6 +35,6 @@ impl<T: Clone + PartialEq> Latest<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, T> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.0)
     }
 }

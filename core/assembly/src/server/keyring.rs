@@ -6,13 +6,13 @@
 
 use crate::{Error, ErrorKind, data_dir::explain, https::certificate_error};
 use luthier_apiserver::encryption::{Encryptor, KeySource};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_pki::PkiDir;
 use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// The file in `pki` that holds the keys this server has used. They cannot be derived again once
@@ -102,7 +102,7 @@ impl Keyring {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::version::Version;
 use async_trait::async_trait;
-use luthier_env::{Cancel, Env, MonotonicTime};
+use luthier_env::{Cancel, Env, MonotonicTime, lock};
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, NetworkPlugin, NetworkWrapper,
 };
@@ -17,7 +17,7 @@ use std::{
     io::{self, Write},
     net::Shutdown,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::{
@@ -208,7 +208,7 @@ impl Relay {
     }
 
     fn pending(&self) -> MutexGuard<'_, BTreeMap<AttachKey, Pending>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     netlink::{Netlink, with_netlink},
 };
 use ipnet::IpNet;
-use luthier_env::{Env, MemoryDisk, RealDisk};
+use luthier_env::{Env, MemoryDisk, RealDisk, lock};
 use luthier_net::{AttachKey, DiskIpam, Error, ErrorKind, Overlay, Result};
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
 };
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock};
 
@@ -218,7 +218,7 @@ impl Node {
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.view)
     }
 
     pub(super) fn mtu(&self) -> u32 {

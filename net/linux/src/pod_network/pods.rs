@@ -12,13 +12,14 @@ use super::{
     saved::Macvlan,
 };
 use crate::netlink::with_netlink;
+use luthier_env::lock;
 use luthier_net::{
     AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Error, ErrorKind, HostPort,
     Ipam, Result,
 };
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -284,7 +285,7 @@ impl Node {
 
     pub(super) async fn lock_key(&self, key: &AttachKey) -> Turn {
         let mutex = {
-            let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut keys = lock(&self.keys);
             keys.retain(|_, mutex| mutex.strong_count() > 0);
             let mutex = keys.get(key).and_then(Weak::upgrade);
             let mutex = mutex.unwrap_or_else(|| Arc::new(Mutex::new(())));

@@ -9,10 +9,11 @@ use crate::{
     nfnetlink::{Messages, NLM_F_CREATE, Socket},
 };
 use ipnet::IpNet;
+use luthier_env::lock;
 use std::{
     io,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 const NFPROTO_BRIDGE: u8 = 7;
@@ -88,7 +89,7 @@ impl Elements {
     }
 
     fn commit(&self, batch: &Messages) -> io::Result<bool> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.0);
         let socket = kept.take().map_or_else(Socket::open, Ok)?;
         match kept.insert(socket).execute(batch) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -6,11 +6,9 @@
 use super::{Blob, Session, retry::Attempts};
 use crate::{digest, error::ImageResult, manifest::MAX_DOCUMENT_BYTES};
 use bytes::Bytes;
+use luthier_env::lock;
 use luthier_runtime::{ImageFailure, KeyedLocks};
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Mutex};
 
 const MAX_CACHED_BYTES: usize = 16 << 20;
 const MAX_CACHED_MANIFESTS: usize = 1024;
@@ -72,13 +70,13 @@ impl Manifests {
     }
 
     fn lookup(&self, location: &str) -> Option<Bytes> {
-        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = lock(&self.cached);
         let found = cached.iter().find(|(other, _)| other == location);
         found.map(|(_, text)| text.clone())
     }
 
     fn insert(&self, location: String, text: Bytes) {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.cached);
         cached.retain(|(other, _)| *other != location);
         cached.push_back((location, text));
 

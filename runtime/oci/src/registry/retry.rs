@@ -4,9 +4,9 @@
 use super::{Scope, Session};
 use crate::error::{ImageError, ImageResult, Transience};
 use http::{HeaderMap, StatusCode, header};
-use luthier_env::{MonotonicTime, Rng, WallTime};
+use luthier_env::{MonotonicTime, Rng, WallTime, lock};
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, SystemTime},
 };
 
@@ -135,7 +135,7 @@ impl<'a> Attempts<'a> {
 
 impl Holds {
     fn add(&self, hold: Hold) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         if all.len() == MAX_HOLDS {
             all.remove(0);
         }
@@ -143,7 +143,7 @@ impl Holds {
     }
 
     fn find(&self, scope: &Scope, is_head: bool, now: MonotonicTime) -> Option<Hold> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|hold| hold.until > now);
         let own = all.iter().filter(|hold| hold.scope == *scope);
         let own = own.filter(|hold| hold.stops_head || !is_head);

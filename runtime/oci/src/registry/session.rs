@@ -20,12 +20,12 @@ use crate::{
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_runtime::{Auth, ImageFailure, ImageReference, PullRequest};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 const MAX_REDIRECTS: usize = 10;
@@ -323,7 +323,7 @@ impl Session {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

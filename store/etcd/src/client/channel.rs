@@ -10,12 +10,12 @@ use futures::{FutureExt, future::BoxFuture, future::Shared};
 use http::{HeaderValue, Uri, uri::Authority};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use rustls::pki_types::ServerName;
 use std::{
     error::Error as StdError,
     fmt, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll},
     time::Duration,
 };
@@ -244,7 +244,7 @@ impl Channel {
 
 impl Inner {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns the current connection and its ID, and starts connecting if there is none.

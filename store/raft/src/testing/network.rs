@@ -1,10 +1,10 @@
 use super::elections::Elections;
 use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::Bytes;
-use luthier_env::{Env, MonotonicTime, Rng};
+use luthier_env::{Env, MonotonicTime, Rng, lock};
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::{Notify, oneshot};
@@ -82,7 +82,7 @@ impl SimulatedNetwork {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 
     pub(super) fn set(&self, faults: NetworkFaults) {

@@ -14,7 +14,7 @@ use crate::{
     request::{DeleteOptions, Write},
     storage::{Scope, View, store_failed, store_key},
 };
-use luthier_env::{Cancel, MonotonicTime};
+use luthier_env::{Cancel, MonotonicTime, lock};
 use luthier_object::{
     status::{Result, Status},
     tree::Tree,
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -122,7 +122,7 @@ impl Advertiser {
     }
 
     fn wanted(&self) -> MutexGuard<'_, SocketAddr> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.wanted)
     }
 
     /// Publishes the address and repairs the objects, until [`withdraw`](Self::withdraw).

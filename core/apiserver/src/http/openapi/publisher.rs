@@ -8,11 +8,12 @@ use super::{
     v2,
 };
 use crate::descriptions::Descriptions;
+use luthier_env::lock;
 use luthier_object::kinds::{Kind, Table};
 use serde_json::{Map, Value};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 /// The OpenAPI documents of one server.
@@ -80,10 +81,7 @@ impl Publisher {
             parts.push(Arc::new(v2::aggregated(remote, defined, dialect)));
         }
         let is_served = |cached: &Cached| cached.kinds.iter().all(|kind| kind.strong_count() > 0);
-        self.parts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|_, cached| is_served(cached));
+        lock(&self.parts).retain(|_, cached| is_served(cached));
         (!parts.is_empty()).then(|| dialect.join(&parts))
     }
 
@@ -109,9 +107,7 @@ impl Publisher {
         kinds: &[&Arc<Kind>],
         render: &dyn Fn() -> Part,
     ) -> Arc<Part> {
-        let (key, parts) = ((dialect, key), || {
-            self.parts.lock().unwrap_or_else(PoisonError::into_inner)
-        });
+        let (key, parts) = ((dialect, key), || lock(&self.parts));
         let kinds = Vec::from_iter(kinds.iter().map(|kind| Arc::downgrade(kind)));
         if let Some(cached) = parts().get(&key)
             && cached

@@ -5,12 +5,12 @@
 
 use crate::storage::Object;
 use bytes::Bytes;
-use luthier_env::Env;
+use luthier_env::{Env, lock};
 use luthier_object::{kinds::Kind, wire::protobuf};
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -94,7 +94,7 @@ impl Messages {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

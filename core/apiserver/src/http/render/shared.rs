@@ -7,12 +7,13 @@ use crate::{
     storage::Object,
 };
 use bytes::Bytes;
+use luthier_env::lock;
 use luthier_object::status::Result;
 use std::{
     collections::BTreeMap,
     slice,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -96,7 +97,7 @@ impl Encodings {
             is_redacted: encoder.call.is_redacted(),
             meta_version: encoder.meta_version,
         };
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if let Some(entry) = state.entries.get(&key) {
             return entry.encoded.clone();
         }

@@ -1,6 +1,7 @@
 //! A cache of verified credentials and of decisions.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use luthier_env::lock;
+use std::sync::{Arc, Mutex};
 
 /// The size of each of the two generations.
 const GENERATION_BYTES: usize = 8 << 20;
@@ -35,7 +36,7 @@ impl<V> Default for Cache<V> {
 
 impl<V> Cache<V> {
     pub(crate) fn get(&self, key: &[u8]) -> Option<Arc<V>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         if let Some((value, _)) = all.recent.get(key) {
             return Some(value.clone());
         }
@@ -47,7 +48,7 @@ impl<V> Cache<V> {
     /// Adds a value that was read from a text of `source_bytes`, and returns it.
     pub(crate) fn insert(&self, key: &[u8], value: V, source_bytes: usize) -> Arc<V> {
         let value = Arc::new(value);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.insert(
             key.into(),
             value.clone(),

@@ -8,10 +8,10 @@ use crate::{
     extend::Context,
     storage::{Scope, key_of},
 };
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, error_chain, lock};
 use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials, Validity};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 const COMMON_NAME: &str = "front-proxy-client";
 const MAPS: Path = ("", "v1", "configmaps");
@@ -45,7 +45,7 @@ impl FrontProxy {
 
     /// Returns the certificate, which is issued at first use and renewed when it is due.
     pub(super) fn credentials(&self, env: &Env) -> Result<Credentials, String> {
-        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issued = lock(&self.issued);
         if let Some((credentials, _)) = issued
             .as_ref()
             .filter(|(_, validity)| !validity.is_due(env.wall()))

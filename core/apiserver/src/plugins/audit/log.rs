@@ -3,13 +3,13 @@
 //! Source: `k8s.io/apiserver/plugin/pkg/audit/log/backend.go`.
 
 use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
-use luthier_env::{Check, Env, Impact};
+use luthier_env::{Check, Env, Impact, lock};
 use std::{
     fs::{self, File},
     io::{self, BufWriter, Write},
     os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -256,7 +256,7 @@ impl Sink {
     }
 
     fn write(&self) {
-        let log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let log = lock(&self.log);
         let Queue { lines, dropped, .. } = std::mem::take(&mut *self.queue());
         if lines.is_empty() {
             return;
@@ -272,7 +272,7 @@ impl Sink {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 }
 

@@ -15,6 +15,7 @@ use crate::{
 };
 use bytes::Bytes;
 use http::header;
+use luthier_env::lock;
 use luthier_object::{
     body::{self, Validation},
     kinds::Kind,
@@ -28,7 +29,7 @@ use serde_json::Value;
 use std::{
     fmt,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 const MAX_USER_AGENT_BYTES: usize = 1024;
@@ -172,7 +173,7 @@ impl Record {
     }
 
     fn event(&self) -> MutexGuard<'_, Event> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

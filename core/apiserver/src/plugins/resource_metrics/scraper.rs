@@ -11,11 +11,11 @@ use crate::{
 };
 use http::{Request, header};
 use http_body_util::Full;
-use luthier_env::{Cancel, MonotonicTime, error_chain};
+use luthier_env::{Cancel, MonotonicTime, error_chain, lock};
 use luthier_object::tree::Tree;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::sync::Semaphore;
@@ -195,7 +195,7 @@ impl Scraper {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, NodeState>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.nodes)
     }
 }
 

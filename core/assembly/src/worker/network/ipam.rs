@@ -2,6 +2,7 @@
 
 use crate::worker::parts::OpenIpam;
 use ipnet::IpNet;
+use luthier_env::lock;
 use luthier_net::{
     AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Error, ErrorKind, Ipam,
     NetworkPlugin, NetworkWrapper, NodeRanges, Result,
@@ -9,7 +10,7 @@ use luthier_net::{
 use std::{
     collections::BTreeSet,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 /// A wrapper that leases each attachment's addresses, and asks the plugin for exactly those.
@@ -62,7 +63,7 @@ impl Leasing {
     }
 
     fn opened(&self) -> MutexGuard<'_, Option<Opened>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.opened)
     }
 
     fn ipam(&self) -> Option<Arc<dyn Ipam>> {

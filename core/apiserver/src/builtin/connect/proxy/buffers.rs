@@ -1,8 +1,9 @@
 //! Bounds the number of pages that are in memory to have their links rewritten.
 
+use luthier_env::lock;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 use tokio::sync::Semaphore;
 
@@ -14,7 +15,7 @@ pub(in crate::builtin::connect) struct PageBuffers(Mutex<BTreeMap<String, Arc<Se
 
 impl PageBuffers {
     pub(super) fn of(&self, namespace: &str) -> Arc<Semaphore> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|_, buffers| Arc::strong_count(buffers) > 1);
         let buffers = all.entry(namespace.to_owned());
         buffers

@@ -4,10 +4,11 @@ use crate::{
     request::Selector,
     storage::{Object, Observer},
 };
+use luthier_env::lock;
 use luthier_object::tree::Tree;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 const COLLECTION: &str = "policy/poddisruptionbudgets";
@@ -53,7 +54,7 @@ impl Budgets {
     }
 
     fn namespaces(&self) -> MutexGuard<'_, BTreeMap<String, Namespace>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 
