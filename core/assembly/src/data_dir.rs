@@ -2,18 +2,18 @@
 
 #[cfg(feature = "rootless")]
 mod namespaces;
+#[cfg(feature = "worker")]
+mod run_dir;
 
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
-    unistd::{Uid, geteuid},
 };
 use std::{
-    fmt::Display,
     fs::{self, File, OpenOptions},
     io::{ErrorKind, Read, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -206,25 +206,6 @@ impl DataDir {
     pub fn has_store(&self) -> bool {
         self.join("store").join("identity").exists()
     }
-
-    /// Creates and returns the directory for sockets, whose paths are limited to 108 bytes. It is
-    /// named after the ID, because one machine may run several clusters.
-    #[cfg_attr(not(feature = "worker"), allow(dead_code))]
-    pub(crate) fn run_dir(&self) -> Result<PathBuf, Error> {
-        let user = geteuid();
-        // The root of a node's namespaces has the user's, which it can no longer work out.
-        if let Some(dir) = crate::rootless::run_dir() {
-            create_private_dir(dir).map_err(|e| run_dir_error(dir, user, &e))?;
-            return Ok(dir.to_owned());
-        }
-        let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
-            _ if user.is_root() => Path::new("/run/luthier").join(&self.id),
-            Some(base) => Path::new(&base).join("luthier").join(&self.id),
-            None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
-        };
-        create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
-        Ok(dir)
-    }
 }
 
 /// Locks the directory at `path`, and records the PID of this process.
@@ -286,41 +267,6 @@ fn in_use(path: &Path, pid: &str) -> Error {
     Error::message(
         Kind,
         format!("{} is in use by {holder}: {remedy}", path.display()),
-    )
-}
-
-/// Returns the run directory under `temp`, which all users share, and creates its parent.
-fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
-    let is_own = |dir: &Path| {
-        fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir() && found.uid() == user.as_raw())
-    };
-    // Earlier releases used one parent for all users, and their shims may still be running.
-    let legacy = temp.join("luthier").join(id);
-    if is_own(&legacy) {
-        return Ok(legacy);
-    }
-    let parent = temp.join(format!("luthier-{user}"));
-    create_private_dir(&parent).map_err(|e| run_dir_error(&parent, user, &e))?;
-    if !is_own(&parent) {
-        return Err(run_dir_error(
-            &parent,
-            user,
-            &"not a directory owned by this user",
-        ));
-    }
-    Ok(parent.join(id))
-}
-
-fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
-    let remedy = if user.is_root() && !crate::rootless::is_active() {
-        ""
-    } else {
-        ": set XDG_RUNTIME_DIR to a writable directory that you own"
-    };
-    let dir = dir.display();
-    Error::message(
-        Kind,
-        format!("cannot use the run directory {dir}: {error}{remedy}"),
     )
 }
 
@@ -466,30 +412,5 @@ mod tests {
                 assert!(holder.is_none_or(|pid| pid == own), "{holder:?}");
             }
         });
-    }
-
-    #[test]
-    fn run_dir_is_per_user_unless_an_earlier_release_created_it() {
-        let (temp, user) = (tempfile::tempdir().unwrap(), geteuid());
-        let legacy = temp.path().join("luthier/00000001");
-        fs::create_dir_all(&legacy).unwrap();
-        assert_eq!(
-            run_dir_in_temp(temp.path(), user, "00000001").unwrap(),
-            legacy
-        );
-        let own = temp.path().join(format!("luthier-{user}/00000002"));
-        assert_eq!(run_dir_in_temp(temp.path(), user, "00000002").unwrap(), own);
-    }
-
-    #[test]
-    fn run_dir_of_another_user_is_rejected_and_the_error_names_xdg_runtime_dir() {
-        let temp = tempfile::tempdir().unwrap();
-        fs::create_dir_all(temp.path().join("luthier/00000001")).unwrap();
-        // Everything that this process creates is foreign to `other`.
-        let other = Uid::from_raw(geteuid().as_raw() + 1);
-        let error = run_dir_in_temp(temp.path(), other, "00000001").unwrap_err();
-        let error = error.command_line_message();
-        assert!(error.contains("XDG_RUNTIME_DIR"), "{error}");
-        assert!(!error.contains("--data-dir"), "{error}");
     }
 }

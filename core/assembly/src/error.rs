@@ -1,6 +1,7 @@
 //! The error returned when a part of a cluster fails to start, or an operation on it fails.
 
-use crate::command_line::Wording;
+#[cfg(feature = "server")]
+use crate::recorded_setting::Setting;
 use luthier_env::error_chain;
 use std::{fmt, sync::Arc};
 
@@ -26,6 +27,8 @@ pub struct Error {
     op: &'static str,
     message: Option<Arc<str>>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
+    #[cfg(feature = "server")]
+    setting: Option<Setting>,
 }
 
 /// The category of an [`Error`].
@@ -64,28 +67,38 @@ pub enum ErrorKind {
     Forbidden,
 }
 
-#[allow(dead_code, reason = "which helpers are used depends on the features")]
 impl Error {
     /// Creates an error that displays as `text`.
+    #[cfg(any(feature = "api", feature = "client"))]
     pub(crate) fn message(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self {
             kind,
             op: "start",
             message: Some(text.into().into()),
             source: None,
+            #[cfg(feature = "server")]
+            setting: None,
         }
     }
 
     /// Creates an error that displays as `cause` with its sources.
+    #[cfg(any(
+        feature = "server",
+        feature = "worker",
+        feature = "testing",
+        all(feature = "api", feature = "controllers")
+    ))]
     pub(crate) fn caused(kind: ErrorKind, cause: &dyn std::error::Error) -> Self {
         Self::message(kind, error_chain(cause))
     }
 
     /// Creates an error whose cause is a plain message.
+    #[cfg(feature = "client")]
     pub(crate) fn from_message(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self::new(kind, Self::message(kind, message))
     }
 
+    #[cfg(any(feature = "api", feature = "client"))]
     pub(crate) fn new(
         kind: ErrorKind,
         source: impl std::error::Error + Send + Sync + 'static,
@@ -95,9 +108,21 @@ impl Error {
             op: "start",
             message: None,
             source: Some(Arc::new(source)),
+            #[cfg(feature = "server")]
+            setting: None,
         }
     }
 
+    /// Creates the error of a start that a change of the recorded `setting` would get past.
+    #[cfg(feature = "server")]
+    pub(crate) fn conflict(setting: Setting, text: String) -> Self {
+        Self {
+            setting: Some(setting),
+            ..Self::message(ErrorKind::Settings, text)
+        }
+    }
+
+    #[cfg(any(feature = "server", feature = "worker"))]
     pub(crate) fn with_op(self, op: &'static str) -> Self {
         Self { op, ..self }
     }
@@ -142,11 +167,20 @@ impl Error {
         }
     }
 
-    /// Formats the error and its sources for the `luthier` binary, with its flags in place of the
-    /// builders' methods.
+    /// Returns the recorded setting over which a server refused to start, for an error of the kind
+    /// [`Settings`](ErrorKind::Settings) whose remedy is
+    /// [`with_changed_setting`](crate::Builder::with_changed_setting). A change can give up data:
+    /// see [`Setting`].
+    #[cfg(feature = "server")]
+    pub fn setting(&self) -> Option<Setting> {
+        self.setting
+    }
+
+    /// Formats the error and its sources.
+    #[deprecated(since = "0.1.1", note = "use `luthier::env::error_chain`")]
     #[doc(hidden)]
     pub fn command_line_message(&self) -> String {
-        Wording::CommandLine.apply(error_chain(self))
+        error_chain(self)
     }
 }
 
@@ -181,20 +215,6 @@ mod tests {
         assert_eq!(
             format!("{error:?}"),
             "Listen: the listener did not start: port in use"
-        );
-    }
-
-    #[test]
-    fn cause_is_translated_for_the_command_line() {
-        let inner = Error::message(ErrorKind::DataDir, "set `data_dir`");
-        let outer = Error::new(ErrorKind::Join, inner);
-        assert_eq!(
-            error_chain(&outer),
-            "the agent did not start: set `data_dir`"
-        );
-        assert_eq!(
-            outer.command_line_message(),
-            "the agent did not start: set --data-dir"
         );
     }
 }

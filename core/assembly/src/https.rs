@@ -143,10 +143,15 @@ impl Pki {
             None => self.identity(name, &first)?,
         };
         Ok(ChangingIdentity {
+            #[cfg(feature = "server")]
             issuer: self.clone(),
+            #[cfg(feature = "server")]
             name: name.to_owned(),
+            #[cfg(feature = "server")]
             base,
+            #[cfg(feature = "server")]
             template,
+            #[cfg(feature = "server")]
             addresses: addresses.to_vec(),
             identity,
         })
@@ -194,18 +199,20 @@ impl Pki {
 }
 
 /// A TLS identity whose certificate is issued again when the machine's addresses change.
-#[cfg_attr(
-    not(feature = "server"),
-    allow(dead_code, reason = "only a server's addresses change")
-)]
+/// Only those of a server do.
 pub(crate) struct ChangingIdentity {
+    #[cfg(feature = "server")]
     issuer: Pki,
+    #[cfg(feature = "server")]
     name: String,
     /// The template without the addresses.
+    #[cfg(feature = "server")]
     base: CertificateTemplate,
     /// The template from which the identity renews itself.
+    #[cfg(feature = "server")]
     template: Arc<Mutex<CertificateTemplate>>,
     /// The addresses of the certificate in use.
+    #[cfg(feature = "server")]
     addresses: Vec<IpAddr>,
     identity: ServerIdentity,
 }

@@ -6,6 +6,7 @@ pub(crate) mod server_list;
 use crate::{
     Error, ErrorKind,
     remote::{ClusterGuard, Failover},
+    wording::Wording,
 };
 use k8s_openapi::{
     ByteString,
@@ -51,6 +52,7 @@ pub struct Join {
     pub addresses: Vec<IpAddr>,
     /// The directory in which certificates are stored.
     pub folder: PathBuf,
+    pub(crate) wording: Wording,
 }
 
 /// The connection of a node that has joined.
@@ -85,6 +87,7 @@ impl Join {
             node: node.into(),
             addresses,
             folder: folder.into(),
+            wording: Wording::default(),
         }
     }
 
@@ -142,7 +145,7 @@ impl Join {
             warn!("{why}");
         }
         let config = config(&kubeconfig("node", &servers[0], &authority_pem, &node))?;
-        let guard = ClusterGuard::saved_in(env, &self.folder);
+        let guard = ClusterGuard::saved_in(env, &self.folder).with_wording(self.wording.0);
         let learned = Some(self.folder.join(SERVERS_FILE));
         let connection = Failover::guarded(env, config, &servers, learned, guard);
         let connection = connection.map_err(|e| Error::new(ErrorKind::Join, e))?;
@@ -296,7 +299,7 @@ impl Join {
             ),
             Some(other) => format!(
                 "it joined as node {other} and is now called {node}: keep the name with \
-                 `with_name` or --node-name {other}, or give a token to join as a new node"
+                 `with_name` {other}, or give a token to join as a new node"
             ),
         };
         Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))
@@ -349,7 +352,7 @@ impl Join {
                 expiry::timestamp(env.wall())
             ),
             None => "the token is wrong or has expired: make a new one with \
-                `ControlPlane::join_token` or `luthier token create`"
+                `ControlPlane::join_token`"
                 .to_owned(),
         };
         Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))

@@ -16,7 +16,6 @@ pub mod admin;
 mod cluster_network;
 #[cfg(feature = "net-cni")]
 pub mod cni;
-mod command_line;
 mod compaction;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod compat;
@@ -54,6 +53,8 @@ pub mod manifests;
 mod node_rights;
 #[cfg(any(feature = "server", feature = "worker"))]
 mod published;
+#[cfg(feature = "server")]
+mod recorded_setting;
 #[cfg(feature = "client")]
 mod remote;
 #[cfg(any(feature = "server", feature = "worker"))]
@@ -64,6 +65,8 @@ pub mod server;
 mod shim;
 #[cfg(any(feature = "server", all(feature = "worker", feature = "net-linux")))]
 mod unencrypted;
+#[cfg(feature = "client")]
+mod wording;
 #[cfg(feature = "worker")]
 pub mod worker;
 

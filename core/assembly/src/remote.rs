@@ -45,11 +45,19 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 /// # Errors
 /// Fails if the URL has no scheme or host, or the certificates or credentials are unusable.
 pub fn connect(env: &Env, config: Config) -> Result<Client, kube::Error> {
-    let server = server_name(&config.cluster_url);
-    server_url(&server)?;
-    let transport = ClusterGuard::new().client(transport::client(&config)?);
-    let remote = Remote::new(env, Some(server), transport);
-    Ok(remote.into_client(config.default_namespace))
+    ClusterGuard::new().connect(env, config)
+}
+
+impl ClusterGuard {
+    /// As [`connect`], under this guard.
+    #[doc(hidden)]
+    pub fn connect(&self, env: &Env, config: Config) -> Result<Client, kube::Error> {
+        let server = server_name(&config.cluster_url);
+        server_url(&server)?;
+        let transport = self.client(transport::client(&config)?);
+        let remote = Remote::new(env, Some(server), transport);
+        Ok(remote.into_client(config.default_namespace))
+    }
 }
 
 fn server_name(url: &Uri) -> String {

@@ -30,7 +30,8 @@
 //! that it is not given, and fails if it is given a different one, unless
 //! [`with_changed_setting`](crate::Builder::with_changed_setting) names that [`Setting`]. Likewise,
 //! a data directory records its [`Datastore`], and a server refuses to start on a store that has
-//! lost its cluster or gone back in time.
+//! lost its cluster or gone back in time. [`Error::setting`](crate::Error::setting) returns the
+//! setting that such a refusal is about.
 //!
 //! A setting of [`ClusterNetwork`](crate::ClusterNetwork) is recorded by the first start that gives
 //! it. [`Setting::Network`] replaces them all, so it can also reset one to its default.
@@ -72,9 +73,9 @@ pub(crate) mod upkeep;
 #[cfg_attr(not(feature = "net-linux"), path = "server/virtual_ip/unavailable.rs")]
 pub(crate) mod virtual_ip;
 
+pub use crate::recorded_setting::Setting;
 pub use datastore::Datastore;
 pub use etcd::ExternalEtcd;
-pub use settings::Setting;
 #[cfg(feature = "etcd")]
 pub use snapshots::SnapshotSchedule;
 

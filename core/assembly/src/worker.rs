@@ -349,7 +349,7 @@ struct Context {
     paths: StandardPaths,
     access: Access,
     informers: Informers,
-    #[cfg_attr(not(feature = "net-linux"), allow(dead_code))]
+    #[cfg(feature = "net-linux")]
     machine: crate::rootless::Machine,
 }
 
@@ -368,7 +368,7 @@ struct Access {
     /// The cluster DNS domain.
     domain: String,
     /// The addresses of the Service `kube-dns`.
-    #[cfg_attr(not(feature = "net-linux"), allow(dead_code))]
+    #[cfg(feature = "net-linux")]
     cluster_dns: Vec<IpAddr>,
     network: ClusterNetwork,
 }
@@ -493,7 +493,7 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
             // Several nodes on one machine are normal.
             Err(e) => settings.note(format!(
                 "the kubelet takes a free port in place of {STANDARD_KUBELET_PORT}, unless \
-                 --kubelet-port sets one: {e}"
+                 `with_kubelet_port` sets one: {e}"
             )),
         }
     }

@@ -1,10 +1,10 @@
 //! The connection of a component that runs alone: all servers, and credentials that are renewed.
 
-use crate::{Context, Outcome, kubeconfig::Kubeconfig};
+use crate::{Context, Outcome, kubeconfig::Kubeconfig, wording};
 use clap::Args;
 use kube::{Client, Config};
 use luthier::{
-    Failover,
+    ClusterGuard, Failover,
     env::{Env, Impact},
 };
 use std::{path::PathBuf, time::Duration};
@@ -27,7 +27,8 @@ impl Connection {
         let config = load(api)?;
         let beside = || Some(api.paths().first()?.with_added_extension("servers"));
         let file = self.servers_file.clone().or_else(beside);
-        let connection = Failover::new(env, config.clone(), &self.server, file)
+        let guard = ClusterGuard::new().with_wording(wording::translate);
+        let connection = Failover::guarded(env, config.clone(), &self.server, file, guard)
             .context("cannot configure the API client")?;
         // A pipe can be read only once.
         if api.paths().iter().all(|path| path.is_file()) {

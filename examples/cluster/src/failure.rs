@@ -1,5 +1,6 @@
 //! The error of a command.
 
+use crate::wording;
 use std::{error::Error, fmt};
 
 /// The result of a command.
@@ -13,7 +14,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
         let error = error.into();
         Self(match error.downcast_ref::<luthier::Error>() {
-            Some(error) => error.command_line_message(),
+            Some(error) => wording::message(error),
             None => luthier::env::error_chain(&*error),
         })
     }

@@ -1,9 +1,9 @@
 //! Loads the kubeconfig for client commands.
 
-use crate::{Context, Outcome, discovery};
+use crate::{Context, Outcome, discovery, wording};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
-use luthier::{DataDir, env::Env, pki::local_context};
+use luthier::{ClusterGuard, DataDir, env::Env, pki::local_context};
 use nix::{
     errno::Errno,
     unistd::{AccessFlags, access},
@@ -139,7 +139,8 @@ impl Kubeconfig {
 
     /// Connects with a configuration that has been read. A pipe can be read only once.
     pub(crate) fn client_with(&self, env: &Env, config: Config) -> Outcome<Client> {
-        luthier::connect(env, config).context(self.path_list())
+        let guard = ClusterGuard::new().with_wording(wording::translate);
+        guard.connect(env, config).context(self.path_list())
     }
 }
 

@@ -51,6 +51,7 @@ mod token;
 mod uninstall;
 mod unit;
 mod up;
+mod wording;
 
 use cli::Command;
 use failure::{Context, Failure, Outcome};

@@ -3,6 +3,7 @@
 use crate::{
     Builder, ClusterNetwork, DataDirSource,
     server::{datastore::Datastore, options::Requirement, settings::Setting},
+    wording::Wording,
 };
 use luthier_pki::JoinToken;
 use rustls::pki_types::ServerName;
@@ -280,6 +281,13 @@ impl Builder {
     pub fn with_cluster_init(mut self) -> Self {
         self.server.cluster_init = true;
         self.requires("with_cluster_init", Requirement::Peers)
+    }
+
+    /// Passes the warnings and failed health checks that name a method through `reword`.
+    #[doc(hidden)]
+    pub fn with_wording(mut self, reword: fn(String) -> String) -> Self {
+        self.server.wording = Wording(reword);
+        self
     }
 
     fn requires(mut self, method: &'static str, requirement: Requirement) -> Self {

@@ -90,7 +90,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     starting.resources.is_started = true;
     cluster.served = Some(Box::new(Served {
         pki: access.pki,
-        guard: access.guard,
+        guard: access.guard.with_wording(starting.options.wording.0),
         settings: access.settings,
         address: access.address,
         advertised_ip: starting.options.advertised_ip(),
@@ -253,7 +253,7 @@ impl Starting {
         let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
         bindings::apply(cluster.admin()).await?;
         if let Some(upkeep) = state.upkeep {
-            upkeep.start(&self.resources, written)?;
+            upkeep.start(&self.resources, written, self.options.wording)?;
         }
         #[cfg(feature = "etcd")]
         if let Some(snapshots) = snapshots {
@@ -265,6 +265,7 @@ impl Starting {
             certificate,
             bound: self.options.bound_ip(),
             is_advertised: ip.is_none(),
+            wording: self.options.wording,
         };
         #[cfg(feature = "worker")]
         let is_address_followed = self.ip.is_followed();

@@ -1,19 +1,21 @@
 //! The rules for expiry and rotation that servers and agents share.
 
-#![cfg_attr(not(all(feature = "server", feature = "worker")), allow(dead_code))]
-
 use crate::{Error, ErrorKind};
 use k8s_openapi::jiff::Timestamp;
 use luthier_env::WallTime;
 use luthier_pki::Validity;
+#[cfg(any(feature = "server", feature = "worker"))]
 use std::time::Duration;
 
 /// The interval at which certificates are compared with the wall clock. One long sleep would miss
 /// a jump of that clock, and the time for which the machine was suspended.
+#[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a failure to renew a certificate.
+#[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// A file in the `pki` directory that requests new certificates. It is removed once they are in use.
+#[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) const ROTATE_FILE: &str = "rotate";
 
 pub(crate) fn timestamp(time: WallTime) -> Timestamp {
@@ -22,6 +24,7 @@ pub(crate) fn timestamp(time: WallTime) -> Timestamp {
 
 /// Returns the time at which an agent renews its client certificate: after a quarter of its
 /// lifetime, because an agent that is off until the certificate expires cannot get another.
+#[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) fn early_renewal(validity: Validity) -> WallTime {
     /// Certificates are backdated, so a short-lived one would be due as soon as it is issued.
     const MIN_AGE_NANOS: u64 = 3600 * 1_000_000_000;

@@ -168,7 +168,7 @@ async fn agent_starts_without_a_token_until_its_certificate_expires() {
     env.sleep(DAY * 300).await;
     named("n1").run(&env).await.unwrap();
     let renamed = luthier_env::error_chain(&named("n2").run(&env).await.unwrap_err());
-    assert!(renamed.contains("--node-name n1"), "{renamed}");
+    assert!(renamed.contains("`with_name` n1"), "{renamed}");
     env.sleep(DAY * 66).await;
     let expired = luthier_env::error_chain(&named("n1").run(&env).await.unwrap_err());
     assert!(expired.contains("certificate has expired"), "{expired}");

@@ -49,10 +49,10 @@ mod tests {
         ] {
             let addresses = list.split_whitespace().map(|ip| ip.parse().unwrap());
             let checked = check(&Vec::from_iter(addresses), "`with_external_address`");
-            let message = checked.err().map(|error| error.command_line_message());
+            let message = checked.err().map(|error| error.to_string());
             assert_eq!(message.is_some(), fault.is_some(), "{list}");
             if let Some((message, fault)) = message.zip(fault) {
-                assert!(message.contains("--node-external-ip"), "{message}");
+                assert!(message.contains("`with_external_address`"), "{message}");
                 assert!(message.contains(fault), "{message}");
             }
         }

@@ -104,7 +104,8 @@ impl Failover {
     }
 
     /// Creates a connection that uses only the servers which `guard` accepts.
-    pub(crate) fn guarded(
+    #[doc(hidden)]
+    pub fn guarded(
         env: &Env,
         config: Config,
         servers: &[String],

@@ -1,5 +1,6 @@
 //! Keeps a client with one cluster, and with one history of it.
 
+use crate::wording::Wording;
 use http::{HeaderValue, Request, Response, StatusCode};
 use kube::{Client, client::Body, core::Status};
 use luthier_env::{Check, Env, Impact};
@@ -49,6 +50,7 @@ struct Shared {
 struct State {
     seen: Option<Position>,
     saver: Saver,
+    wording: Wording,
 }
 
 /// The state of the task that writes the file.
@@ -94,6 +96,13 @@ impl ClusterGuard {
         }))
     }
 
+    /// Passes the remedy for a refusal through `reword`, also in the clones of this guard.
+    #[doc(hidden)]
+    pub fn with_wording(self, reword: fn(String) -> String) -> Self {
+        self.lock().wording = Wording(reword);
+        self
+    }
+
     /// Returns a client that sends its requests through `inner`, under this guard.
     pub fn client(&self, inner: Client) -> Client {
         let namespace = inner.default_namespace().to_owned();
@@ -107,7 +116,7 @@ impl ClusterGuard {
         let path = dir.join(POSITION_FILE);
         let state = State {
             seen: Position::load(&path),
-            saver: Saver::Idle,
+            ..State::default()
         };
         let subject = format!("saving {}", path.display());
         let file = PositionFile {
@@ -231,7 +240,13 @@ impl ClusterGuard {
 
     fn refusal(&self, fault: Fault, cause: String) -> kube::Error {
         let file = self.0.file.as_ref().map(|file| file.path.clone());
-        kube::Error::Service(Box::new(Refusal { fault, cause, file }))
+        let wording = self.lock().wording;
+        kube::Error::Service(Box::new(Refusal {
+            fault,
+            cause,
+            file,
+            wording,
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -298,6 +313,7 @@ pub(crate) struct Refusal {
     pub(crate) fault: Fault,
     pub(crate) cause: String,
     file: Option<PathBuf>,
+    wording: Wording,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -324,7 +340,10 @@ impl fmt::Display for Refusal {
             self.cause
         )?;
         match (self.fault, &self.file) {
-            (Fault::WentBack, _) => f.write_str("start it once with --change-setting history"),
+            (Fault::WentBack, _) => {
+                let remedy = "start it once with `with_changed_setting(Setting::History)`";
+                f.write_str(&self.wording.apply(remedy.to_owned()))
+            }
             (Fault::OtherCluster, None) => f.write_str("restart this process"),
             (Fault::OtherCluster, Some(file)) => {
                 write!(f, "remove {} and restart this process", file.display())
@@ -338,6 +357,20 @@ impl std::error::Error for Refusal {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn remedy_names_the_method_unless_the_program_rewords_it() {
+        let guard = ClusterGuard::new();
+        let refusal = || {
+            let error = guard.refusal(Fault::WentBack, "it went back".to_owned());
+            Refusal::of(&error).unwrap().to_string()
+        };
+        assert!(refusal().ends_with("with `with_changed_setting(Setting::History)`"));
+
+        guard.clone().with_wording(|_| "ask the owner".to_owned());
+        assert!(refusal().starts_with("it went back"));
+        assert!(refusal().ends_with("that it lacks, ask the owner"));
+    }
 
     #[test]
     fn position_of_the_same_length_is_written_in_place_and_another_replaces_the_file() {

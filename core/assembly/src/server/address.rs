@@ -10,6 +10,7 @@ use crate::{
         latest::Latest,
         survey::Survey,
     },
+    wording::Wording,
 };
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::Api;
@@ -44,6 +45,7 @@ pub(crate) struct Dependents {
     pub(crate) bound: Option<IpAddr>,
     /// Whether the advertised address is the machine's.
     pub(crate) is_advertised: bool,
+    pub(crate) wording: Wording,
 }
 
 impl ServerAddress {
@@ -158,10 +160,10 @@ impl Following {
         loop {
             survey = survey.next(&env, &self.destinations).await;
             match bound.filter(|ip| !survey.has(*ip)) {
-                Some(ip) => listener.failed(format_args!(
+                Some(ip) => listener.failed(self.dependents.wording.apply(format!(
                     "{ip} is no longer an address of this machine: restore it, or restart the \
-                     server with another --bind-address or none"
-                )),
+                     server with another address in `listen`, or an unspecified one"
+                ))),
                 None => listener.passed(),
             }
 
@@ -221,10 +223,11 @@ impl Following {
         } else if old.is_loopback() || !self.dependents.is_advertised {
             warn!("the server's address has changed from {old} to {new}");
         } else {
-            warn!(
+            let warning = format!(
                 "the server's address has changed from {old} to {new}: an agent that knows no \
-                 other server and has {old} in its --server needs a restart with the new address"
+                 other server and has {old} in its `join` URL needs a restart with the new address"
             );
+            warn!("{}", self.dependents.wording.apply(warning));
         }
     }
 }

@@ -79,8 +79,8 @@ impl Choice {
             return Ok(requested.unwrap_or(Self::Raft));
         }
         let refuse = |old: &str| {
-            Err(Error::message(
-                ErrorKind::Settings,
+            Err(Error::conflict(
+                Setting::Datastore,
                 format!(
                     "this server keeps its state in {old}, but the builder selects another \
                      datastore. Remove that call; or to switch without copying any data, {}",
@@ -94,8 +94,8 @@ impl Choice {
             (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
             (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
             (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
-            (Some(Self::Custom), _) => Err(Error::message(
-                ErrorKind::Settings,
+            (Some(Self::Custom), _) => Err(Error::conflict(
+                Setting::Datastore,
                 format!(
                     "this server keeps its state in a store of the program that embeds it: pass \
                      that store to `with_store`; or to switch without copying any data, {}",

@@ -161,8 +161,8 @@ impl Remembered {
             Fault::OtherCluster => Setting::Datastore,
             Fault::WentBack => Setting::History,
         };
-        Error::message(
-            ErrorKind::Settings,
+        Error::conflict(
+            setting,
             format!(
                 "{} is not as this server left it: {cause}. {}. To go on with its data, which \
                  stops the pods that it lacks, {} once",
@@ -174,8 +174,8 @@ impl Remembered {
     }
 
     fn lost(&self, fault: &str) -> Error {
-        Error::message(
-            ErrorKind::Settings,
+        Error::conflict(
+            Setting::Datastore,
             format!(
                 "{} {fault}, but this data directory remembers a cluster. {}. To give that cluster \
                  up and start an empty one, {} once",

@@ -61,8 +61,8 @@ pub(crate) fn missing(dir: &Path) -> Vec<&'static str> {
 
 /// Returns the error for a server whose key `files` differ from the cluster's.
 pub(crate) fn refusal(dir: &Path, files: &[&str]) -> Error {
-    Error::message(
-        ErrorKind::Settings,
+    Error::conflict(
+        Setting::Keys,
         format!(
             "the store belongs to a cluster whose keys are not in {} ({}). Copy that directory \
              from another server or a backup; if the keys are lost, {}",

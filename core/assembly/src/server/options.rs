@@ -1,7 +1,7 @@
 //! The builder's methods for a real server.
 
 use super::{Datastore, Setting};
-use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind, machine::external};
+use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind, machine::external, wording::Wording};
 use luthier_pki::JoinToken;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -40,6 +40,8 @@ pub(crate) struct Options {
     pub(crate) peer_port: Option<u16>,
     pub(crate) cluster_init: bool,
     pub(crate) learner: bool,
+    /// The terms in which warnings and health checks name settings.
+    pub(crate) wording: Wording,
     /// The calls that have no effect without another.
     pub(crate) requirements: Vec<(&'static str, Requirement)>,
 }

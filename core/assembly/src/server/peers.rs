@@ -8,6 +8,7 @@ use crate::{
     join::{check_authority, server_list},
     machine::{latest::Latest, survey::Survey},
     server::socket::PeerRequests,
+    wording::Wording,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
@@ -70,7 +71,7 @@ pub(crate) async fn join(
         .map_err(|e| {
             let text = format!(
                 "cannot fetch the cluster's keys from {server} (the token may have expired): {e}. \
-                 `luthier member add` on that server makes a new one"
+                 `invite_server` on that server makes a new one"
             );
             Error::message(ErrorKind::Join, text)
         })?;
@@ -144,6 +145,7 @@ pub(crate) struct PeerPort {
     /// The listener, once it is open. The server closes it after the store.
     transport: TransportSlot,
     open: bool,
+    wording: Wording,
 }
 
 impl PeerPort {
@@ -167,6 +169,7 @@ impl PeerPort {
             address_file: data.join(ADDRESS_FILE),
             transport,
             open: false,
+            wording: options.wording,
         }
     }
 
@@ -207,7 +210,8 @@ impl PeerPort {
         }
         if !self.is_given {
             let (file, stopped) = (self.address_file.clone(), stop.cancelled());
-            let following = follow_address(self.advertised.clone(), file, raft.clone());
+            let following =
+                follow_address(self.advertised.clone(), file, raft.clone(), self.wording);
             let following = async move {
                 luthier_env::select! {
                     () = stopped => {}
@@ -219,10 +223,10 @@ impl PeerPort {
         let requests = match PeerRequests::listen(data) {
             Ok(requests) => requests,
             Err(why) => {
-                return error!(
-                    "servers can join only after a restart with --cluster-init, or \
-                     `with_cluster_init` in a program: {why}"
+                let message = format!(
+                    "servers can join only after a restart with `with_cluster_init`: {why}"
                 );
+                return error!("{}", self.wording.apply(message));
             }
         };
         let serving = async move {
@@ -315,9 +319,14 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
 
 /// Keeps the member's peer address equal to the machine's, once the peer port is open.
 ///
-/// A lone member commits the change itself. One of several logs the command that tells the others,
+/// A lone member commits the change itself. One of several logs the call that tells the others,
 /// if they can no longer reach it.
-async fn follow_address(machine: Latest<IpAddr>, file: PathBuf, raft: Arc<RaftStore>) {
+async fn follow_address(
+    machine: Latest<IpAddr>,
+    file: PathBuf,
+    raft: Arc<RaftStore>,
+    wording: Wording,
+) {
     let mut ip = machine.get();
     loop {
         if let Some(old) = recorded_address(&file)
@@ -325,13 +334,20 @@ async fn follow_address(machine: Latest<IpAddr>, file: PathBuf, raft: Arc<RaftSt
             && old.is_ipv6() == ip.is_ipv6()
             && !ip.is_loopback()
         {
-            move_member(&raft, &file, old, SocketAddr::new(ip, old.port())).await;
+            let new = SocketAddr::new(ip, old.port());
+            move_member(&raft, &file, old, new, wording).await;
         }
         ip = machine.other_than(&ip).await;
     }
 }
 
-async fn move_member(raft: &RaftStore, file: &Path, old: SocketAddr, new: SocketAddr) {
+async fn move_member(
+    raft: &RaftStore,
+    file: &Path,
+    old: SocketAddr,
+    new: SocketAddr,
+    wording: Wording,
+) {
     let has_peers = raft.members().await.is_ok_and(|all| all.len() > 1);
     if has_peers && old.ip().is_loopback() {
         return; // members on one machine's loopback keep their quorum when it is offline again
@@ -344,12 +360,13 @@ async fn move_member(raft: &RaftStore, file: &Path, old: SocketAddr, new: Socket
         warn!("cannot advertise the peer address {new}: {error}");
     }
     if has_peers && !Survey::take(&[]).has(old.ip()) {
-        warn!(
-            "the other servers still dial this one at {old}: run `luthier member update {:x} \
-             {new}` on one of them. If they are no majority, return to {} first",
+        let warning = format!(
+            "the other servers still dial this one at {old}: call `Members::update` for member \
+             {:x} with `{new}` on one of them. If they are no majority, return to {} first",
             raft.member(),
             old.ip()
         );
+        warn!("{}", wording.apply(warning));
     }
 }
 

@@ -6,8 +6,9 @@ use crate::{
     data_dir::explain,
     https::{Pki, certificate_error},
     join::expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+    wording::Wording,
 };
-use luthier_env::{Env, Impact, WallTime};
+use luthier_env::{Env, Impact, WallTime, error_chain};
 use luthier_pki::{PkiDir, Validity};
 use std::{
     fs, io,
@@ -90,7 +91,7 @@ impl Renewal {
         })
     }
 
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(mut self, wording: Wording) {
         let env = self.env.clone();
         let renewing = env.check(
             "certificates",
@@ -117,7 +118,7 @@ impl Renewal {
             match self.renew(now) {
                 Ok(()) => renewing.passed(),
                 Err(error) => {
-                    renewing.failed(error.command_line_message());
+                    renewing.failed(wording.apply(error_chain(&error)));
                     env.sleep(RETRY_INTERVAL).await;
                 }
             }

@@ -8,8 +8,8 @@ mod tests;
 use super::{Options, keyring::Keyring, keys};
 use crate::{
     ClusterNetwork, Error, ErrorKind, cluster_network,
-    command_line::Wording,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
+    wording::Wording,
 };
 use ipnet::IpNet;
 use luthier_env::Env;
@@ -19,6 +19,8 @@ use luthier_store_raft::DataDirReport;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, path::Path};
+
+pub(crate) use crate::recorded_setting::Setting;
 
 /// The key of the [`Record`]. It is outside `/registry/`, so the API cannot change it.
 const KEY: &str = "/luthier/settings";
@@ -35,34 +37,8 @@ const DEFAULTS: [(Setting, &str); 4] = [
     (Setting::ClusterDomain, DEFAULT_DOMAIN),
 ];
 
-/// A recorded setting that [`with_changed_setting`](crate::Builder::with_changed_setting) can
-/// overwrite.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Setting {
-    /// The Service IP ranges. Existing Services keep their addresses.
-    ServiceCidr,
-    /// The NodePort range. Existing Services keep their ports.
-    ServiceNodePortRange,
-    /// The pod IP ranges. Existing nodes keep their pod CIDRs.
-    ClusterCidr,
-    /// The cluster's DNS domain. Running pods keep their search domains.
-    ClusterDomain,
-    /// The keys in the `pki` directory. Secrets that they cannot decrypt are hidden from the API.
-    Keys,
-    /// The storage backend. No data is copied.
-    Datastore,
-    /// All settings of [`ClusterNetwork`]. Those that are not given return to their defaults. A
-    /// node follows when it is restarted, and a change of encryption at once. An encrypted cluster
-    /// must be given its overlay.
-    Network,
-    /// The store's history, after it was replaced by an older copy in another way than by
-    /// restoring a snapshot. Nodes accept it, and stop the pods that it lacks.
-    History,
-}
-
 impl Setting {
-    /// Returns the name in the record, which is also that of the binary's flag.
+    /// Returns the name in the record.
     fn name(self) -> &'static str {
         match self {
             Self::ServiceCidr => published::SERVICE_CIDR,
@@ -112,6 +88,7 @@ pub(crate) struct Request {
     pub(crate) missing_keys: Vec<&'static str>,
     /// Whether other servers may be running with values that this one was not given.
     pub(crate) has_peers: bool,
+    wording: Wording,
 }
 
 /// The effective settings of a server.
@@ -160,6 +137,7 @@ impl Request {
             node_prefix_bits: NODE_PREFIX_BITS,
             missing_keys: vec![],
             has_peers: false,
+            wording: options.wording,
         })
     }
 
@@ -290,7 +268,7 @@ impl Request {
             network,
             recorded,
         };
-        settings.warn_of_unused_ranges();
+        settings.warn_of_unused_ranges(self.wording);
         (settings.network).check_ranges(&settings.pods, &settings.services)?;
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
         if existing.is_none() || self.changes.iter().any(changes_ranges) {
@@ -315,11 +293,13 @@ impl Request {
                 }
                 // The pods of other nodes would lose the address that their resolv.conf names.
                 (None, Some(new)) if key == cluster_network::DNS && !is_new && !is_change => {
-                    warn!(
-                        "--cluster-dns applies to this server's node only, because the cluster was \
-                         created without it. --change-setting network (in a program: \
-                         `Setting::Network`) gives it to all nodes"
+                    let warning = format!(
+                        "{} applies to this server's node only, because the cluster was created \
+                         without it. {} gives it to all nodes",
+                        ClusterNetwork::option(key),
+                        Setting::Network.change()
                     );
+                    warn!("{}", self.wording.apply(warning));
                     unrecorded.insert(key.to_owned(), new.clone());
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
@@ -334,12 +314,15 @@ impl Request {
                     return Err(Error::message(ErrorKind::Settings, message));
                 }
                 (Some(_), None) if is_change => drop(recorded.remove(key)),
-                // A user who removes such a flag expects the component to run again.
-                (Some(old), None) if old == "true" => warn!(
-                    "the cluster has recorded {}, which stays in force until --change-setting \
-                     network (in a program: `Setting::Network`)",
-                    Wording::CommandLine.apply(ClusterNetwork::option(key))
-                ),
+                // A user who removes such a setting expects the component to run again.
+                (Some(old), None) if old == "true" => {
+                    let warning = format!(
+                        "the cluster has recorded {}, which stays in force until {}",
+                        ClusterNetwork::option(key),
+                        Setting::Network.change()
+                    );
+                    warn!("{}", self.wording.apply(warning));
+                }
                 (_, None) => {}
             }
         }
@@ -350,7 +333,7 @@ impl Request {
                 "{}. To replace what the cluster has recorded, {how}",
                 luthier_env::error_chain(&e)
             );
-            Error::message(ErrorKind::Settings, message)
+            Error::conflict(Setting::Network, message)
         })
     }
 }
@@ -372,23 +355,25 @@ impl Settings {
         ranges.find(|range| range.addr().is_ipv6() != is_ipv6)
     }
 
-    fn warn_of_unused_ranges(&self) {
+    fn warn_of_unused_ranges(&self, wording: Wording) {
         for range in &self.services {
             let is_ipv6 = range.addr().is_ipv6();
             if *range != self.services[0] && Some(*range) != self.secondary_services() {
-                warn!(
-                    "--service-cidr: Services get addresses from the first range of each IP family \
-                     only, not from {range} (in a program: `with_service_cidr`)"
+                let warning = format!(
+                    "`with_service_cidr`: Services get addresses from the first range of each IP \
+                     family only, not from {range}"
                 );
+                warn!("{}", wording.apply(warning));
             } else if !self
                 .pods
                 .iter()
                 .any(|pods| pods.addr().is_ipv6() == is_ipv6)
             {
-                warn!(
+                let warning = format!(
                     "pods have no range of the IP family of {range}, so they can neither reach nor \
-                     back its Services: add one to --cluster-cidr (in a program: `with_cluster_cidr`)"
+                     back its Services: add one to `with_cluster_cidr`"
                 );
+                warn!("{}", wording.apply(warning));
             }
         }
     }
@@ -417,8 +402,8 @@ impl Settings {
 }
 
 fn mismatch(setting: Setting, option: &str, old: &str, new: &str) -> Error {
-    Error::message(
-        ErrorKind::Settings,
+    Error::conflict(
+        setting,
         format!(
             "{option} is {new}, but the cluster has recorded {old}. Remove the call, or add {} to \
              change the setting and then restart the other servers",

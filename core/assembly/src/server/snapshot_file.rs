@@ -35,8 +35,8 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
     let choice = Choice::recorded(dir)?;
     if let Some(Choice::Etcd(etcd)) = &choice {
         let text = format!(
-            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and `luthier backup save` \
-             for the pki directory",
+            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and `Backup::save` for \
+             the pki directory",
             dir.display()
         );
         return Err(Error::message(ErrorKind::Snapshot, text));

@@ -10,7 +10,7 @@ pub(crate) use secrets::{SecretsCommand, SecretsRequests};
 pub(crate) use store::{serve, snapshot};
 
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, error_chain};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File, Permissions},
@@ -69,7 +69,7 @@ impl PeerRequests {
 
 impl PeerRequest {
     pub(crate) async fn respond(mut self, outcome: Result<(), Error>) {
-        let response = outcome.map_or_else(|e| e.command_line_message(), |()| OPEN.to_owned());
+        let response = outcome.map_or_else(|e| error_chain(&e), |()| OPEN.to_owned());
         let _ = self.0.write_all(response.as_bytes()).await;
     }
 }

@@ -3,9 +3,9 @@
 use super::KnownRanges;
 use crate::{
     Error, ErrorKind,
-    command_line::Wording,
     machine::{follower::Follower, latest::Latest, survey::Survey},
     remote::Failover,
+    wording::Wording,
 };
 use luthier_env::{Env, Impact};
 use luthier_kubelet::{AddressFault, NodeAddresses};

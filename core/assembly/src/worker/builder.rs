@@ -7,7 +7,7 @@ use super::{
     runtime,
     settings::{RuntimeChoice, Settings, invalid},
 };
-use crate::{ClusterNetwork, DataDirSource, Error, command_line::Wording, machine::node_name};
+use crate::{ClusterNetwork, DataDirSource, Error, machine::node_name, wording::Wording};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_env::Env;
 use luthier_kube::Informers;
@@ -494,12 +494,17 @@ impl Builder {
         self
     }
 
-    /// Behaves as the `luthier` binary: notes and warnings name its flags, the kubelet prefers port
-    /// 10250, and the runtime's settings are ignored where they cannot apply, as
-    /// [`RuntimeKind::Oci`] without root.
+    /// Passes the notes, warnings and conditions that name a method through `reword`.
+    #[doc(hidden)]
+    pub fn with_wording(mut self, reword: fn(String) -> String) -> Self {
+        self.settings.wording = Wording(reword);
+        self
+    }
+
+    /// Behaves as the `luthier` binary: the kubelet prefers port 10250, and the runtime's settings
+    /// are ignored where they cannot apply, as [`RuntimeKind::Oci`] without root.
     #[doc(hidden)]
     pub fn for_command_line(mut self) -> Self {
-        self.settings.wording = Wording::CommandLine;
         self.settings.prefers_standard_port = true;
         self.settings.ignores_inapplicable = true;
         self
@@ -571,6 +576,7 @@ impl Builder {
             Cluster::Remote(server) => {
                 let mut join = crate::Join::new(server, &name, vec![], data.join("pki"));
                 join.token = self.token;
+                join.wording = settings.wording;
                 join::access(&env, join, given, &data, &settings).await?
             }
             #[cfg(feature = "server")]
@@ -595,6 +601,7 @@ impl Builder {
             paths,
             data,
             access,
+            #[cfg(feature = "net-linux")]
             machine,
         };
         Box::pin(Worker::start(cx, addresses, claim, attachment, self.hooks)).await

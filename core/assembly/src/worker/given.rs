@@ -52,6 +52,7 @@ impl GivenCluster {
             advertised_api: Some(self.api),
             ranges,
             domain: DEFAULT_DOMAIN.to_owned(),
+            #[cfg(feature = "net-linux")]
             cluster_dns: cluster_dns(self.services),
             network,
         };

@@ -7,7 +7,6 @@ use super::{
 };
 use crate::{
     ClusterNetwork, DataDir, Error, ErrorKind, Join, Joined,
-    cluster_network::dns_addresses,
     data_dir::write_atomically,
     join::{
         check_authority,
@@ -104,7 +103,8 @@ pub(super) async fn access(
         serving: ServerIdentity::pending(),
         api,
         advertised_api: api,
-        cluster_dns: dns_addresses(&network.dns, &ranges.services),
+        #[cfg(feature = "net-linux")]
+        cluster_dns: crate::cluster_network::dns_addresses(&network.dns, &ranges.services),
         ranges,
         domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
         network,
@@ -261,9 +261,10 @@ impl Renewal {
         let report = |check: &Check, renewed: Result<WallTime, Error>| {
             match &renewed {
                 Ok(_) => check.passed(),
-                Err(error) => check.failed(error_chain(
-                    std::error::Error::source(error).unwrap_or(error),
-                )),
+                Err(error) => {
+                    let cause = std::error::Error::source(error).unwrap_or(error);
+                    check.failed(self.join.wording.apply(error_chain(cause)));
+                }
             }
             renewed.ok()
         };

@@ -53,6 +53,7 @@ impl ControlPlane {
             },
             domain: served.settings.domain.clone(),
             network: served.settings.network.clone(),
+            #[cfg(feature = "net-linux")]
             cluster_dns: served.settings.cluster_dns(),
         });
         let local = local.ok_or_else(|| {
@@ -79,6 +80,7 @@ pub(super) struct Local {
     ranges: KnownRanges,
     domain: String,
     network: ClusterNetwork,
+    #[cfg(feature = "net-linux")]
     cluster_dns: Vec<IpAddr>,
 }
 
@@ -155,6 +157,7 @@ impl Local {
             ranges: self.ranges,
             domain: settings.domain.clone().unwrap_or(self.domain),
             network: self.network,
+            #[cfg(feature = "net-linux")]
             cluster_dns: self.cluster_dns,
         };
         Ok((access, addresses))

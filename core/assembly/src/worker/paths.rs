@@ -12,7 +12,7 @@ mod record;
 mod tests;
 
 use super::{BuiltInRuntime, KUBELET_DIR, RuntimeKind, runtime, settings::Settings};
-use crate::{DataDir, Error, ErrorKind, command_line::Wording};
+use crate::{DataDir, Error, ErrorKind, wording::Wording};
 use luthier_env::Env;
 use luthier_fstree::{Event, MountTable, Next};
 use luthier_net_kube::NodeConditions;

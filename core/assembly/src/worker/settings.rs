@@ -1,7 +1,7 @@
 //! The settings of a worker, and the checks that need no cluster.
 
 use super::{BuiltInRuntime, parts::Parts};
-use crate::{ClusterNetwork, Error, ErrorKind, command_line::Wording, machine::external};
+use crate::{ClusterNetwork, Error, ErrorKind, machine::external, wording::Wording};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_net::ServiceDataplane;
 use luthier_runtime::{ContainerRuntime, Shim};

@@ -40,7 +40,9 @@ pub(super) fn add(cx: &Context, kubelet: &Kubelet, runner: &mut Runner) {
     };
     let conditions = NodeConditions::new(&cx.informers, &cx.name);
     runner.add(conditions.clone(), Options::default());
-    let report = move |message| {
+    let wording = cx.settings.wording;
+    let report = move |message: Option<String>| {
+        let message = message.map(|text| wording.apply(text));
         conditions.report(TUNNEL_UNAVAILABLE, "ServerUnreachable", message);
     };
     // An earlier run may have left the condition.
@@ -215,7 +217,7 @@ impl<'a> Outage<'a> {
             format!(
                 "cannot open {}: {cause}. That server's logs, exec, metrics and webhook calls \
                  need a direct connection to this node, until the node reaches the server's \
-                 --node-external-ip or --advertise-address",
+                 `with_node_external_ip` or `with_advertise_address`",
                 self.subject
             )
         });

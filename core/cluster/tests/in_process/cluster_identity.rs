@@ -117,7 +117,7 @@ fn server(dir: &Path) -> Builder {
 }
 
 async fn refusal(builder: Builder) -> String {
-    builder.start().await.unwrap_err().command_line_message()
+    error_chain(&builder.start().await.unwrap_err())
 }
 
 #[tokio::test]
@@ -133,9 +133,9 @@ async fn lost_store_is_refused_with_the_records_of_each_release() {
         fs::remove_file(dir.join(newer_record)).unwrap();
         let message = refusal(server(dir)).await;
         for way in [
-            "member add",
-            "snapshot restore",
-            "--change-setting datastore",
+            "a new invitation",
+            "restore a `Backup` or a `Snapshot`",
+            "`with_changed_setting(Setting::Datastore)`",
         ] {
             assert_has(&message, way);
         }
@@ -169,7 +169,8 @@ async fn external_store_that_is_empty_or_older_is_refused() {
     // A service manager repeats the start for ever, which must not wear the refusal down.
     let older = store_with(&env, copy.clone());
     let start = server(temp.path()).with_store(older.clone());
-    assert_has(&refusal(start).await, "--change-setting history");
+    let error = start.start().await.unwrap_err();
+    assert_eq!(error.setting(), Some(Setting::History), "{error}");
     assert_eq!(
         older.machine().state().status().revision,
         copy.status().revision

@@ -1,5 +1,6 @@
 //! The flags that choose container runtimes with a daemon, and those of RuntimeClasses.
 
+use crate::wording;
 use clap::Args;
 use luthier::worker::BuiltInRuntime;
 
@@ -48,6 +49,6 @@ fn handler(text: &str) -> Result<(String, BuiltInRuntime), String> {
     let (name, runtime) = text.split_once('=').ok_or("expected NAME=RUNTIME")?;
     let runtime = runtime
         .parse()
-        .map_err(|e: luthier::Error| e.command_line_message())?;
+        .map_err(|e: luthier::Error| wording::message(&e))?;
     Ok((name.to_owned(), runtime))
 }

@@ -8,6 +8,7 @@ use crate::{
     Failure, agent,
     components::scheduler_config,
     output::{size, timestamp},
+    wording,
 };
 use luthier::{admin, runtime_oci::Registries};
 use nix::{
@@ -124,7 +125,7 @@ pub(super) fn store(start: &Start<'_>) -> Findings {
     let Err(error) = &start.recorded else {
         return Ok(Vec::new());
     };
-    let message = error.command_line_message();
+    let message = wording::message(error);
     Ok(vec![match message.split_once(". To recover, ") {
         Some((cause, remedy)) => Problem::new(cause, remedy),
         None => Problem::new(

@@ -44,7 +44,7 @@ impl Cluster {
     /// Starts the server whose keys are in the directory named `server`.
     async fn start(&self, server: &str, flags: &str) -> Result<Settings, String> {
         let started = self.start_with(server, &options(flags)).await;
-        started.map_err(|error| error.command_line_message())
+        started.map_err(|error| luthier_env::error_chain(&error))
     }
 
     async fn start_with(&self, server: &str, options: &Options) -> Result<Settings, Error> {
@@ -116,13 +116,44 @@ async fn recorded_flag_is_adopted_if_unset_refused_if_different_and_changed_on_r
         let refusal = start(&format!("--{name} {second}")).await.unwrap_err();
         let remedy = format!("--change-setting {name}");
         assert!(
-            refusal.contains(first) && refusal.contains(&remedy),
+            refusal.contains(first) && refusal.contains("add `with_changed_setting("),
             "{refusal}"
         );
         assert!(start(&remedy).await.unwrap_err().contains("requires"));
         let changed = start(&format!("--{name} {second} {remedy}")).await.unwrap();
         assert_ne!(changed, initial);
         assert_eq!(start("").await.unwrap(), changed);
+    }
+}
+
+#[tokio::test]
+async fn refusal_carries_the_setting_whose_change_gets_past_it() {
+    let cluster = Cluster::new();
+    let first = "--cluster-domain a.example --load-balancer-pool 192.0.2.0/28";
+    cluster.start("a", first).await.unwrap();
+
+    for (server, flags, setting) in [
+        (
+            "a",
+            "--cluster-domain b.example",
+            Some(Setting::ClusterDomain),
+        ),
+        (
+            "a",
+            "--service-cidr 10.50.0.0/16",
+            Some(Setting::ServiceCidr),
+        ),
+        (
+            "a",
+            "--load-balancer-pool 192.0.2.16/28",
+            Some(Setting::Network),
+        ),
+        ("b", "", Some(Setting::Keys)),
+        ("a", "--service-cidr nonsense", None),
+    ] {
+        let options = options(flags);
+        let error = cluster.start_with(server, &options).await.unwrap_err();
+        assert_eq!(error.setting(), setting, "{error}");
     }
 }
 
@@ -136,7 +167,7 @@ async fn network_setting_is_kept_until_the_network_settings_are_replaced() {
     assert_eq!(start("").await.unwrap(), pooled);
     for flags in ["--load-balancer-pool 192.0.2.16/28", "--disable servicelb"] {
         let refusal = start(flags).await.unwrap_err();
-        assert!(refusal.contains("--change-setting network"), "{refusal}");
+        assert!(refusal.contains("(Setting::Network)"), "{refusal}");
     }
     let disabled = start("--disable servicelb --change-setting network").await;
     assert_eq!(
@@ -162,7 +193,8 @@ async fn encryption_is_turned_off_only_by_naming_another_overlay() {
     assert_eq!(start("--flannel-backend wireguard-native").await, Ok(true));
 
     let refusal = start("--change-setting network").await.unwrap_err();
-    assert!(refusal.contains("requires --flannel-backend"), "{refusal}");
+    let remedy = "requires `ClusterNetwork::with_overlay`";
+    assert!(refusal.contains(remedy), "{refusal}");
     assert!(start("--flannel-backend auto").await.is_err());
     assert_eq!(start("").await, Ok(true));
 
@@ -226,7 +258,7 @@ async fn dns_address_given_to_an_existing_cluster_is_recorded_only_on_request() 
 async fn unusable_load_balancer_pool_is_refused_and_not_recorded() {
     let cluster = Cluster::new();
     for (pool, why) in [
-        ("nonsense", "--load-balancer-pool"),
+        ("nonsense", "`ClusterNetwork::with_load_balancer_pool`"),
         ("10.42.3.0/28", "outside the cluster's range 10.42.0.0/16"),
         (
             "10.43.0.5-10.43.0.9",
@@ -234,7 +266,7 @@ async fn unusable_load_balancer_pool_is_refused_and_not_recorded() {
         ),
         (
             "192.0.2.0/28 --disable servicelb",
-            "conflicts with --disable servicelb",
+            "conflicts with `ClusterNetwork::without_load_balancers`",
         ),
     ] {
         let flags = format!("--load-balancer-pool {pool}");

@@ -3,7 +3,7 @@
 
 use super::{DIRECTORY, listen, socket};
 use crate::{DataDir, Error, ErrorKind, server::socket::EncryptionStatus};
-use luthier_env::Env;
+use luthier_env::{Env, error_chain};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{fs::File, io, path::Path, time::Duration};
@@ -79,7 +79,7 @@ impl SecretsRequests {
 
 impl SecretsRequest {
     pub(crate) async fn respond(mut self, outcome: Result<EncryptionStatus, Error>) {
-        let response = json!(outcome.map_err(|e| e.command_line_message())).to_string();
+        let response = json!(outcome.map_err(|e| error_chain(&e))).to_string();
         let _ = self.stream.write_all(response.as_bytes()).await;
     }
 }

@@ -52,7 +52,7 @@ fn node_gets_a_routed_address_for_each_family_of_the_cluster_that_it_was_not_giv
 fn agent_of_a_remote_server_never_gets_loopback() {
     for server in ["192.0.2.9", ""] {
         let error = agent("", "", server, "").unwrap_err();
-        assert!(error.command_line_message().contains("--node-ip"));
+        assert!(error.to_string().contains("`with_address`"));
 
         let mut addresses = agent("", "", server, DUAL_STACK_MACHINE).unwrap();
         assert_eq!(after(&mut addresses, ""), "192.0.2.1");
@@ -88,8 +88,8 @@ fn given_loopback_is_rejected_only_for_a_server_on_another_machine() {
     let check = |server| given("127.0.0.2").check(&parse(server), &survey(DUAL_STACK_MACHINE));
     assert!(check("127.0.0.1").is_ok());
     assert!(check("192.0.2.1").is_ok());
-    let refusal = check("192.0.2.9").unwrap_err().command_line_message();
-    assert!(refusal.contains("--node-ip"), "{refusal}");
+    let refusal = check("192.0.2.9").unwrap_err().to_string();
+    assert!(refusal.contains("`with_address`"), "{refusal}");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn only_an_agent_that_had_its_given_address_is_unreachable_without_it() {
     let is_unreachable = |at_start, is_agent| {
         let mut addresses = agent("192.0.2.1", "", "192.0.2.9", at_start).unwrap();
         assert_eq!(after(&mut addresses, "eth0=192.0.2.2*"), "192.0.2.1");
-        let fault = addresses.fault(ip, is_agent, Wording::CommandLine);
+        let fault = addresses.fault(ip, is_agent, Wording::default());
         matches!(fault, AddressFault::Unreachable(_))
     };
     assert!(is_unreachable(DUAL_STACK_MACHINE, true));

@@ -4,7 +4,7 @@ use super::{
     Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, overlay::NodeOverlay,
     traffic::TrafficSource,
 };
-use crate::command_line::Wording;
+use crate::wording::Wording;
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
@@ -111,7 +111,9 @@ fn remedy(has_no_rules: bool, wording: Wording) -> (&'static str, String) {
     } else {
         (
             "CannotOpen",
-            format!("Alternatively, {by_hand} and start the node with {option}"),
+            wording.apply(format!(
+                "Alternatively, {by_hand} and start the node with {option}"
+            )),
         )
     }
 }

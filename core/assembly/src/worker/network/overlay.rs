@@ -32,7 +32,6 @@ const MASQUERADE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Everything that opening an overlay takes, at the start or later.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "net-wireguard"), allow(dead_code))]
 pub(super) struct Inputs {
     pub(super) env: Env,
     pub(super) informers: Informers,
@@ -41,10 +40,12 @@ pub(super) struct Inputs {
     pub(super) nft: Option<Nft>,
     pub(super) data_dir: PathBuf,
     pub(super) addresses: Latest<Vec<IpAddr>>,
+    #[cfg(feature = "net-wireguard")]
     pub(super) external_addresses: Vec<IpAddr>,
     /// The pods' MTU, if it was given.
     pub(super) mtu: Option<u32>,
     /// The ranges from which nodes get their pod ranges.
+    #[cfg(feature = "net-wireguard")]
     pub(super) cluster: Vec<IpNet>,
     pub(super) view: MeshView,
     /// The embedder's overlay.
@@ -100,9 +101,11 @@ impl NodeOverlay {
             nft,
             data_dir: cx.data.path().to_owned(),
             addresses: cx.latest_addresses.clone(),
+            #[cfg(feature = "net-wireguard")]
             external_addresses: cx.settings.external_addresses.clone(),
             mtu: cx.settings.mtu,
             view,
+            #[cfg(feature = "net-wireguard")]
             cluster,
             own: cx.settings.parts.overlay.clone(),
         };

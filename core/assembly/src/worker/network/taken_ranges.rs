@@ -2,7 +2,7 @@
 //!
 //! The pod network reports only the conflict: it does not know which setting chose a range.
 
-use crate::command_line::Wording;
+use crate::wording::Wording;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, NodeRanges, Result};
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     fn explained(kind: ErrorKind) -> ErrorKind {
-        add_remedy(Error::new(kind, "set up", "luthier1"), Wording::Library).kind
+        add_remedy(Error::new(kind, "set up", "luthier1"), Wording::default()).kind
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
         write(&data, &parse("docker")).unwrap();
         check(&data, &parse("oci docker:/run/docker.sock")).unwrap();
         let error = check(&data, &parse("oci")).unwrap_err();
-        assert!(error.command_line_message().contains("luthier down"));
+        assert!(error.to_string().contains("`Worker::purge`"));
         remove(&data).unwrap();
         check(&data, &parse("oci")).unwrap();
     }

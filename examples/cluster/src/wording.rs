@@ -1,25 +1,17 @@
-//! The translation of messages for the `luthier` binary.
+//! The translation of the library's messages, which name its methods, to flags and commands.
 //!
-//! Every message is written once, and names a setting by its method. Only the tables here know
-//! which flag or command stands for it. Rows apply in order, so a text precedes its parts.
+//! It works on text, because messages also arrive through sockets, and end in logs, health checks
+//! and conditions. Rows apply in order, so a text precedes its parts.
 
-/// The reader of a message, who knows a setting either as a builder's method or as a flag.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Wording {
-    #[default]
-    Library,
-    CommandLine,
+/// Returns `message` in the terms of the command line. A second translation changes nothing.
+pub(crate) fn translate(message: String) -> String {
+    let rows = PHRASES.iter().chain(NAMES);
+    rows.fold(message, |text, (from, to)| replace(&text, from, to))
 }
 
-impl Wording {
-    /// Returns `message` in this reader's terms. A second translation changes nothing.
-    pub(crate) fn apply(self, message: String) -> String {
-        if self == Self::Library {
-            return message;
-        }
-        let rows = PHRASES.iter().chain(NAMES);
-        rows.fold(message, |text, (from, to)| replace(&text, from, to))
-    }
+/// Returns the translation of `error` and its causes.
+pub(crate) fn message(error: &luthier::Error) -> String {
+    translate(luthier::env::error_chain(error))
 }
 
 /// Parts of sentences that change as a whole. `{}` stands for a value, which is kept.
@@ -45,7 +37,8 @@ const PHRASES: &[(&str, &str)] = &[
         "run `luthier member add` on a server that uses --store raft",
     ),
     ("call `invite_server`", "run `luthier member add`"),
-    ("`ControlPlane::join_token` or ", ""),
+    ("`invite_server` on that server", "`luthier member add` on that server"),
+    ("call `Members::update` for member {} with `", "run `luthier member update {} "),
     (
         "first stop that server",
         "stop that server first. `luthier status` shows the health of one that runs",
@@ -77,6 +70,7 @@ const PHRASES: &[(&str, &str)] = &[
     // One method that stands for several flags.
     ("`listen` on `[::]`", "pass --bind-address ::"),
     ("machine: choose another with `listen`", "machine: choose another with --bind-address"),
+    ("another address in `listen`, or an unspecified one", "another --bind-address or none"),
     ("with `listen`", "with --https-listen-port"),
     ("https requires `with_tls`", "https requires --cert-file and --key-file"),
     (
@@ -90,9 +84,10 @@ const PHRASES: &[(&str, &str)] = &[
     ("invalid controller options: ", "--controllers: "),
     ("cannot join the cluster at ", "--server "),
     ("`join` requires", "--server requires"),
+    ("in its `join` URL", "in its --server"),
     ("port in `with_peer_port`", "--peer-port"),
     ("`with_name` or `local_worker`", "--node-name"),
-    ("`with_name` or --node-name", "--node-name"),
+    ("keep the name with `with_name`", "keep the name with --node-name"),
     (
         "the node's address {} is not an address of this machine: logs",
         "--node-ip {} is not an address of this machine: logs",
@@ -124,6 +119,7 @@ const NAMES: &[(&str, &str)] = &[
     ("`with_token`", "--token"),
     ("`with_node_ip`", "--node-ip"),
     ("`with_node_external_ip`", "--node-external-ip"),
+    ("`with_advertise_address`", "--advertise-address"),
     ("`with_peer_port`", "--peer-port"),
     ("`with_cluster_init`", "--cluster-init"),
     ("`data_dir`", "--data-dir"),
@@ -148,6 +144,7 @@ const NAMES: &[(&str, &str)] = &[
     ("`with_address`", "--node-ip"),
     ("`with_secondary_address`", "--node-ip"),
     ("`with_external_address`", "--node-external-ip"),
+    ("`with_kubelet_port`", "--kubelet-port"),
     ("`with_local_storage_path`", "--default-local-storage-path"),
     ("`with_node_port_addresses`", "--nodeport-addresses"),
     ("`without_service_proxy`", "--disable-kube-proxy"),
@@ -172,6 +169,8 @@ const NAMES: &[(&str, &str)] = &[
     ("`with_advertised_url`", "--initial-advertise-peer-urls"),
     ("`with_member`", "--initial-cluster"),
     // Commands.
+    ("`Backup::save`", "`luthier backup save`"),
+    ("`ControlPlane::join_token`", "`luthier token create`"),
     ("`Images::list`", "`luthier image list`"),
     ("`Members::list`", "`luthier member list`"),
     ("`Worker::purge`", "`luthier down`"),
@@ -193,52 +192,118 @@ mod tests {
     use super::*;
     use std::{fs, path::Path};
 
-    /// Returns the other sources below `directory`, with each string literal on one line.
+    fn library() -> String {
+        sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/assembly/src"))
+    }
+
+    /// Returns the code below `directory` without tests and comments, with each string literal on
+    /// one line.
     fn sources(directory: &Path) -> String {
         let mut all = String::new();
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 all += &sources(&path);
-            } else if !path.ends_with("command_line.rs") {
+            } else if !path.to_string_lossy().ends_with("tests.rs") {
                 let text = fs::read_to_string(path).unwrap();
-                all.extend(text.split("\\\n").map(str::trim_start));
+                let lines = text.lines().take_while(|line| *line != "mod tests {");
+                for line in lines.map(str::trim_start) {
+                    match line.strip_suffix('\\') {
+                        Some(continued) => all += continued,
+                        None if line.starts_with("//") => {}
+                        None => all.extend([line, "\n"]),
+                    }
+                }
             }
         }
         all
     }
 
     #[test]
-    fn every_row_matches_a_text_of_this_crate() {
-        let sources = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    fn every_row_matches_a_text_of_the_library() {
+        let library = library();
 
         let pieces = PHRASES.iter().flat_map(|(from, _)| from.split("{}"));
         // Some names are put together at run time.
         let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
         let words = NAMES.iter().flat_map(|(from, _)| from.split(is_separator));
         for text in pieces.chain(words) {
-            assert!(sources.contains(text), "no message has {text:?}");
+            assert!(library.contains(text), "no message has {text:?}");
+        }
+    }
+
+    #[test]
+    fn library_names_no_flag_and_no_command() {
+        let library = library();
+
+        let names = NAMES.iter().map(|(_, to)| *to);
+        let flags = names.filter(|to| to.starts_with("--"));
+        for text in flags.chain(["--server", "--bind-address", "--node-name", "`luthier "]) {
+            assert!(!library.contains(text), "a message has {text:?}");
         }
     }
 
     #[test]
     fn second_translation_changes_nothing() {
         for (from, _) in PHRASES.iter().chain(NAMES) {
-            let once = Wording::CommandLine.apply((*from).to_owned());
+            let once = translate((*from).to_owned());
             assert_ne!(once, *from);
-            assert_eq!(Wording::CommandLine.apply(once.clone()), once);
+            assert_eq!(translate(once.clone()), once);
         }
     }
 
     #[test]
     fn value_inside_a_phrase_is_kept() {
         let message = "Or restore a `Backup` or a `Snapshot` into `/my data`. Then `Worker::purge`";
-        let translated = Wording::CommandLine.apply(message.to_owned());
+        let translated = translate(message.to_owned());
 
         assert!(
             translated.starts_with("Or run `luthier backup restore BACKUP --data-dir /my data`")
         );
         assert!(translated.ends_with("/my data --bump-revision 1000000000`. Then `luthier down`"));
-        assert_eq!(Wording::Library.apply(message.to_owned()), message);
+    }
+
+    #[test]
+    fn remedies_name_flags_and_commands() {
+        for (library, expected) in [
+            (
+                "call `Members::update` for member 1f with `192.0.2.7:2380` on one of them",
+                "run `luthier member update 1f 192.0.2.7:2380` on one of them",
+            ),
+            (
+                "start it once with `with_changed_setting(Setting::History)`",
+                "start it once with --change-setting history",
+            ),
+            (
+                "call `with_changed_setting(Setting::Datastore)` once",
+                "pass --change-setting datastore once",
+            ),
+            (
+                "keep the name with `with_name` n1",
+                "keep the name with --node-name n1",
+            ),
+            (
+                "make a new one with `ControlPlane::join_token`",
+                "make a new one with `luthier token create`",
+            ),
+            (
+                "restart the server with another address in `listen`, or an unspecified one",
+                "restart the server with another --bind-address or none",
+            ),
+        ] {
+            assert_eq!(translate(library.to_owned()), expected);
+        }
+    }
+
+    #[test]
+    fn cause_of_an_error_is_translated() {
+        let dir = tempfile::tempdir().unwrap();
+        let _held = luthier::DataDir::open(dir.path()).unwrap();
+        let error = luthier::DataDir::open(dir.path()).unwrap_err();
+        let error = error.with_source(std::io::Error::other("check `with_tls_san`"));
+
+        let text = message(&error);
+        let ending = "choose another directory with --data-dir: check --tls-san";
+        assert!(text.ends_with(ending), "{text}");
     }
 }
