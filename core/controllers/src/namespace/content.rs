@@ -13,9 +13,12 @@ use kube::{
 use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{ApiError, Objects};
 use serde::Deserialize;
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 pub(super) const PAGE_OBJECTS: u32 = 500;
+/// The time limit for one page. It ends before the reconcile's, so that a kind whose server hangs
+/// is reported, and the other kinds are deleted.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(24);
 /// The number of pods that one pass deletes by name.
 const MAX_MISSED_PODS: usize = 64;
 /// The `Accept` header for a list of metadata. An aggregated API may have only the whole objects.
@@ -165,7 +168,7 @@ impl Content<'_> {
             let permit = throttle.map(|t| t.admit(self.env.now(), is_continued).ok_or(Unfinished));
             let _permit = permit.transpose()?;
 
-            let next = match self.delete_page(kind, token).await {
+            let next = match self.in_time(self.delete_page(kind, token)).await {
                 Ok(page) => match page.next() {
                     Some(token) => Sweep::At(Some(token)),
                     None if !is_continued && page.is_empty_list() => Sweep::Empty,
@@ -184,12 +187,13 @@ impl Content<'_> {
     async fn delete_page(&self, kind: &ServedKind, token: Option<String>) -> kube::Result<Page> {
         let params = page_params(token);
         let page = if kind.supports(&["deletecollection"]) {
-            let page = self.delete_collection(kind, params).await?;
-            if page.is_list() {
-                page
-            } else {
+            match self.delete_collection(kind, params.clone()).await {
+                Ok(page) if page.is_list() => page,
                 // A Status has no continue token, so the rest must go in one request.
-                self.delete_collection(kind, ListParams::default()).await?
+                Ok(_) => self.delete_collection(kind, ListParams::default()).await?,
+                // An aggregated API may advertise the verb without serving it.
+                Err(e) if is_unserved(&e) => self.delete_each(kind, params).await?,
+                Err(e) => return Err(e),
             }
         } else {
             self.delete_each(kind, params).await?
@@ -244,7 +248,7 @@ impl Content<'_> {
     async fn count(&self, kind: &ServedKind, left: &mut Remaining) -> kube::Result<()> {
         let mut token = None;
         loop {
-            let page = self.list(kind, &page_params(token)).await?;
+            let page = self.in_time(self.list(kind, &page_params(token))).await?;
             for item in page.items.iter().flatten() {
                 left.add(item.metadata.finalizers.as_deref().unwrap_or_default());
             }
@@ -259,6 +263,15 @@ impl Content<'_> {
         let request = Request::new(kind.path(self.namespace)).list_metadata(params);
         let request = request.map_err(kube::Error::BuildRequest)?;
         self.client.request(request).await
+    }
+
+    async fn in_time(&self, page: impl Future<Output = kube::Result<Page>>) -> kube::Result<Page> {
+        let timed_out = |_| {
+            let cause = format!("no response within {PAGE_TIMEOUT:?}");
+            Err(kube::Error::Service(cause.into()))
+        };
+        let response = self.env.timeout(PAGE_TIMEOUT, page).await;
+        response.unwrap_or_else(timed_out)
     }
 }
 
@@ -303,7 +316,11 @@ fn renewed_token(error: &kube::Error) -> Option<String> {
 
 /// Returns the text of an error, unless it means that the kind is no longer served.
 fn failure(error: &kube::Error) -> Option<String> {
-    (!matches!(error.status(), Some(404 | 405))).then(|| error.to_string())
+    (!is_unserved(error)).then(|| error.to_string())
+}
+
+fn is_unserved(error: &kube::Error) -> bool {
+    matches!(error.status(), Some(404 | 405))
 }
 
 /// Returns whether a pod was created after the sweep, or its deletion was left half done.

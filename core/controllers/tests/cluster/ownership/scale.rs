@@ -222,6 +222,51 @@ async fn deletion_of_content_whose_continue_token_expires_goes_on_with_the_renew
 }
 
 #[tokio::test(start_paused = true)]
+async fn kind_whose_deletion_hangs_is_reported_and_the_others_are_deleted() {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/team/leases";
+    cluster.create(leases, named("lease")).await;
+    let hanging = format!("DELETE {TEAM_MAPS}");
+    let delay = Duration::from_secs(3600);
+    Observed::start(&cluster, "namespace-controller", hanging, delay);
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(28).await;
+
+    let conditions = &cluster.get(NAMESPACES, "team").await["status"]["conditions"];
+    let message = conditions[2]["message"].as_str().unwrap();
+    assert!(message.contains("1 remaining: configmaps."), "{message}");
+    assert!(message.contains("no response within 24s"), "{message}");
+    assert!(cluster.items(leases).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn objects_are_deleted_by_name_if_the_deletion_of_their_collection_is_refused() {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.create(NAMESPACES, named("team")).await;
+    cluster.create(TEAM_MAPS, named("map")).await;
+
+    let client = cluster.inner.client.clone();
+    let service = tower::service_fn(move |request: http::Request<Body>| {
+        let client = client.clone();
+        async move {
+            if request.method() != http::Method::DELETE || request.uri().path() != TEAM_MAPS {
+                return client.send(request).await;
+            }
+            let status = json!({ "kind": "Status", "status": "Failure", "code": 405 });
+            let body = Body::from(status.to_string().into_bytes());
+            Ok(http::Response::builder().status(405).body(body).unwrap())
+        }
+    });
+    let client = Client::new(service, "default");
+    run_controller(&cluster.inner.env, client, "namespace-controller");
+    cluster.delete(NAMESPACES, "team").await;
+    cluster.sleep(10).await;
+
+    assert!(cluster.items(TEAM_MAPS).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn dependents_of_one_owner_share_its_reads() {
     for (policy, most_reads) in [
         (PropagationPolicy::Background, 1),
