@@ -230,7 +230,9 @@ impl PodGcController {
         if !is_terminal(pod) {
             let marked = self.writer.update_status_if(pod, |p| {
                 let was_running = !is_terminal(p);
-                p.status.get_or_insert_default().phase = Some("Failed".into());
+                let status = p.status.get_or_insert_default();
+                status.phase = Some("Failed".into());
+                status.observed_generation = p.metadata.generation;
                 if let Some((reason, message)) = disruption {
                     set_disruption_target(p, reason, message, at);
                 }
