@@ -49,7 +49,7 @@ const BENCHES: &[Bench] = &[
     ),
     Bench(
         "up",
-        "`luthier up`: start time, idle memory and CPU",
+        "`luthier up`: start time, idle memory, CPU and disk writes",
         |f, _| up::idle(f).boxed(),
     ),
     Bench(

@@ -134,6 +134,14 @@ impl Up {
         self.child.as_ref().map_or(0, Child::id)
     }
 
+    /// Returns the bytes that the process and its ended children have sent to a disk.
+    pub(crate) fn written_bytes(&self) -> Outcome<f64> {
+        let counters = fs::read_to_string(self.proc("io"))?;
+        let mut lines = counters.lines();
+        let written = lines.find_map(|line| line.strip_prefix("write_bytes: "));
+        Ok(written.ok_or("no write_bytes")?.parse()?)
+    }
+
     fn proc(&self, file: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/{file}", self.pid()))
     }

@@ -18,9 +18,10 @@ use std::time::Duration;
 
 /// The time without requests after which a cluster counts as idle.
 const IDLE_DELAY: Duration = Duration::from_secs(20);
-const IDLE_SAMPLE_DURATION: Duration = Duration::from_secs(30);
+/// The period of an idle node's status report, which is its rarest write.
+const IDLE_SAMPLE_DURATION: Duration = Duration::from_secs(300);
 
-/// Measures the time from process start to a ready API and a Ready node, then idle memory and CPU.
+/// Measures the time from process start to a ready API and a Ready node, then the idle costs.
 pub(crate) async fn idle(measurements: &mut Measurements) -> Outcome {
     let env = Env::real();
     let (mut api, mut ready, mut last) = (vec![], vec![], None);
@@ -37,9 +38,15 @@ pub(crate) async fn idle(measurements: &mut Measurements) -> Outcome {
     measurements.time("luthier up: start to node Ready", median(ready));
     let up = last.ok_or("no cluster was started")?;
     env.sleep(IDLE_DELAY).await;
-    let (cpu, started) = (up.cpu()?, env.now());
+
+    let cpu = up.cpu()?;
+    let written = up.written_bytes()?;
+    let started = env.now();
     env.sleep(IDLE_SAMPLE_DURATION).await;
-    let used = (up.cpu()? - cpu).as_secs_f64() / (env.now() - started).as_secs_f64();
+    let seconds = (env.now() - started).as_secs_f64();
+    let used = (up.cpu()? - cpu).as_secs_f64() / seconds;
+    let write_rate = (up.written_bytes()? - written) / seconds;
+
     for (part, field) in [
         ("", "VmRSS"),
         (", anonymous", "RssAnon"),
@@ -52,6 +59,7 @@ pub(crate) async fn idle(measurements: &mut Measurements) -> Outcome {
         );
     }
     measurements.add("luthier up: idle CPU", used * 100.0, "% a core");
+    measurements.add("luthier up: idle writes to disk", write_rate, "bytes/s");
     up.end()
 }
 
