@@ -388,8 +388,13 @@ enum Certificates {
 impl Certificates {
     /// Returns the connection of a node that has joined.
     fn connection(&self) -> Option<crate::remote::Failover> {
+        self.renewal().map(join::Renewal::connection)
+    }
+
+    /// Returns the renewal of a node that has joined.
+    fn renewal(&self) -> Option<&join::Renewal> {
         match self {
-            Self::Requested(renewal) => Some(renewal.connection()),
+            Self::Requested(renewal) => Some(renewal),
             #[cfg(feature = "server")]
             Self::Local(_) => None,
             #[cfg(feature = "testing")]

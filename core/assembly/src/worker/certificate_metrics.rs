@@ -1,6 +1,6 @@
 //! The metrics of a node's certificates (Kubernetes: pkg/kubelet/certificate/kubelet.go).
 
-use super::{Access, Certificates};
+use super::Access;
 use luthier_core::MetricRecorder;
 use luthier_env::Env;
 use luthier_pki::Validity;
@@ -19,12 +19,8 @@ pub(super) fn add(recorder: &MetricRecorder, env: &Env, access: &Access) {
     });
 
     // The node of a server has no client certificate, and signs its serving certificate itself.
-    let renewal = match &access.certificates {
-        Certificates::Requested(renewal) => renewal,
-        #[cfg(feature = "server")]
-        Certificates::Local(_) => return,
-        #[cfg(feature = "testing")]
-        Certificates::None => return,
+    let Some(renewal) = access.certificates.renewal() else {
+        return;
     };
     let clock = env.clone();
     let join = renewal.join.clone();
