@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn run_dir_is_per_user_unless_an_earlier_release_created_it() {
-        let (temp, user) = (tempfile::tempdir().unwrap(), geteuid());
+        let temp = tempfile::tempdir().unwrap();
+        let user = geteuid();
         let legacy = temp.path().join("luthier/00000001");
         fs::create_dir_all(&legacy).unwrap();
         assert_eq!(

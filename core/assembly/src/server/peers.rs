@@ -319,8 +319,8 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
 
 /// Keeps the member's peer address equal to the machine's, once the peer port is open.
 ///
-/// A lone member commits the change itself. One of several logs the call that tells the others,
-/// if they can no longer reach it.
+/// A lone member commits the change itself. If the other members can no longer reach this one, it
+/// logs a warning with the `Members::update` call that records the new address.
 async fn follow_address(
     machine: Latest<IpAddr>,
     file: PathBuf,

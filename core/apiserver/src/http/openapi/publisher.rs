@@ -107,9 +107,9 @@ impl Publisher {
         kinds: &[&Arc<Kind>],
         render: &dyn Fn() -> Part,
     ) -> Arc<Part> {
-        let (key, parts) = ((dialect, key), || lock(&self.parts));
+        let key = (dialect, key);
         let kinds = Vec::from_iter(kinds.iter().map(|kind| Arc::downgrade(kind)));
-        if let Some(cached) = parts().get(&key)
+        if let Some(cached) = lock(&self.parts).get(&key)
             && cached
                 .kinds
                 .iter()
@@ -119,7 +119,7 @@ impl Publisher {
             return cached.part.clone();
         }
         let part = Arc::new(render());
-        parts().insert(
+        lock(&self.parts).insert(
             key,
             Cached {
                 kinds,
