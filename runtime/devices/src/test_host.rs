@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_env::{Cancel, Env, lock};
 use luthier_kubelet::{ContainerDevices, DeviceError, DeviceHost, DeviceManager, pod_container};
+use luthier_lab::wait;
 use luthier_plugins::{Server, bind};
 use serde_json::{Value, from_value, json};
 use std::{
@@ -77,11 +78,9 @@ pub(crate) fn serve(server: Server, socket: &Path) -> Cancel {
 /// Waits for a state that another task brings about.
 pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
     let env = Env::real();
-    let deadline = env.now() + TIMEOUT;
-    while !holds() {
-        assert!(env.now() < deadline, "timed out: {what}");
-        env.sleep(Duration::from_millis(2)).await;
-    }
+    let interval = Duration::from_millis(2);
+    let sleep = |duration| env.sleep(duration);
+    wait::until(what, TIMEOUT, interval, sleep, async || holds()).await;
 }
 
 /// Lets `duration` pass at once.

@@ -1,5 +1,5 @@
-//! Hosts in network namespaces, images made from this machine's programs, a registry, and
-//! oversized requests.
+//! Hosts in network namespaces, images made from this machine's programs, a registry,
+//! oversized requests, and polling.
 //!
 //! The end-to-end tests, the benchmarks and the conformance runner build their clusters from
 //! these. Nothing here has a route out of its namespaces, or changes the machine's own network.
@@ -17,6 +17,7 @@ pub mod oversized;
 mod process;
 mod registry;
 mod user;
+pub mod wait;
 mod wireguard_go;
 
 pub use cluster::{Cluster, Families, Runtime};

@@ -1,7 +1,7 @@
 //! A containerd and a registry in a network namespace of the test's thread.
 
 use luthier_env::Env;
-use luthier_lab::{Image, Registry, containerd::Containerd, find_program, isolate};
+use luthier_lab::{Image, Registry, containerd::Containerd, find_program, isolate, wait};
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Exit, SandboxConfig,
     SandboxId,
@@ -78,12 +78,10 @@ impl TestNode {
             .unwrap();
     }
 
-    pub(crate) async fn until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
-        let deadline = self.env.now() + MINUTE;
-        while !holds().await {
-            assert!(self.env.now() < deadline, "timed out until {what}");
-            self.env.sleep(Duration::from_millis(10)).await;
-        }
+    pub(crate) async fn until(&self, what: &str, holds: impl AsyncFnMut() -> bool) {
+        let interval = Duration::from_millis(10);
+        let sleep = |duration| self.env.sleep(duration);
+        wait::until(what, MINUTE, interval, sleep, holds).await;
     }
 
     pub(crate) async fn exit(&self, runtime: &CriRuntime, id: &ContainerId) -> Exit {

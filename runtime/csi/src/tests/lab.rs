@@ -16,6 +16,7 @@ use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::Env;
 use luthier_kube::rules::VolumeId;
 use luthier_kubelet::Kubelet;
+use luthier_lab::wait;
 use luthier_plugins::{Plugin, PluginHandler};
 use luthier_runtime::{ContainerRuntime, Simulated};
 use luthier_store::MemoryStore;
@@ -250,16 +251,11 @@ impl Lab {
     }
 
     pub(super) async fn until(&self, what: &str, holds: impl AsyncFn() -> bool) {
-        let deadline = self.env.now() + WAIT_TIMEOUT;
-        while !holds().await {
-            if self.env.now() > deadline {
-                let events = self.events().await;
-                panic!(
-                    "waited for {what}\ncalls: {:?}\n{events}",
-                    self.driver.calls()
-                );
-            }
-            self.env.sleep(POLL_PERIOD).await;
+        let sleep = |duration| self.env.sleep(duration);
+        if !wait::holds_within(WAIT_TIMEOUT, POLL_PERIOD, sleep, holds).await {
+            let events = self.events().await;
+            let calls = self.driver.calls();
+            panic!("waited for {what}\ncalls: {calls:?}\n{events}");
         }
     }
 }

@@ -4,7 +4,7 @@ use luthier_env::Env;
 use luthier_lab::{
     Image, Registry,
     dockerd::{Dockerd, PAUSE_IMAGE},
-    find_program,
+    find_program, wait,
 };
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Exit, SandboxConfig,
@@ -108,11 +108,9 @@ impl TestNode {
     }
 
     pub(crate) async fn until(&self, what: &str, holds: impl AsyncFn() -> bool) {
-        let deadline = self.env.now() + TIMEOUT;
-        while !holds().await {
-            assert!(self.env.now() < deadline, "timed out waiting until {what}");
-            self.env.sleep(Duration::from_millis(20)).await;
-        }
+        let interval = Duration::from_millis(20);
+        let sleep = |duration| self.env.sleep(duration);
+        wait::until(what, TIMEOUT, interval, sleep, holds).await;
     }
 
     pub(crate) async fn exit(&self, runtime: &DockerRuntime, id: &ContainerId) -> Exit {

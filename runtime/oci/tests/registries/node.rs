@@ -1,6 +1,7 @@
 //! A node's image service in namespaces of its own.
 
 use luthier_env::Env;
+use luthier_lab::wait;
 use luthier_runtime::{Auth, ErrorKind, ImageFailure, ImageService, PullRequest, Result};
 use luthier_runtime_oci::{Images, Registries};
 use nix::{
@@ -91,13 +92,10 @@ impl Node {
     }
 
     pub(crate) async fn until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        let poll = async {
-            while !holds() {
-                self.env.sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let waited = self.env.timeout(Duration::from_secs(60), poll).await;
-        assert!(waited.is_ok(), "timed out waiting until {what}");
+        let limit = Duration::from_secs(60);
+        let interval = Duration::from_millis(5);
+        let sleep = |duration| self.env.sleep(duration);
+        wait::until(what, limit, interval, sleep, async || holds()).await;
     }
 
     /// Returns a command that runs the current test again as [`pull_if_child`].

@@ -6,6 +6,7 @@ mod hostile;
 mod operations;
 
 use luthier_env::{Env, RealDisk};
+use luthier_lab::wait;
 use luthier_pki::{CertificateAuthority, CertificateTemplate, PkiDir, ServerIdentity, Subject};
 use luthier_store::{
     ErrorKind, KeyRange, MemberRefusal, Membership, RangeRequest, Revision, Store, StoreExt,
@@ -83,12 +84,10 @@ fn small() -> Options {
     Options::default().with_log(256 << 10, 1 << 20)
 }
 
-async fn until(env: &Env, what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let end = env.now() + TIMEOUT * 2;
-    while !holds().await {
-        assert!(env.now() < end, "{what}");
-        env.sleep(Duration::from_millis(20)).await;
-    }
+async fn until(env: &Env, what: &str, holds: impl AsyncFnMut() -> bool) {
+    let interval = Duration::from_millis(20);
+    let sleep = |duration| env.sleep(duration);
+    wait::until(what, TIMEOUT * 2, interval, sleep, holds).await;
 }
 
 async fn voters(store: &RaftStore) -> usize {
