@@ -6,7 +6,7 @@ use std::{error::Error, fmt};
 /// The result of a command.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
-/// A message for the user. Text converts to it as it is, and an error with all its causes.
+/// A message for the user. Text converts to it, and so does an error with all its causes.
 #[derive(Debug)]
 pub(crate) struct Failure(String);
 
@@ -15,7 +15,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
         let error = error.into();
         Self(match error.downcast_ref::<luthier::Error>() {
             Some(error) => wording::message(error),
-            None => luthier::env::error_chain(&*error),
+            None => wording::translate_parts(luthier::env::error_chain(&*error)),
         })
     }
 }

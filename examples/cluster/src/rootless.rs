@@ -6,6 +6,7 @@ use crate::{
     Context, Outcome,
     args::{Agent, NetworkKind, Node, RuntimeKind, Server},
     progress::Progress,
+    wording,
 };
 use luthier::{
     DataDir, ErrorKind,
@@ -47,7 +48,8 @@ pub(crate) fn notes() -> Vec<String> {
         return Vec::new();
     };
     let lacks = [namespaces.ids().lack().cloned(), delegated_cgroup().err()];
-    lacks.iter().flatten().map(ToString::to_string).collect()
+    let texts = lacks.iter().flatten().map(ToString::to_string);
+    texts.map(wording::translate_parts).collect()
 }
 
 /// Removes namespaces that this process has created for a node that did not start.

@@ -6,7 +6,12 @@
 /// Returns `message` in the terms of the command line. A second translation changes nothing.
 pub(crate) fn translate(message: String) -> String {
     let rows = PHRASES.iter().chain(NAMES);
-    rows.fold(message, |text, (from, to)| replace(&text, from, to))
+    rows.fold(translate_parts(message), apply)
+}
+
+/// Translates only the remedies in [`PARTS`]. It is safe for any text, such as a line of the log.
+pub(crate) fn translate_parts(text: String) -> String {
+    PARTS.iter().fold(text, apply)
 }
 
 /// Returns the translation of `error` and its causes.
@@ -14,7 +19,25 @@ pub(crate) fn message(error: &luthier::Error) -> String {
     translate(luthier::env::error_chain(error))
 }
 
-/// Parts of sentences that change as a whole. `{}` stands for a value, which is kept.
+/// The remedies of the crates below the assembly, which log and report without a function for
+/// rewording. Rows apply to whole log records, so each is too specific to match another text, and
+/// has no character that JSON escapes.
+#[rustfmt::skip]
+const PARTS: &[(&str, &str)] = &[
+    ("record the new address of member {} as `", "run `luthier member update {} "),
+    ("takes the IDs once its namespaces are destroyed", "takes the IDs after `luthier down`"),
+    ("start the node without its Service proxy", "start the node with --disable-kube-proxy"),
+    ("choose them with `with_node_port_addresses`", "choose them with --nodeport-addresses"),
+    ("`with_anonymous_auth`", "--anonymous-auth"),
+    ("the URL in `Oidc::new`", "--oidc-issuer-url"),
+    ("the client ID in `Oidc::new`", "--oidc-client-id"),
+    ("`Oidc::with_ca_file`", "--oidc-ca-file"),
+    ("`Oidc::with_username_claim`", "--oidc-username-claim"),
+    ("`Oidc::with_required_claim`", "--oidc-required-claim"),
+    ("`Oidc::with_signing_algorithms`", "--oidc-signing-algs"),
+];
+
+/// Pieces of sentences that change as a whole. `{}` stands for a value, which is kept.
 #[rustfmt::skip]
 const PHRASES: &[(&str, &str)] = &[
     // The wording of whole remedies.
@@ -176,7 +199,7 @@ const NAMES: &[(&str, &str)] = &[
     ("`Worker::purge`", "`luthier down`"),
 ];
 
-fn replace(text: &str, from: &str, to: &str) -> String {
+fn apply(text: String, &(from, to): &(&str, &str)) -> String {
     let Some((opening, closing)) = from.split_once("{}") else {
         return text.replace(from, to);
     };
@@ -184,7 +207,7 @@ fn replace(text: &str, from: &str, to: &str) -> String {
         let (value, after) = rest.split_once(closing)?;
         Some(format!("{before}{}{after}", to.replace("{}", value)))
     });
-    found.unwrap_or_else(|| text.to_owned())
+    found.unwrap_or(text)
 }
 
 #[cfg(test)]
@@ -194,6 +217,19 @@ mod tests {
 
     fn library() -> String {
         sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/assembly/src"))
+    }
+
+    /// Returns the code of the crates below the assembly whose messages have remedies.
+    fn parts() -> String {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let directories = [
+            "core/apiserver/src/api",
+            "net/kube/src",
+            "runtime/oci/src",
+            "runtime/rootless/src",
+            "store/raft/src",
+        ];
+        directories.map(|path| sources(&root.join(path))).concat()
     }
 
     /// Returns the code below `directory` without tests and comments, with each string literal on
@@ -230,13 +266,18 @@ mod tests {
         for text in pieces.chain(words) {
             assert!(library.contains(text), "no message has {text:?}");
         }
+
+        let parts = parts();
+        for text in PARTS.iter().flat_map(|(from, _)| from.split("{}")) {
+            assert!(parts.contains(text), "no message has {text:?}");
+        }
     }
 
     #[test]
     fn library_names_no_flag_and_no_command() {
-        let library = library();
+        let library = [library(), parts()].concat();
 
-        let names = NAMES.iter().map(|(_, to)| *to);
+        let names = NAMES.iter().chain(PARTS).map(|(_, to)| *to);
         let flags = names.filter(|to| to.starts_with("--"));
         for text in flags.chain(["--server", "--bind-address", "--node-name", "`luthier "]) {
             assert!(!library.contains(text), "a message has {text:?}");
@@ -245,7 +286,7 @@ mod tests {
 
     #[test]
     fn second_translation_changes_nothing() {
-        for (from, _) in PHRASES.iter().chain(NAMES) {
+        for (from, _) in PHRASES.iter().chain(NAMES).chain(PARTS) {
             let once = translate((*from).to_owned());
             assert_ne!(once, *from);
             assert_eq!(translate(once.clone()), once);
@@ -293,6 +334,15 @@ mod tests {
         ] {
             assert_eq!(translate(library.to_owned()), expected);
         }
+    }
+
+    #[test]
+    fn log_record_changes_only_in_its_remedy() {
+        let record = |remedy: &str| format!("remove the option: {remedy} on another server\n");
+        let logged = record("record the new address of member 1f as `192.0.2.7:2380`");
+
+        let expected = record("run `luthier member update 1f 192.0.2.7:2380`");
+        assert_eq!(translate_parts(logged), expected);
     }
 
     #[test]

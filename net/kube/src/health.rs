@@ -104,7 +104,7 @@ impl HealthServer {
                 }
                 None => tracing::warn!(
                     "cannot serve the proxy's health check at {address}: {error}; if kube-proxy \
-                     runs on this node, start the node with --disable-kube-proxy"
+                     runs on this node, start the node without its Service proxy"
                 ),
             }
         }

@@ -57,7 +57,7 @@ impl fmt::Display for KernelTooOld {
         write!(
             f,
             "the built-in runtime needs Linux {major}.{minor} and this is {}, so {effect}: \
-             install a newer kernel, or use containerd (--container-runtime-endpoint)",
+             install a newer kernel, or run pods in containerd",
             self.release
         )
     }

@@ -152,7 +152,7 @@ pub(crate) fn single(cause: &str, remedy: &str) -> Error {
     Error::lack(
         ErrorKind::NoSubordinateIds,
         format!("{cause}, so only one ID is mapped, and containers can run only as root"),
-        format!("{remedy}. A node that has pods takes the IDs after `luthier down`"),
+        format!("{remedy}. A node that has pods takes the IDs once its namespaces are destroyed"),
     )
 }
 

@@ -149,14 +149,15 @@ impl Access {
             };
             let installed = config.and_then(|config| {
                 configuration::install(env, extensions, dialer, &config, &oidc.algorithms)
-                    .map_err(name_flag)
+                    .map_err(name_setting)
             });
             installed.map_err(invalid("use the OIDC issuer", Path::new(&oidc.issuer)))?;
         }
         if let Some(path) = &self.authentication_config {
             let installed = file::read(path).and_then(|config| {
                 if self.anonymous.is_some() && !config["anonymous"].is_null() {
-                    return Err("anonymous: --anonymous-auth is given too; keep one of them".into());
+                    let why = "anonymous: `with_anonymous_auth` is given too; keep one of them";
+                    return Err(why.into());
                 }
                 configuration::install(env, extensions, dialer, &config, &[])
             });
@@ -208,18 +209,21 @@ fn invalid(op: &'static str, subject: &Path) -> impl FnOnce(String) -> BuildErro
     }
 }
 
-/// Replaces the field in an error about [`Oidc::to_config`]'s result with the flag that sets it.
-fn name_flag(error: String) -> String {
-    const FLAGS: [(&str, &str); 5] = [
-        ("jwt[0].issuer.url", "issuer-url"),
-        ("jwt[0].issuer.audiences", "client-id"),
-        ("jwt[0].issuer.certificateAuthority", "ca-file"),
-        ("jwt[0].claimMappings.username", "username-claim"),
-        ("jwt[0].claimValidationRules", "required-claim"),
+/// Replaces the field in an error about [`Oidc::to_config`]'s result with the method that sets it.
+fn name_setting(error: String) -> String {
+    const SETTINGS: [(&str, &str); 5] = [
+        ("jwt[0].issuer.url", "the URL in `Oidc::new`"),
+        ("jwt[0].issuer.audiences", "the client ID in `Oidc::new`"),
+        ("jwt[0].issuer.certificateAuthority", "`Oidc::with_ca_file`"),
+        (
+            "jwt[0].claimMappings.username",
+            "`Oidc::with_username_claim`",
+        ),
+        ("jwt[0].claimValidationRules", "`Oidc::with_required_claim`"),
     ];
-    let found = FLAGS.iter().find(|(field, _)| error.starts_with(*field));
+    let found = SETTINGS.iter().find(|(field, _)| error.starts_with(*field));
     match found.zip(error.split_once(": ")) {
-        Some(((_, flag), (_, why))) => format!("--oidc-{flag}: {why}"),
+        Some(((_, setting), (_, why))) => format!("{setting}: {why}"),
         None => error,
     }
 }
@@ -304,7 +308,8 @@ impl Oidc {
     /// Returns the equivalent AuthenticationConfiguration.
     fn to_config(&self) -> Result<Value, String> {
         if self.algorithms.is_empty() {
-            return Err("--oidc-signing-algs: needs at least one signing algorithm".into());
+            let why = "`Oidc::with_signing_algorithms`: needs at least one signing algorithm";
+            return Err(why.into());
         }
         let authority = self.ca_file.as_deref().map(file::read_named).transpose()?;
         let prefix = match &self.username_prefix {

@@ -168,7 +168,7 @@ impl State {
         if is_truncated && !self.is_truncated {
             tracing::warn!(
                 "node ports answer on only {MAX_SECONDARY_ADDRESSES} further addresses of this \
-                 machine; choose them with --nodeport-addresses"
+                 machine; choose them with `with_node_port_addresses`"
             );
         }
         self.is_truncated = is_truncated;

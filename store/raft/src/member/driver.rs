@@ -275,9 +275,9 @@ impl Member {
         let new = &self.network.as_ref()?.address;
         (!old.is_empty() && old != new).then(|| {
             format!(
-                ". This member's address has changed from {old} to {new}: run `luthier member \
-                 update {id:x} {new}` on another server, or `etcdctl member update`. If the \
-                 others are no majority, return to {old} first"
+                ". This member's address has changed from {old} to {new}: record the new address \
+                 of member {id:x} as `{new}` on another server, or use `etcdctl member update`. If \
+                 the others are no majority, return to {old} first"
             )
         })
     }

@@ -337,7 +337,7 @@ async fn anonymous_auth_is_set_by_the_option_or_the_file_but_not_both() {
         let config = file(CONFIG);
         let both = access.with_authentication_config(config.path());
         let error = Peer::default().start(both).await.unwrap_err();
-        assert!(error.contains("--anonymous-auth"), "{error}");
+        assert!(error.contains("`with_anonymous_auth`"), "{error}");
     }
 }
 
@@ -451,19 +451,19 @@ async fn authorization_webhook_decides_after_rbac_is_cached_and_fails_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_oidc_setting_is_named_by_its_flag() {
+async fn invalid_oidc_setting_is_named_by_its_method() {
     let valid = || Oidc::new(URL, "k");
     let pem = file("no certificate");
-    for (oidc, flag) in [
-        (Oidc::new("http://idp.test", "k"), "issuer-url"),
-        (Oidc::new(URL, ""), "client-id"),
-        (valid().with_ca_file(pem.path()), "ca-file"),
-        (valid().with_username_claim(""), "username-claim"),
-        (valid().with_required_claim("", "a"), "required-claim"),
+    for (oidc, setting) in [
+        (Oidc::new("http://idp.test", "k"), "the URL in `Oidc::new`"),
+        (Oidc::new(URL, ""), "the client ID in `Oidc::new`"),
+        (valid().with_ca_file(pem.path()), "with_ca_file`"),
+        (valid().with_username_claim(""), "with_username_claim`"),
+        (valid().with_required_claim("", "a"), "with_required_claim`"),
     ] {
         let access = Access::default().with_oidc(oidc);
         let error = Peer::default().start(access).await.unwrap_err();
-        assert!(error.contains(&format!("--oidc-{flag}: ")), "{error}");
+        assert!(error.contains(&format!("{setting}: ")), "{error}");
     }
 }
 
