@@ -50,6 +50,7 @@ mod compat;
 mod error;
 mod forward;
 mod ipam;
+mod mac;
 mod node_addresses;
 mod overlay;
 mod policy;
@@ -81,3 +82,7 @@ pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
 #[cfg(feature = "userspace")]
 pub use userspace::{EndpointSockets, LocalSockets, PortForwarder, UserspaceProxy};
 pub use wrapper::{NetworkWrapper, Wrapped};
+
+// Shared by Luthier's crates, and no part of the public API.
+#[doc(hidden)]
+pub use mac::{format_mac, parse_mac};

@@ -2,7 +2,7 @@
 
 use crate::version::Version;
 use ipnet::IpNet;
-use luthier_net::{AttachKey, Attachment, DnsSettings, Interface, Route};
+use luthier_net::{AttachKey, Attachment, DnsSettings, Interface, Route, format_mac, parse_mac};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::net::IpAddr;
@@ -148,11 +148,10 @@ impl AddResult {
         let links = self.interfaces.get_or_insert_default();
         let index = interfaces.iter().position(is_own).map(|i| i + links.len());
         for interface in &interfaces {
-            let octets = interface.mac.iter().flatten().map(|b| format!("{b:02x}"));
             let has_mtu = is_own(interface) && version >= Version::GC;
             links.push(Link {
                 name: interface.name.clone(),
-                mac: Vec::from_iter(octets).join(":"),
+                mac: interface.mac.map(format_mac).unwrap_or_default(),
                 sandbox: if interface.in_sandbox { netns } else { "" }.into(),
                 mtu: attachment.mtu.filter(|_| has_mtu),
                 rest: Rest::new(),
@@ -184,9 +183,4 @@ impl AddResult {
             });
         }
     }
-}
-
-fn parse_mac(text: &str) -> Option<[u8; 6]> {
-    let octets = text.split(':').map(|o| u8::from_str_radix(o, 16).ok());
-    octets.collect::<Option<Vec<_>>>()?.try_into().ok()
 }

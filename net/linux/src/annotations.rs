@@ -1,7 +1,7 @@
 //! The node annotations of flannel, through which nodes learn each other's tunnel endpoints.
 
 use crate::family::Family;
-use luthier_net::NodeRoute;
+use luthier_net::{NodeRoute, format_mac};
 use serde::Deserialize;
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -130,7 +130,7 @@ pub(crate) fn of_vxlan(
         let Vtep { address, mac } = Vtep::at(endpoint(addresses.iter().copied(), family)?);
         let overwrite = format!("{PREFIX}{}-overwrite", names(family).0);
         let overwrite = own.annotations.get(&overwrite).and_then(|a| a.parse().ok());
-        let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+        let mac = format_mac(mac);
         let data = format!(r#"{{"VNI":{VNI},"VtepMAC":"{mac}"}}"#);
         Some((endpoint(overwrite, family).unwrap_or(address), data))
     })
@@ -172,8 +172,7 @@ fn names(family: Family) -> (&'static str, &'static str) {
 
 /// Rejects group addresses and zero, whose entry would be the default for all unknown MACs.
 fn parse_mac(text: &str) -> Option<[u8; 6]> {
-    let bytes = text.split(':').map(|b| u8::from_str_radix(b, 16).ok());
-    let mac = <[u8; 6]>::try_from(bytes.collect::<Option<Vec<_>>>()?).ok()?;
+    let mac = luthier_net::parse_mac(text)?;
     (mac != [0; 6] && mac[0] & 1 == 0).then_some(mac)
 }
 

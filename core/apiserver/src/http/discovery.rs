@@ -177,7 +177,7 @@ impl Rendered {
             _ => encode(media, &list)?,
         };
         let digest = ring::digest::digest(&ring::digest::SHA512, &body);
-        let hex: String = digest.as_ref().iter().map(|b| format!("{b:02X}")).collect();
+        let hex = luthier_env::hex(digest).to_ascii_uppercase();
         let tag = HeaderValue::try_from(format!("\"{hex}\"")).map_err(Status::internal)?;
         Ok(Self {
             kinds: Arc::downgrade(kinds),

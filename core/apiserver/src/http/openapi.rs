@@ -116,11 +116,7 @@ fn hash(path: &str, kinds: &[&Arc<Kind>], remote: &[Bytes]) -> String {
         hash.update(Version::of(kind).map_or(&[], Version::fingerprint));
     }
     remote.iter().for_each(|document| hash.update(document));
-    hash.finish()
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02X}"))
-        .collect()
+    luthier_env::hex(hash.finish()).to_ascii_uppercase()
 }
 
 #[cfg(test)]

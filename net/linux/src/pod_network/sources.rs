@@ -10,6 +10,7 @@ use crate::{
 };
 use ipnet::IpNet;
 use luthier_env::lock;
+use luthier_net::format_mac;
 use std::{
     io,
     net::IpAddr,
@@ -35,7 +36,7 @@ pub(super) fn script(id: NodeId, ranges: &[IpNet], ports: &[Port]) -> String {
     let (table, pods) = (format!("table bridge {}", id.table()), id.veth_prefix());
     let mut elements = String::new();
     for port in ports {
-        let mac = port.pod_end().mac.map(|b| format!("{b:02x}")).join(":");
+        let mac = format_mac(port.pod_end().mac);
         for address in port.addresses() {
             let (name, set, host) = (id.table(), set(address), &port.host_name);
             elements +=

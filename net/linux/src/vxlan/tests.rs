@@ -4,6 +4,7 @@ mod probes;
 use super::*;
 use crate::annotations::Vtep;
 use lab::{DELIVERY_TIMEOUT, Host, available, sh};
+use luthier_net::format_mac;
 use std::{
     io::{Read, Write},
     net::UdpSocket,
@@ -149,13 +150,13 @@ fn tunnel_crosses_a_router_and_follows_a_peer_that_moves_and_leaves() {
     a.reconcile(&[&b]);
     assert_eq!(a.state(), before);
 
-    let old_mac = Vtep::at(b.route.via[0]).mac.map(|b| format!("{b:02x}"));
+    let old_mac = format_mac(Vtep::at(b.route.via[0]).mac);
     b.set_address(2, 9);
     b.reconcile(&[&a]);
     a.reconcile(&[&b]);
     assert_pods_connect(&pod_b, 2, &pod_a, 1);
     let after = a.state();
-    assert!(!after.contains(&old_mac.join(":")), "{after}");
+    assert!(!after.contains(&old_mac), "{after}");
 
     a.reconcile(&[]);
     assert_eq!(a.state(), "");
