@@ -1,12 +1,16 @@
 //! The protobuf messages and fields of CRI v1 that this crate uses.
 //!
 //! Only numbers and types are on the wire, so one generic message stands for all of its shape.
+//! The source is `k8s.io/cri-api/pkg/apis/runtime/v1/api.proto`. A test compares each field with
+//! its row in `api/upstream_fields.txt`.
 
 use luthier_plugins::messages;
 use std::collections::BTreeMap;
 
 pub(crate) mod containerd;
 pub(crate) mod record;
+#[cfg(test)]
+mod tests;
 
 pub(crate) type Map = BTreeMap<String, String>;
 
