@@ -2,7 +2,7 @@
 
 #![cfg_attr(
     not(all(feature = "server", feature = "worker", feature = "net-linux")),
-    allow(dead_code)
+    allow(dead_code, reason = "which items are used depends on these features")
 )]
 
 use crate::{
