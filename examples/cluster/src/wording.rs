@@ -275,13 +275,21 @@ mod tests {
 
     #[test]
     fn library_names_no_flag_and_no_command() {
-        let library = [library(), parts()].concat();
+        let library = library();
 
-        let names = NAMES.iter().chain(PARTS).map(|(_, to)| *to);
+        let names = NAMES.iter().map(|(_, to)| *to);
         let flags = names.filter(|to| to.starts_with("--"));
         for text in flags.chain(["--server", "--bind-address", "--node-name", "`luthier "]) {
             assert!(!library.contains(text), "a message has {text:?}");
         }
+
+        // These crates run programs that have flags of the same names, such as pasta's `--mtu`.
+        let parts = parts();
+        let rows = PARTS.iter().filter_map(|(_, to)| to.rsplit(' ').next());
+        for text in rows.filter(|word| word.starts_with("--")) {
+            assert!(!parts.contains(text), "a message has {text:?}");
+        }
+        assert!(!parts.contains("`luthier "), "a message has a command");
     }
 
     #[test]
