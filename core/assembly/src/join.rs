@@ -2,6 +2,8 @@
 
 pub(crate) mod expiry;
 pub(crate) mod server_list;
+#[cfg(any(feature = "server", feature = "worker"))]
+mod stored;
 
 use crate::{
     Error, ErrorKind,
@@ -18,7 +20,13 @@ use luthier_env::Env;
 use luthier_pki::{
     CertificateTemplate, Credentials, JoinToken, Validity, kubeconfig, kubeconfig_with_token,
 };
-use std::{collections::BTreeSet, fmt, net::IpAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 /// Timeout for the first handshake, for a request, and for the cluster to sign a certificate.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -283,13 +291,7 @@ impl Join {
         {
             return Error::new(ErrorKind::Join, expired);
         }
-        let files = std::fs::read_dir(&self.folder)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let names: BTreeSet<String> = files
-            .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
-            .collect();
+        let names = certified_nodes(&self.folder);
         let node = &self.node;
         let message = match names.first() {
             None => "it has no certificate yet: give a token".to_owned(),
@@ -437,9 +439,17 @@ impl Join {
     }
 }
 
+/// Returns the names of the nodes for which `folder` has a client certificate, valid or not.
+fn certified_nodes(folder: &Path) -> BTreeSet<String> {
+    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    files
+        .filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("node-")?.to_owned()))
+        .collect()
+}
+
 /// Rejects a `pki` directory whose CA is not the one that the token pins.
 #[cfg(any(feature = "server", feature = "worker"))]
-pub(crate) fn check_authority(pki_dir: &std::path::Path, token: &JoinToken) -> Result<(), Error> {
+pub(crate) fn check_authority(pki_dir: &Path, token: &JoinToken) -> Result<(), Error> {
     let Ok(own) = std::fs::read_to_string(pki_dir.join("authority.pem")) else {
         return Ok(());
     };

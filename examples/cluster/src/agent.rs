@@ -83,13 +83,6 @@ fn recorded_servers(data_dir: &Path) -> Outcome<String> {
     Ok(text.trim().to_owned())
 }
 
-/// Returns whether `data_dir` has the keys that a node gets when it joins.
-pub(crate) fn has_node_keys(data_dir: &Path) -> bool {
-    let files = fs::read_dir(data_dir.join("pki")).into_iter().flatten();
-    let mut names = files.flatten().map(|file| file.file_name());
-    names.any(|name| name.as_encoded_bytes().starts_with(b"node-"))
-}
-
 /// Parses the join token from `--token` or `--token-file`, if either is set.
 pub(crate) fn token(args: &JoinToken) -> Outcome<Option<luthier::pki::JoinToken>> {
     let text = match (&args.token, &args.token_file) {

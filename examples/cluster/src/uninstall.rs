@@ -1,7 +1,7 @@
 //! `luthier uninstall`: the reverse of `luthier install`, and then `luthier down`.
 
 use crate::{
-    Context, Outcome, agent,
+    Context, Outcome,
     args::install::Uninstall,
     down, kubeconfig,
     output::announce,
@@ -73,7 +73,7 @@ fn announce_kept_data(path: &Path) {
     ));
 
     let is_server = path.join(kubeconfig::FILE_NAME).exists();
-    if !is_server && agent::has_node_keys(path) {
+    if !is_server && DataDir::has_node_keys(path) {
         announce(
             "it includes the node's keys, with which this machine can rejoin without a token: to \
              remove the node for good, delete the data and then run `kubectl delete node`",

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, Config};
 use luthier::{
-    Failover, Join,
+    DataDir, Failover, Join,
     env::{Env, error_chain},
     pki::{self, Credentials},
 };
@@ -58,12 +58,13 @@ pub(super) async fn server(start: &Start<'_>) -> Findings {
 
 /// Returns the servers that the machine is given, or was given last, and those that it has learned.
 fn server_urls(start: &Start<'_>) -> Vec<String> {
-    let read = |name| fs::read_to_string(start.data_dir.join(name)).unwrap_or_default();
+    let file = start.data_dir.join(agent::SERVERS_FILE);
     let given = start.server.clustering.server.clone();
-    let given = given.unwrap_or_else(|| read(agent::SERVERS_FILE));
+    let given = given.unwrap_or_else(|| fs::read_to_string(file).unwrap_or_default());
+    let learned = DataDir::learned_servers(start.data_dir);
 
     let mut urls = Vec::<String>::new();
-    for url in given.split(',').chain(read("pki/servers").lines()) {
+    for url in given.split(',').chain(learned.iter().map(String::as_str)) {
         let url = url.trim().trim_end_matches('/').to_owned();
         if !url.is_empty() && !urls.contains(&url) {
             urls.push(url);

@@ -139,7 +139,7 @@ fn is_agent(args: &Server) -> bool {
     if dir.join(crate::kubeconfig::FILE_NAME).exists() || dir.join("store").exists() {
         return false;
     }
-    if agent::has_node_keys(dir) {
+    if DataDir::has_node_keys(dir) {
         return true;
     }
 
