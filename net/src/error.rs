@@ -62,6 +62,22 @@ pub enum ErrorKind {
     Failed(String),
 }
 
+/// The range of a cluster that something else on the machine uses. A plugin reports it as the
+/// [source](Error::with_source) of an error, so that its caller can name the setting to change.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TakenRange {
+    /// A range of the node's pods.
+    #[error("the pod range is taken")]
+    Pods,
+    /// A range of Services.
+    #[error("the service range is taken")]
+    Services,
+    /// The address of the cluster's DNS, if no range of Services contains it.
+    #[error("the DNS address is taken")]
+    DnsAddress,
+}
+
 impl Error {
     /// Creates an error without a source.
     pub fn new(kind: ErrorKind, op: &'static str, subject: impl Into<String>) -> Self {
@@ -86,6 +102,11 @@ impl Error {
     /// Returns the object of the operation.
     pub fn subject(&self) -> &str {
         &self.subject
+    }
+
+    /// Returns the range whose conflict has caused the error, if that is its cause.
+    pub fn taken_range(&self) -> Option<TakenRange> {
+        self.source.as_deref()?.downcast_ref().copied()
     }
 
     /// Sets the underlying cause.
@@ -121,6 +142,8 @@ impl std::error::Error for Error {
             ErrorKind::Failed(text) | ErrorKind::Denied(text) if *text == source.to_string() => {
                 source.source()
             }
+            // The message names the range, with its addresses and its other user.
+            _ if source.is::<TakenRange>() => None,
             _ => Some(source),
         }
     }
@@ -144,5 +167,16 @@ mod tests {
         let error = Error::new(ErrorKind::Exhausted, "attach", "web");
         let error = error.with_source(io::Error::other("254 leases"));
         assert_eq!(error.source().unwrap().to_string(), "254 leases");
+    }
+
+    #[test]
+    fn taken_range_is_found_by_type_and_is_not_shown_in_a_chain() {
+        let kind = ErrorKind::Taken("the pod range 10.42.0.0/24".into());
+        let error = Error::new(kind, "set up", "luthier1");
+        assert_eq!(error.taken_range(), None);
+
+        let error = error.with_source(TakenRange::Pods);
+        assert_eq!(error.taken_range(), Some(TakenRange::Pods));
+        assert!(error.source().is_none());
     }
 }

@@ -69,7 +69,7 @@ pub use attach::{
 };
 #[allow(deprecated)]
 pub use compat::{Allow, Place};
-pub use error::{Error, ErrorKind, Result};
+pub use error::{Error, ErrorKind, Result, TakenRange};
 pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, MemoryIpam};
 pub use node_addresses::NodeAddresses;
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};

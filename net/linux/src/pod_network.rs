@@ -313,9 +313,18 @@ impl NetworkPlugin for PodNetwork {
 
     async fn status(&self) -> Result<()> {
         let error = |why| Error::new(ErrorKind::NotReady(why), "use", "pod network");
-        let damage = self.0.damage.as_ref().map(Error::to_string);
-        let obstacle = damage.or_else(|| self.0.view().obstacle());
-        obstacle.map(error).map_or(Ok(()), Err)
+        if let Some(damage) = &self.0.damage {
+            return Err(error(damage.to_string()));
+        }
+
+        let view = self.0.view();
+        let Some(obstacle) = view.obstacle() else {
+            return Ok(());
+        };
+        Err(match view.failure.as_ref().and_then(Error::taken_range) {
+            Some(range) => error(obstacle).with_source(range),
+            None => error(obstacle),
+        })
     }
 
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment> {

@@ -2,7 +2,7 @@
 
 use super::{
     Mode,
-    device::{self, Device, Record},
+    device::{self, Conflict, Device, Record},
     macvlan,
     node::{Node, Shared},
     port::{HostSide, Port},
@@ -113,7 +113,9 @@ impl Node {
             }))
         });
         let ensured = ensured.await?;
-        let ensured = ensured.map_err(|kind| Error::new(kind, "set up", name))?;
+        let ensured = ensured.map_err(|Conflict { range, why }| {
+            Error::new(why, "set up", name).with_source(range)
+        })?;
         shared.sysctls = ensured.sysctls;
         shared.neighbours = ensured.neighbours;
         self.view().taken_services = ensured.taken.iter().map(|(range, _)| *range).collect();

@@ -16,7 +16,7 @@ use crate::{
 };
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_net::{Error, ErrorKind};
+use luthier_net::{Error, ErrorKind, TakenRange};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -139,7 +139,7 @@ impl Device {
         let mut taken = Vec::new();
         if !further.is_empty() && conflict(further)?.is_some() {
             for range in further {
-                taken.extend(conflict(&[*range])?.map(|why| (*range, why)));
+                taken.extend(conflict(&[*range])?.map(|found| (*range, found.why)));
             }
         }
 
@@ -149,7 +149,7 @@ impl Device {
     }
 
     /// Returns the reason why the ranges cannot be used in this namespace, if there is one.
-    pub(super) fn conflict(&self, netlink: &Netlink) -> io::Result<Option<ErrorKind>> {
+    pub(super) fn conflict(&self, netlink: &Netlink) -> io::Result<Option<Conflict>> {
         let links = netlink.links()?;
         let foreign = |index| {
             let mut others = links.iter().filter(|link| link.name != self.id.device());
@@ -162,9 +162,8 @@ impl Device {
                 && alias(link).is_some_and(|alias| alias.cluster != self.cluster)
                 && let Some(range) = self.services.iter().find(overlaps)
             {
-                let name = &link.name;
-                let what = format!("{} (by another cluster's {name})", describe(range));
-                return Ok(Some(ErrorKind::Taken(what)));
+                let user = format!("another cluster's {}", link.name);
+                return Ok(Some(Conflict::of_services(range, &user)));
             }
         }
         for (index, address) in netlink.addresses()? {
@@ -172,7 +171,10 @@ impl Device {
                 && let Some(link) = foreign(index).filter(|link| !is_tunnel(link))
             {
                 let what = format!("the pod range {range} (by {address} on {})", link.name);
-                return Ok(Some(ErrorKind::Taken(what)));
+                return Ok(Some(Conflict {
+                    range: TakenRange::Pods,
+                    why: ErrorKind::Taken(what),
+                }));
             }
             // Loopback has every address of its networks. A /32 has no network to hide, and
             // programs such as a node-local DNS cache hold service addresses that way.
@@ -184,14 +186,14 @@ impl Device {
             if let Some(link) = foreign(index)
                 && let Some(range) = self.services.iter().find(|range| covers(range, link))
             {
-                let what = format!("{} (by {address} on {})", describe(range), link.name);
-                return Ok(Some(ErrorKind::Taken(what)));
+                let user = format!("{address} on {}", link.name);
+                return Ok(Some(Conflict::of_services(range, &user)));
             }
         }
         for router in default_routes(netlink)?.iter().filter_map(|r| r.gateway) {
             if let Some(range) = self.services.iter().find(|range| range.contains(&router)) {
-                let what = format!("{} (by the default gateway {router})", describe(range));
-                return Ok(Some(ErrorKind::Taken(what)));
+                let user = format!("the default gateway {router}");
+                return Ok(Some(Conflict::of_services(range, &user)));
             }
         }
         Ok(None)
@@ -373,12 +375,27 @@ fn default_routes(netlink: &Netlink) -> io::Result<Vec<Route>> {
     Ok(ipv4.into_iter().chain(spare).chain(ipv6).collect())
 }
 
-/// Names an element of [`Device::services`].
-fn describe(range: &IpNet) -> String {
-    if range.prefix_len() == range.max_prefix_len() {
-        format!("the DNS address {}", range.addr())
-    } else {
-        format!("the service range {range}")
+/// A range of the device that something else in the namespace uses.
+#[derive(Debug)]
+pub(super) struct Conflict {
+    pub(super) range: TakenRange,
+    pub(super) why: ErrorKind,
+}
+
+impl Conflict {
+    /// Returns the conflict between `user` and an element of [`Device::services`].
+    fn of_services(range: &IpNet, user: &str) -> Self {
+        if range.prefix_len() == range.max_prefix_len() {
+            Self {
+                range: TakenRange::DnsAddress,
+                why: ErrorKind::Taken(format!("the DNS address {} (by {user})", range.addr())),
+            }
+        } else {
+            Self {
+                range: TakenRange::Services,
+                why: ErrorKind::Taken(format!("the service range {range} (by {user})")),
+            }
+        }
     }
 }
 

@@ -3,26 +3,10 @@
 //! The pod network reports only the conflict: it does not know which setting chose a range.
 
 use crate::wording::Wording;
-use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, NodeRanges, Result};
+use luthier_net::{
+    Error, ErrorKind, NetworkPlugin, NetworkWrapper, NodeRanges, Result, TakenRange,
+};
 use std::sync::Arc;
-
-/// Each name that the pod network has for a range, and the way to choose another.
-const CHANGES: [(&str, &str); 3] = [
-    (
-        "the pod range ",
-        "start a server with another `with_cluster_cidr` and \
-         `with_changed_setting(Setting::ClusterCidr)`, then delete this Node and restart it",
-    ),
-    (
-        "the service range ",
-        "start a server with another `with_service_cidr` and \
-         `with_changed_setting(Setting::ServiceCidr)`",
-    ),
-    (
-        "the DNS address ",
-        "choose another address with `ClusterNetwork::with_dns`",
-    ),
-];
 
 /// A plugin whose errors about a taken range end with the remedy. They reach the log and the
 /// Node's condition.
@@ -51,12 +35,17 @@ impl NetworkWrapper for WithRemedies {
 
 /// Appends the remedy if `error` is about a taken range. Any other error is returned as it is.
 pub(super) fn add_remedy(mut error: Error, wording: Wording) -> Error {
-    // A status has only the text of the error that keeps the plugin from being ready.
-    let text = error.kind.to_string();
-    let is_taken = text.ends_with(" is taken");
-    let found = CHANGES.iter().find(|(range, _)| text.contains(*range));
-    let Some((_, change)) = found.filter(|_| is_taken) else {
-        return error;
+    let change = match error.taken_range() {
+        Some(TakenRange::Pods) => {
+            "start a server with another `with_cluster_cidr` and \
+             `with_changed_setting(Setting::ClusterCidr)`, then delete this Node and restart it"
+        }
+        Some(TakenRange::Services) => {
+            "start a server with another `with_service_cidr` and \
+             `with_changed_setting(Setting::ServiceCidr)`"
+        }
+        Some(TakenRange::DnsAddress) => "choose another address with `ClusterNetwork::with_dns`",
+        _ => return error,
     };
 
     let remedy = wording.apply(format!(
@@ -65,7 +54,7 @@ pub(super) fn add_remedy(mut error: Error, wording: Wording) -> Error {
     ));
     error.kind = match &error.kind {
         ErrorKind::NotReady(why) => ErrorKind::NotReady(format!("{why}. {remedy}")),
-        _ => ErrorKind::Failed(format!("{text}. {remedy}")),
+        taken => ErrorKind::Failed(format!("{taken}. {remedy}")),
     };
     error
 }
@@ -74,22 +63,24 @@ pub(super) fn add_remedy(mut error: Error, wording: Wording) -> Error {
 mod tests {
     use super::*;
 
-    fn explained(kind: ErrorKind) -> ErrorKind {
-        add_remedy(Error::new(kind, "set up", "luthier1"), Wording::default()).kind
+    fn explained(kind: ErrorKind, range: TakenRange) -> ErrorKind {
+        let error = Error::new(kind, "set up", "luthier1").with_source(range);
+        add_remedy(error, Wording::default()).kind
     }
 
     #[test]
     fn taken_range_names_its_setting_and_the_removal_of_a_leftover_cluster() {
-        for (what, setting) in [
-            ("the pod range 10.42.0.0/24", "`with_cluster_cidr`"),
-            ("the service range 10.43.0.0/16", "`with_service_cidr`"),
-            ("the DNS address 10.0.0.10", "`ClusterNetwork::with_dns`"),
+        for (range, setting) in [
+            (TakenRange::Pods, "`with_cluster_cidr`"),
+            (TakenRange::Services, "`with_service_cidr`"),
+            (TakenRange::DnsAddress, "`ClusterNetwork::with_dns`"),
         ] {
-            let taken = ErrorKind::Taken(format!("{what} (by another cluster's luthier2)"));
-            let not_ready = explained(ErrorKind::NotReady(taken.to_string()));
+            let what = "10.42.0.0/24 (by another cluster's luthier2)";
+            let taken = ErrorKind::Taken(what.to_owned());
+            let not_ready = explained(ErrorKind::NotReady(taken.to_string()), range);
             assert!(matches!(not_ready, ErrorKind::NotReady(_)), "{not_ready}");
 
-            for text in [explained(taken).to_string(), not_ready.to_string()] {
+            for text in [explained(taken, range).to_string(), not_ready.to_string()] {
                 for expected in [what, setting, "`Worker::purge`"] {
                     assert!(text.contains(expected), "{text}");
                 }
@@ -103,7 +94,8 @@ mod tests {
             ErrorKind::Taken("host port 80/tcp".into()),
             ErrorKind::NotReady("the pod range 10.42.0.0/24 is being set up".into()),
         ] {
-            assert_eq!(explained(kind.clone()), kind);
+            let error = Error::new(kind.clone(), "set up", "luthier1");
+            assert_eq!(add_remedy(error, Wording::default()).kind, kind);
         }
     }
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
     AttachRequest, AttachTarget, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute,
-    Overlay, Protocol, testing,
+    Overlay, Protocol, TakenRange, testing,
 };
 use std::{
     collections::BTreeSet,
@@ -98,6 +98,8 @@ fn plugin_is_not_ready_until_it_has_a_usable_range() {
             let status = ptp.status().await.unwrap_err().to_string();
             assert!(status.contains(why), "{status}");
         }
+        let status = ptp.status().await.unwrap_err();
+        assert_eq!(status.taken_range(), Some(TakenRange::Pods));
         let dual = NodeRanges::new(vec![net("fd00::/127"), net("10.42.0.0/24")]);
         let refused = ptp.configure(&dual).await.unwrap_err();
         assert!(
@@ -197,6 +199,7 @@ fn last_node_to_leave_restores_the_machine_even_from_damaged_state() {
         let stranger = stranger.with_service_ranges(vec![net("10.43.0.0/24")]);
         let refused = Ptp::open(&env, stranger).await.unwrap_err();
         assert!(matches!(refused.kind, ErrorKind::Taken(_)), "{refused}");
+        assert_eq!(refused.taken_range(), Some(TakenRange::Services));
 
         drop((first, second));
         std::fs::write(dir.path().join("1/state"), "{").unwrap();
