@@ -1,7 +1,7 @@
 //! Staging a volume on the node, and publishing it to a pod.
 //!
-//! Sources: Kubernetes' pkg/volume/csi (`MountDevice`, `SetUpAt`, csi_block.go), and
-//! `GenerateMountVolumeFunc` in pkg/volume/util/operationexecutor.
+//! Sources: `pkg/volume/csi/csi_attacher.go`, `pkg/volume/csi/csi_mounter.go`,
+//! `pkg/volume/csi/csi_block.go` and `pkg/volume/util/operationexecutor/operation_generator.go`.
 
 use crate::{
     api::{self, Capabilities, Map, PublishRequest, StageRequest, VolumeCapability},

@@ -1,6 +1,6 @@
 //! The arrival and departure of drivers, and the updates of their attach limits.
 //!
-//! Sources: Kubernetes' pkg/volume/csi/csi_plugin.go and csi_node_updater.go.
+//! Sources: `pkg/volume/csi/csi_plugin.go` and `pkg/volume/csi/csi_node_updater.go`.
 
 use crate::{
     driver::Driver,

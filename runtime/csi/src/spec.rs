@@ -1,7 +1,9 @@
 //! The facts about one volume of one pod, and the names and paths that follow from them.
 //!
-//! Sources: Kubernetes' pkg/volume/csi: `csi_mounter.go`, `csi_block.go`, `csi_attacher.go` and
-//! `csi_client.go`. All paths are relative to the kubelet's root directory.
+//! All paths are relative to the kubelet's root directory.
+//!
+//! Sources: `pkg/volume/csi/csi_mounter.go`, `pkg/volume/csi/csi_block.go`,
+//! `pkg/volume/csi/csi_attacher.go` and `pkg/volume/csi/csi_client.go`.
 
 use crate::{
     api::{self, Capabilities, Choice, Map, MountVolume, VolumeCapability},

@@ -1,4 +1,6 @@
 //! The Prometheus metrics of the server, under the names and labels of kube-apiserver.
+//!
+//! Source: `k8s.io/apiserver/pkg/endpoints/metrics/metrics.go`.
 
 mod probes;
 mod requests;

@@ -134,8 +134,8 @@ async fn can_create_jobs(cron_job: &Object<'_>) -> bool {
     permits(cron_job.cx, &jobs, "create", "").await
 }
 
-/// Creates a Job as `kubectl create job --from` does (`kubectl/pkg/cmd/create/create_job.go`), and
-/// returns its page.
+/// Creates a Job as `kubectl create job --from` does
+/// (`k8s.io/kubectl/pkg/cmd/create/create_job.go`), and returns its page.
 async fn run_now(cron_job: &Object<'_>) -> Result<String> {
     let template = &cron_job.value["spec"]["jobTemplate"];
     let mut annotations = Map::new();

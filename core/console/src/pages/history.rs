@@ -1,7 +1,9 @@
 //! The revisions of a Deployment, a StatefulSet or a DaemonSet, and the return to one of them.
 //!
-//! The rules are those of `kubectl rollout history` and `undo`
-//! (`staging/src/k8s.io/kubectl/pkg/polymorphichelpers/{history,rollback}.go`).
+//! The rules are those of `kubectl rollout history` and `undo`.
+//!
+//! Sources: `k8s.io/kubectl/pkg/polymorphichelpers/history.go` and
+//! `k8s.io/kubectl/pkg/polymorphichelpers/rollback.go`.
 
 use super::{actions, object::Object};
 use crate::{

@@ -1,7 +1,7 @@
 //! The limit on events about one object.
 //!
-//! The rule is that of client-go's `tools/record/events_cache.go`: a burst of 25 for each object
-//! and type of event, then one in five minutes.
+//! The rule is that of `k8s.io/client-go/tools/record/events_cache.go`: a burst of 25 for each
+//! object and type of event, then one in five minutes.
 
 use super::{Digest, MAX_REMEMBERED_EVENTS};
 use luthier_env::MonotonicTime;

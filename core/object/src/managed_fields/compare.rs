@@ -1,4 +1,6 @@
 //! Computes the difference between two objects as sets of paths.
+//!
+//! Source: `vendor/sigs.k8s.io/structured-merge-diff/v6/typed/compare.go`.
 
 use super::entries::Entry;
 use super::scope::{Scope, strip};

@@ -1,4 +1,7 @@
 //! Merges an applied configuration into an object, and removes what it no longer has.
+//!
+//! Sources: `vendor/sigs.k8s.io/structured-merge-diff/v6/typed/merge.go` and
+//! `vendor/sigs.k8s.io/structured-merge-diff/v6/typed/remove.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,8 @@
 //! Canonicalizes timestamps and durations as Kubernetes does.
+//!
+//! Sources: `k8s.io/apimachinery/pkg/apis/meta/v1/time.go`,
+//! `k8s.io/apimachinery/pkg/apis/meta/v1/micro_time.go` and
+//! `k8s.io/apimachinery/pkg/apis/meta/v1/duration.go`.
 
 use jiff::{SignedDuration, Timestamp, civil::Date};
 

@@ -1,4 +1,6 @@
 //! YAML as Kubernetes reads it: version 1.1, in which `on` and `y` are booleans.
+//!
+//! Source: `vendor/sigs.k8s.io/yaml/yaml.go`.
 
 mod document;
 mod manifests;

@@ -1,6 +1,7 @@
 //! The flags for authentication and authorization.
 //!
-//! Source: `authentication.go` and `authorization.go` in `pkg/kubeapiserver/options`.
+//! Sources: `pkg/kubeapiserver/options/authentication.go` and
+//! `pkg/kubeapiserver/options/authorization.go`.
 
 use crate::{
     Context, Outcome,

@@ -1,6 +1,6 @@
-//! The responses of the health checks (`proxy_health.go` and `service_health.go` of Kubernetes).
+//! The responses of the health checks.
 //!
-//! Source: `pkg/proxy/healthcheck`.
+//! Sources: `pkg/proxy/healthcheck/proxy_health.go` and `pkg/proxy/healthcheck/service_health.go`.
 
 use super::{HealthCheck, PROXY_HEALTH_PORT, PROXY_STATUS_PORT};
 use k8s_openapi::{

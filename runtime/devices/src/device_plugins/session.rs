@@ -1,6 +1,7 @@
 //! The life of a device plugin: its registration, its list of devices and its absence.
 //!
-//! Sources: Kubernetes' `pkg/kubelet/cm/devicemanager/plugin/v1beta1` and `endpoint.go`.
+//! Sources: `pkg/kubelet/cm/devicemanager/plugin/v1beta1` and
+//! `pkg/kubelet/cm/devicemanager/endpoint.go`.
 
 use super::{
     Manager, api,

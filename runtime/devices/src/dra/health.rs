@@ -1,6 +1,6 @@
 //! The health that drivers report for their devices, and its form in a pod's status.
 //!
-//! Sources: Kubernetes' `pkg/kubelet/cm/dra/healthinfo.go` and `manager.go`.
+//! Sources: `pkg/kubelet/cm/dra/healthinfo.go` and `pkg/kubelet/cm/dra/manager.go`.
 
 use super::{
     Manager, api,

@@ -14,7 +14,7 @@ use serde_json::json;
 use std::{io, path::PathBuf, time::Duration};
 
 /// Kubernetes' `runtimeRequestTimeout`, which the parameter `timeout` can only raise
-/// (`CheckpointContainer` in cri-client/pkg/remote_runtime.go).
+/// (`CheckpointContainer` in `k8s.io/cri-client/pkg/remote_runtime.go`).
 const MIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn handle(

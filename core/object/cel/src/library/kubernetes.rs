@@ -1,4 +1,6 @@
 //! The libraries that Kubernetes adds to CEL, each with a type of its own.
+//!
+//! Source: `k8s.io/apiserver/pkg/cel/environment/base.go`.
 
 /// Makes a type that can be compared a type of CEL.
 macro_rules! opaque {

@@ -1,5 +1,7 @@
-//! The links through which collectors find the logs of containers, as in `/var/log/containers`
-//! (pkg/kubelet/kuberuntime/legacy.go, and `evictPodLogsDirectories` in kuberuntime_gc.go).
+//! The links through which collectors find the logs of containers, as in `/var/log/containers`.
+//!
+//! Sources: `pkg/kubelet/kuberuntime/legacy.go`, and `evictPodLogsDirectories` in
+//! `pkg/kubelet/kuberuntime/kuberuntime_gc.go`.
 
 use luthier_runtime::ContainerId;
 use std::{

@@ -1,5 +1,6 @@
-//! Docker's `config.json` and its predecessor `.dockercfg` (Kubernetes: pkg/credentialprovider/
-//! config.go; docker/cli: cli/config/configfile).
+//! Docker's `config.json` and its predecessor `.dockercfg`.
+//!
+//! Sources: `pkg/credentialprovider/config.go`, and `cli/config/configfile` of docker/cli.
 
 use super::{
     Fault, Keyring,

@@ -1,5 +1,6 @@
-//! `CredentialProviderConfig` and its validation (Kubernetes: pkg/credentialprovider/plugin/
-//! config.go).
+//! `CredentialProviderConfig` and its validation.
+//!
+//! Source: `pkg/credentialprovider/plugin/config.go`.
 
 use super::keyring::normalized;
 use crate::{
