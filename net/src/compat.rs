@@ -39,7 +39,7 @@ pub(crate) mod testing {
 }
 
 impl crate::PolicyState {
-    #[deprecated(since = "0.1.0", note = "renamed to `delta`")]
+    #[deprecated(since = "0.1.1", note = "renamed to `delta`")]
     #[doc(hidden)]
     pub fn delta_to(&self, next: &Self) -> crate::PolicyDelta {
         self.delta(next)

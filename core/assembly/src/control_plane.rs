@@ -86,7 +86,7 @@ impl ControlPlane {
 
     #[cfg(feature = "kubelet")]
     #[deprecated(
-        since = "0.1.0",
+        since = "0.1.1",
         note = "renamed to `kubelet`; `local_worker` returns the builder of a whole node"
     )]
     #[doc(hidden)]

@@ -63,7 +63,7 @@ impl Builder {
 
     /// Serves a kind whose objects are computed on each request.
     #[deprecated(
-        since = "0.1.0",
+        since = "0.1.1",
         note = "use `with_resource` and `extend::Resource::computed`"
     )]
     pub fn with_computed(mut self, kind: impl Computed) -> Self {
@@ -73,7 +73,7 @@ impl Builder {
 
     /// Adds an admission hook, which runs after those added before.
     #[deprecated(
-        since = "0.1.0",
+        since = "0.1.1",
         note = "use `admit` or `mutate`, or else `add_admission`"
     )]
     pub fn with_admission(self, hook: AdmissionHook) -> Self {

@@ -7,7 +7,7 @@ use crate::{
 };
 use luthier_object::{status::Result, tree::Tree};
 
-#[deprecated(since = "0.1.0", note = "use `extend::Admission`")]
+#[deprecated(since = "0.1.1", note = "use `extend::Admission`")]
 #[doc(hidden)]
 pub mod admission {
     pub use crate::compat::hooks::{admit, mutate};
@@ -16,7 +16,7 @@ pub mod admission {
     };
 }
 
-#[deprecated(since = "0.1.0", note = "use `extend::Authorizer`")]
+#[deprecated(since = "0.1.1", note = "use `extend::Authorizer`")]
 #[doc(hidden)]
 pub mod authorization {
     pub use crate::plugins::authorization::{Authorizer, Decision, Rule};
@@ -53,7 +53,7 @@ impl Authorizer {
 }
 
 impl crate::Builder {
-    #[deprecated(since = "0.1.0", note = "renamed to `with_token_authenticator`")]
+    #[deprecated(since = "0.1.1", note = "renamed to `with_token_authenticator`")]
     #[doc(hidden)]
     pub fn with_authenticator(self, tokens: crate::plugins::authentication::Authenticator) -> Self {
         self.with_token_authenticator(tokens)

@@ -168,7 +168,7 @@ impl Builder {
     /// Adds an admission hook: the general form of [`admit`](Self::admit) and
     /// [`mutate`](Self::mutate).
     #[deprecated(
-        since = "0.1.0",
+        since = "0.1.1",
         note = "use `admit` or `mutate`, or else `add_admission` in `with_api`"
     )]
     #[allow(deprecated)]
