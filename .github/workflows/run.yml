@@ -30,12 +30,14 @@ jobs:
           # `cargo xtask semver` builds the last release.
           fetch-depth: 0
           persist-credentials: false
-      - name: Install what xtask does not
+      - name: Prepare git and the toolchain
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          apt-get update
-          apt-get install -y --no-install-recommends nodejs npm
+      # ESLint needs a newer Node.js than Debian 12 has.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
