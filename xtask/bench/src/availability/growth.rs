@@ -15,7 +15,9 @@ use futures::future::try_join_all;
 use http::Method;
 use std::hash::{DefaultHasher, Hasher};
 
-const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-public/configmaps";
+/// The cluster keeps ConfigMaps in its own namespaces, and some of them change when a server joins.
+const NAMESPACE: &str = r#"{"metadata":{"name":"growth"}}"#;
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/growth/configmaps";
 
 pub(super) async fn run(
     servers: &mut Servers,
@@ -61,8 +63,13 @@ pub(super) async fn run(
     load.verify("growth", before, measurements).await
 }
 
-/// Creates `keys` ConfigMaps with 256 bytes of data each.
+/// Creates a namespace, and in it `keys` ConfigMaps with 256 bytes of data each.
 async fn fill(client: &Client, keys: usize) -> Outcome {
+    let mut connection = client.connect(0).await?;
+    connection
+        .call(Method::POST, "/api/v1/namespaces", NAMESPACE.to_owned())
+        .await?;
+
     let shares = (0..WRITERS).map(async |first| {
         let mut connection = client.connect(0).await?;
         for n in (first..keys).step_by(WRITERS) {
