@@ -1,4 +1,6 @@
 //! A pod's bandwidth limits, from its annotations.
+//!
+//! Source: containerd's `internal/cri/bandwidth/utils.go`. The kubelet leaves them to the runtime.
 
 use crate::{
     agent::{pod_network::PodNetwork, runtime_class::RuntimeHandlers},
