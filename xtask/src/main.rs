@@ -40,7 +40,7 @@ type Outcome = Result<(), String>;
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks",
+        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks; --lint-in-build: for a single build",
         test::run,
     ),
     Command(

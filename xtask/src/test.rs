@@ -19,7 +19,8 @@ use std::{
     thread::{self, Scope},
 };
 
-const USAGE: &str = "usage: cargo xtask test [--quick [COMMIT] | --full]";
+const USAGE: &str = "usage: cargo xtask test [--quick [COMMIT] | [--lint-in-build] [--full]]";
+const LINT_IN_BUILD: &str = "--lint-in-build";
 /// The number of recorded kube-scheduler decisions that must match, which is all of them.
 const MIN_MATCHING_DECISIONS: &str = "1179";
 /// The module of the tests that only `--full` runs.
@@ -38,10 +39,13 @@ enum Tier {
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let root = root();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let lints_in_build = args.iter().any(|arg| arg == LINT_IN_BUILD);
+    let args = args.iter().map(String::as_str);
+    let args: Vec<&str> = args.filter(|arg| *arg != LINT_IN_BUILD).collect();
     let tier = match args[..] {
         [] => Tier::Standard,
         ["--full"] => Tier::Full,
+        ["--quick", ..] if lints_in_build => return Err(USAGE.to_owned()),
         ["--quick"] => Tier::Quick(changes::affected(&root, None)?),
         ["--quick", base] => Tier::Quick(changes::affected(&root, Some(base))?),
         _ => return Err(USAGE.to_owned()),
@@ -62,6 +66,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         image_cache: env::temp_dir().join(format!("luthier-test-{}", std::process::id())),
         root,
         tier,
+        lints_in_build,
     };
     let report = thread::scope(|threads| run.steps(threads));
     // It exists only if a test has run real containers.
@@ -76,6 +81,9 @@ struct Run {
     /// The cache of clusters with containers. A path in `target` may be too long for its sockets.
     image_cache: PathBuf,
     tier: Tier,
+    /// Whether clippy compiles the tests, which saves a second analysis of every crate. Other cargo
+    /// commands cannot reuse those artifacts, so it suits a checkout that is built only once.
+    lints_in_build: bool,
     is_ci: bool,
     has_nextest: bool,
 }
@@ -99,10 +107,7 @@ impl Run {
         report.step("format", |s| {
             run_command(&mut self.cargo(&["fmt", "--all", "--check"]), s)
         });
-        report.step("lints", |s| {
-            let mut clippy = self.cargo(&["clippy", "--all-targets"]);
-            run_command(clippy.args(self.scope()).args(["--", "-D", "warnings"]), s)
-        });
+        report.step("lints", |s| run_command(&mut self.lints(), s));
         report.step("programs for the tests", |s| {
             let tools = installation.join().expect("the thread should not panic");
             s.extend(tools.missing.iter().map(|m| format!("the set-up of {m}")));
@@ -147,6 +152,19 @@ impl Run {
             check_promises(&mut report);
         }
         report
+    }
+
+    fn lints(&self) -> Command {
+        if self.lints_in_build {
+            // `--all-targets` would also link each library and binary as a benchmark.
+            let mut build = self.cargo(&["build", "--lib", "--bins", "--tests", "--examples"]);
+            build.args(self.scope());
+            return build;
+        }
+
+        let mut clippy = self.cargo(&["clippy", "--all-targets"]);
+        clippy.args(self.scope()).args(["--", "-D", "warnings"]);
+        clippy
     }
 
     fn tests(&self, skipped: &mut Vec<String>) -> Outcome {
@@ -207,13 +225,8 @@ impl Run {
 
         // With the features and environment of the lints, cargo reuses their metadata of each crate.
         docs.arg("--features=luthier/full,luthier-sched-kube/golden,luthier-store-raft/testing");
-        let driver = Path::new(env!("CARGO")).with_file_name("clippy-driver");
-        if driver.is_file() {
-            docs.env("RUSTC_WORKSPACE_WRAPPER", driver);
-            docs.env(
-                "CLIPPY_ARGS",
-                "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__",
-            );
+        if clippy_driver().is_file() {
+            compile_with_clippy(&mut docs);
         }
         docs
     }
@@ -236,8 +249,24 @@ impl Run {
             // The default is in the user's home.
             .env("LUTHIER_TEST_CACHE", &self.image_cache)
             .env("RUST_BACKTRACE", "1");
+        if self.lints_in_build {
+            compile_with_clippy(&mut command);
+        }
         command
     }
+}
+
+/// Gives a cargo command the environment that `cargo clippy -- -D warnings` gives `cargo check`.
+fn compile_with_clippy(cargo: &mut Command) {
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", clippy_driver());
+    cargo.env(
+        "CLIPPY_ARGS",
+        "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__",
+    );
+}
+
+fn clippy_driver() -> PathBuf {
+    Path::new(env!("CARGO")).with_file_name("clippy-driver")
 }
 
 /// Checks the dependencies, the oldest Rust and the public API.
