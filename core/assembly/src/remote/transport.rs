@@ -46,6 +46,7 @@ pub(super) fn client(config: &Config) -> Result<Client, Error> {
         proxy_url: Box::new(url.clone()),
     };
     // The matcher only separates and decodes the credentials: it exempts no host.
+    #[allow(deprecated, reason = "its successors need hyper-util 0.1.23")]
     let matcher = Matcher::builder().all(url.to_string()).build();
     let proxy = matcher.intercept(&config.cluster_url);
     let proxy = proxy.ok_or_else(unsupported)?;
