@@ -158,7 +158,7 @@ impl Run {
         if self.lints_in_build {
             // `--all-targets` would also link each library and binary as a benchmark.
             let mut build = self.cargo(&["build", "--lib", "--bins", "--tests", "--examples"]);
-            build.args(self.scope());
+            build.arg("--keep-going").args(self.scope());
             return build;
         }
 
@@ -223,7 +223,7 @@ impl Run {
         let mut docs = self.cargo(&["doc", "--workspace", "--no-deps", "--lib"]);
         docs.env("RUSTDOCFLAGS", "-D warnings");
 
-        // With the features and environment of the lints, cargo reuses their metadata of each crate.
+        // With the features and environment of `cargo clippy`, cargo reuses its metadata.
         docs.arg("--features=luthier/full,luthier-sched-kube/golden,luthier-store-raft/testing");
         if clippy_driver().is_file() {
             compile_with_clippy(&mut docs);
