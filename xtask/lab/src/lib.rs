@@ -7,6 +7,7 @@
 mod cluster;
 pub mod containerd;
 pub mod dockerd;
+mod extent;
 mod image;
 pub mod kubelet;
 mod machine;
@@ -16,15 +17,17 @@ mod network;
 pub mod oversized;
 mod process;
 mod registry;
+pub mod require;
 mod user;
 pub mod wait;
 mod wireguard_go;
 
 pub use cluster::{Cluster, Families, Runtime};
+pub use extent::{FULL_RUN_VARIABLE, few_or_all};
 pub use image::Image;
 pub use machine::NO_STANDARD_PATHS;
 pub use network::{Network, Topology, isolate, within};
-pub use process::{Daemon, find_program, output};
+pub use process::{Daemon, find_program, output, tools_dir};
 pub use registry::Registry;
 pub use user::User;
 pub use wireguard_go::WireGuardGo;

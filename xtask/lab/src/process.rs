@@ -16,9 +16,20 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// Finds a program in `$LUTHIER_TOOLS`, on the path, or in the `sbin` directories.
+/// Returns the directory into which `cargo xtask test` unpacks programs: `$LUTHIER_TOOLS`, or else
+/// `target/tools` of this checkout.
+pub fn tools_dir() -> PathBuf {
+    if let Some(dir) = env::var_os("LUTHIER_TOOLS") {
+        return dir.into();
+    }
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    let checkout = checkout.expect("this crate should be in xtask/lab");
+    checkout.join("target/tools")
+}
+
+/// Finds a program in [`tools_dir`], on the path, or in the `sbin` directories.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    let tools = env::var_os("LUTHIER_TOOLS").map(PathBuf::from);
+    let tools = [tools_dir()];
     let path = env::var_os("PATH").unwrap_or_default();
     let sbin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     let directories = tools.into_iter().chain(env::split_paths(&path)).chain(sbin);
