@@ -6,12 +6,9 @@ use std::{env, fs, path::Path, process::Command};
 /// Identical code folding (lld, gold, mold), and packed relocations (glibc 2.36), which help
 /// because the loader reads every relocation at startup.
 const FLAGS: [&str; 2] = ["-Wl,--icf=all", "-Wl,-z,pack-relative-relocs"];
-/// A script for lld and GNU ld that sets seldom used code apart.
-const LINKER_SCRIPT: &str = "rare.ld";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-changed={LINKER_SCRIPT}");
     // In other profiles, each commit would rebuild the binary and its tests.
     if var("PROFILE") == "release"
         && let Some(commit) = git(&["rev-parse", "--short=12", "HEAD"])
@@ -23,9 +20,7 @@ fn main() {
         }
     }
     if var("PROFILE") == "release" && var("HOST") == var("TARGET") {
-        let script = format!("-T{}/{LINKER_SCRIPT}", var("CARGO_MANIFEST_DIR"));
-        let flags = FLAGS.into_iter().chain([script.as_str()]);
-        for flag in flags.filter(|flag| is_supported(flag)) {
+        for flag in FLAGS.into_iter().filter(|flag| is_supported(flag)) {
             println!("cargo::rustc-link-arg-bins={flag}");
         }
     }

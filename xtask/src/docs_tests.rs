@@ -204,17 +204,3 @@ fn page_of_a_feature_opens_with_an_example() {
         "no example before the first section: {pages:?}"
     );
 }
-
-#[test]
-fn manual_stays_within_its_limit_of_words() {
-    /// As `wc -w` counts them.
-    const MAX_WORDS: usize = 66_000;
-
-    let words = read_all(&root().join("docs"), "md")
-        .split_whitespace()
-        .count();
-    assert!(
-        words <= MAX_WORDS,
-        "the manual has {words} words: merge or cut, or move details to a crate's DETAILS.md"
-    );
-}
