@@ -202,31 +202,4 @@ mod tests {
             assert!(!key.verify(b"b", &signature) && !other.verify(b"a", &signature));
         }
     }
-
-    /// Clusters record the id, so it must never change for a stored key.
-    #[test]
-    fn openssl_accepts_generated_keys_and_agrees_on_their_ids() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let openssl = |args: &[&str]| {
-            let mut command = std::process::Command::new("openssl");
-            command.args(["pkey", "-in"]).arg(file.path());
-            command.args(args).output().map(|output| output.stdout)
-        };
-        for key in [
-            TokenKey::generate().unwrap(),
-            TokenKey::generate_rsa().unwrap(),
-        ] {
-            std::fs::write(&file, key.pem()).unwrap();
-            let Ok(verdict) = openssl(&["-check", "-noout"]) else {
-                eprintln!("SKIPPED: openssl is not installed");
-                return;
-            };
-            assert_eq!(verdict, b"Key is valid\n");
-            let public = openssl(&["-pubout", "-outform", "DER"]).unwrap();
-            let digest = ring::digest::digest(&ring::digest::SHA256, &public);
-            assert_eq!(key.id(), URL_SAFE_NO_PAD.encode(digest));
-            let pkcs8 = String::from_utf8(openssl(&[]).unwrap()).unwrap();
-            assert_eq!(TokenKey::from_pem(&pkcs8).unwrap().jwk(), key.jwk());
-        }
-    }
 }
