@@ -241,6 +241,9 @@ fn seed_determines_the_threads_and_entropy_of_a_program() {
 
 #[test]
 fn connections_of_a_program_lead_only_to_its_host() {
+    /// The variable that makes a copy of this test the subprocess, and gives it an address.
+    const SUBPROCESS_TARGET: &str = "LUTHIER_TEST_SUBPROCESS_TARGET";
+
     #[tokio::main]
     async fn main() -> io::Result<()> {
         let mut stream = tokio::net::TcpStream::connect("echo:7").await?;
@@ -268,19 +271,28 @@ fn connections_of_a_program_lead_only_to_its_host() {
         assert!(UdpSocket::bind("127.0.0.1:0").is_err());
 
         // A subprocess has no hooks, and takes no virtual time.
-        let script = format!("echo hello; : >/dev/tcp/{}", taken.replace(':', "/"));
-        let output = Command::new("bash").args(["-c", &script]).output()?;
-        assert_eq!(
-            (&*output.stdout, output.status.success()),
-            (&b"hello\n"[..], false)
+        let mut copy = Command::new("/proc/self/exe");
+        copy.args(["--exact", &std::env::var("TEST").unwrap(), "--nocapture"]);
+        let output = copy.env(SUBPROCESS_TARGET, &taken).output()?;
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            report.contains("connect: Err(PermissionDenied)"),
+            "{output:?}"
         );
         assert_eq!(unix_seconds(), START + 1);
         Ok(())
     }
+
+    if let Ok(address) = std::env::var(SUBPROCESS_TARGET) {
+        let connected = TcpStream::connect(address).map_err(|error| error.kind());
+        return println!("connect: {connected:?}");
+    }
+
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let taken = listener.local_addr().unwrap().to_string();
     let program = Main::new(main).with_env("TAKEN", taken);
+    let program = program.with_env("TEST", thread::current().name().unwrap());
     let (status, host) = execute(1, program);
     assert!(status.success(), "{:?}", host.lines);
     assert!(listener.accept().is_err());

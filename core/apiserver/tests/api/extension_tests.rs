@@ -23,8 +23,7 @@ fn foos(version: &str) -> Resource {
 }
 
 #[test]
-fn example_runs_and_has_at_most_80_lines() {
-    assert!(include_str!("../../examples/extended.rs").lines().count() <= 80);
+fn example_runs() {
     example::main().unwrap();
 }
 

@@ -1,8 +1,8 @@
 //! Calls of webhooks on sockets: their certificates, redirects and proxies.
 
 use crate::{
+    test_certificates::chain,
     test_fixture::{MAPS, json_of, send, write},
-    test_openssl::{P256, P521, chain},
 };
 use bytes::Bytes;
 use http::{Request, Response};
@@ -25,8 +25,6 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-const NAMES: &str =
-    "-addext subjectAltName=IP:127.0.0.1,DNS:localhost,DNS:hook.test,DNS:hook.default.svc";
 const HOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 /// The requests that a peer has received, each as a line.
@@ -70,9 +68,9 @@ async fn respond(
 }
 
 impl Hook {
-    async fn start(authority: &str, leaf: &str) -> Option<Self> {
+    async fn start(certificates: &str) -> Self {
         let env = Env::real();
-        let (authority, own) = chain(authority, &format!("{leaf} {NAMES}"))?;
+        let (authority, own) = chain(certificates);
         let tls = server_config(&env, &ServerIdentity::new(&own).unwrap(), &authority).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let hook = Self {
@@ -96,7 +94,7 @@ impl Hook {
             }
         };
         hook.env.spawn("hook", accept).detach();
-        Some(hook)
+        hook
     }
 
     /// Starts a proxy that tunnels everything to this webhook, and returns its address and its log.
@@ -168,34 +166,25 @@ fn take(log: &Log) -> Vec<String> {
 
 #[tokio::test]
 async fn webhook_is_called_with_the_certificates_that_go_accepts() {
-    for (authority, leaf, expected) in [
-        (P256, P521.to_owned(), "reached"),
-        (P521, P256.to_owned(), "reached"),
+    for (certificates, expected) in [
+        ("p521-leaf", "reached"),
+        ("p521-ca", "reached"),
+        ("sha512-leaf-is-ca", "reached"),
         (
-            P256,
-            format!("{P256} -sha512 -addext basicConstraints=CA:TRUE"),
-            "reached",
-        ),
-        (
-            P256,
-            format!("{P256} -sha1"),
+            "sha1",
             "x509: certificate \"leaf\": the signature uses the insecure",
         ),
     ] {
-        let Some(hook) = Hook::start(authority, &leaf).await else {
-            return;
-        };
+        let hook = Hook::start(certificates).await;
         let api = hook.builder().build().await.unwrap();
         let message = hook.call(&api, hook.url("/")).await;
-        assert!(message.contains(expected), "{authority} {leaf}: {message}");
+        assert!(message.contains(expected), "{certificates}: {message}");
     }
 }
 
 #[tokio::test]
 async fn redirect_of_a_webhook_is_followed_within_limits() {
-    let Some(hook) = Hook::start(P256, P256).await else {
-        return;
-    };
+    let hook = Hook::start("p256").await;
     let api = hook.builder().build().await.unwrap();
     let (post, get) = ("POST body=true token=false", "GET body=false token=false");
     for (path, expected, requests) in [
@@ -212,9 +201,7 @@ async fn redirect_of_a_webhook_is_followed_within_limits() {
 
 #[tokio::test]
 async fn redirect_from_a_service_reaches_only_what_its_endpoints_could_and_uses_no_proxy() {
-    let Some(hook) = Hook::start(P256, P256).await else {
-        return;
-    };
+    let hook = Hook::start("p256").await;
     let (proxy, tunnels) = hook.proxy().await;
     for (scheme, allows_loopback, expected) in [
         ("https", true, "reached"),
@@ -252,9 +239,7 @@ async fn redirect_from_a_service_reaches_only_what_its_endpoints_could_and_uses_
 
 #[tokio::test]
 async fn webhook_with_a_url_is_called_through_the_proxy_unless_it_is_on_loopback() {
-    let Some(hook) = Hook::start(P256, P256).await else {
-        return;
-    };
+    let hook = Hook::start("p256").await;
     let (proxy, tunnels) = hook.proxy().await;
     let proxies = Proxies::from_variables(|name| (name == "https_proxy").then(|| proxy.clone()));
     let api = hook.builder().with_proxies(proxies).build().await.unwrap();
@@ -274,9 +259,7 @@ async fn webhook_with_a_url_is_called_through_the_proxy_unless_it_is_on_loopback
 
 #[tokio::test]
 async fn token_of_an_access_webhook_follows_a_redirect_only_to_the_same_host() {
-    let Some(hook) = Hook::start(P256, P256).await else {
-        return;
-    };
+    let hook = Hook::start("p256").await;
     let (proxy, tunnels) = hook.proxy().await;
     for (location, keeps_token) in [("//hook.test:8443/", true), ("//localhost/", false)] {
         let cluster = json!({

@@ -1,6 +1,6 @@
 //! A server on a socket, with TLS.
 
-use crate::test_openssl;
+use crate::test_certificates;
 use luthier_apiserver::{
     Access, ApiServer, AuthenticatingProxy, Identity, authentication::Authenticator,
 };
@@ -325,10 +325,7 @@ fn self_review(headers: &str) -> String {
 
 #[tokio::test]
 async fn client_certificate_of_version_1_is_accepted() {
-    let Some((authority, shown)) = test_openssl::chain(test_openssl::P256, test_openssl::P521)
-    else {
-        return;
-    };
+    let (authority, shown) = test_certificates::chain("version-1");
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, authority).unwrap();
     let proxy = AuthenticatingProxy::new(file.path());

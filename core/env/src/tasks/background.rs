@@ -115,16 +115,19 @@ mod tests {
     }
 
     #[tokio::test]
+    #[expect(unsafe_code, reason = "libc has no wrapper for ioprio_get")]
     async fn background_io_has_lowest_best_effort_priority() {
-        // A child process inherits the I/O priority of the thread that spawns it.
-        let run_ionice = || std::process::Command::new("ionice").output();
-        let Ok(output) = Env::real().idle.run(run_ionice).await.unwrap() else {
-            return eprintln!("SKIPPED the priority of background I/O: there is no ionice");
-        };
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            "best-effort: prio 7\n"
-        );
+        // Constants from ioprio_get(2).
+        const WHO_PROCESS: libc::c_long = 1;
+        const THIS_THREAD: libc::c_long = 0;
+        const CLASS_SHIFT: u32 = 13;
+        const BEST_EFFORT: libc::c_long = 2;
+
+        // SAFETY: the call takes integers.
+        let read = || unsafe { libc::syscall(libc::SYS_ioprio_get, WHO_PROCESS, THIS_THREAD) };
+        let priority = Env::real().idle.run(read).await.unwrap();
+        assert_eq!(priority >> CLASS_SHIFT, BEST_EFFORT);
+        assert_eq!(priority % (1 << CLASS_SHIFT), 7);
     }
 
     #[tokio::test]
