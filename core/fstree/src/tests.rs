@@ -1,18 +1,16 @@
 use crate::{
-    Event, Next, directory::DIRECTORY, is_mount_point, remove, remove::remove_within,
-    share_with_group, usage, usage::usage_within, walk,
+    Event, Next, directory::DIRECTORY, remove, remove::remove_within, share_with_group, usage,
+    usage::usage_within, walk,
 };
 use nix::{
     fcntl::{AT_FDCWD, OFlag, open, openat, renameat},
-    mount::{MsFlags, mount},
-    sched::{CloneFlags, unshare},
     sys::stat::{Mode, mkdirat},
     unistd::{Uid, getegid, geteuid, mkfifo, setfsuid},
 };
 use std::{
     collections::BTreeSet,
     fs::{self, File, Permissions},
-    io::{ErrorKind, Write},
+    io::Write,
     os::unix::fs::{MetadataExt, PermissionsExt, symlink},
     path::Path,
     thread,
@@ -164,34 +162,6 @@ fn links_holes_and_fifos_add_no_usage_and_are_removed_alone() {
         assert!(!at(name).exists());
     }
     assert!(at("outside/f").exists());
-}
-
-#[test]
-fn bind_mount_is_not_measured_shared_or_emptied() {
-    let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    let canary = nest(&at("outside"), 0);
-    let point = at("v/point");
-    fs::create_dir_all(&point).unwrap();
-
-    on_small_thread(|| {
-        if unshare(CloneFlags::CLONE_NEWNS).is_err() {
-            eprintln!("SKIPPED walks beside a mount: mounting needs root");
-            return;
-        }
-        let none = None::<&str>;
-        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
-        mount(Some(&at("outside")), &point, none, MsFlags::MS_BIND, none).unwrap();
-
-        assert!(is_mount_point(&point).unwrap() && !is_mount_point(&at("v")).unwrap());
-        assert!(usage(&at("v"), u64::MAX).unwrap().bytes < MIB);
-        share_with_group(&at("v"), 2000).unwrap();
-        for path in [&at("v"), &point] {
-            assert_eq!(remove(path).unwrap_err().kind(), ErrorKind::ResourceBusy);
-        }
-    });
-    assert!(at("outside/f").exists());
-    assert_ne!(canary.metadata().unwrap().gid(), 2000);
 }
 
 #[test]

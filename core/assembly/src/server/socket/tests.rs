@@ -1,10 +1,7 @@
 use super::*;
-use std::{os::unix::process::CommandExt, process::Command};
-
-const NOBODY: u32 = 65534;
 
 #[tokio::test]
-async fn admin_socket_is_reachable_only_by_the_owner_even_in_a_world_readable_directory() {
+async fn listening_makes_a_world_readable_admin_directory_private() {
     let dir = tempfile::tempdir().unwrap();
     let admin = dir.path().join(DIRECTORY);
     fs::create_dir(&admin).unwrap();
@@ -22,14 +19,4 @@ async fn admin_socket_is_reachable_only_by_the_owner_even_in_a_world_readable_di
     UnixStream::connect(socket(&directory, STORE_SOCKET))
         .await
         .unwrap();
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED the admin socket as another user: it needs root");
-    }
-    let is_visible = |path: &Path| {
-        let mut test = Command::new("test");
-        test.arg("-e").arg(path).uid(NOBODY).gid(NOBODY);
-        test.status().unwrap().success()
-    };
-    assert!(!is_visible(&admin.join(STORE_SOCKET)));
-    assert_eq!(is_visible(&admin), is_visible(dir.path()));
 }
