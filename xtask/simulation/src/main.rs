@@ -109,35 +109,49 @@ fn sweep(seeds: Range<u64>, threads: usize, settings: Settings) -> (Summary, Vec
 mod tests {
     use super::*;
 
+    /// Returns whether the histories had each kind of event that the invariants concern.
+    fn has_every_event(total: &Summary) -> bool {
+        let counts = [
+            total.actions,
+            total.faults,
+            total.collected,
+            total.restores,
+            total.removed_volumes,
+        ];
+        !counts.contains(&0)
+    }
+
+    /// Runs `seeds` until each kind of event has occurred, or all of them in a full run.
     fn assert_invariants_hold(seeds: Range<u64>) {
-        let (total, failures) = sweep(seeds, 1, Settings::default());
+        let required_end = luthier_lab::few_or_all(seeds.start + 1, seeds.end);
+        let (mut total, failures) = sweep(seeds.start..required_end, 1, Settings::default());
         assert!(failures.is_empty(), "{} seeds failed", failures.len());
-        assert!(total.actions > 0 && total.faults > 0 && total.collected > 0);
-        assert!(total.restores > 0 && total.removed_volumes > 0);
+
+        let mut spare = required_end..seeds.end;
+        while !has_every_event(&total) {
+            let seed = spare.next().expect("each kind of event should occur");
+            total.add(&history::run(seed, Settings::default()).unwrap());
+        }
     }
 
     #[test]
-    fn invariants_hold_for_seeds_0_to_20() {
+    fn invariants_hold_for_seeds_from_0() {
         assert_invariants_hold(0..20);
     }
 
-    mod large {
-        use super::assert_invariants_hold;
+    #[test]
+    fn invariants_hold_for_seeds_from_20() {
+        assert_invariants_hold(20..80);
+    }
 
-        #[test]
-        fn invariants_hold_for_seeds_20_to_80() {
-            assert_invariants_hold(20..80);
-        }
+    #[test]
+    fn invariants_hold_for_seeds_from_80() {
+        assert_invariants_hold(80..140);
+    }
 
-        #[test]
-        fn invariants_hold_for_seeds_80_to_140() {
-            assert_invariants_hold(80..140);
-        }
-
-        #[test]
-        fn invariants_hold_for_seeds_140_to_200() {
-            assert_invariants_hold(140..200);
-        }
+    #[test]
+    fn invariants_hold_for_seeds_from_140() {
+        assert_invariants_hold(140..200);
     }
 
     #[test]

@@ -23,8 +23,8 @@ mod fencing;
 mod history;
 mod identities;
 mod joining;
-mod large;
 mod orchestrator;
+mod scale;
 mod server;
 
 /// Runs a cluster of `nodes` simulated nodes until a Deployment of `replicas` is available, and

@@ -9,6 +9,7 @@ use kube::api::{Api, Patch};
 use luthier::testing::{
     Disturbance, Exploration, Explorer, FailureKind, Identity, Result, TestCluster, secs,
 };
+use luthier_lab::few_or_all;
 use operator::{Bug, Cloud, Site, locked};
 use serde_json::json;
 use std::{
@@ -420,48 +421,52 @@ fn correct_operator_gives_no_finding_in_a_short_search() {
     assert_eq!(explorer(Bug::None).with_max_runs(6).run().runs(), 6);
 }
 
-mod large {
-    use super::*;
+const BUGS: [Bug; 20] = [
+    Bug::AnnotatesOnlyAfterCreate,
+    Bug::TrustsStatus,
+    Bug::RemovesFinalizerFirst,
+    Bug::KeepsStateInMemory,
+    Bug::ReportsBeforeWork,
+    Bug::LacksRightToRepeatEvent,
+    Bug::SwallowsError,
+    Bug::NeverRetries,
+    Bug::RetriesOnlyOnce,
+    Bug::TakesErrorForAbsence,
+    Bug::PanicsOnError,
+    Bug::RetriesCreateBlindly,
+    Bug::FailsIfAlreadyDeleted,
+    Bug::TrustsCache,
+    Bug::CleansUpOnEvent,
+    Bug::IgnoresRelist,
+    Bug::KeepsRemovedField,
+    Bug::NeverPrunes,
+    Bug::SetsPortOnlyAtCreation,
+    Bug::ChangesImmutableField,
+];
 
-    const BUGS: [Bug; 20] = [
-        Bug::AnnotatesOnlyAfterCreate,
-        Bug::TrustsStatus,
-        Bug::RemovesFinalizerFirst,
-        Bug::KeepsStateInMemory,
-        Bug::ReportsBeforeWork,
-        Bug::LacksRightToRepeatEvent,
-        Bug::SwallowsError,
-        Bug::NeverRetries,
-        Bug::RetriesOnlyOnce,
-        Bug::TakesErrorForAbsence,
-        Bug::PanicsOnError,
-        Bug::RetriesCreateBlindly,
-        Bug::FailsIfAlreadyDeleted,
-        Bug::TrustsCache,
-        Bug::CleansUpOnEvent,
-        Bug::IgnoresRelist,
-        Bug::KeepsRemovedField,
-        Bug::NeverPrunes,
-        Bug::SetsPortOnlyAtCreation,
-        Bug::ChangesImmutableField,
-    ];
+#[test]
+fn planted_bugs_are_found_without_a_hint() {
+    let is_missed = |bug: &Bug| {
+        // The undisturbed run passes, so no ordinary test would show the bug.
+        let exploration = explorer(*bug).with_max_findings(1).try_run().unwrap();
+        println!("{bug:?}: {exploration}");
+        (exploration.findings().first()).is_none_or(|finding| finding.steps().is_empty())
+    };
+    let bugs = BUGS.into_iter().take(few_or_all(2, BUGS.len()));
+    assert_eq!(Vec::from_iter(bugs.filter(is_missed)), []);
+}
 
-    #[test]
-    fn each_of_twenty_planted_bugs_is_found_without_a_hint() {
-        let is_missed = |bug: &Bug| {
-            // The undisturbed run passes, so no ordinary test would show the bug.
-            let exploration = explorer(*bug).with_max_findings(1).try_run().unwrap();
-            println!("{bug:?}: {exploration}");
-            (exploration.findings().first()).is_none_or(|finding| finding.steps().is_empty())
-        };
-        assert_eq!(Vec::from_iter(BUGS.into_iter().filter(is_missed)), []);
-    }
+#[test]
+fn correct_operator_gives_no_finding_and_two_rights_are_unused() {
+    let exploration = explorer(Bug::None).with_max_runs(few_or_all(1, 2000)).run();
+    println!("{exploration}");
 
-    #[test]
-    fn correct_operator_gives_no_finding_and_two_rights_are_unused() {
-        let exploration = explorer(Bug::None).run();
-        println!("{exploration}");
-        let unused = ["Role default/sites: delete, update on deployments.apps"];
-        assert_eq!(exploration.unused_rights(), unused);
-    }
+    // Only the whole search reaches the error paths that use the rights to other resources.
+    let resource = few_or_all("deployments.apps", "");
+    let mut unused = exploration.unused_rights().to_vec();
+    unused.retain(|line| line.contains(resource));
+    assert_eq!(
+        unused,
+        ["Role default/sites: delete, update on deployments.apps"]
+    );
 }

@@ -19,8 +19,9 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Returns `None`, after a note, if the machine cannot run the tests.
-    pub(super) fn new() -> Option<Self> {
+    /// Panics if the machine cannot run containers as this user.
+    pub(super) fn new() -> Self {
+        luthier_lab::require::programs(&["unshare", "busybox"]);
         let home = tempfile::tempdir().unwrap();
         if nix::unistd::geteuid().is_root() {
             chown(&home, Some(NOBODY), Some(NOBODY)).unwrap();
@@ -29,12 +30,8 @@ impl User {
 
         let mut probe = user.command("unshare");
         probe.args(["-Urmnpf", "--mount-proc", "busybox", "true"]);
-        let status = probe.stderr(Stdio::null()).status();
-        if !status.is_ok_and(|status| status.success()) {
-            eprintln!("SKIPPED real containers in a test: they need user namespaces and busybox");
-            return None;
-        }
-        Some(user)
+        luthier_lab::output(&mut probe).expect("this test needs unprivileged user namespaces");
+        user
     }
 
     /// Returns the command that runs the current test as this user.
@@ -78,13 +75,17 @@ pub(super) fn block_on(test: impl AsyncFnOnce() -> Result) {
 
 /// Runs `test` as the user, and checks that its clusters leave no file.
 pub(super) fn unprivileged(test: impl AsyncFnOnce() -> Result) {
+    unprivileged_blocking(|| block_on(test));
+}
+
+/// Runs a test that has its own runtime, as [`unprivileged`] does.
+pub(super) fn unprivileged_blocking(test: impl FnOnce()) {
     if is_copy() {
-        return block_on(test);
+        return test();
     }
-    if let Some(user) = User::new() {
-        run_to_end(user.this_test());
-        assert_eq!(files_of_nodes(&user.cache()), [""; 0].map(PathBuf::from));
-    }
+    let user = User::new();
+    run_to_end(user.this_test());
+    assert_eq!(files_of_nodes(&user.cache()), [""; 0].map(PathBuf::from));
 }
 
 pub(super) fn run_to_end(mut test: Command) {

@@ -8,7 +8,7 @@ use super::{
 use crate::fixtures::{assert_fails, pod, waits_for};
 use k8s_openapi::api::core::v1::Pod;
 use luthier::testing::{ContainerOptions, ProgramImage, Result, TestCluster};
-use luthier_lab::{Image, Registry, find_program};
+use luthier_lab::{Image, Registry, require};
 use serde_json::json;
 use std::{fs, net::TcpListener};
 
@@ -62,11 +62,8 @@ fn archive_is_unpacked_once_and_only_clusters_that_load_it_have_its_images() {
 
 #[test]
 fn pulled_image_serves_the_next_cluster_without_the_registry() {
+    require::program("docker-registry");
     unprivileged(async || {
-        if find_program("docker-registry").is_none() {
-            eprintln!("SKIPPED pulls of a test cluster: docker-registry is not installed");
-            return Ok(());
-        }
         let dir = tempfile::tempdir()?;
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let registry = Registry::start(dir.path(), address)?;

@@ -107,7 +107,7 @@ fn kill_9_of_a_test_and_its_group_leaves_no_process_mount_or_folder() {
     if is_copy() {
         return block_on(run_until_killed);
     }
-    let Some(user) = User::new() else { return };
+    let user = User::new();
     let (mut test, node) = start_victim(&user);
 
     killpg(Pid::from_raw(test.id().cast_signed()), Signal::SIGKILL).unwrap();
@@ -127,7 +127,7 @@ fn kill_9_of_the_keeper_ends_the_pods_and_the_next_test_removes_the_files() {
     if is_copy() {
         return block_on(run_until_killed);
     }
-    let Some(user) = User::new() else { return };
+    let user = User::new();
     let (mut test, node) = start_victim(&user);
 
     // The test's only child.

@@ -1,4 +1,4 @@
-//! A scale test: 10,000 pods on 1,000 simulated nodes.
+//! A scale test: 100 pods on 10 simulated nodes, and 10,000 on 1,000 in a full run.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, api::PostParams, runtime::wait::await_condition};
@@ -7,16 +7,15 @@ use luthier::{
     core::{ReconcileEvent, ReconcileOutcome},
     runtime::Simulated,
 };
+use luthier_lab::few_or_all;
 use luthier_sim::run;
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
-const NODES: usize = 1000;
-const DEPLOYMENTS: usize = 100;
 const REPLICAS: i32 = 100;
 
 #[test]
-fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
+fn ten_pods_for_each_node_become_ready() {
     run(1, async |sim| {
         let env = sim.env;
         let cluster = ControlPlane::builder(env.clone()).with_observer(Arc::new(print_failure));
@@ -26,14 +25,16 @@ fn ten_thousand_pods_become_ready_on_a_thousand_nodes() {
             .await
             .expect("the control plane should start");
         let mut kubelets = vec![];
-        for i in 0..NODES {
+        for i in 0..few_or_all(10, 1000) {
             let runtime = Simulated::new(env.node(&format!("machine-{i}"), None));
             let agent = cluster.kubelet(&format!("node-{i}"), runtime);
             let agent = agent.informers(cluster.informers().clone()).events(false);
             kubelets.push(agent.start().await.expect("the kubelet should register"));
         }
         let deployments = Api::<Deployment>::namespaced(cluster.admin(), "default");
-        let names: Vec<_> = (0..DEPLOYMENTS).map(|i| format!("web-{i}")).collect();
+        let names: Vec<_> = (0..few_or_all(1, 100))
+            .map(|i| format!("web-{i}"))
+            .collect();
         for name in &names {
             let new = deployment(name);
             let created = deployments.create(&PostParams::default(), &new).await;

@@ -1,0 +1,6 @@
+//! Tests that need user namespaces, busybox or a registry.
+
+mod containers;
+#[expect(dead_code, reason = "`test_cluster` uses the rest")]
+#[path = "../test_cluster/fixtures.rs"]
+mod fixtures;
