@@ -1,6 +1,6 @@
 //! The prerequisites of system tests. A test that lacks one fails, and names it.
 
-use crate::find_program;
+use crate::{Runtime, containerd::Containerd, dockerd::Dockerd, find_program};
 use std::path::PathBuf;
 
 /// Requires that the process runs as root.
@@ -32,5 +32,21 @@ pub fn program(name: &str) -> PathBuf {
 pub fn programs(names: &[&str]) {
     for name in names {
         program(name);
+    }
+}
+
+/// Requires what the daemon of a container runtime needs, if it has one.
+///
+/// # Panics
+/// Panics if the daemon cannot start for lack of root or a program.
+#[track_caller]
+pub fn runtime(runtime: Runtime) {
+    let missing = match runtime {
+        Runtime::Containerd => Containerd::missing(),
+        Runtime::Docker => Dockerd::missing(),
+        Runtime::Oci => None,
+    };
+    if let Some(why) = missing {
+        panic!("this test needs the runtime {runtime:?}: {why}");
     }
 }

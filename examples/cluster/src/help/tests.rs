@@ -36,6 +36,16 @@ fn examples_in(help: &str) -> Vec<&str> {
         .collect()
 }
 
+/// Gives an empty configuration file to a command that would read the machine's.
+fn with_empty_config(line: &str) -> String {
+    let command = line.split_whitespace().nth(1);
+    if matches!(command, Some("agent" | "doctor" | "install" | "server")) {
+        format!("{line} --config /dev/null")
+    } else {
+        line.to_owned()
+    }
+}
+
 #[test]
 fn short_help_of_every_command_fits_two_screens() {
     for (path, _) in all_commands(&Cli::command(), "luthier") {
@@ -62,7 +72,7 @@ fn every_command_has_examples_of_itself_that_parse() {
         assert_eq!(examples_in(&help(&format!("{path} --help"))), examples);
         for example in examples {
             assert!(example.starts_with(&path), "{path}: {example}");
-            if let Err(error) = parse(example) {
+            if let Err(error) = parse(&with_empty_config(example)) {
                 panic!("{example}: {error}");
             }
         }

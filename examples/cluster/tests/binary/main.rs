@@ -1,0 +1,8 @@
+//! Tests of the `luthier` binary that need neither root nor another program.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod install;
+mod manual;
+mod one_node;
+mod refusals;
+mod workdir;

@@ -1,0 +1,11 @@
+//! Runs the code blocks of the README and of `docs/`, as written, and checks their effects.
+//!
+//! Pages share a cluster where they can, because starting one takes most of a test's time.
+
+mod features;
+mod kubelet;
+mod machines;
+mod one_node;
+mod operations;
+mod service;
+mod tutorials;
