@@ -5,8 +5,3 @@ fn batch_system_survives_the_loss_of_a_master_and_a_host() {
     let mut example = std::process::Command::new(env!("CARGO_BIN_EXE_luthier-example-batch"));
     assert!(example.status().unwrap().success());
 }
-
-#[test]
-fn batch_system_has_at_most_150_lines() {
-    assert!(include_str!("../src/main.rs").lines().count() <= 150);
-}

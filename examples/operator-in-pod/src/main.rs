@@ -1,5 +1,5 @@
 //! An operator that serves each ConfigMap with the label `example.com/site` as a web site, by a
-//! Deployment of nginx and a Service. It knows nothing of Luthier: see `tests/in_pods.rs`.
+//! Deployment of nginx and a Service. It knows nothing of Luthier: see `tests/system.rs`.
 
 use futures::StreamExt;
 use k8s_openapi::api::{

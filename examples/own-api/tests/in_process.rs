@@ -67,7 +67,8 @@ async fn api_on_a_port_serves_reminders_and_no_pods() -> TestResult {
     let builder = ControlPlane::builder(env.clone()).listen("127.0.0.1:0");
     let api = start(&env, builder).await?;
     let kubeconfig = Kubeconfig::from_yaml(api.kubeconfig().ok_or("no kubeconfig")?)?;
-    let config = Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
+    let mut config = Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
+    config.proxy_url = None; // kube takes one from the environment
     let (client, all) = (luthier::connect(&env, config)?, ListParams::default());
     let reminders = Api::<Reminder>::all(client.clone()).list(&all).await?;
     assert!(reminders.items.is_empty());

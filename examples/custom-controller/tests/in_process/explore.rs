@@ -51,16 +51,14 @@ fn short_search_finds_nothing_in_either_controller() {
     }
 }
 
-mod large {
-    use super::*;
-
-    #[test]
-    fn full_search_with_a_node_finds_nothing_in_either_controller() {
-        for controller in [Controller::Kit, Controller::Plain] {
-            for ending in [Ending::Scaled, Ending::Deleted] {
-                let exploration = explorer(TestCluster::builder(), controller, ending).run();
-                println!("{exploration}");
-            }
+#[test]
+fn search_with_a_node_finds_nothing_in_either_controller() {
+    // The explorer's default is 2,000.
+    let max_runs = luthier_lab::few_or_all(2, 2000);
+    for controller in [Controller::Kit, Controller::Plain] {
+        for ending in [Ending::Scaled, Ending::Deleted] {
+            let explorer = explorer(TestCluster::builder(), controller, ending);
+            println!("{}", explorer.with_max_runs(max_runs).run());
         }
     }
 }

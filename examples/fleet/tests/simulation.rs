@@ -1,13 +1,20 @@
 //! The example's `run` on simulated machines, under crashes, power cuts and partitions.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::example::{Job, run};
+#[path = "../src/main.rs"]
+#[allow(dead_code, reason = "the simulator has its own main and containers")]
+mod example;
+
+use example::{Job, run};
 use luthier_env::{Env, Rng};
+use luthier_lab::few_or_all;
 use luthier_net::MemoryIpam;
 use luthier_orchestrator::fleet::{Client, Containers, Machine, SimulatedMachines, State, Work};
 use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
 use luthier_sim::Sim;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -213,31 +220,30 @@ fn every_run_is_accounted_for_under_faults_and_a_seed_repeats() {
     assert_ne!(histories[0], histories[1]);
 }
 
-/// 1,000 seeds, in parts that each stay well within the time limit of a test.
-mod large {
-    fn simulate_all(seeds: std::ops::Range<u64>) {
-        for seed in seeds {
-            println!("seed {seed}: {}", super::simulate(seed));
-        }
+/// Simulates the last of `seeds`, or all of them in a full run. The 1,000 seeds are split among
+/// four tests, which can run in parallel.
+fn simulate_from(seeds: Range<u64>) {
+    for seed in few_or_all(seeds.end - 1..seeds.end, seeds) {
+        println!("seed {seed}: {}", simulate(seed));
     }
+}
 
-    #[test]
-    fn every_run_is_accounted_for_in_seeds_0_to_249() {
-        simulate_all(0..250);
-    }
+#[test]
+fn every_run_is_accounted_for_in_seeds_between_0_and_249() {
+    simulate_from(0..250);
+}
 
-    #[test]
-    fn every_run_is_accounted_for_in_seeds_250_to_499() {
-        simulate_all(250..500);
-    }
+#[test]
+fn every_run_is_accounted_for_in_seeds_between_250_and_499() {
+    simulate_from(250..500);
+}
 
-    #[test]
-    fn every_run_is_accounted_for_in_seeds_500_to_749() {
-        simulate_all(500..750);
-    }
+#[test]
+fn every_run_is_accounted_for_in_seeds_between_500_and_749() {
+    simulate_from(500..750);
+}
 
-    #[test]
-    fn every_run_is_accounted_for_in_seeds_750_to_999() {
-        simulate_all(750..1000);
-    }
+#[test]
+fn every_run_is_accounted_for_in_seeds_between_750_and_999() {
+    simulate_from(750..1000);
 }

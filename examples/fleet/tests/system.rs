@@ -1,13 +1,17 @@
 //! Three servers and two agents as processes, with real containers.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::example::Job;
+#[path = "../src/main.rs"]
+#[allow(dead_code, reason = "the test needs only the type of the work")]
+mod example;
+
+use example::Job;
 use luthier_env::Env;
-use luthier_lab::{Daemon, Image, Network, find_program, output};
+use luthier_lab::{Daemon, Image, Network, output, require};
 use luthier_orchestrator::fleet::{Client, Machine, State, Work};
 use luthier_runtime::ProcessOptions;
 use std::{
     fs,
-    io::Write,
     net::{SocketAddr, TcpStream},
     path::PathBuf,
     process::Command,
@@ -128,15 +132,9 @@ fn host_of(work: &Work<Job>) -> usize {
 
 #[test]
 fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
-    let has_programs = ["busybox", "ip"]
-        .map(find_program)
-        .iter()
-        .all(Option::is_some);
-    if !nix::unistd::geteuid().is_root() || !has_programs {
-        // Bypasses `eprintln!`, whose output is captured when a test passes.
-        let missing = b"SKIPPED the fleet's containers: they need root, busybox and iproute2\n";
-        return std::io::stderr().write_all(missing).unwrap();
-    }
+    require::root();
+    require::programs(&["busybox", "ip"]);
+
     let lab = Lab::new();
     let first = address_of(0);
     let mut servers = vec![lab.start(0, &["server", &first], "tokens: ")];

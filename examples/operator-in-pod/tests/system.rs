@@ -7,10 +7,7 @@ luthier::testing::enable_containers!();
 #[tokio::test]
 async fn operator_in_a_pod_serves_a_site_despite_a_failed_write() -> Result {
     // With access to a registry, leave this image out: the node pulls `nginx:1`.
-    let Some(nginx) = luthier_lab::find_program("nginx") else {
-        eprintln!("SKIPPED the operator in a pod: nginx is not installed");
-        return Ok(());
-    };
+    let nginx = luthier_lab::require::program("nginx");
     let nginx = ProgramImage::new("nginx:1", nginx)
         .with_copy("tests/nginx.conf", "/etc/nginx/nginx.conf")
         .with_directory("/var/lib/nginx");
