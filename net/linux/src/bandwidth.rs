@@ -201,6 +201,3 @@ fn kind_and_options(kind: &str, options: &Messages) -> Vec<TcAttribute> {
     let options = DefaultNla::new(TCA_OPTIONS, options.bytes().to_vec());
     vec![TcAttribute::Kind(kind.into()), TcAttribute::Other(options)]
 }
-
-#[cfg(test)]
-mod tests;

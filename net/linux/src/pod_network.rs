@@ -15,8 +15,6 @@ mod saved;
 mod sources;
 pub(crate) mod sysctl;
 mod table;
-#[cfg(test)]
-pub(crate) mod tests;
 mod tracking;
 mod veth;
 
@@ -26,6 +24,7 @@ pub use options::{PodNetworkOptions, PtpOptions};
 use crate::netlink::with_netlink;
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env};
+use luthier_macros::compiled_once;
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
     NetworkPlugin, NodeRanges, Result,
@@ -85,6 +84,7 @@ impl PodNetwork {
     /// pods are attached in another mode.
     /// [`ErrorKind::NotReady`] if another process has the directory.
     /// [`ErrorKind::Denied`] without the capabilities.
+    #[compiled_once(Self)]
     pub async fn open(env: &Env, options: PodNetworkOptions) -> Result<Self> {
         let network = Self(Arc::new(Node::open(env, options).await?));
         match network.resync().await {
@@ -131,6 +131,7 @@ impl PodNetwork {
     /// # Errors
     /// [`ErrorKind::Unsupported`] for an invalid MTU. Otherwise the values are taken, and the error
     /// is that of applying them; the next resync tries again.
+    #[compiled_once]
     pub async fn set_uplink(&self, node_addresses: Vec<IpAddr>, mtu: u32) -> Result<()> {
         if let Some(why) = node::mtu_refusal(mtu) {
             let kind = ErrorKind::Unsupported(why);
@@ -175,12 +176,14 @@ impl PodNetwork {
     ///
     /// # Errors
     /// If the cleanup is incomplete. Retry the call.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, options: &PodNetworkOptions) -> Result<()> {
         node::purge(env, options, Default::default()).await
     }
 
     /// Repairs the device, forwarding, the table and the routes to pods every 10 seconds until
     /// `stop`. [`HostFirewall`](crate::HostFirewall) lets the traffic through other firewalls.
+    #[compiled_once]
     pub async fn run(&self, stop: Cancel) {
         let rounds = async {
             let mut reported = None;
@@ -204,6 +207,7 @@ impl PodNetwork {
     ///
     /// # Errors
     /// If a repair fails. The plugin is then not ready until a later call succeeds.
+    #[compiled_once]
     pub async fn resync(&self) -> Result<()> {
         self.verb("resync", |node| async move {
             node.converge(&mut *node.shared.lock().await).await

@@ -5,8 +5,6 @@ mod elements;
 mod ranges;
 mod rules;
 mod table;
-#[cfg(test)]
-mod tests;
 mod transaction;
 
 use crate::{

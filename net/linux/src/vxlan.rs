@@ -339,4 +339,4 @@ impl Settings {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

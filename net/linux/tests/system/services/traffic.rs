@@ -35,9 +35,7 @@ impl testing::service::Fixture for Lab {
 
 #[tokio::test]
 async fn nft_services_keep_the_contract() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     for outcome in testing::run(testing::service::test_cases(), &lab).await {
         assert!(outcome.result.is_ok(), "{outcome}");
         let name = outcome.name;
@@ -65,9 +63,7 @@ async fn check_sources(lab: &Lab, kind: FrontendKind, rows: &[(&str, &str, &str,
 
 #[tokio::test]
 async fn cluster_ip_keeps_the_source_of_other_pods_alone() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let rows = [
         (PODS[0], CLUSTER_IP, PODS[1], PODS[0]),
         (PODS[0], CLUSTER_IP, REMOTE_POD, PODS[0]),
@@ -86,9 +82,7 @@ async fn cluster_ip_keeps_the_source_of_other_pods_alone() {
 
 #[tokio::test]
 async fn node_port_and_external_ip_masquerade_every_client() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let rows = [
         (OUTSIDE, NODE, PODS[0], GATEWAY),
         (OUTSIDE, NODE, REMOTE_POD, NODE),
@@ -109,9 +103,7 @@ async fn node_port_and_external_ip_masquerade_every_client() {
 
 #[tokio::test]
 async fn loopback_endpoint_serves_on_a_node_with_loopback_alone() {
-    let Some(lab) = Lab::start(LOOPBACK).await else {
-        return;
-    };
+    let lab = Lab::start(LOOPBACK).await;
     let rows = [
         (PODS[0], CLUSTER_IP, LOOPBACK, PODS[0]),
         (GATEWAY, CLUSTER_IP, LOOPBACK, GATEWAY),
@@ -126,9 +118,7 @@ async fn loopback_endpoint_serves_on_a_node_with_loopback_alone() {
 
 #[tokio::test]
 async fn loopback_endpoint_is_unused_on_a_node_with_an_address() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     lab.set(frontend(Tcp, web), service(&[LOOPBACK])).await;
     assert!(lab.is_refused(PODS[0], web).await);
@@ -136,9 +126,7 @@ async fn loopback_endpoint_is_unused_on_a_node_with_an_address() {
 
 #[tokio::test]
 async fn endpoint_at_its_own_node_port_is_reached() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let node_port = Frontend::node_port(Tcp, SERVER_PORT);
     lab.set(node_port, service(&[NODE])).await;
     for (from, to) in [(OUTSIDE, NODE), (NODE, NODE), (LOOPBACK, LOOPBACK)] {
@@ -148,9 +136,7 @@ async fn endpoint_at_its_own_node_port_is_reached() {
 
 #[tokio::test]
 async fn frontend_without_endpoints_and_unknown_port_are_refused() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     for protocol in [Tcp, Udp, Sctp] {
         let cluster_ip = frontend(protocol, at(CLUSTER_IP, 80));
         lab.set(cluster_ip, service(&[])).await;
@@ -179,9 +165,7 @@ async fn frontend_without_endpoints_and_unknown_port_are_refused() {
 
 #[tokio::test]
 async fn connection_that_precedes_its_service_succeeds_on_retransmission() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     let mut early = std::pin::pin!(lab.tcp(PODS[0], web));
     let wait = Duration::from_millis(50);
@@ -192,9 +176,7 @@ async fn connection_that_precedes_its_service_succeeds_on_retransmission() {
 
 #[tokio::test]
 async fn external_policy_local_keeps_the_client_and_spares_the_cluster() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let (node_port, to) = (Frontend::node_port(Tcp, 30080), at(NODE, 30080));
     let with_local = |local: &[&str]| {
         let mut target = service(local).with_client_address();
@@ -230,9 +212,7 @@ async fn external_policy_local_keeps_the_client_and_spares_the_cluster() {
 
 #[tokio::test]
 async fn internal_policy_local_without_local_endpoints_drops() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let (web, mut target) = (at(CLUSTER_IP, 80), service(&[]));
     target.drop_when_empty = true;
     lab.set(frontend(Tcp, web), target).await;
@@ -241,9 +221,7 @@ async fn internal_policy_local_without_local_endpoints_drops() {
 
 #[tokio::test]
 async fn source_ranges_admit_their_clients_alone() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(INGRESS, 80);
     for (ranges, admitted) in [
         (&["192.0.2.0/24", "192.0.2.2/31", "fd00::/8"][..], true),
@@ -266,9 +244,7 @@ async fn source_ranges_admit_their_clients_alone() {
 
 #[tokio::test]
 async fn connections_spread_over_lists_of_every_size_class() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     let servers = Vec::from_iter((9000..9017).map(|port| at(PODS[1], port)));
     servers.iter().for_each(|address| lab.serve(*address));

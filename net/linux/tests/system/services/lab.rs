@@ -1,11 +1,14 @@
 //! A node with three pods, and a second machine on its link that also has a pod's address.
 
-use crate::{Nft, NftServices, NodeId};
 use luthier_env::Env;
-use luthier_lab::namespace::{Namespace, is_available, sysctl};
+use luthier_lab::{
+    namespace::{Namespace, sysctl},
+    require,
+};
 use luthier_net::{
     Endpoint, Frontend, Protocol, Service, ServiceDataplane, ServiceDelta, ServiceState,
 };
+use luthier_net_linux::{Nft, NftServices, NodeId};
 use std::{
     collections::BTreeSet,
     io::{self, ErrorKind},
@@ -53,13 +56,13 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Moves the calling thread into the node's namespace. `None` if the test has to be skipped.
-    pub(super) async fn start(node_address: &str) -> Option<Self> {
+    /// Moves the calling thread into the node's namespace.
+    pub(super) async fn start(node_address: &str) -> Self {
+        require::root();
+        require::programs(&["ip", "nft"]);
+
         let env = Env::real();
-        let (Ok(nft), true) = (Nft::find(&env), is_available()) else {
-            eprintln!("SKIPPED Services on nftables: they need root, nft and ip");
-            return None;
-        };
+        let nft = Nft::find(&env).unwrap();
         let pods = Vec::from_iter(PODS.map(|_| Namespace::create_host()));
         let outside = Namespace::create_host();
         let node = Namespace::create_host();
@@ -82,7 +85,7 @@ impl Lab {
             lab.serve(at(address, SERVER_PORT));
         }
         lab.resync().await;
-        Some(lab)
+        lab
     }
 
     fn connect_hosts(&self) {

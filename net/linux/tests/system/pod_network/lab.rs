@@ -1,10 +1,10 @@
 //! Test support: network namespaces that stand for nodes, pods and other hosts.
 
-use crate::{Nft, NodeId, Ptp, PtpOptions};
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_lab::namespace::{Namespace, is_available};
+use luthier_lab::{namespace::Namespace, require};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, NodeRanges};
+use luthier_net_linux::{Nft, NodeId, Ptp, PtpOptions};
 use std::{
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::Path,
@@ -19,10 +19,8 @@ pub(crate) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// Runs `test` on threads that are in a new network namespace with loopback alone.
 pub(crate) fn isolated(test: impl AsyncFnOnce() + Send) {
-    if !is_available() || Nft::find(&Env::real()).is_err() {
-        eprintln!("SKIPPED a test of the pod network: it needs root, ip and nft");
-        return;
-    }
+    require::root();
+    require::programs(&["ip", "nft"]);
     Host::new().enter(|| runtime().block_on(test()));
 }
 

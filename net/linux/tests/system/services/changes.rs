@@ -1,21 +1,19 @@
 //! What changes, restarts and other programs do to the table and to traffic.
 
 use super::lab::*;
-use crate::{NftServices, NodeId};
 use luthier_net::{
     Frontend,
     Protocol::{Tcp, Udp},
     Service, ServiceDataplane, ServiceDelta,
 };
+use luthier_net_linux::{NftServices, NodeId};
 use std::{cell::Cell, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
 async fn changes_resyncs_and_restarts_under_load_refuse_no_connection() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     let servers = Vec::from_iter((9000..9024).map(|port| at(PODS[1], port)));
     servers.iter().for_each(|address| lab.serve(*address));
@@ -50,9 +48,7 @@ async fn changes_resyncs_and_restarts_under_load_refuse_no_connection() {
 
 #[tokio::test]
 async fn affinity_survives_other_endpoints_and_restarts_but_not_its_endpoint() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     for (pods, cluster_ip) in [(PODS, CLUSTER_IP), (PODS_V6, "fd43::5")] {
         let web = at(cluster_ip, 80);
         let set = |pods: &[&str]| lab.set(frontend(Tcp, web), service(pods).with_affinity(HOUR));
@@ -82,9 +78,7 @@ async fn affinity_survives_other_endpoints_and_restarts_but_not_its_endpoint() {
 
 #[tokio::test]
 async fn affinity_to_an_endpoint_on_the_node_ends_after_its_timeout() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let (node_port, to) = (Frontend::node_port(Tcp, 30080), at(NODE, 30080));
     let servers = Vec::from_iter((9000..9008).map(|port| at(NODE, port)));
     servers.iter().for_each(|address| lab.serve(*address));
@@ -103,9 +97,7 @@ async fn affinity_to_an_endpoint_on_the_node_ends_after_its_timeout() {
 
 #[tokio::test]
 async fn udp_flow_stays_with_a_draining_endpoint_and_leaves_a_removed_one() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     for (pods, cluster_ip) in [(PODS, CLUSTER_IP), (PODS_V6, "fd43::5")] {
         let dns = at(cluster_ip, 53);
         lab.set(frontend(Udp, dns), service(&[pods[1]])).await;
@@ -122,9 +114,7 @@ async fn udp_flow_stays_with_a_draining_endpoint_and_leaves_a_removed_one() {
 
 #[tokio::test]
 async fn udp_flow_follows_a_node_port_that_comes_and_goes() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let node_port = Frontend::node_port(Udp, SERVER_PORT);
     lab.set(frontend(Udp, at(CLUSTER_IP, 53)), service(&PODS))
         .await;
@@ -140,9 +130,7 @@ async fn udp_flow_follows_a_node_port_that_comes_and_goes() {
 
 #[tokio::test]
 async fn verify_finds_every_loss_and_a_resync_repairs_it() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     lab.set(frontend(Tcp, web), service(&[PODS[1]]).with_affinity(HOUR))
         .await;
@@ -168,9 +156,7 @@ async fn verify_finds_every_loss_and_a_resync_repairs_it() {
 
 #[tokio::test]
 async fn change_to_a_flushed_ruleset_fails() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     lab.nft.run("flush ruleset").await.unwrap();
     let change = (frontend(Tcp, at(CLUSTER_IP, 80)), Some(service(&PODS)));
     let error = lab.plane().apply(&ServiceDelta::new(0, 1, [change])).await;
@@ -179,9 +165,7 @@ async fn change_to_a_flushed_ruleset_fails() {
 
 #[tokio::test]
 async fn shared_elements_stay_until_their_last_frontend_goes() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let [first, second] = [80, 81].map(|port| at(CLUSTER_IP, port));
     for web in [first, second] {
         lab.set(frontend(Tcp, web), service(&[PODS[0]])).await;
@@ -195,9 +179,7 @@ async fn shared_elements_stay_until_their_last_frontend_goes() {
 
 #[tokio::test]
 async fn new_pod_ranges_take_effect_at_once() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let web = at(CLUSTER_IP, 80);
     lab.set(frontend(Tcp, web), service(&[PODS[0]])).await;
     for (ranges, source) in [
@@ -218,9 +200,7 @@ async fn new_pod_ranges_take_effect_at_once() {
 
 #[tokio::test]
 async fn service_range_with_an_address_of_the_node_drops_nothing() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let ranges = ["10.43.0.0/16", "192.0.2.0/24"].map(|range| range.parse().unwrap());
     lab.plane().set_ranges([], ranges).await.unwrap();
     assert_eq!(lab.tcp(OUTSIDE, server(NODE)).await.1, ip(OUTSIDE));
@@ -230,9 +210,7 @@ async fn service_range_with_an_address_of_the_node_drops_nothing() {
 
 #[tokio::test]
 async fn thousands_of_services_load_and_purge_leaves_nothing() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let address = |n: u16| SocketAddr::from(([10, 43, (n >> 8) as u8, n as u8], 80));
     let entry = |n| (frontend(Tcp, address(n)), Some(service(&PODS)));
     lab.change((1..=5000).map(entry)).await;
@@ -247,9 +225,7 @@ async fn thousands_of_services_load_and_purge_leaves_nothing() {
 
 #[tokio::test]
 async fn rejected_script_changes_nothing_and_reports_the_message() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let script = "add table ip first\nflush chain ip first absent";
     let error = lab.nft.run(script).await.unwrap_err().to_string();
     assert!(error.contains("No such file or directory"), "{error}");

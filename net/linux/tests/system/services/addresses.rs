@@ -15,9 +15,7 @@ async fn set_addresses(lab: &Lab, primary: &str, node_ports: &[&str]) {
 
 #[tokio::test]
 async fn node_ports_and_load_balancers_answer_on_exactly_the_chosen_addresses() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     run_ip(&format!("address add {VPN}/32 dev eth0"));
     let balancer = service(&PODS[1..2]).with_kind(FrontendKind::LoadBalancer);
     let external = service(&PODS[2..]).with_kind(FrontendKind::ExternalIp);
@@ -56,9 +54,7 @@ async fn node_ports_and_load_balancers_answer_on_exactly_the_chosen_addresses() 
 
 #[tokio::test]
 async fn further_address_keeps_session_affinity() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let cluster_ip = at(CLUSTER_IP, 80);
     let sticky = service(&PODS).with_affinity(Duration::from_secs(600));
     lab.set(frontend(Tcp, cluster_ip), sticky).await;
@@ -72,9 +68,7 @@ async fn further_address_keeps_session_affinity() {
 
 #[tokio::test]
 async fn endpoint_on_loopback_serves_pods_while_the_node_has_no_other_address() {
-    let Some(lab) = Lab::start(NODE).await else {
-        return;
-    };
+    let lab = Lab::start(NODE).await;
     let api = at(CLUSTER_IP, 443);
     lab.set(frontend(Tcp, api), service(&[LOOPBACK])).await;
     assert!(lab.is_refused(PODS[0], api).await);

@@ -65,6 +65,11 @@ impl<'a> Process<'a> {
         })
     }
 
+    fn publishes_direct_routing(&self) -> bool {
+        let value = self.route.annotations.get("luthier.dev/direct-routing");
+        value.is_some_and(|value| value == "true")
+    }
+
     fn wait_for(&self, direct: [bool; 2]) {
         while self.direct() != direct {
             let changed = self.run(self.env.timeout(PATH_TIMEOUT, self.overlay.paths_changed()));
@@ -100,9 +105,6 @@ fn assert_carries((client, server): &mut (TcpStream, TcpStream)) {
 
 #[test]
 fn open_link_gets_plain_routes_that_a_restart_keeps_and_a_check_of_one_direction_ends() {
-    if !available() {
-        return;
-    }
     let router = router();
     let (a, b) = (Node::new(&router, 1, 1), Node::new(&router, 1, 2));
     let (pod_a, pod_b) = (a.pod(), b.pod());
@@ -127,9 +129,6 @@ fn open_link_gets_plain_routes_that_a_restart_keeps_and_a_check_of_one_direction
 
 #[test]
 fn link_that_stops_checking_destinations_gets_plain_routes_unless_they_would_end_a_connection() {
-    if !available() {
-        return;
-    }
     let router = router();
     check_addresses(&router, "", "daddr");
     let (a, b) = (Node::new(&router, 1, 1), Node::new(&router, 1, 2));
@@ -153,9 +152,6 @@ fn link_that_stops_checking_destinations_gets_plain_routes_unless_they_would_end
 
 #[test]
 fn kernel_of_a_peer_that_routes_directly_answers_the_probe() {
-    if !available() {
-        return;
-    }
     let router = router();
     let (mut a, mut b) = (Node::new(&router, 1, 1), Node::new(&router, 1, 2));
     let (pod_a, pod_b) = (a.pod(), b.pod());
@@ -168,7 +164,7 @@ fn kernel_of_a_peer_that_routes_directly_answers_the_probe() {
     b.reconcile(&[&a]);
 
     let process = Process::start(&a, &fresh);
-    assert!(!annotations::routes_directly(&process.route));
+    assert!(!process.publishes_direct_routing());
     process.reconcile(&b.route);
 
     process.wait_for([true; 2]);
@@ -177,9 +173,6 @@ fn kernel_of_a_peer_that_routes_directly_answers_the_probe() {
 
 #[test]
 fn upgraded_node_keeps_its_routes_with_a_peer_of_the_former_release_that_drops_probes() {
-    if !available() {
-        return;
-    }
     let router = router();
     let (mut a, mut b) = (Node::new(&router, 1, 1), Node::new(&router, 1, 2));
     let (pod_a, pod_b) = (a.pod(), b.pod());
@@ -198,16 +191,13 @@ fn upgraded_node_keeps_its_routes_with_a_peer_of_the_former_release_that_drops_p
     let process = Process::start(&a, &a.route);
     process.reconcile(&b.route);
 
-    assert!(annotations::routes_directly(&process.route));
+    assert!(process.publishes_direct_routing());
     assert_eq!(process.direct(), [true; 2]);
     assert_pods_connect(&pod_a, 1, &pod_b, 2);
 }
 
 #[test]
 fn route_to_a_node_that_was_still_joining_is_not_taken_for_a_probed_one() {
-    if !available() {
-        return;
-    }
     let router = router();
     check_addresses(&router, "", "saddr");
     let (a, b) = (Node::new(&router, 1, 1), Node::new(&router, 1, 2));
@@ -221,9 +211,6 @@ fn route_to_a_node_that_was_still_joining_is_not_taken_for_a_probed_one() {
 
 #[test]
 fn tunnel_follows_the_address_and_the_mtu_of_its_own_node() {
-    if !available() {
-        return;
-    }
     let router = router();
     let (a, b) = (Node::new(&router, 1, 1), Node::new(&router, 2, 2));
     let (pod_a, pod_b) = (a.pod(), b.pod());

@@ -1,13 +1,13 @@
 //! Tests of the contracts, restarts, crashes, repair and teardown.
 
 use super::lab::*;
-use crate::{HostGateway, NodeId, Ptp};
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
     AttachRequest, AttachTarget, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute,
     Overlay, Protocol, TakenRange, testing,
 };
+use luthier_net_linux::{HostGateway, NodeId, Ptp};
 use std::{
     collections::BTreeSet,
     io::{BufRead, BufReader},
@@ -331,7 +331,7 @@ fn kill_at_random_moments_neither_leaks_nor_duplicates_an_address() {
         let kept = ptp.attach(&steady.request("steady")).await.unwrap();
         drop(ptp);
         let paths = pods.each_ref().map(Host::path).join(",");
-        let name = "pod_network::tests::lifecycle::kill_at_random_moments";
+        let name = "pod_network::lifecycle::kill_at_random_moments";
         let mut random = env.rng("kill");
         for _ in 0..20 {
             let mut victim = Command::new(std::env::current_exe().unwrap())

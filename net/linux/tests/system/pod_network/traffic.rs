@@ -1,9 +1,9 @@
 //! Tests of which packets arrive, and with which source address.
 
 use super::lab::*;
-use crate::{HostGateway, NodeId, Ptp, PtpOptions};
 use luthier_env::Env;
 use luthier_net::{ErrorKind, HostPort, NetworkPlugin, NodeRoute, Overlay, Protocol};
+use luthier_net_linux::{HostGateway, NodeId, Ptp, PtpOptions};
 
 #[test]
 fn pods_and_node_see_each_others_addresses_with_loopback_alone() {

@@ -1,11 +1,11 @@
 //! Tests of every mode with IPv4, IPv6 and both.
 
 use super::lab::*;
-use crate::{Mode, PodNetwork, PodNetworkOptions};
 use luthier_env::Env;
 use luthier_net::{
     Attachment, Bandwidth, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute, Protocol,
 };
+use luthier_net_linux::{Mode, PodNetwork, PodNetworkOptions};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
@@ -218,6 +218,7 @@ fn bridged_packets_pass_the_forward_hook_whatever_the_sysctls_say() {
 
 #[test]
 fn bandwidth_is_limited_on_a_veth_and_refused_on_a_macvlan() {
+    luthier_lab::require::program("tc");
     for mode in MODES {
         isolated(async || {
             let (dir, _outside, pod) = (tempfile::tempdir().unwrap(), outside(), Host::new());

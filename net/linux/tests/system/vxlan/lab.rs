@@ -1,8 +1,6 @@
 //! Test support: network namespaces that each run their own code. The test's thread enters none.
 
-use crate::Nft;
-use luthier_env::Env;
-use luthier_lab::namespace::{Namespace, is_available};
+use luthier_lab::{namespace::Namespace, require};
 use std::{
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     time::Duration,
@@ -12,21 +10,14 @@ pub(crate) use luthier_lab::namespace::sh;
 
 pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns whether namespaces can be made here, and prints why not.
-pub(crate) fn available() -> bool {
-    let available = is_available() && Nft::find(&Env::real()).is_ok();
-    if !available {
-        eprintln!("SKIPPED a test between network namespaces: it needs root, ip and nft");
-    }
-    available
-}
-
 /// A network namespace that forwards both families, with a strict `rp_filter`.
 #[derive(Debug)]
 pub(crate) struct Host(Namespace);
 
 impl Host {
     pub(crate) fn new() -> Self {
+        require::root();
+        require::programs(&["bridge", "ip", "nft"]);
         Self(Namespace::create(
             "ip link set lo up; cd /proc/sys/net
             echo 1 >ipv4/ip_forward; echo 1 >ipv4/conf/all/rp_filter

@@ -1,18 +1,29 @@
-use super::*;
-use crate::vxlan::tests::lab::{DELIVERY_TIMEOUT, Host, available};
+//! Bandwidth limits on one veth pair.
+
+use crate::{
+    private::{
+        bandwidth::{set, sweep},
+        netlink::Netlink,
+        node_id::NodeId,
+    },
+    vxlan::lab::{DELIVERY_TIMEOUT, Host},
+};
 use luthier_env::Env;
+use luthier_lab::require;
 use std::{
-    io::{Read, Write},
+    io::{self, Read, Write},
     time::Duration,
 };
 
 const VETH: &str = "l00000001000002";
+const IFB: &str = "i00000001000002";
 /// One megabyte a second, of which the bucket holds a tenth.
 const LIMIT_BITS_PER_SECOND: u64 = 8_000_000;
 const TRANSFER_BYTES: usize = 400_000;
 const MIN_TRANSFER_TIME: Duration = Duration::from_millis(290);
 
 fn node_and_pod() -> (Host, Host) {
+    require::program("tc");
     let node = Host::new();
     let pod = node.connect(VETH);
     node.sh(&format!("ip address add 10.42.0.1/24 dev {VETH}"));
@@ -43,9 +54,6 @@ fn transfer_time(from: &Host, to: &Host, address: &str) -> Duration {
 
 #[test]
 fn each_limit_slows_its_direction_from_outside_the_pod() {
-    if !available() {
-        return;
-    }
     let (node, pod) = node_and_pod();
     limit(&node, Some(LIMIT_BITS_PER_SECOND), None).unwrap();
     assert!(transfer_time(&node, &pod, "10.42.0.2") >= MIN_TRANSFER_TIME);
@@ -56,14 +64,11 @@ fn each_limit_slows_its_direction_from_outside_the_pod() {
 
 #[test]
 fn limits_are_replaced_repaired_and_removed() {
-    if !available() {
-        return;
-    }
     let (node, pod) = node_and_pod();
     let list = || node.sh(&format!("tc qdisc show; tc filter show dev {VETH} ingress"));
     let unlimited = list();
     limit(&node, Some(1_000), Some(1_000_000_000_000_000)).unwrap();
-    node.sh(&format!("ip link delete {}", ifb_name(VETH)));
+    node.sh(&format!("ip link delete {IFB}"));
     for _ in 0..2 {
         limit(&node, Some(2_000_000), Some(40_000_000_000)).unwrap();
         let listing = list();
@@ -80,14 +85,11 @@ fn limits_are_replaced_repaired_and_removed() {
 
 #[test]
 fn sweep_deletes_only_own_interfaces_whose_veth_is_gone() {
-    if !available() {
-        return;
-    }
     let (node, _pod) = node_and_pod();
     limit(&node, None, Some(LIMIT_BITS_PER_SECOND)).unwrap();
     let left_by = |id| {
         node.enter(|| sweep(&Netlink::open().unwrap(), NodeId::new(id)).unwrap());
-        node.sh("ip -o link").contains(&ifb_name(VETH))
+        node.sh("ip -o link").contains(IFB)
     };
     assert!(left_by(1));
     node.sh(&format!("ip link delete {VETH}"));
