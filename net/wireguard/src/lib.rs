@@ -38,10 +38,6 @@
 //! | packets that wait for a handshake, in userspace | 16 for each peer, for 10 s | the oldest is dropped |
 //! | handshakes that arrive, in userspace | 1,000 a second | they need a cookie; above 2,000 they are dropped |
 
-// The example, which the tests run, names this crate.
-#[cfg(test)]
-extern crate self as luthier_net_wireguard;
-
 mod announcement;
 mod device;
 mod events;
@@ -60,8 +56,6 @@ mod relay;
 mod routes;
 mod status;
 mod sys;
-#[cfg(test)]
-mod tests;
 mod tunnels;
 mod udp;
 

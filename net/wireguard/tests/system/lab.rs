@@ -4,11 +4,11 @@
 //! Node `n` is at 192.0.2.n, or at 192.168.n.2 behind a router that has that address. Its pod has
 //! 10.42.n.9 and fd42:0:0:n::9. Default routes lead to the link, so that a leak shows there.
 
-use crate::{Implementation, PeerPath, PeerStatus, WireGuard, WireGuardOptions, device, sys};
 use luthier_env::Env;
-use luthier_lab::{find_program, isolate, output, within};
+use luthier_lab::{isolate, output, require, within};
 use luthier_net::{NodeRoute, Overlay};
 use luthier_net_linux::{Nft, NodeId};
+use luthier_net_wireguard::{Implementation, PeerPath, PeerStatus, WireGuard, WireGuardOptions};
 use nix::libc;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::{
@@ -28,26 +28,32 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The payload of everything that pods send.
 pub(super) const MARKER: &[u8] = b"a marker of plaintext";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const TUN_PATH: &str = "/dev/net/tun";
 
-/// Returns whether the tests can run here, and prints why not.
-pub(super) fn is_available() -> bool {
-    let has_programs = ["ip", "nft"]
-        .iter()
-        .all(|name| find_program(name).is_some());
-    let is_root = nix::unistd::geteuid().is_root();
-    let is_available = is_root && has_programs && Path::new(sys::TUN_PATH).exists();
-    if !is_available {
-        eprintln!("SKIPPED a test of the WireGuard mesh: it needs root, ip, nft and /dev/net/tun");
-    }
-    is_available
+pub(super) fn require_prerequisites() {
+    require::root();
+    require::programs(&["ip", "nft"]);
+    assert!(Path::new(TUN_PATH).exists(), "this test needs {TUN_PATH}");
 }
 
+/// Returns whether a node that is free to choose takes the kernel's implementation.
 pub(super) fn has_kernel_wireguard() -> bool {
-    let has_it = device::best_implementation().unwrap() == Implementation::Kernel;
+    let mut lab = Lab::new([Implementation::Userspace; 2], &[Place::Public]);
+    let node = &mut lab.nodes[0];
+    node.options = default_options(&lab.directory.path().join("n1"));
+    node.open();
+    let status = node.host.run(async || node.mesh().status().await).unwrap();
+
+    let has_it = status.implementation == Implementation::Kernel;
     if !has_it {
         eprintln!("SKIPPED on this kernel: WireGuard, which `cargo xtask test-vm wireguard` has");
     }
     has_it
+}
+
+fn default_options(directory: &Path) -> WireGuardOptions {
+    let cluster = ["10.42.0.0/16", "fd42::/48"].map(|range| range.parse().unwrap());
+    WireGuardOptions::new(id(), directory, cluster.into())
 }
 
 pub(super) fn id() -> NodeId {
@@ -60,6 +66,8 @@ pub(super) struct Host(File);
 
 impl Host {
     pub(super) fn new() -> Self {
+        require_prerequisites();
+
         let create = || {
             isolate().unwrap();
             File::open("/proc/thread-self/ns/net").unwrap()
@@ -100,7 +108,7 @@ impl Host {
 
     pub(super) fn sh(&self, script: &str) -> String {
         // Busybox's shell would prefer its own `ip`.
-        let ip = find_program("ip").unwrap();
+        let ip = require::program("ip");
         let script = format!("PATH=$PATH:/usr/sbin:/sbin; ip() {{ {ip:?} \"$@\"; }}; {script}");
         self.enter(|| output(Command::new("sh").args(["-ec", &script])))
             .unwrap()
@@ -294,11 +302,9 @@ impl Lab {
         ));
 
         let name = format!("n{n}");
-        let cluster = ["10.42.0.0/16", "fd42::/48"].map(|range| range.parse().unwrap());
-        let options =
-            WireGuardOptions::new(id(), self.directory.path().join(&name), cluster.into())
-                .with_implementation(implementation)
-                .with_probe_interval(PROBE_INTERVAL);
+        let options = default_options(&self.directory.path().join(&name))
+            .with_implementation(implementation)
+            .with_probe_interval(PROBE_INTERVAL);
         let pods = [format!("10.42.{n}.0/24"), format!("fd42:0:0:{n}::/64")];
         let pods = pods.map(|range| range.parse().unwrap());
         let via = via.iter().map(|address| address.parse().unwrap());

@@ -1,10 +1,10 @@
 //! Traffic that must not pass: plaintext, and packets with a forged source.
 
 use super::lab::{Lab, MARKER, Node, Place::Public, deliver, id};
-use crate::{Implementation, WireGuard, filter};
 use luthier_env::Env;
 use luthier_net::Overlay;
 use luthier_net_linux::{HostGateway, Nft, Vxlan};
+use luthier_net_wireguard::{Implementation, WireGuard};
 use std::net::IpAddr;
 
 /// Sends the marker from the pod and the machine of node 1 to the pod of node 2 and to an unknown
@@ -88,7 +88,7 @@ pub(super) fn marker_is_never_on_the_link_through_a_start_a_crash_and_lost_guard
         lab.nodes[0]
             .host
             .sh("nft list tables")
-            .contains(&filter::table(id()))
+            .contains(&format!("luthier-{}-wireguard", id()))
     );
     send_markers(&lab.nodes[0], &all_ports);
     connection.exchange();
@@ -207,7 +207,8 @@ pub(super) fn teardown_leaves_the_namespace_as_it_was(implementations: [Implemen
 
     // An interface of the other implementation is replaced.
     lab.nodes[0].kill();
-    lab.nodes[0].options.implementation = Some(implementations[1]);
+    let options = lab.nodes[0].options.clone();
+    lab.nodes[0].options = options.with_implementation(implementations[1]);
     lab.nodes[0].open();
     lab.sync();
     lab.nodes[0]

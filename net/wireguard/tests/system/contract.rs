@@ -1,13 +1,13 @@
 //! The contract of `Overlay`, with routes that are observed by sending a packet.
 
 use super::lab::{Lab, MARKER, Place::Public};
-use crate::{Announcement, Implementation, WireGuard};
 use async_trait::async_trait;
 use luthier_env::lock;
 use luthier_net::{
     NodeRoute, Overlay,
     testing::{self, overlay},
 };
+use luthier_net_wireguard::{Announcement, Implementation, WireGuard};
 use std::{
     net::{IpAddr, UdpSocket},
     sync::{Arc, Mutex},

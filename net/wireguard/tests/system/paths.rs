@@ -5,7 +5,7 @@ use super::lab::{
     Place::{BehindNat, Public},
     deliver,
 };
-use crate::{Implementation, PeerPath};
+use luthier_net_wireguard::{Implementation, PeerPath};
 
 /// The UDP payloads that fill a packet of 1420 bytes, for IPv4 and IPv6.
 const FULL_PAYLOADS: [usize; 2] = [1392, 1372];

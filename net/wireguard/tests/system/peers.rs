@@ -5,9 +5,9 @@ use super::lab::{
     Place::{BehindNat, Public},
     deliver,
 };
-use crate::{Announcement, Implementation, PeerPath, PublicKey};
-use luthier_lab::{WireGuardGo, find_program};
+use luthier_lab::{WireGuardGo, require};
 use luthier_net::NodeRoute;
+use luthier_net_wireguard::{Announcement, Implementation, PeerPath, PublicKey};
 use std::{net::Ipv4Addr, time::Duration};
 
 fn announced(route: NodeRoute, announcement: &Announcement) -> NodeRoute {
@@ -80,7 +80,7 @@ pub(super) fn connections_outlast_the_rotation_of_every_key(implementations: [Im
     let node = &mut lab.nodes[0];
     let old = key_of(node);
     node.kill();
-    node.options.key_lifetime = Some(Duration::ZERO);
+    node.options = node.options.clone().with_key_lifetime(Some(Duration::ZERO));
     node.open();
     assert_eq!(key_in_use(node), old);
     node.publish();
@@ -88,9 +88,7 @@ pub(super) fn connections_outlast_the_rotation_of_every_key(implementations: [Im
 }
 
 pub(super) fn wireguard_go_is_a_peer(implementations: [Implementation; 2]) {
-    if find_program("wireguard-go").is_none() {
-        return eprintln!("SKIPPED the test with wireguard-go: it is not installed");
-    }
+    require::program("wireguard-go");
     let mut lab = Lab::new(implementations, &[Public]);
     lab.nodes[0].open();
     lab.sync();

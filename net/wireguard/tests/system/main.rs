@@ -1,11 +1,12 @@
 //! Tests between network namespaces.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod contract;
 mod lab;
 mod leaks;
 mod paths;
 mod peers;
-#[path = "../examples/two_nodes.rs"]
+#[path = "../../examples/two_nodes.rs"]
 mod two_nodes;
 
 /// Defines a test of each scenario in the module `userspace`, and one in `kernel` that runs it
@@ -15,20 +16,18 @@ mod two_nodes;
 macro_rules! scenarios {
     ($($module:ident::$name:ident,)*) => {
         mod userspace {
-            use crate::{Implementation::Userspace, tests::lab};
+            use luthier_net_wireguard::Implementation::Userspace;
             $(#[test]
             fn $name() {
-                if lab::is_available() {
-                    super::$module::$name([Userspace; 2]);
-                }
+                super::$module::$name([Userspace; 2]);
             })*
         }
 
         mod kernel {
-            use crate::{Implementation::{Kernel, Userspace}, tests::lab};
+            use luthier_net_wireguard::Implementation::{Kernel, Userspace};
             $(#[test]
             fn $name() {
-                if lab::is_available() && lab::has_kernel_wireguard() {
+                if super::lab::has_kernel_wireguard() {
                     super::$module::$name([Kernel, Userspace]);
                     super::$module::$name([Userspace, Kernel]);
                     super::$module::$name([Kernel; 2]);
@@ -57,7 +56,6 @@ scenarios! {
 
 #[test]
 fn example_joins_two_namespaces() {
-    if lab::is_available() {
-        two_nodes::main().unwrap();
-    }
+    lab::require_prerequisites();
+    two_nodes::main().unwrap();
 }
