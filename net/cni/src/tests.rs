@@ -1,7 +1,5 @@
 //! Tests of both ends.
 
-mod faults;
-mod lab;
+mod node;
 mod protocol;
-mod reference;
 mod serve;

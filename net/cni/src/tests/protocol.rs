@@ -1,11 +1,11 @@
 //! The calls that plugins receive, and the configurations that are rejected.
 
-use super::lab::{DEBIAN, Host, Node, isolated, names, sh};
+use super::node::{Node, names};
 use crate::{Cni, CniOptions, version::Version};
 use luthier_env::Env;
 use luthier_net::{AttachKey, Bandwidth, ErrorKind, HostPort, NetworkPlugin, Protocol};
 use serde_json::json;
-use std::fs;
+use std::{fs, time::Duration};
 
 #[test]
 fn negotiation_prefers_a_listed_version_and_never_goes_higher() {
@@ -78,62 +78,6 @@ async fn gc_lists_the_live_attachments_from_version_1_1() {
     assert_eq!(calls[0].input["cni.dev/valid-attachments"], valid);
 }
 
-#[test]
-fn del_runs_in_reverse_with_the_input_of_add_after_the_configuration_is_gone() {
-    isolated(DEBIAN.as_ref(), async |node| {
-        let (mut one, two) = (node.script("one", ""), node.script("two", ""));
-        one["capabilities"] = json!({"portMappings": true, "ipRanges": false});
-        node.configure("1.1.0", &[node.main_plugin("bridge"), one, two]);
-        let host = Host::new();
-        let request = host
-            .request("a")
-            .with_label("namespace", "shop")
-            .with_host_port(HostPort::new(Protocol::Udp, 53, 5353));
-        node.open().await.attach(&request).await.unwrap();
-        luthier_fstree::remove(node.path("conf")).unwrap();
-        let bare = CniOptions::new(node.path("state"));
-        Cni::purge(&Env::real(), &bare).await.unwrap();
-
-        let calls = node.calls();
-        let order = "one ADD, two ADD, one CHECK, two CHECK, two DEL, one DEL";
-        assert_eq!(names(&calls).join(", "), order);
-        let (add, del) = (&calls[0], &calls[5]);
-        assert_eq!((&add.input, &add.netns), (&del.input, &del.netns));
-        assert!(del.args.ends_with(";K8S_POD_NAMESPACE=shop"));
-        let port = json!({"hostPort": 53, "containerPort": 5353, "protocol": "udp", "hostIP": ""});
-        assert_eq!(add.input["runtimeConfig"], json!({"portMappings": [port]}));
-        let offered = sh(&format!("CNI_COMMAND=VERSION {DEBIAN}/bridge </dev/null"));
-        let newest = if offered.contains(r#""1.1.0""#) {
-            "1.1.0"
-        } else {
-            "1.0.0"
-        };
-        assert_eq!(add.input["cniVersion"], newest);
-        assert_eq!(calls[1].input.get("runtimeConfig"), None);
-    });
-}
-
-#[test]
-fn chained_plugin_that_starts_to_fail_check_breaks_the_attachment() {
-    isolated(DEBIAN.as_ref(), async |node| {
-        let fail = r#"CHECK) echo '{"code":999,"msg":"rules are gone"}'; exit 1;;"#;
-        let always = node.script("always", fail);
-        let later = node.script("later", "");
-        node.configure("1.0.0", &[node.main_plugin("bridge"), always, later]);
-        let cni = node.open().await;
-        let host = Host::new();
-        let attachment = cni.attach(&host.request("a")).await.unwrap();
-        cni.check(&attachment).await.unwrap();
-        node.script("later", "CHECK) exit 2;;");
-        let crash = cni.check(&attachment).await.unwrap_err();
-        assert!(matches!(crash.kind, ErrorKind::Failed(_)), "{crash}");
-        assert_eq!(cni.attach(&host.request("a")).await.unwrap(), attachment);
-        node.script("later", fail);
-        let error = cni.check(&attachment).await.unwrap_err();
-        assert!(matches!(error.kind, ErrorKind::NotAttached(_)), "{error}");
-    });
-}
-
 #[tokio::test]
 async fn request_that_no_plugin_would_enforce_is_rejected() {
     use luthier_net::{AttachRequest, AttachTarget};
@@ -155,4 +99,25 @@ async fn request_that_no_plugin_would_enforce_is_rejected() {
         assert!(matches!(error.kind, ErrorKind::Unsupported(_)), "{error}");
     }
     assert!(node.calls().is_empty());
+}
+
+#[tokio::test]
+async fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
+    let node = Node::new("/nonexistent".as_ref());
+    node.configure("1.0.0", &[node.script("odd", "DEL) sleep 600;;")]);
+    let options = node.options().with_timeout(Duration::from_secs(3));
+    drop(node.open_with(options).await);
+    for pod in 0..10 {
+        fs::write(node.path(&format!("state/pods:p{pod}:eth0.json")), "").unwrap();
+    }
+    let env = Env::real();
+    let state_only = CniOptions::new(node.path("state"));
+    let error = Cni::purge(&env, &state_only).await.unwrap_err();
+    assert!(error.to_string().contains("no result after 3s"), "{error}");
+    assert!(node.calls().len() <= 8);
+    node.script("odd", "");
+    Cni::purge(&env, &node.options().with_timeout(Duration::from_secs(30)))
+        .await
+        .unwrap();
+    assert_eq!(names(&node.calls()), ["odd DEL"; 10]);
 }

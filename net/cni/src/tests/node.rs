@@ -1,9 +1,8 @@
-//! Test support: network namespaces, configuration directories and scripted plugins.
+//! Test support: configuration directories and scripted plugins. `tests/system` includes it too.
 
 use crate::{Cni, CniOptions};
 use luthier_env::Env;
-use luthier_lab::namespace::{Namespace, is_available, try_sh};
-use luthier_net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin, NodeRanges};
+use luthier_net::{NetworkPlugin, NodeRanges};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -11,25 +10,6 @@ use std::{
     path::{Path, PathBuf},
 };
 use tempfile::TempDir;
-
-pub(super) use luthier_lab::namespace::sh;
-
-pub(super) const DEBIAN: &str = "/usr/lib/cni";
-
-/// Runs `test` in a new network namespace, if the reference plugins are in `plugins`.
-pub(super) fn isolated(plugins: &Path, test: impl AsyncFnOnce(Node) + Send) {
-    let has_tools = try_sh("ip -V; iptables -V").is_ok() && plugins.join("bridge").exists();
-    if !is_available() || !has_tools {
-        eprintln!("SKIPPED a CNI test: it needs root, ip, iptables and plugins in {plugins:?}");
-        return;
-    }
-    Host::new().enter(|| {
-        sh("ip link set lo up");
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build().unwrap();
-        runtime.block_on(test(Node::new(plugins)));
-    });
-}
 
 pub(super) fn ranges(pods: &[&str]) -> NodeRanges {
     NodeRanges::new(pods.iter().map(|range| range.parse().unwrap()).collect())
@@ -79,24 +59,6 @@ impl Node {
         fs::write(self.path("conf/10-pods.conflist"), list.to_string()).unwrap();
     }
 
-    /// Returns the configuration of `program` with addresses from host-local.
-    pub(super) fn main_plugin(&self, program: &str) -> Value {
-        json!({
-            "type": program, "isGateway": true, "master": "uplink",
-            "capabilities": {"ipRanges": true, "ips": true},
-            "ipam": {"type": "host-local", "dataDir": self.path("ipam")},
-        })
-    }
-
-    /// Returns the addresses that host-local has reserved.
-    pub(super) fn reserved(&self) -> Vec<String> {
-        let files = fs::read_dir(self.path("ipam/pods")).unwrap();
-        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-        let mut names = Vec::from_iter(names.filter(|name| !name.starts_with('l')));
-        names.sort();
-        names
-    }
-
     /// Installs a plugin that logs its calls and has the `case` branches `branches`. Other commands
     /// succeed; `ADD` prints the previous result.
     pub(super) fn script(&self, name: &str, branches: &str) -> Value {
@@ -137,6 +99,7 @@ esac
 }
 
 #[derive(Debug)]
+#[allow(dead_code, reason = "only the system tests read every field")]
 pub(super) struct Call {
     /// The plugin and the command.
     pub(super) name: String,
@@ -147,26 +110,4 @@ pub(super) struct Call {
 
 pub(super) fn names(calls: &[Call]) -> Vec<&str> {
     calls.iter().map(|call| call.name.as_str()).collect()
-}
-
-/// A network namespace.
-#[derive(Debug)]
-pub(super) struct Host(Namespace);
-
-impl Host {
-    pub(super) fn new() -> Self {
-        Self(Namespace::create(""))
-    }
-
-    pub(super) fn place(&self) -> AttachTarget {
-        AttachTarget::Netns(self.0.path().into())
-    }
-
-    pub(super) fn request(&self, name: &str) -> AttachRequest {
-        AttachRequest::new(AttachKey::new("pods", name, "eth0"), self.place())
-    }
-
-    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        self.0.enter(work)
-    }
 }

@@ -1,9 +1,12 @@
 //! Plugins that misbehave, damaged state, a full range and a reboot.
 
-use super::lab::{DEBIAN, Host, Node, isolated, names, ranges};
-use crate::{Cni, CniOptions};
+use super::{
+    lab::{DEBIAN, Host, isolated},
+    node::{Node, names, ranges},
+};
 use luthier_env::Env;
 use luthier_net::{Bandwidth, ErrorKind, NetworkPlugin};
+use luthier_net_cni::{Cni, CniOptions};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -179,28 +182,6 @@ fn damaged_record_is_purged_and_a_newer_one_is_rejected() {
         let state_only = CniOptions::new(node.path("state"));
         Cni::purge(&env, &state_only).await.unwrap();
         assert_eq!(node.reserved(), [""; 0]);
-    });
-}
-
-#[test]
-fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
-    isolated(DEBIAN.as_ref(), async |node| {
-        node.configure("1.0.0", &[node.script("odd", "DEL) sleep 600;;")]);
-        let options = node.options().with_timeout(Duration::from_secs(3));
-        drop(node.open_with(options).await);
-        for pod in 0..10 {
-            fs::write(node.path(&format!("state/pods:p{pod}:eth0.json")), "").unwrap();
-        }
-        let env = Env::real();
-        let state_only = CniOptions::new(node.path("state"));
-        let error = Cni::purge(&env, &state_only).await.unwrap_err();
-        assert!(error.to_string().contains("no result after 3s"), "{error}");
-        assert!(node.calls().len() <= 8);
-        node.script("odd", "");
-        Cni::purge(&env, &node.options().with_timeout(Duration::from_secs(30)))
-            .await
-            .unwrap();
-        assert_eq!(names(&node.calls()), ["odd DEL"; 10]);
     });
 }
 

@@ -1,12 +1,15 @@
 //! The reference plugins: Debian's release, and conda-forge's newer one.
 
-use super::lab::{DEBIAN, Host, Node, isolated, ranges, sh};
-use crate::Cni;
+use super::{
+    lab::{DEBIAN, Host, isolated, sh},
+    node::{Node, ranges},
+};
 use async_trait::async_trait;
 use luthier_net::{
     AttachTarget, Bandwidth, ErrorKind, HostPort, NetworkPlugin, Protocol,
     testing::{self, attach},
 };
+use luthier_net_cni::Cni;
 use serde_json::json;
 use std::{
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
@@ -18,8 +21,7 @@ use std::{
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn releases() -> [PathBuf; 2] {
-    let tools = std::env::var_os("LUTHIER_TOOLS").unwrap_or_default();
-    [DEBIAN.into(), PathBuf::from(tools).join("cni")]
+    [DEBIAN.into(), luthier_lab::tools_dir().join("cni")]
 }
 
 #[derive(Debug)]
