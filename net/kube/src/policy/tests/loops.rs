@@ -1,6 +1,6 @@
 //! The loops and the gate, in simulated time.
 
-use super::{api::Server, lab::ip};
+use super::api::Server;
 use crate::{
     Policies, UnenforcedPolicies,
     policy::{compile::block, interest::Interest},
@@ -15,7 +15,11 @@ use luthier_net::{
     PolicyDataplane, Protocol, Simulated,
 };
 use serde_json::{Value, json};
-use std::{net::Ipv6Addr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 const POLICIES: &str = "networkpolicies";
 const DB: &str = "10.42.0.2";
@@ -67,6 +71,10 @@ impl Harness {
     fn allows(&self, from: &str, to: &str) -> bool {
         self.dataplane.allows(ip(from), ip(to), Protocol::Tcp, 80)
     }
+}
+
+fn ip(address: &str) -> IpAddr {
+    address.parse().unwrap()
 }
 
 async fn settle(env: &Env) {

@@ -1,6 +1,7 @@
 //! Random clusters, and an evaluation of their policies that shares no code with the compiler.
+//! `tests/system` includes it too.
 
-use crate::policy::{compile::compile, pods::pod_facts};
+use super::{compile::compile, pods::pod_facts};
 use ipnet::IpNet;
 use k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy};
 use luthier_env::Rng;
@@ -269,23 +270,4 @@ fn selects(selector: &Value, labels: &Value) -> bool {
                 _ => value.is_null(),
             }
         })
-}
-
-#[test]
-fn two_thousand_random_policies_agree_with_a_plain_evaluation() {
-    let probes = probes(&[Protocol::Tcp, Protocol::Udp, Protocol::Sctp]);
-    let (mut policies, mut outcomes) = (0, [0; 2]);
-    for seed in 0..800 {
-        let cluster = Cluster::random(seed, 1 + seed as usize % 4);
-        policies += cluster.policies.len();
-        let state = cluster.compile("a");
-        for &probe in &probes {
-            let allowed = state.allows(probe.from, probe.to, probe.protocol, probe.port);
-            let expected = cluster.allows("a", probe);
-            assert_eq!(allowed, expected, "seed {seed}: {probe:?} in {cluster:?}");
-            outcomes[usize::from(allowed)] += 1;
-        }
-    }
-    assert_eq!(policies, 2000);
-    assert!(outcomes[0] * 10 > outcomes[1], "few denials: {outcomes:?}");
 }

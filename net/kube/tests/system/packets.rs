@@ -4,13 +4,13 @@ use super::{
     lab::{ANSWER_TIMEOUT, GATEWAY, Lab, SILENCE, ip},
     random::{Cluster, HOSTS, Probe, probes},
 };
-use crate::policy::enforcer::CLUSTER_DNS;
 use async_trait::async_trait;
 use luthier_net::{
     AllowRule, PodPolicy, PolicyDataplane, PolicyState, PortRange,
     Protocol::{self, Tcp, Udp},
     testing::{self, policy},
 };
+use luthier_net_linux::NftPolicies;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -68,18 +68,14 @@ impl policy::Fixture for Lab {
 
 #[tokio::test]
 async fn nftables_dataplane_passes_the_contract() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let report = testing::verify(policy::test_cases(), &lab).await;
     report.assert_passed();
 }
 
 #[tokio::test]
 async fn fifty_random_policies_on_nftables_agree_with_a_plain_evaluation() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let (dataplane, probes) = (lab.open(), probes(&[Tcp, Udp]));
     let mut state = PolicyState::new(0);
     dataplane.resync(&state).await.unwrap();
@@ -96,9 +92,7 @@ async fn fifty_random_policies_on_nftables_agree_with_a_plain_evaluation() {
 
 #[tokio::test]
 async fn revoked_connection_ends_in_both_directions_and_others_go_on() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let dataplane = lab.open();
     for family in 0..2 {
         let [db, web, other] = [0, 1, 2].map(|n| HOSTS[n][family]);
@@ -126,9 +120,7 @@ async fn revoked_connection_ends_in_both_directions_and_others_go_on() {
 
 #[tokio::test]
 async fn revoked_connection_to_the_node_is_not_resumed_by_the_node() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let [mut client, mut server] = lab.connection(DB, GATEWAY[0]).await;
     let state = PolicyState::new(1).with_pod(ip(DB), PodPolicy::new(None, Some(vec![])));
     lab.open().resync(&state).await.unwrap();
@@ -138,13 +130,11 @@ async fn revoked_connection_to_the_node_is_not_resumed_by_the_node() {
 
 #[tokio::test]
 async fn isolated_pod_is_reached_by_its_node_and_itself_and_reaches_only_allowed_dns() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let dns = AllowRule::peers("dns").with_ports(PortRange::new(Udp, 53, 53));
     let closed = PodPolicy::new(Some(vec![]), Some(vec![]));
     let state = PolicyState::new(1)
-        .with_peers(CLUSTER_DNS, vec![ip("10.43.0.10").into()])
+        .with_peers(NftPolicies::CLUSTER_DNS, vec![ip("10.43.0.10").into()])
         .with_peers("dns", vec!["10.43.0.0/24".parse().unwrap()])
         .with_pod(ip(DB), closed.clone())
         .with_pod(ip(HOSTS[0][1]), closed)
@@ -171,9 +161,7 @@ async fn isolated_pod_is_reached_by_its_node_and_itself_and_reaches_only_allowed
 
 #[tokio::test]
 async fn changed_table_fails_verify_and_is_restored_and_clear_removes_it() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let (dataplane, state) = (lab.open(), ingress_from(1, DB, &[WEB]));
     let probes = [probe(WEB, DB, Tcp, 80), probe(OTHER, DB, Tcp, 80)];
     dataplane.resync(&state).await.unwrap();
@@ -197,9 +185,7 @@ async fn changed_table_fails_verify_and_is_restored_and_clear_removes_it() {
 
 #[tokio::test]
 async fn many_ports_are_merged_and_too_many_close_only_their_pod() {
-    let Some(lab) = Lab::start().await else {
-        return;
-    };
+    let lab = Lab::start().await;
     let ports = |step, last: u16| {
         let mut rule = AllowRule::all();
         let ports = (80..last).step_by(step);

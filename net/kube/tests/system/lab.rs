@@ -3,7 +3,10 @@
 use super::random::{HOSTS, PORTS, Probe};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
-use luthier_lab::namespace::{Namespace, is_available, run_ip, sysctl};
+use luthier_lab::{
+    namespace::{Namespace, run_ip, sysctl},
+    require,
+};
 use luthier_net::Protocol;
 use luthier_net_linux::{Nft, NftPolicies, NodeId};
 use std::{
@@ -28,13 +31,13 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Moves the calling thread into the node's namespace. `None` if the test has to be skipped.
-    pub(super) async fn start() -> Option<Self> {
+    /// Moves the calling thread into the node's namespace.
+    pub(super) async fn start() -> Self {
+        require::root();
+        require::programs(&["ip", "nft"]);
+
         let env = Env::real();
-        let (Ok(nft), true) = (Nft::find(&env), is_available()) else {
-            eprintln!("SKIPPED policies on nftables: they need root, nft and ip");
-            return None;
-        };
+        let nft = Nft::find(&env).unwrap();
         let hosts = Vec::from(HOSTS.map(|_| Namespace::create_host()));
         let node = Namespace::create_host();
         node.join();
@@ -85,7 +88,7 @@ impl Lab {
             ip saddr 10.42.0.2 ip daddr 10.42.0.2 masquerade
             }\n}\n";
         lab.nft.run(nat).await.unwrap();
-        Some(lab)
+        lab
     }
 
     pub(super) fn open(&self) -> NftPolicies {
