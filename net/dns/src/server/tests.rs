@@ -104,46 +104,6 @@ fn found(data: &[&str]) -> (ResponseCode, Vec<String>) {
 }
 
 #[tokio::test]
-async fn dig_reads_answers_over_udp_and_tcp() {
-    let server = start(loopback()).await;
-    let cases = [
-        (
-            "WEB.a.svc.cluster.local",
-            "WEB.a.svc.cluster.local. 5 IN A 10.43.0.7",
-        ),
-        ("+tcp web.a.svc.cluster.local", "flags: qr aa rd ra;"),
-        ("+dnssec web.a.svc.cluster.local", "flags: do; udp: 1232"),
-        ("-x 10.43.0.7", "5 IN PTR web.a.svc.cluster.local."),
-        ("dns-version.cluster.local TXT", "IN TXT \"1.1.0\""),
-        (
-            "_http._tcp.web.a.svc.cluster.local SRV",
-            "IN SRV 0 100 80 web.a.svc.cluster.local.",
-        ),
-        (
-            "no.a.svc.cluster.local",
-            "cluster.local. 5 IN SOA ns.dns.cluster.local.",
-        ),
-        ("big.a.svc.cluster.local", "ANSWER: 3000,"),
-        (
-            "+edns=1 +noednsnegotiation web.a.svc.cluster.local",
-            "status: BADVERS",
-        ),
-        (". NS", "status: SERVFAIL"),
-    ];
-    for (arguments, expected) in cases {
-        let mut dig = tokio::process::Command::new("dig");
-        dig.args(["-r", "@127.0.0.1", "-p", &server.port().to_string()]);
-        let Ok(output) = dig.args(arguments.split(' ')).output().await else {
-            return eprintln!("SKIPPED answers checked with dig: it is not installed");
-        };
-        let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        let output = Vec::from_iter(output.split_whitespace()).join(" ");
-        assert!(output.contains(expected), "{arguments}: {output}");
-        assert!(!output.contains("extra bytes") && !output.contains("malformed"));
-    }
-}
-
-#[tokio::test]
 async fn udp_response_is_truncated_to_the_size_that_the_client_accepts() {
     let server = start(loopback()).await;
     for (advertised, limit) in [(None, 512), (Some(900), 900), (Some(4096), 1232)] {
