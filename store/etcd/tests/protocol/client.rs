@@ -1,6 +1,5 @@
 //! Client tests: failover, broken connections, TLS and authentication.
 
-use crate::etcd::{self, Etcd};
 use crate::test_server::{serve, serve_with};
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -16,7 +15,7 @@ use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
 use rustls::{
     RootCertStore, ServerConfig, pki_types::pem::PemObject, server::WebPkiClientVerifier,
 };
-use std::{process::Command, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
@@ -293,66 +292,6 @@ async fn with_tls_only_owners_of_certificates_get_in() {
 }
 
 #[tokio::test]
-async fn client_logs_in_again_after_etcd_restart() {
-    let (Some(program), Some(etcdctl)) = (etcd::program("etcd-3.5"), etcd::program("etcdctl-3.5"))
-    else {
-        return;
-    };
-    let env = Env::real();
-    let mut etcd = Etcd::start(&program);
-    etcd.ready(&etcdctl);
-    for args in [
-        &["user", "add", "root:secret"][..],
-        &["user", "grant-role", "root", "root"],
-        &["auth", "enable"],
-    ] {
-        let mut command = Command::new(&etcdctl);
-        command.args(["--endpoints", &etcd.url]).args(args);
-        assert!(
-            command.output().expect("etcdctl runs").status.success(),
-            "{args:?}"
-        );
-    }
-    let options = || ClientOptions::new([etcd.url.clone()]).with_timeout(Duration::from_secs(10));
-    let refused = EtcdStore::connect(&env, options().with_user("root", "wrong")).await;
-    assert_eq!(
-        refused.expect_err("a wrong password").kind(),
-        &ErrorKind::Unavailable
-    );
-    let options = options().with_user("root", "secret");
-    assert!(
-        !format!("{options:?}").contains("secret"),
-        "no password in logs"
-    );
-    let store = EtcdStore::connect(&env, options.clone())
-        .await
-        .expect("the client is authenticated");
-    store.put("k", "v").await.expect("the write succeeds");
-    let other = EtcdStore::connect(&env, options)
-        .await
-        .expect("the client is authenticated");
-    etcd.restart();
-    etcd.wait_until_listening().await;
-    // The value is not checked: a single etcd 3.5.1 can lose its last write when killed.
-    let together = (0..3).map(|_| store.get("k"));
-    futures::future::try_join_all(together)
-        .await
-        .expect("the client logs in again");
-    let watch = other.watch(WatchRequest::new("k").with_after(Revision(1)));
-    drop(watch.await.expect("a watch logs in again too"));
-    store.put("k", "w").await.expect("the write succeeds");
-    assert_eq!(
-        store
-            .get("k")
-            .await
-            .expect("the read succeeds")
-            .expect("the key exists")
-            .value,
-        "w"
-    );
-}
-
-#[tokio::test]
 async fn client_with_password_connects_when_auth_is_disabled() {
     let server = serve(ServerOptions::default()).await;
     let options = ClientOptions::new([server.url()]).with_user("root", "secret");
@@ -386,29 +325,6 @@ async fn unread_watches_do_not_block_other_calls() {
         client.put("k", vec![0; 256 << 10]).await.unwrap();
         client.get("k").await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn watch_fails_as_compacted_where_etcd_would_skip_a_deletion() {
-    let Some(program) = etcd::program("etcd-3.5") else {
-        return;
-    };
-    let etcd = Etcd::start(&program);
-    etcd.wait_until_listening().await;
-    let store = EtcdStore::connect(&Env::real(), ClientOptions::new([&etcd.url]))
-        .await
-        .unwrap();
-    let written = store.put("k", "v").await.unwrap();
-    store.delete("k").await.unwrap();
-    let oldest = written.next();
-    store.compact(oldest).await.unwrap();
-    let watch = store
-        .watch(WatchRequest::new("k").with_after(written))
-        .await;
-    assert_eq!(
-        watch.map(drop).unwrap_err().kind(),
-        &ErrorKind::Compacted { oldest }
-    );
 }
 
 #[tokio::test]

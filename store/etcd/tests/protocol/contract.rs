@@ -1,42 +1,18 @@
-//! The store contract, run against the client with our server and with etcd.
+//! The store contract, run against the client with our server.
 
-use crate::etcd::{self, Etcd};
+use crate::contract_table::print_results;
 use crate::test_server::{TestServer, serve};
 use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_store::{
     Store,
-    testing::{self, Fixture, Report, TestResult},
+    testing::{self, Fixture, TestResult},
 };
-use luthier_store_etcd::{ClientOptions, EtcdStore, ServerOptions};
+use luthier_store_etcd::ServerOptions;
 use std::{
-    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
-
-/// Connects, retrying until the server listens.
-async fn connect(env: &Env, url: &str) -> Arc<dyn Store> {
-    for _ in 0..400 {
-        match EtcdStore::connect(env, ClientOptions::new([url])).await {
-            Ok(store) => return Arc::new(store),
-            Err(_) => env.sleep(Duration::from_millis(25)).await,
-        }
-    }
-    panic!("no server at {url}");
-}
-
-/// Prints the results for `cargo xtask contract --table`.
-fn print_results(implementation: &str, report: &Report) {
-    for (case, result) in &report.verdicts {
-        let result = match result {
-            TestResult::Passed => "yes",
-            TestResult::Skipped(_) => "-",
-            _ => "NO",
-        };
-        eprintln!("CLAUSE Store | {implementation} | {result} | {}", case.name);
-    }
-}
 
 #[derive(Debug, Default)]
 struct OwnServer(Mutex<Option<TestServer>>);
@@ -66,75 +42,4 @@ async fn client_passes_store_contract_against_own_server() {
         4,
         "only the crash tests are skipped:\n{report}"
     );
-}
-
-#[derive(Debug)]
-struct RealEtcd {
-    env: Env,
-    program: PathBuf,
-    current: Mutex<Option<Etcd>>,
-}
-
-#[async_trait]
-impl Fixture for RealEtcd {
-    async fn open(&self) -> Arc<dyn Store> {
-        let etcd = Etcd::start(&self.program);
-        let url = etcd.url.clone();
-        *self.current.lock().expect("not poisoned") = Some(etcd);
-        connect(&self.env, &url).await
-    }
-    async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
-        let url = self
-            .current
-            .lock()
-            .expect("not poisoned")
-            .as_ref()?
-            .url
-            .clone();
-        // A single etcd 3.5.1 can acknowledge a write before it is in the WAL (etcd#14370), and
-        // takes the next one only after that. A lease grant is such a write, and uses no revision.
-        let store = connect(&self.env, &url).await;
-        let barrier = store.leases()?.grant(Duration::from_secs(60), None).await;
-        barrier.expect("the lease is granted");
-        let url = {
-            let mut current = self.current.lock().expect("not poisoned");
-            let etcd = current.as_mut().expect("etcd was started");
-            etcd.restart();
-            etcd.url.clone()
-        };
-        Some(connect(&self.env, &url).await)
-    }
-    async fn advance(&self, time: Duration) {
-        self.env.sleep(time).await;
-    }
-}
-
-async fn over_etcd(version: &str) {
-    let Some(program) = etcd::program(&format!("etcd-{version}")) else {
-        return;
-    };
-    let fixture = RealEtcd {
-        env: Env::real(),
-        program,
-        current: Mutex::default(),
-    };
-    let report = testing::run(&fixture).await;
-    print_results(&format!("etcd {version}"), &report);
-    assert!(report.passed(), "{report}");
-    let progress =
-        |v: &TestResult| matches!(v, TestResult::Passed | TestResult::Skipped("progress"));
-    assert!(
-        report.verdicts.iter().all(|(_, v)| progress(v)),
-        "only progress tests may be skipped:\n{report}"
-    );
-}
-
-#[tokio::test]
-async fn client_passes_store_contract_against_etcd_3_4() {
-    over_etcd("3.4").await;
-}
-
-#[tokio::test]
-async fn client_passes_store_contract_against_etcd_3_5() {
-    over_etcd("3.5").await;
 }

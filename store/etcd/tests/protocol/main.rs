@@ -1,9 +1,8 @@
-//! Tests over real sockets: our client and server, against each other and against etcd.
+//! Tests over real sockets: our client and server against each other.
 
 mod client;
 mod contract;
-mod etcd;
-mod etcdctl;
+mod contract_table;
 mod hostile;
 mod robustness;
 mod server;

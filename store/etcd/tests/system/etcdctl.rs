@@ -1,13 +1,14 @@
 //! Compares etcdctl's output against our server and against etcd.
 
-use crate::etcd::{self, Etcd};
+use crate::etcd::Etcd;
 use crate::test_server::serve;
+use luthier_lab::require;
 use luthier_store::{State, StateMachine, Store, StoreExt};
 use luthier_store_etcd::{Member, ServerOptions, snapshot};
 use std::{
     fs::File,
     io::{BufRead, BufReader, Write},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
 };
 
@@ -178,15 +179,9 @@ fn transcript(etcdctl: &Path, url: &str) -> Vec<String> {
     outputs
 }
 
-fn programs(version: &str) -> Option<(PathBuf, PathBuf)> {
-    let etcd = etcd::program(&format!("etcd-{version}"))?;
-    Some((etcd, etcd::program(&format!("etcdctl-{version}"))?))
-}
-
 async fn compare(version: &str) {
-    let Some((etcd, etcdctl)) = programs(version) else {
-        return;
-    };
+    let etcd = require::program(&format!("etcd-{version}"));
+    let etcdctl = require::program(&format!("etcdctl-{version}"));
     let member = Member::new(7, "default").with_client_urls(["http://127.0.0.1:2379".to_owned()]);
     let ours = serve(ServerOptions::default().with_member(member)).await;
     let theirs = Etcd::start(&etcd);
@@ -229,9 +224,7 @@ async fn etcdctl_3_5_output_matches_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_saved_by_etcdctl_can_be_restored() {
     for version in ["3.4", "3.5"] {
-        let Some((_, etcdctl)) = programs(version) else {
-            return;
-        };
+        let etcdctl = require::program(&format!("etcdctl-{version}"));
         let ours = serve(ServerOptions::default()).await;
         for i in 0..2000 {
             ours.store

@@ -7,17 +7,6 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-/// Returns the path of a binary in `LUTHIER_TOOLS`, such as `etcdctl-3.5`, or reports a skip.
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
-    let found = std::env::var_os("LUTHIER_TOOLS")
-        .map(|dir| Path::new(&dir).join(name))
-        .filter(|p| p.exists());
-    if found.is_none() {
-        eprintln!("SKIPPED tests against {name}: it is not in LUTHIER_TOOLS");
-    }
-    found
-}
-
 /// A single-member etcd that is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Etcd {
