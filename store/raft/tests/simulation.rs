@@ -1,6 +1,7 @@
 //! Tests that simulated clusters keep their guarantees under faults, and that the checkers detect
 //! injected bugs. `cargo xtask sweep` runs more seeds.
 
+use luthier_lab::few_or_all;
 use luthier_store_raft::testing::{Fault, History, InjectedBug, Observation, Simulation, check};
 use std::collections::BTreeSet;
 
@@ -23,12 +24,12 @@ fn check_seeds(seeds: impl IntoIterator<Item = u64>) {
 
 #[test]
 fn simulation_passes_for_seeds_below_300() {
-    check_seeds(0..300);
+    check_seeds(0..few_or_all(5, 300));
 }
 
 #[test]
 fn simulation_passes_for_seeds_from_300() {
-    check_seeds(300..600);
+    check_seeds(300..few_or_all(305, 600));
 }
 
 /// Regression seeds outside the ranges above.
@@ -42,7 +43,7 @@ fn simulation_passes_for_regression_seeds() {
 #[test]
 fn same_seed_gives_the_same_history_and_different_seeds_differ() {
     let mut distinct = BTreeSet::new();
-    for seed in 0..20 {
+    for seed in 0..few_or_all(3, 20) {
         let [first, again] = [seed; 2].map(|seed| Simulation::mixed(seed).run());
         assert!(first.to_string() == again.to_string(), "seed {seed}");
         assert!(distinct.insert(first.fingerprint()), "seed {seed}");

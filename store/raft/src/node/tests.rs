@@ -254,7 +254,7 @@ fn corrupt(message: &mut PeerMessage, rng: &mut Rng) {
 
 #[test]
 fn corrupted_messages_cause_no_panic() {
-    for seed in 0..300 {
+    for seed in 0..luthier_lab::few_or_all(30, 300) {
         let mut m = TestCluster::new(seed);
         let mut rng = Rng::new(seed).fork("liar");
         for ticket in 1..=60 {

@@ -331,7 +331,8 @@ impl Member {
         sender: &mpsc::Sender<ChildEvent>,
     ) -> Self {
         let mut child = Command::new(std::env::current_exe().expect("the test binary has no path"))
-            .args(["--exact", TEST, "--nocapture"])
+            // Without `--quiet`, libtest on one thread prints the test's name before the address.
+            .args(["--exact", TEST, "--nocapture", "--quiet"])
             .env(DIR, dir)
             .env(JOIN, join.join(","))
             .stdout(Stdio::piped())
