@@ -136,7 +136,8 @@ fn run_sequence(seed: u64) {
 #[test]
 fn cached_and_uncached_schedulers_make_the_same_decisions() {
     let first = env_number("LUTHIER_SEED", 1);
-    for seed in first..first + env_number("LUTHIER_SEQUENCES", 2_000) {
+    let sequences = env_number("LUTHIER_SEQUENCES", luthier_lab::few_or_all(100, 2_000));
+    for seed in first..first + sequences {
         run_sequence(seed);
     }
 }
