@@ -115,7 +115,7 @@ impl Launcher for Oci {
         let _namespace = MountNamespaceGuard::begin().context("create a mount namespace")?;
         shared_memory.mount().context("mount /dev/shm")?;
         if is_unprivileged {
-            unprivileged::mount_cgroups(context.group).context("mount the cgroups")?;
+            unprivileged::mount_cgroups(context.group, &mut spec).context("mount the cgroups")?;
         }
         bundle.staged.create().context("create the devices")?;
         let mounts = spec.mounts().clone().unwrap_or_default();
@@ -125,7 +125,6 @@ impl Launcher for Oci {
         let assembled = volumes::assemble(&mut spec, &stage)?;
         let dev_tree = dev_volume.map(|volume| volume.take(&mut spec)).transpose();
         let dev_tree = dev_tree.context("mount the node's /dev")?;
-        let private = volumes::private_targets(&spec, &stage);
         let root = match context.namespaces.user() {
             Some(user) => rootfs::mount_idmapped(&bundle, &mut spec, user)?,
             None => rootfs::mount_root(&bundle)?,
@@ -173,7 +172,6 @@ impl Launcher for Oci {
                 let joined = unprivileged::check_joined(group, pid.as_raw());
                 joined.context("join the container's cgroup")?;
             }
-            volumes::make_private(&private, pid.as_raw()).context("make the volumes private")?;
             if let Some(tree) = &dev_tree {
                 tree.mount(pid.as_raw()).context("mount the node's /dev")?;
             }
@@ -286,7 +284,8 @@ fn create(
         }
     };
     let init = builder.as_init(context.dir).with_systemd(false);
-    let container = init.with_detach(true).build().map_err(|e| causes(&e))?;
+    // The terminal is returned only where there is no console socket
+    let (container, _) = init.with_detach(true).build().map_err(|e| causes(&e))?;
     Ok((container, console))
 }
 

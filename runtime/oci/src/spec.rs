@@ -15,8 +15,8 @@ use std::{
 
 /// The mount point of cgroups, on the node and in containers.
 pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
-/// The cgroup of a container without one. libcontainer needs a name, and cannot create this one on
-/// the read-only mount that it gets. After a failed start it would kill all processes of any other.
+/// The cgroup of a container without one. It is never created, and the launcher removes the name.
+/// Shims of earlier releases keep it, and after a failed start kill all processes of that cgroup.
 const NO_CGROUP: &str = "/luthier-none";
 /// The group of terminals in all distributions.
 const TTY_GROUP: u32 = 5;

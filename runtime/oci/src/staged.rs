@@ -1,8 +1,9 @@
 //! The device nodes and mounts that the shim makes on a tmpfs, from where they enter a container as
 //! volumes.
 //!
-//! libcontainer creates nodes only in `/dev`, but a block volume may be at any path. As volumes,
-//! nodes and CDI's mounts also get the checks of links, the nesting and the idmapping of any other.
+//! A block volume may be at any path, but libcontainer creates nodes safely only in `/dev`. As
+//! volumes, nodes and CDI's mounts get the checks of links, the nesting and the idmapping of any
+//! other.
 
 use crate::{devices, owners::mapped_ids, paths::is_dev_of_node};
 use luthier_runtime::{

@@ -1,4 +1,4 @@
-//! Explains a failed start. libcontainer returns only "failed to prepare rootfs" for any mount.
+//! Explains a failed start. libcontainer's error does not name the mount that failed.
 
 use super::rootfs::{bind_source, innermost, is_read_only, open_in};
 use libcontainer::oci_spec::runtime::Mount;

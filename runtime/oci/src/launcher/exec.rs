@@ -213,7 +213,8 @@ fn become_program(
                 .context("set the standard streams")?;
         }
         Streams::Terminal(socket) => {
-            setup_console(&*syscall, socket.into_raw_fd(), false).map_err(|e| causes(&e))?;
+            setup_console(&*syscall, Some(socket.into_raw_fd()), false, None)
+                .map_err(|e| causes(&e))?;
             fchown(io::stdin(), Some(user.uid()), None).context("chown the terminal")?;
             if !env.iter().any(|variable| variable.starts_with("TERM=")) {
                 env.push("TERM=xterm".into());

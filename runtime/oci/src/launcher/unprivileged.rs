@@ -24,10 +24,16 @@ const NONE: Option<&str> = None;
 /// fail on hierarchies of version 1, and without any.
 ///
 /// The caller must be in a [`MountNamespaceGuard`](super::rootfs::MountNamespaceGuard).
-pub(super) fn mount_cgroups(group: Option<&Cgroup>) -> nix::Result<()> {
+pub(super) fn mount_cgroups(group: Option<&Cgroup>, spec: &mut Spec) -> nix::Result<()> {
     if let Some(delegated) = group.and_then(Cgroup::unified_root) {
         return mount(Some(delegated), CGROUPS, NONE, MsFlags::MS_BIND, NONE);
     }
+
+    // libcontainer tolerates the read-only hierarchy only if the spec names no cgroup. Its default
+    // is named after the container, so the cleanup after a failed start kills no other process.
+    spec.linux_mut()
+        .get_or_insert_default()
+        .set_cgroups_path(None);
 
     // Only the owner of a cgroup namespace may mount it. A shim without cgroups can stay in it.
     unshare(CloneFlags::CLONE_NEWCGROUP)?;
@@ -39,7 +45,7 @@ pub(super) fn mount_cgroups(group: Option<&Cgroup>) -> nix::Result<()> {
     mount(NONE, CGROUPS, NONE, read_only, NONE)
 }
 
-/// Checks that libcontainer has moved `pid` into `group`. In a user namespace it ignores a refusal.
+/// Checks that libcontainer has moved `pid` into `group`. It may ignore a refusal.
 pub(super) fn check_joined(group: &Cgroup, pid: i32) -> io::Result<()> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
     let unified = groups.lines().find_map(|line| line.strip_prefix("0::"));

@@ -1,5 +1,6 @@
-//! The parts of volume mounts that libcontainer cannot do: it ignores propagation, and it resolves
-//! a mount point inside another volume through links that a running container can change.
+//! The parts of volume mounts that libcontainer cannot do. None of its mounts propagates to the
+//! node, and it resolves a mount point inside another volume through links that a running container
+//! can change.
 
 use super::{
     Context, diagnosis,
@@ -20,7 +21,7 @@ use nix::{
     errno::Errno,
     fcntl::OFlag,
     libc,
-    mount::{MntFlags, MsFlags, umount2},
+    mount::{MntFlags, umount2},
     sys::stat::{Mode, SFlag, mknodat},
 };
 use std::{
@@ -84,8 +85,9 @@ fn copy_to_stage(mount: &mut Mount, at: &Path) -> io::Result<PathBuf> {
         }
         attach(&tree, at)?;
         mount.set_source(Some(at.to_owned()));
-        // The recursive option would make the nested volumes read-only too
-        let options = mount.options().iter().flatten().filter(|o| *o != "rro");
+        // The copy has these already, and libcontainer would apply them to the nested volumes too
+        let options = mount.options().iter().flatten();
+        let options = options.filter(|option| !matches!(option.as_str(), "rro" | "rprivate"));
         mount.set_options(Some(options.cloned().collect()));
     }
     Ok(at.to_owned())
@@ -143,29 +145,6 @@ pub(super) fn tree_of(mount: &Mount) -> io::Result<OwnedFd> {
 
 fn has_option(mount: &Mount, option: &str) -> bool {
     mount.options().iter().flatten().any(|o| o == option)
-}
-
-/// Returns the targets of the volumes without propagation. Those in `stage` are private already,
-/// and may hold a volume that is not.
-pub(super) fn private_targets(spec: &Spec, stage: &Path) -> Vec<PathBuf> {
-    let private = spec.mounts().iter().flatten().filter(|mount| {
-        has_option(mount, "rprivate") && bind_source(mount).is_some_and(|s| !s.starts_with(stage))
-    });
-    private.map(|mount| mount.destination().clone()).collect()
-}
-
-/// Keeps the node's later mounts out of `targets`, in the container of `pid`.
-pub(super) fn make_private(targets: &[PathBuf], pid: i32) -> io::Result<()> {
-    let _inside = MountNamespaceGuard::enter(&File::open(format!("/proc/{pid}/ns/mnt"))?)?;
-    for target in targets {
-        let (flags, none) = (MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
-        match nix::mount::mount(none, target, none, flags, none) {
-            // A masked path covers it
-            Err(Errno::ENOENT) => {}
-            other => other?,
-        }
-    }
-    Ok(())
 }
 
 /// The volumes whose mounts propagate to the node.
