@@ -8,6 +8,8 @@
 
 mod inode;
 #[cfg(test)]
+pub(crate) mod test_archive;
+#[cfg(test)]
 mod tests;
 
 use crate::{

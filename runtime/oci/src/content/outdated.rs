@@ -41,18 +41,25 @@ impl ContentStore {
 mod tests {
     use super::*;
 
+    /// Falls back to the build directory, because a tmpfs has no user attributes before Linux 6.6.
+    fn directory_with_attributes() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        if crate::attributes::set(dir.path(), c"user.probe", b"y").is_ok() {
+            return dir;
+        }
+        tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
+    }
+
     #[test]
     fn layer_that_lost_owners_goes_only_when_the_ids_have_changed() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = directory_with_attributes();
         let store = ContentStore::open(dir.path().join("store")).unwrap();
         let [whole, lossy] = ["whole", "lossy"].map(|name| store.layer(name));
         fs::create_dir(&whole).unwrap();
         fs::create_dir(&lossy).unwrap();
         let single = MappedIds::new("0 1000 1", "0 1000 1");
         owners::mark_lost(&lossy, &single).unwrap();
-        if !owners::has_lost(&lossy) {
-            return eprintln!("SKIPPED outdated layers: the file system has no user attributes");
-        }
+        assert!(owners::has_lost(&lossy), "no user attributes in {dir:?}");
 
         store.remove_outdated_layers(&single).unwrap();
         assert!(whole.exists() && lossy.exists());

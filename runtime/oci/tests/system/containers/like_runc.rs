@@ -33,7 +33,7 @@ use std::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_container_and_exec_has_an_empty_session_keyring_of_its_own() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     // A user who owns no key sees only those that the process possesses
     let text = "cat /proc/keys";
@@ -70,7 +70,7 @@ async fn each_container_and_exec_has_an_empty_session_keyring_of_its_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn script_without_an_interpreter_line_runs_in_the_shell() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_with(&[("script", b"echo $0 $# $1")]));
     let pod = Pod::new(&node, |c| c).await;
 
@@ -81,7 +81,7 @@ async fn script_without_an_interpreter_line_runs_in_the_shell() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn binary_that_the_kernel_cannot_execute_is_not_passed_to_the_shell() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_with(&[(
         "foreign",
         b"\x7fELF\x02\x01\x01\0\necho interpreted",
@@ -107,7 +107,7 @@ async fn binary_that_the_kernel_cannot_execute_is_not_passed_to_the_shell() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn variables_keep_their_order() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let env = ["V3", "V1", "V5", "V2", "V4"].map(|name| (name.to_owned(), String::new()));
     let text = r"echo $(tr '\0' '\n' </proc/$$/environ | grep ^V)";
@@ -116,7 +116,7 @@ async fn variables_keep_their_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_follows_a_program_into_its_new_namespaces() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let text = "exec busybox unshare -u sh -c 'hostname inner; touch /moved; exec sleep 1000'";
     let config = idle().with_args([text.to_owned()]).with_privileged(true);
@@ -128,7 +128,7 @@ async fn exec_follows_a_program_into_its_new_namespaces() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_with_cgroups_of_its_own_can_be_entered_and_stopped() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle().with_privileged(true)).await.unwrap();
     let text = "grep ^0:: /proc/self/cgroup";
@@ -167,7 +167,7 @@ async fn container_with_cgroups_of_its_own_can_be_entered_and_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cpu_affinity_of_the_agent_does_not_reach_containers() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let own = sched_getaffinity(Pid::from_raw(0)).unwrap();
     let allowed = (0..CpuSet::count()).filter(|cpu| own.is_set(*cpu).unwrap());
@@ -181,7 +181,7 @@ async fn cpu_affinity_of_the_agent_does_not_reach_containers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn working_directory_that_is_closed_to_root_is_entered_as_the_user() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let volume = node.dir.path().join("home");
     fs::DirBuilder::new().mode(0o700).create(&volume).unwrap();
@@ -201,7 +201,7 @@ struct RootSquashed<'a>(&'a Path);
 
 impl<'a> RootSquashed<'a> {
     fn mount(at: &'a Path) -> Self {
-        let mut holder = Command::new("unshare")
+        let mut holder = Command::new(luthier_lab::require::program("unshare"))
             .args(["-U", "sh", "-c", "echo; cat"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

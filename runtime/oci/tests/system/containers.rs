@@ -1,5 +1,4 @@
-//! Runs real containers from a busybox image that the tests build. They are skipped without root.
-#![allow(clippy::unwrap_used, reason = "tests")]
+//! Runs real containers from a busybox image that the tests build.
 
 mod confinement;
 mod devices;
@@ -14,6 +13,7 @@ mod resources;
 mod rootless;
 
 use luthier_env::{Env, hex};
+use luthier_lab::require;
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Dns, Exit, Mount,
     NO_GRACE, Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim,
@@ -24,7 +24,7 @@ use luthier_runtime::{
 use luthier_runtime_oci::{Options, open, purge};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use ring::digest::{SHA256, digest};
-use std::{fs, io::Write, path::PathBuf, sync::Arc, time::Duration};
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -33,26 +33,28 @@ const BUSYBOX: &str = "/bin/busybox";
 const SHIM_VARIABLE: &str = "LUTHIER_TEST_SHIM";
 
 /// Temporary directories for one runtime, which is purged on drop.
-struct TestNode {
+pub(crate) struct TestNode {
     env: Env,
     dir: TempDir,
 }
 
 impl TestNode {
-    /// Returns `None` if containers cannot run on this machine.
-    fn new() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() || !PathBuf::from(BUSYBOX).exists() {
-            // Bypasses `eprintln!`, whose output is captured when a test passes
-            let missing = format!("SKIPPED containers: they need root and {BUSYBOX}\n");
-            std::io::stderr().write_all(missing.as_bytes()).unwrap();
-            return None;
-        }
+    /// Creates a node that imports `busybox:test` when it is opened.
+    fn new() -> Self {
+        let node = Self::without_image();
+        node.set_image(image());
+        node
+    }
+
+    fn without_image() -> Self {
+        require::root();
+        require::program(BUSYBOX);
+
         let dir = TempDir::new().unwrap();
         let archives = dir.path().join("archives");
         fs::create_dir(&archives).unwrap();
-        fs::write(archives.join("busybox.tar"), image()).unwrap();
         let env = Env::real();
-        Some(Self { env, dir })
+        Self { env, dir }
     }
 
     fn options(&self) -> Options {
@@ -91,10 +93,17 @@ impl TestNode {
     async fn open(&self) -> ProcessRuntime {
         open(self.env.clone(), self.options()).await.unwrap()
     }
-}
 
-impl Drop for TestNode {
-    fn drop(&mut self) {
+    /// Returns a new node that takes over the images, and so need not unpack them again.
+    fn successor(self) -> Self {
+        self.purge();
+        let next = Self::without_image();
+        fs::rename(self.options().archives, next.options().archives).unwrap();
+        fs::rename(self.options().data_dir, next.options().data_dir).unwrap();
+        next
+    }
+
+    fn purge(&self) {
         let (env, options) = (self.env.clone(), self.options());
         let purge = async move {
             // `open` imports the archives in the background. That would go on writing to the
@@ -105,6 +114,12 @@ impl Drop for TestNode {
             purge(&env, &options).await.unwrap();
         };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(purge));
+    }
+}
+
+impl Drop for TestNode {
+    fn drop(&mut self) {
+        self.purge();
         // Fails unless it is on overlayfs
         let _ = umount2(&self.options().data_dir, MntFlags::MNT_DETACH);
     }
@@ -250,8 +265,8 @@ fn output(node: &TestNode) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_of_images_keep_the_contract() {
     let mut failed = Vec::new();
+    let mut node = TestNode::new();
     for case in test_cases() {
-        let Some(node) = TestNode::new() else { return };
         let (env, options) = (node.env.clone(), node.options());
         let open = move || -> futures::future::BoxFuture<'static, _> {
             let (env, options) = (env.clone(), options.clone());
@@ -272,13 +287,14 @@ async fn containers_of_images_keep_the_contract() {
         if result != TestResult::Passed {
             failed.push((case.name, result));
         }
+        node = node.successor();
     }
     assert_eq!(failed, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_has_its_own_root_pid_namespace_and_hostname() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let script = "ls /; hostname; cat /etc/hostname; cat /new; echo; pwd; echo $FROM $HOME; ls /proc | grep -c '^[0-9]'; ls /dev/shm | wc -l; grep -c pod-host /etc/hosts; echo $$";
     let id = run(&node, &runtime, script, |c| c).await;
@@ -298,7 +314,7 @@ async fn container_has_its_own_root_pid_namespace_and_hostname() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_without_args_runs_the_images_default_command() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let plain = |mut c: ContainerConfig| {
         c.args.clear();
@@ -311,7 +327,7 @@ async fn container_without_args_runs_the_images_default_command() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_gets_its_configured_user_mounts_and_capabilities() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "mounted\n").unwrap();
@@ -346,7 +362,7 @@ async fn container_gets_its_configured_user_mounts_and_capabilities() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_over_its_memory_limit_is_oom_killed() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let mut limits = Resources::default();
     limits.memory_limit = Some(32 << 20);
@@ -366,7 +382,7 @@ async fn container_over_its_memory_limit_is_oom_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_with_tty_gets_a_resizable_terminal_in_the_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let container = run(&node, &runtime, "sleep 1000", |c| c).await;
     let script = "read go; stty size; ls /dev/pts; echo done >/dev/tty; exit 4";
@@ -396,7 +412,7 @@ async fn exec_with_tty_gets_a_resizable_terminal_in_the_container() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_program_and_oci_container_run_in_one_pod() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let id = run(&node, &runtime, "sleep 1000", |c| c).await;
     let sandbox = runtime.create_sandbox(&pod(&node)).await.unwrap().id;
@@ -411,7 +427,7 @@ async fn host_program_and_oci_container_run_in_one_pod() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_from_an_archive_is_listed_until_it_is_removed() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let images = runtime.images().unwrap();
     assert!(images.status("absent").await.unwrap().is_none());
@@ -423,7 +439,7 @@ async fn image_from_an_archive_is_listed_until_it_is_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_shim_and_agent_leaves_no_mount_or_cgroup() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let dns = Dns {
         servers: vec!["10.43.0.10".into()],

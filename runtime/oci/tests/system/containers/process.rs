@@ -40,7 +40,7 @@ fn directory(node: &TestNode, name: &str) -> PathBuf {
 #[allow(unsafe_code, reason = "the agent ignores a signal")]
 async fn process_starts_with_the_usual_defaults_also_under_exec() {
     use nix::sys::signal::{SigHandler, Signal, signal};
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     // SAFETY: it installs no handler.
     unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) }.unwrap();
     let pod = Pod::new(&node, |c| c).await;
@@ -74,7 +74,7 @@ async fn process_starts_with_the_usual_defaults_also_under_exec() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_root_user_can_open_dev_stdout_and_stderr() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let write = "echo line >/dev/stdout; echo line >/dev/stderr";
     let running = pod.start(idle().with_user(user(1000))).await.unwrap();
@@ -88,7 +88,7 @@ async fn non_root_user_can_open_dev_stdout_and_stderr() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(unsafe_code, reason = "setxattr has no safe wrapper")]
 async fn file_capability_is_granted_without_privilege_escalation() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let program = directory(&node, "capable").join("busybox");
     fs::copy(BUSYBOX, &program).unwrap();
     // Revision 2 and effective, then NET_BIND_SERVICE permitted (capability.h)
@@ -112,7 +112,7 @@ async fn file_capability_is_granted_without_privilege_escalation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_capability_is_dropped_from_all_also_under_exec() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let config = idle()
         .with_add_capabilities(names(&["ALL"]))
@@ -127,7 +127,7 @@ async fn single_capability_is_dropped_from_all_also_under_exec() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn privileged_container_has_the_nodes_devices_in_subdirectories_too() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_privileged(true)).await;
     let is_device =
         |path: &&str| fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_char_device());
@@ -144,7 +144,7 @@ async fn privileged_container_has_the_nodes_devices_in_subdirectories_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cgroups_are_read_only_in_an_unprivileged_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let modes = "grep ' /sys/fs/cgroup[^ ]* [^ ]* .*- cgroup' /proc/self/mountinfo \
         | busybox cut -d' ' -f6 | busybox cut -c1-2 | busybox sort -u";
@@ -153,7 +153,7 @@ async fn cgroups_are_read_only_in_an_unprivileged_container() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nested_mounts_work_in_any_order_inside_a_read_only_parent() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let (outer, inner) = (directory(&node, "outer"), directory(&node, "inner"));
     fs::create_dir(outer.join("b")).unwrap();
@@ -173,7 +173,7 @@ async fn nested_mounts_work_in_any_order_inside_a_read_only_parent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_container_sees_new_mounts_of_the_node_and_the_pods_dev_shm() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     assert_eq!(pod.output(script("echo first >/dev/shm/f")).await, "");
     let (volume, tmpfs) = (directory(&node, "volume"), Some("tmpfs"));
@@ -187,7 +187,7 @@ async fn later_container_sees_new_mounts_of_the_node_and_the_pods_dev_shm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_mount_names_its_path_and_cause() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let dir = directory(&node, "dir");
     let file = dir.join("file");
@@ -219,7 +219,7 @@ async fn failed_mount_names_its_path_and_cause() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn program_that_only_its_owner_may_execute_runs_for_its_owner_alone() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let program = directory(&node, "dir").join("run");
     fs::write(&program, "#!/bin/sh\necho ran").unwrap();
@@ -241,7 +241,7 @@ async fn exec_joins_the_containers_cgroups_and_leaves_no_files() {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| 1 + files(&entry.path())).sum()
     }
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle()).await.unwrap();
     let before = files(&node.options().process.run_dir);
@@ -254,7 +254,7 @@ async fn exec_joins_the_containers_cgroups_and_leaves_no_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn real_time_stop_signal_is_sent_and_its_death_reported() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     // Process 1 of a PID namespace would ignore the signal
     let pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
     let id = pod
@@ -271,7 +271,7 @@ async fn real_time_stop_signal_is_sent_and_its_death_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_root_host_program_can_open_dev_stdout_and_stderr() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_host_network(true)).await;
     let write = host_script("echo line >/dev/stdout; echo line >/dev/stderr");
     for tty in [false, true] {
@@ -282,7 +282,7 @@ async fn non_root_host_program_can_open_dev_stdout_and_stderr() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_program_gets_the_resolv_conf_of_its_sandbox_and_the_agents_user() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let dns = Dns {
         servers: names(&["192.0.2.53"]),
         ..Dns::default()
@@ -297,7 +297,7 @@ async fn host_program_gets_the_resolv_conf_of_its_sandbox_and_the_agents_user() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_umask_of_the_agent_does_not_reach_containers() {
     for own_users in [false, true] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let volume = directory(&node, "volume");
         fs::write(volume.join("file"), "read").unwrap();
         let before = umask(Mode::from_bits_truncate(0o077));
@@ -317,7 +317,7 @@ async fn strict_umask_of_the_agent_does_not_reach_containers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_only_root_covers_the_files_that_the_pod_shares_but_not_dev_shm() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let write = "for f in /etc/hostname /etc/resolv.conf /dev/shm/x
         do touch $f 2>/dev/null && echo $f; done";
@@ -327,7 +327,7 @@ async fn read_only_root_covers_the_files_that_the_pod_shares_but_not_dev_shm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_id_selects_the_image_whatever_the_tag_names() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let image = pod.runtime.images().unwrap().status("busybox:test").await;
     let mut moved = script("cat /new").with_image_id(image.unwrap().unwrap().id);
@@ -340,7 +340,7 @@ async fn image_id_selects_the_image_whatever_the_tag_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shim_that_is_killed_during_a_start_is_noticed_and_leaves_no_process() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |config| config).await;
     let shim = shims(&node)[0];
     let children = format!("/proc/{shim}/task/{shim}/children");

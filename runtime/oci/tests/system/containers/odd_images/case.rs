@@ -1,7 +1,7 @@
 //! An image to compare, and its blobs.
 
 use super::tar_writer::{Dialect, archive, directory, file, symlink};
-use crate::BUSYBOX;
+use crate::containers::BUSYBOX;
 use luthier_env::hex;
 use ring::digest::{SHA256, digest};
 use std::{

@@ -1,6 +1,6 @@
 //! The requests that pulls cost at a registry that counts them.
 
-use crate::{
+use super::{
     image::{ARCHITECTURE, Image, OCI_INDEX},
     mock::{Mock, Reply},
     node::{Node, assert_fails, login, pull},
@@ -26,7 +26,7 @@ fn indexed(image: &Image) -> Image {
 
 #[tokio::test]
 async fn fifty_replicas_of_five_tenants_cost_two_manifest_gets() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["content"]);
     let mock = Mock::start(&node, "127.0.0.1:5000", |r| match r.authorization() {
         "" => Reply::challenge("Basic realm=x"),
@@ -52,7 +52,7 @@ async fn fifty_replicas_of_five_tenants_cost_two_manifest_gets() {
 
 #[tokio::test]
 async fn failed_pull_and_other_tags_of_a_stored_image_fetch_no_manifest_again() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["content"]);
     let layer = image.layers[0].clone();
     let is_broken = Arc::new(AtomicBool::new(true));
@@ -84,7 +84,7 @@ async fn failed_pull_and_other_tags_of_a_stored_image_fetch_no_manifest_again() 
 
 #[tokio::test]
 async fn registry_that_cannot_resolve_by_head_is_asked_with_get() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["content"]);
     let by_digest = format!("/manifests/{}", image.digest);
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
@@ -124,7 +124,7 @@ async fn registry_that_cannot_resolve_by_head_is_asked_with_get() {
 
 #[tokio::test]
 async fn pull_after_the_tag_has_moved_does_not_join_the_earlier_one() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let old = Image::of(&["old"]);
     let new = Image::of(&["new"]);
     let gate = Arc::new(Semaphore::new(0));
@@ -154,7 +154,7 @@ async fn pull_after_the_tag_has_moved_does_not_join_the_earlier_one() {
 
 #[tokio::test]
 async fn stored_private_image_opens_only_to_credentials_that_can_read_its_blobs() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["private"]);
     let mock = Mock::start(&node, "127.0.0.1:5000", |r| {
         if r.target.contains("/blobs/") && r.authorization().is_empty() {

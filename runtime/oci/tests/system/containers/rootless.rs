@@ -5,6 +5,7 @@ use super::{
     BUSYBOX, SHIM_VARIABLE, TestNode, ended, image_of,
     pod::{Pod, idle, script, user},
 };
+use luthier_lab::require;
 use luthier_runtime::{
     ContainerRuntime, Device, ErrorKind, Feature, IdRange, Mount, NO_GRACE, Resources,
     SandboxConfig, cgroup::Cgroup,
@@ -49,9 +50,9 @@ fn is_inside(offer: Offer, name: &str) -> bool {
 }
 
 fn run_inside(offer: Offer, tests: &[&str]) {
-    if !nix::unistd::geteuid().is_root() || !Path::new(BUSYBOX).exists() {
-        return skip(&format!("their set-up needs root and {BUSYBOX}"));
-    }
+    require::root();
+    require::programs(&[BUSYBOX, "mount", "setpriv", "unshare"]);
+
     let home = home();
     let group = match offer {
         Offer::Cgroup => match delegate(home.path()) {
@@ -64,7 +65,7 @@ fn run_inside(offer: Offer, tests: &[&str]) {
 
     let mut child = Command::new("unshare")
         .args(["--mount", "sh", "-ec", ENTER, "sh"])
-        .args(tests)
+        .args(tests.iter().map(|name| format!("containers::{name}")))
         .current_dir(home.path())
         .env("TESTS", env::current_exe().unwrap())
         .env("SHIM", env!("CARGO_BIN_EXE_luthier-oci-shim"))
@@ -97,7 +98,7 @@ fn run_inside(offer: Offer, tests: &[&str]) {
 
 fn skip(why: &str) {
     // Bypasses `eprintln!`, whose output is captured when a test passes
-    let line = format!("SKIPPED containers in a user namespace: {why}\n");
+    let line = format!("SKIPPED on this kernel: containers in a user namespace, as {why}\n");
     std::io::stderr().write_all(line.as_bytes()).unwrap();
 }
 
@@ -140,7 +141,7 @@ fn write_maps(pid: u32, offer: Offer) {
 
 /// Returns a node whose image has an opaque directory, and a set-user-ID file of the user 33.
 fn node_with_owners() -> TestNode {
-    let node = TestNode::new().unwrap();
+    let node = TestNode::without_image();
     let lower: &[(&str, &[u8])] = &[("d/hidden", b""), ("home/web/file", b"")];
     let upper: &[(&str, &[u8])] = &[("d/.wh..wh..opq", b""), ("d/shown", b"")];
     node.set_image(image_of(&[lower, upper], &[]));
@@ -207,7 +208,7 @@ async fn without_a_cgroup_limits_are_waived_and_processes_are_counted_and_killed
     if !is_inside(Offer::OneId, name) {
         return;
     }
-    let node = TestNode::new().unwrap();
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_host_pid(true)).await;
     let status = pod.runtime.status().await.unwrap();
     let limitations = status.limitations.join("; ");
@@ -247,7 +248,7 @@ async fn delegated_cgroup_holds_containers_and_enforces_its_controllers() {
     if !is_inside(Offer::Cgroup, name) {
         return;
     }
-    let node = TestNode::new().unwrap();
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle()).await.unwrap();
     let run_dir = node.options().process.run_dir;
@@ -283,7 +284,7 @@ async fn pod_has_no_more_rights_than_the_user() {
     ) {
         return;
     }
-    let node = TestNode::new().unwrap();
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_privileged(true).with_host_pid(true)).await;
     let home = env::temp_dir();
     fs::write(home.join("key"), "of the user").unwrap();
@@ -325,7 +326,7 @@ async fn device_is_bound_at_its_path_unless_its_access_is_limited() {
     if !is_inside(Offer::OneId, name) {
         return;
     }
-    let node = TestNode::new().unwrap();
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let with_device = |permissions: &str| {
         let mut config = script("head -c 3 /dev/other | wc -c");

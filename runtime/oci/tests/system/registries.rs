@@ -2,7 +2,6 @@
 //!
 //! Each test runs as root in a network namespace that has only loopback, with the system's CA
 //! certificates hidden and no process-wide crypto provider.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod credentials;
 mod docker_registry;

@@ -1,6 +1,6 @@
 //! References, formats, mirrors, TLS, proxies and sharing.
 
-use crate::{
+use super::{
     docker_registry::{authority, issue, publish, start},
     image::{ARCHITECTURE, DOCKER_LIST, Image, OCI_INDEX, gzip, tar, zstd},
     mock::{Mock, Reply},
@@ -13,9 +13,7 @@ use tokio::sync::Semaphore;
 
 #[tokio::test]
 async fn tags_digests_and_indexes_resolve_to_this_platforms_image() {
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let [a, b, c] = ["gzip", "zstd", "plain"].map(|text| tar([("file", text)]));
     let own = Image::new(ARCHITECTURE, [(gzip(&a), a), (zstd(&b), b), (c.clone(), c)]);
     let docker = own.edited(|manifest| {
@@ -65,9 +63,7 @@ async fn tags_digests_and_indexes_resolve_to_this_platforms_image() {
 
 #[tokio::test]
 async fn mirrors_are_tried_in_order_with_rewrites_and_path_prefixes() {
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let image = Image::of(&["mirrored"]);
     publish(&node, "cache/nginx", "1", &image);
     publish(&node, "team/app", "1", &image);
@@ -94,7 +90,7 @@ mirrors:
 
 #[tokio::test]
 async fn default_endpoint_follows_the_mirrors_unless_it_is_disabled() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, name) = (Image::of(&["origin"]), "127.0.0.1:5000/app:1");
     let origin = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     origin.publish("1", &image);
@@ -115,9 +111,7 @@ async fn default_endpoint_follows_the_mirrors_unless_it_is_disabled() {
 
 #[tokio::test]
 async fn tls_is_verified_against_the_configured_authorities() {
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let image = Image::of(&["secure"]);
     publish(&node, "app", "1", &image);
     let ca = authority(&node, "ca", 4000);
@@ -167,9 +161,7 @@ async fn proxy_and_authorities_of_the_environment_are_used_on_request() {
     if pull_if_child().await {
         return;
     }
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let image = Image::of(&["proxied"]);
     publish(&node, "app", "1", &image);
     issue(&node, &authority(&node, "ca", 4000), "server", "r.test");
@@ -203,9 +195,7 @@ async fn self_signed_p521_certificate_is_trusted_through_ssl_cert_file() {
     if pull_if_child().await {
         return;
     }
-    let Some(node) = Node::new(&["docker-registry", "openssl"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry", "openssl"]);
     publish(&node, "app", "1", &Image::of(&["secure"]));
     let words = "req -x509 -config /dev/null -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-521 \
         -keyout self.key -out self.crt -subj /CN=registry -addext basicConstraints=CA:TRUE \
@@ -232,7 +222,7 @@ async fn self_signed_p521_certificate_is_trusted_through_ssl_cert_file() {
 
 #[tokio::test]
 async fn pull_resolves_the_tag_again_and_fetches_only_new_layers() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (first, second) = (Image::of(&["base", "1"]), Image::of(&["base", "2"]));
     let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     let (images, name) = (node.images(""), "127.0.0.1:5000/app");
@@ -256,7 +246,7 @@ async fn pull_resolves_the_tag_again_and_fetches_only_new_layers() {
 
 #[tokio::test]
 async fn concurrent_pulls_share_downloads_and_survive_the_first_ones_cancellation() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (a, b) = (Image::of(&["base", "a"]), Image::of(&["base", "b"]));
     let gate = Arc::new(Semaphore::new(0));
     let (base, held) = (a.layers[0].clone(), gate.clone());

@@ -1,7 +1,7 @@
 //! A node's image service in namespaces of its own.
 
 use luthier_env::Env;
-use luthier_lab::wait;
+use luthier_lab::{require, wait};
 use luthier_runtime::{Auth, ErrorKind, ImageFailure, ImageService, PullRequest, Result};
 use luthier_runtime_oci::{Images, Registries};
 use nix::{
@@ -10,7 +10,6 @@ use nix::{
 };
 use std::{
     fs,
-    io::Write,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -23,21 +22,13 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Moves this thread, and so the threads and processes it starts, into new namespaces. Returns
-    /// `None`, and reports the skip, without root or one of `programs`.
-    pub(crate) fn new(programs: &[&str]) -> Option<Self> {
-        let skip = |needed: &str| {
-            let note = format!("SKIPPED a test of registries: it needs {needed}\n");
-            std::io::stderr().write_all(note.as_bytes()).unwrap();
-            None
-        };
-        let exists = |name: &str| luthier_lab::find_program(name).is_some();
-        if let Some(missing) = programs.iter().chain(&["ip"]).find(|name| !exists(name)) {
-            return skip(missing);
-        }
-        if unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).is_err() {
-            return skip("root");
-        }
+    /// Moves this thread, and so the threads and processes it starts, into new namespaces.
+    /// Requires root and `programs`.
+    pub(crate) fn new(programs: &[&str]) -> Self {
+        require::root();
+        require::programs(programs);
+
+        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).unwrap();
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
         for certificates in ["/etc/ssl", "/etc/pki"].map(Path::new) {
@@ -45,13 +36,13 @@ impl Node {
                 tmpfs(certificates, "1m");
             }
         }
-        let mut ip = Command::new(luthier_lab::find_program("ip").unwrap());
+        let mut ip = Command::new(require::program("ip"));
         let up = ip.args(["link", "set", "lo", "up"]);
         assert!(up.status().unwrap().success());
         let dir = TempDir::new().unwrap();
         fs::create_dir(dir.path().join("archives")).unwrap();
         let env = Env::real();
-        Some(Self { env, dir })
+        Self { env, dir }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

@@ -1,6 +1,6 @@
 //! A plain HTTP server that serves images, and any fault in their place.
 
-use crate::{image::Image, node::Node};
+use super::{image::Image, node::Node};
 use luthier_env::Env;
 use std::{
     collections::BTreeMap,

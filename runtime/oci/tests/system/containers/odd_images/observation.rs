@@ -1,9 +1,6 @@
 //! The process and the file tree of a running container, read from the node through `/proc`.
 
-#[allow(dead_code, reason = "only reading is needed")]
-#[path = "../../../src/attributes.rs"]
-mod attributes;
-
+use crate::attributes;
 use ring::digest::{SHA256, digest};
 use std::{
     collections::{BTreeMap, BTreeSet},

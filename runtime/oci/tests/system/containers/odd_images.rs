@@ -108,9 +108,8 @@ fn fault(
 }
 
 async fn compare(cases: Vec<Case>) {
-    let (Some(stacked), Some(copied)) = (TestNode::new(), TestNode::new()) else {
-        return;
-    };
+    let stacked = TestNode::without_image();
+    let copied = TestNode::without_image();
     copied.store_on_overlayfs();
     let env = Env::real();
     let address = registry::serve(&env, &cases).await;
@@ -152,9 +151,7 @@ async fn compare(cases: Vec<Case>) {
 
 /// Compares in a network namespace of its own, which the runtime's threads inherit.
 fn compare_in_isolation(cases: Vec<Case>) {
-    if let Some(why) = Containerd::missing() {
-        return eprintln!("SKIPPED the comparison with containerd: {why}");
-    }
+    assert_eq!(Containerd::missing(), None);
     isolate().unwrap();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).enable_all().build().unwrap();

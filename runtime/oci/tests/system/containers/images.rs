@@ -27,7 +27,7 @@ fn image_with_layers(count: usize) -> Vec<u8> {
 
 /// Runs a test of this program in a process that `wrapper` starts.
 fn run_again(test: &str, wrapper: &[&str]) {
-    let mut again = Command::new(wrapper[0]);
+    let mut again = Command::new(luthier_lab::require::program(wrapper[0]));
     again
         .args(&wrapper[1..])
         .arg(std::env::current_exe().unwrap());
@@ -53,7 +53,7 @@ async fn list_as_volume(node: &TestNode, pod: &Pod<'_>, directory: &str) -> Vec<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_of_an_image_is_writable_measurable_and_removed_with_its_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_of(
         &[&[("data/seed", b"seed")]],
         &["/data", "/absent"],
@@ -76,7 +76,7 @@ async fn volume_of_an_image_is_writable_measurable_and_removed_with_its_containe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_of_an_image_hides_no_mount_of_the_pod_or_the_kernel() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let files: [(&str, &[u8]); 2] = [("var/run", b"->../run"), ("link", b"->/claim")];
     let paths = [
         "/claim/",
@@ -101,7 +101,7 @@ async fn volume_of_an_image_hides_no_mount_of_the_pod_or_the_kernel() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_of_an_image_belongs_to_the_root_of_a_user_namespace() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_of(&[&[("data/seed", b"")]], &["/data"]));
     let ids = IdRange::new(1 << 20, 1 << 16);
     let pod = Pod::new(&node, |c| c.with_user_namespace(ids)).await;
@@ -112,7 +112,7 @@ async fn volume_of_an_image_belongs_to_the_root_of_a_user_namespace() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_of_256_layers_mounts_and_one_more_is_refused_when_it_is_added() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_with_layers(256));
     let pod = Pod::new(&node, |c| c).await;
 
@@ -127,10 +127,8 @@ async fn image_of_256_layers_mounts_and_one_more_is_refused_when_it_is_added() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_stored_on_overlayfs_hides_deleted_files_also_after_the_store_moves() {
-    let Some(first) = TestNode::new() else { return };
-    let Some(second) = TestNode::new() else {
-        return;
-    };
+    let first = TestNode::new();
+    let second = TestNode::new();
     first.store_on_overlayfs();
     let replaced: [(&str, &[u8]); 2] = [("d/.wh..wh..opq", b""), ("d/new", b"")];
     first.set_image(image_of(&[&[("d/old", b"")], &replaced], &[]));
@@ -152,10 +150,11 @@ async fn image_stored_on_overlayfs_hides_deleted_files_also_after_the_store_move
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_execs_and_host_programs_do_not_inherit_the_agents_soft_limits() {
     const NAME: &str = "containers_execs_and_host_programs_do_not_inherit_the_agents_soft_limits";
-    let Some(node) = TestNode::new() else { return };
     if getrlimit(Resource::RLIMIT_NOFILE).unwrap() != (333, 2000) {
         return run_again(NAME, &["prlimit", "--nofile=333:2000", "--stack=4194304:"]);
     }
+
+    let node = TestNode::new();
 
     let raised = Command::new("prlimit")
         .args(["--nofile=1048576", "true"])
@@ -180,7 +179,6 @@ async fn containers_execs_and_host_programs_do_not_inherit_the_agents_soft_limit
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_kernel_is_reported_with_the_remedy_and_gets_no_images() {
     const NAME: &str = "old_kernel_is_reported_with_the_remedy_and_gets_no_images";
-    let Some(node) = TestNode::new() else { return };
     if !uname()
         .unwrap()
         .release()
@@ -189,6 +187,8 @@ async fn old_kernel_is_reported_with_the_remedy_and_gets_no_images() {
     {
         return run_again(NAME, &["setarch", "--uname-2.6"]);
     }
+
+    let node = TestNode::new();
     let runtime = node.open().await;
 
     let limitations = runtime.status().await.unwrap().limitations.join("; ");

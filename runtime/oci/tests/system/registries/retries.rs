@@ -1,6 +1,6 @@
 //! Pulls over links that break, and from registries that are busy.
 
-use crate::{
+use super::{
     image::{ARCHITECTURE, Image, tar},
     mock::{Mock, Reply, Request},
     node::{Node, assert_fails, login, pull},
@@ -42,7 +42,7 @@ fn piece(layer: &[u8], request: &Request) -> Reply {
 
 #[tokio::test]
 async fn broken_download_resumes_however_the_server_treats_ranges() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, layer) = large_image();
     let digest = image.layers[0].clone();
     let served = AtomicUsize::new(0);
@@ -114,7 +114,7 @@ async fn broken_download_resumes_however_the_server_treats_ranges() {
 
 #[tokio::test]
 async fn resumption_gets_a_new_token_and_a_new_signed_redirect() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, layer) = large_image();
     // Each piece ends the validity of the token and the signature that fetched it
     let epoch = Arc::new(AtomicUsize::new(0));
@@ -154,7 +154,7 @@ async fn resumption_gets_a_new_token_and_a_new_signed_redirect() {
 
 #[tokio::test]
 async fn download_survives_a_restart_of_the_registry() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, _) = large_image();
     let digest = image.layers[0].clone();
     // The blob's host is down at first, as the registry itself would be
@@ -183,7 +183,7 @@ async fn download_survives_a_restart_of_the_registry() {
 
 #[tokio::test]
 async fn each_request_of_a_pull_is_repeated_after_transient_failures() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["content"]);
     let seen = Mutex::new(Vec::new());
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
@@ -211,7 +211,7 @@ async fn each_request_of_a_pull_is_repeated_after_transient_failures() {
 
 #[tokio::test]
 async fn attempts_are_bounded_and_a_failing_mirror_gets_only_one() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let origin = Mock::start(&node, "127.0.0.1:5000", |_| Reply::status(503)).await;
     let mirror = Mock::start(&node, "127.0.0.1:5001", |_| Reply::status(503)).await;
     let images = node.images("mirrors: {'*': {endpoint: ['http://127.0.0.1:5001']}}");
@@ -228,7 +228,7 @@ async fn attempts_are_bounded_and_a_failing_mirror_gets_only_one() {
 
 #[tokio::test]
 async fn retry_after_is_waited_for_in_seconds_and_as_a_date() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["content"]);
     let times = Arc::new(Mutex::new(Vec::new()));
     let arrivals = times.clone();
@@ -252,7 +252,7 @@ async fn retry_after_is_waited_for_in_seconds_and_as_a_date() {
 
 #[tokio::test]
 async fn long_retry_after_stops_later_pulls_with_the_same_credentials_only() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let mock = Mock::start(&node, "127.0.0.1:5000", |r| match r.authorization() {
         "" => Reply::challenge("Basic realm=x"),
         // a:p
@@ -276,7 +276,7 @@ async fn long_retry_after_stops_later_pulls_with_the_same_credentials_only() {
 
 #[tokio::test]
 async fn exhausted_quota_of_gets_spares_the_images_that_the_node_has() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let new = Image::of(&["new"]);
     let limited = new.digest.clone();
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {

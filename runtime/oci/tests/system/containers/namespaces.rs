@@ -58,7 +58,7 @@ async fn forward(pod: &Pod<'_>, port: u16) -> luthier_runtime::Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_of_a_pod_share_localhost_in_their_own_network_namespace() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
     let probe = r"ls /sys/class/net | grep -x -e lo -e eth0; busybox readlink /proc/self/ns/net
@@ -71,7 +71,7 @@ async fn containers_of_a_pod_share_localhost_in_their_own_network_namespace() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pod_with_host_network_stays_in_the_nodes_network() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_host_network(true)).await;
     assert_eq!(pod.sandbox.network, SandboxNetwork::Host);
     let inside = pod
@@ -85,7 +85,7 @@ async fn pod_with_host_network_stays_in_the_nodes_network() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_and_dial_reach_the_pod_and_not_the_node() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
     assert!(forward(&pod, 80).await.unwrap().ends_with("new"));
@@ -109,7 +109,7 @@ async fn port_forward_and_dial_reach_the_pod_and_not_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_falls_back_to_ipv6_localhost() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     if !fs::exists("/proc/sys/net/ipv6").unwrap() {
         return eprintln!("SKIPPED on this kernel: port-forward to ::1, which needs IPv6");
     }
@@ -121,7 +121,7 @@ async fn port_forward_falls_back_to_ipv6_localhost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctls_and_their_defaults_are_set_inside_the_pod_only() {
     for (users, groups) in [(false, "0\t2147483647"), (true, "0\t65535")] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let wanted = sysctls(&[("net.ipv4.tcp_fin_timeout", "17"), ("kernel/shmmni", "99")]);
         let with = |c| if users { with_users(c) } else { c }.with_sysctls(wanted);
         let pod = Pod::new(&node, with).await;
@@ -140,7 +140,7 @@ async fn sysctls_and_their_defaults_are_set_inside_the_pod_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctl_that_the_kernel_rejects_fails_the_sandbox_and_leaves_nothing() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = open(&node).await;
     let config = super::pod(&node).with_sysctls(sysctls(&[("net.ipv4.tcp_fin_timeout", "x")]));
     let error = runtime
@@ -155,7 +155,7 @@ async fn sysctl_that_the_kernel_rejects_fails_the_sandbox_and_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sysctl_of_an_interface_is_set_when_the_first_container_starts() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let wanted = sysctls(&[("net.ipv4.conf.eth0.arp_ignore", "2")]);
     let pod = Pod::new(&node, |c| c.with_sysctls(wanted)).await;
     let error = pod.start(idle()).await.unwrap_err().to_string();
@@ -178,7 +178,7 @@ async fn sysctl_of_an_interface_is_set_when_the_first_container_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_agent_finds_the_network_namespace_even_without_its_mount() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     serve(&pod, "127.0.0.1:80").await;
     let path = netns(&pod);
@@ -193,7 +193,7 @@ async fn next_agent_finds_the_network_namespace_even_without_its_mount() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_killed() {
     for (killed, purged) in [(false, false), (false, true), (true, false), (true, true)] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let pod = Pod::new(&node, |c| with_users(c).with_share_pids(true)).await;
         pod.start(idle()).await.unwrap();
         if killed {
@@ -233,7 +233,7 @@ async fn removal_and_purge_leave_no_mount_or_process_even_after_the_shim_was_kil
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shared_pid_namespace_has_a_confined_init_that_reaps_orphans() {
     for users in [false, true] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let with = |c| if users { with_users(c) } else { c }.with_share_pids(true);
         let pod = Pod::new(&node, with).await;
         let first = pod.start(idle()).await.unwrap();
@@ -260,7 +260,7 @@ async fn shared_pid_namespace_has_a_confined_init_that_reaps_orphans() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_sees_the_processes_of_its_target_only_when_it_names_one() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let target = pod.start(idle()).await.unwrap();
     let probe = || script("test $$ = 1 && echo own; busybox readlink /proc/self/ns/pid");
@@ -274,7 +274,7 @@ async fn container_sees_the_processes_of_its_target_only_when_it_names_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_of_a_user_namespace_is_unprivileged_and_owns_its_image_and_volumes() {
     for host_network in [false, true] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let pod = Pod::new(&node, |c| with_users(c).with_host_network(host_network)).await;
         let volume = node.dir.path().join("volume");
         fs::create_dir(&volume).unwrap();
@@ -310,7 +310,7 @@ async fn root_of_a_user_namespace_is_unprivileged_and_owns_its_image_and_volumes
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_namespace_supports_other_users_terminals_read_only_roots_and_privilege() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, with_users).await;
     let probe = || script("id -u >/dev/stdout; touch /x 2>&1").with_user(user(33));
     for config in [
@@ -325,7 +325,7 @@ async fn user_namespace_supports_other_users_terminals_read_only_roots_and_privi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_namespace_rejects_what_it_cannot_confine() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, with_users).await;
     for (config, fault) in [
         (ContainerConfig::new("h", "host:/bin/sh"), "hostUsers"),

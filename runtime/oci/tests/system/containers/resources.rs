@@ -1,6 +1,6 @@
 //! The cgroups of pods and shims, and image volumes.
 
-use crate::{
+use super::{
     TestNode, pod,
     pod::{Pod, idle},
 };
@@ -40,7 +40,7 @@ fn pids(limit: i64) -> Resources {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_of_a_pod_and_its_class_are_on_their_own_cgroups_and_the_class_outlasts_it() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     runtime.update_parent("burstable", &pids(90)).await.unwrap();
     let config = pod(&node)
@@ -75,7 +75,7 @@ async fn limits_of_a_pod_and_its_class_are_on_their_own_cgroups_and_the_class_ou
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_spawner_is_replaced_and_its_pods_keep_running() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let first = Pod::new(&node, |c| c).await;
     let container = first.start(idle()).await.unwrap();
     let spawner = processes(&node, "luthier-fork").remove(0);
@@ -106,7 +106,7 @@ async fn killed_spawner_is_replaced_and_its_pods_keep_running() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mounted_image_is_read_only_and_keeps_its_layers_until_the_mount_point_is_removed() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let (images, target) = (runtime.images().unwrap(), node.dir.path().join("volume"));
     let image = images.status("busybox:test").await.unwrap().unwrap();

@@ -19,7 +19,7 @@ fn own_capabilities() -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_container_has_14_capabilities_and_none_inheritable_or_ambient() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let probe = "echo $(grep -E '^Cap(Inh|Eff|Amb):' /proc/self/status)";
     let (none, default) = (0, DEFAULT_CAPABILITIES & own_capabilities());
@@ -29,7 +29,7 @@ async fn default_container_has_14_capabilities_and_none_inheritable_or_ambient()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn privileged_pod_has_the_nodes_capabilities_namespaces_and_mounted_files() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| {
         c.with_privileged(true)
             .with_host_network(true)

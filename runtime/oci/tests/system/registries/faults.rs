@@ -1,6 +1,6 @@
 //! Registries that misbehave.
 
-use crate::{
+use super::{
     image::{ARCHITECTURE, Image, gzip, sha256, tar},
     mock::{Mock, Reply},
     node::{Node, assert_fails, pull, tmpfs},
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 #[tokio::test]
 async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (good, image) = (Image::of(&["good"]), Image::of(&["good", "upper"]));
     let (plain, other) = (tar([("file", "claimed")]), tar([("file", "actual")]));
     let served = image.clone();
@@ -106,7 +106,7 @@ async fn each_fault_gives_its_reason_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn stalled_registry_does_not_delay_the_same_layer_from_another() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["shared"]);
     let layer = image.layers[0].clone();
     let stalled = Mock::start(&node, "127.0.0.1:5000", move |r| {
@@ -133,7 +133,7 @@ async fn stalled_registry_does_not_delay_the_same_layer_from_another() {
 
 #[tokio::test]
 async fn image_too_large_for_the_disk_frees_its_space_again() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (store, small) = (node.path("store"), Image::of(&["small"]));
     std::fs::create_dir(&store).unwrap();
     let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;

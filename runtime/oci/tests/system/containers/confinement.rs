@@ -68,7 +68,7 @@ pub(crate) async fn assert_output(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_seccomp_holds_for_every_user_and_grants_nothing() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let text = "echo $(grep -E '^(CapPrm|CapBnd|NoNewPrivs|Seccomp):' /proc/self/status | tr -dc '0-9\\n'); \
         busybox unshare -U true 2>/dev/null || echo denied";
@@ -90,7 +90,7 @@ async fn default_seccomp_holds_for_every_user_and_grants_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seccomp_holds_in_a_user_namespace_and_not_with_privilege() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| {
         c.with_user_namespace(IdRange::new(1 << 20, 65536))
     })
@@ -105,7 +105,7 @@ async fn seccomp_holds_in_a_user_namespace_and_not_with_privilege() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_given_devices_can_be_opened() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     // No driver has these numbers, so an open that the filter allows fails with another error
     let device_node = node.dir.path().join("node");
@@ -127,7 +127,7 @@ async fn only_given_devices_can_be_opened() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn container_sees_its_own_cgroup_as_the_root() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let text = "grep -E ':(memory|devices):' /proc/self/cgroup || cat /proc/self/cgroup";
     let lines = pod.output(script(text)).await;
@@ -141,9 +141,7 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     let unified = mounts.lines().find(|line| line.contains(" cgroup2 "));
     let unified = unified.and_then(|line| line.split(' ').nth(1));
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED cgroup v2: it needs root");
-    }
+    luthier_lab::require::root();
     let Some(unified) = unified else {
         return eprintln!("SKIPPED on this kernel: cgroup v2, which is not mounted");
     };
@@ -151,7 +149,7 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
     let text = r#"mount --bind "$0" "$1" && umount -R /sys/fs/cgroup &&
         mount --move "$1" /sys/fs/cgroup && shift && exec "$@""#;
     let staging = tempfile::tempdir().unwrap();
-    let output = Command::new("unshare")
+    let output = Command::new(luthier_lab::require::program("unshare"))
         .args(["-m", "sh", "-c", text, unified])
         .args([staging.path(), &std::env::current_exe().unwrap()])
         .args([
@@ -167,7 +165,7 @@ fn devices_and_cgroups_are_confined_on_cgroup_v2() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn file_of_the_shim_and_of_the_pods_init_is_read_only() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let _pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
     let pids = shims(&node);
     assert_eq!(pids.len(), 2);
@@ -181,7 +179,7 @@ async fn file_of_the_shim_and_of_the_pods_init_is_read_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_of_a_shared_pid_namespace_waits_under_a_seccomp_filter() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c.with_share_pids(true)).await;
     let text = "grep -E '^(State|Seccomp):' /proc/1/status";
     let status = pod.output(script(text)).await;
@@ -190,7 +188,7 @@ async fn init_of_a_shared_pid_namespace_waits_under_a_seccomp_filter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_descriptor_of_the_shim_reaches_a_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     // 3 is the directory that ls reads
     assert_output(&pod, idle(), "echo $(ls /proc/self/fd)", "0 1 2 3").await;
@@ -202,7 +200,7 @@ async fn no_descriptor_of_the_shim_reaches_a_container() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exec_does_not_open_what_the_container_put_at_dev_null() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let id = pod.start(idle()).await.unwrap();
     pod.exec(&id, "busybox ln -sf /new /dev/null", false).await;
@@ -211,7 +209,7 @@ async fn exec_does_not_open_what_the_container_put_at_dev_null() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_home_is_taken_from_the_image_before_the_start() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let config = idle().with_env([("HOME".to_owned(), String::new())]);
     assert_output(&pod, config.with_user(user(33)), "echo $HOME", "/srv").await;
@@ -219,7 +217,7 @@ async fn empty_home_is_taken_from_the_image_before_the_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_home_follows_the_other_variables_in_an_exec() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let config = idle().with_env([("own".to_owned(), "1".to_owned())]);
     let id = pod.start(config.with_user(user(33))).await.unwrap();
@@ -234,7 +232,7 @@ async fn default_home_follows_the_other_variables_in_an_exec() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_groups_leave_out_those_of_the_image() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let mut config = idle().with_user(user(33));
     config.user.supplemental_groups = vec![7];
@@ -250,7 +248,7 @@ async fn strict_groups_leave_out_those_of_the_image() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proc_is_masked_unless_asked_otherwise() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let text = "grep -cE ' /proc/(interrupts|sys) ' /proc/self/mounts";
     assert_eq!(pod.output(script(text)).await, "2");
@@ -259,7 +257,7 @@ async fn proc_is_masked_unless_asked_otherwise() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_whose_dev_is_a_link_writes_nothing_on_the_node() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let canary = directory(&node, "canary");
     let link = format!("->{}", canary.display());
     let archive = node.options().archives.join("busybox.tar");
@@ -272,7 +270,7 @@ async fn image_whose_dev_is_a_link_writes_nothing_on_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_in_a_volume_does_not_lead_a_mount_out_of_it() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let (outer, inner) = (directory(&node, "outer"), directory(&node, "inner"));
     fs::create_dir(outer.join("dev")).unwrap();
     symlink("/dev", outer.join("link")).unwrap();
@@ -289,7 +287,7 @@ async fn link_in_a_volume_does_not_lead_a_mount_out_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recursively_read_only_volume_gets_no_later_mount_and_spares_inner_volumes() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let volume = Tmpfs::new(node.dir.path().join("volume"));
     let _earlier = Tmpfs::new(volume.0.join("earlier"));
@@ -306,7 +304,7 @@ async fn recursively_read_only_volume_gets_no_later_mount_and_spares_inner_volum
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_mount_of_the_node_reaches_only_a_volume_that_asks_for_it() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let volume = Tmpfs::new(node.dir.path().join("volume"));
     let mounts = [
@@ -323,8 +321,28 @@ async fn later_mount_of_the_node_reaches_only_a_volume_that_asks_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn volume_inside_a_private_volume_receives_later_mounts_of_the_node() {
+    let node = TestNode::new();
+    let pod = Pod::new(&node, |c| c).await;
+    let outer = Tmpfs::new(node.dir.path().join("outer"));
+    let inner = Tmpfs::new(node.dir.path().join("inner"));
+    let mounts = [
+        Mount::new(&outer.0, "/v"),
+        Mount::new(&inner.0, "/v/inner").with_propagation(Propagation::HostToContainer),
+    ];
+    let id = pod.start(idle().with_mounts(mounts)).await.unwrap();
+
+    let later = [&outer, &inner].map(|volume| Tmpfs::new(volume.0.join("later")));
+    for mounted in &later {
+        fs::write(mounted.0.join("file"), "").unwrap();
+    }
+    let found = pod.exec(&id, "busybox find /v -name file", false).await;
+    assert_eq!(found, "/v/inner/later/file");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let volume = Tmpfs::new(node.dir.path().join("volume"));
     let shared = Mount::new(&volume.0, "/v").with_propagation(Propagation::Bidirectional);
@@ -342,7 +360,7 @@ async fn bidirectional_mount_reaches_the_node_or_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mounts_of_a_driver_are_listed_once_outlive_it_and_are_removed_by_its_successor() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let root = Tmpfs::new(node.dir.path().join("kubelet"));
     let [stage, target] = ["plugins/stage", "pods/target"].map(|path| root.0.join(path));
@@ -388,9 +406,7 @@ fn replace_dev() {
 
 #[test]
 fn dev_of_the_node_can_be_mounted_at_dev_and_keeps_its_devices() {
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED a volume at /dev: it needs root");
-    }
+    luthier_lab::require::root();
     replace_dev();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
@@ -398,7 +414,7 @@ fn dev_of_the_node_can_be_mounted_at_dev_and_keeps_its_devices() {
 }
 
 async fn mount_dev_at_dev() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let inner = directory(&node, "inner").join("file");
     fs::write(&inner, "inner").unwrap();
@@ -454,7 +470,7 @@ async fn mount_dev_at_dev() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_reports_the_writable_layer() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     assert_eq!(pod.output(script("touch /written")).await, "");
     let view = pod.runtime.view("p").await.unwrap();

@@ -1,6 +1,6 @@
 //! Authentication, the recipients of credentials, and access to private images.
 
-use crate::{
+use super::{
     docker_registry::{authority, issue, publish, start},
     image::Image,
     mock::{Mock, Reply},
@@ -23,9 +23,7 @@ const BASIC: &str = "Basic dTpzZWNyZXQ=";
 
 #[tokio::test]
 async fn private_image_is_usable_only_with_credentials_that_pulled_it() {
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let image = Image::of(&["private"]);
     publish(&node, "app", "1", &image);
     node.write("htpasswd", HTPASSWD);
@@ -88,9 +86,7 @@ fn token(node: &Node) -> String {
 
 #[tokio::test]
 async fn token_service_takes_passwords_and_identity_tokens() {
-    let Some(node) = Node::new(&["docker-registry"]) else {
-        return;
-    };
+    let node = Node::new(&["docker-registry"]);
     let image = Image::of(&["private"]);
     publish(&node, "app", "1", &image);
     issue(
@@ -138,7 +134,7 @@ async fn token_service_takes_passwords_and_identity_tokens() {
 
 #[tokio::test]
 async fn expired_token_is_renewed_during_a_pull() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, issued) = (Image::of(&["content"]), AtomicUsize::new(0));
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| {
         let valid = usize::from(r.target.contains("/blobs/"));
@@ -157,7 +153,7 @@ async fn expired_token_is_renewed_during_a_pull() {
 
 #[tokio::test]
 async fn target_of_a_redirect_gets_no_credentials_even_if_it_asks() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let image = Image::of(&["elsewhere"]);
     // Another host, and another port of the same host
     for (i, storage) in ["127.0.0.2:5000", "127.0.0.1:5001"].into_iter().enumerate() {
@@ -192,7 +188,7 @@ async fn target_of_a_redirect_gets_no_credentials_even_if_it_asks() {
 
 #[tokio::test]
 async fn pull_without_credentials_does_not_join_one_in_progress() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (image, gate) = (Image::of(&["private"]), Arc::new(Semaphore::new(0)));
     let (layer, held) = (image.layers[0].clone(), gate.clone());
     let mock = Mock::start(&node, "127.0.0.1:5000", move |r| match r.authorization() {
@@ -219,7 +215,7 @@ async fn pull_without_credentials_does_not_join_one_in_progress() {
 
 #[tokio::test]
 async fn registry_that_does_not_ask_gets_no_credentials_and_its_image_is_public() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     mock.publish("1", &Image::of(&["public"]));
     let images = node.images("");

@@ -1,6 +1,6 @@
 //! Archives, crashes, older formats, and several processes on one store.
 
-use crate::{
+use super::{
     image::{ARCHITECTURE, Image, gzip, tar, zstd},
     mock::{Mock, Reply},
     node::{Node, assert_fails, pull, pull_if_child},
@@ -22,7 +22,7 @@ fn record(image: &Image) -> String {
 
 #[tokio::test]
 async fn archive_stands_in_for_the_registry_and_is_read_again_when_rebuilt() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let mock = Mock::start(&node, "127.0.0.1:5000", |_| Reply::Default).await;
     let (images, name) = (node.images(""), "127.0.0.1:5000/app:latest");
     // The same length and, most likely, the same second
@@ -41,7 +41,7 @@ async fn archive_stands_in_for_the_registry_and_is_read_again_when_rebuilt() {
 
 #[tokio::test]
 async fn changes_by_another_handle_are_seen_at_once() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (images, store, image) = (node.offline(), store(&node), Image::of(&["content"]));
     assert_eq!(images.status("app:1").await.unwrap(), None);
     let compressed = node.write("app.tgz", gzip(&image.archive("app:1")));
@@ -59,7 +59,7 @@ async fn changes_by_another_handle_are_seen_at_once() {
 
 #[tokio::test]
 async fn removal_spares_the_layers_of_a_pull_in_progress() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (store, image) = (store(&node), Image::of(&["base", "upper"]));
     (store.import_from(&*Image::of(&["base"]).archive("base"))).unwrap();
     let upper = image.layers[1].clone();
@@ -77,9 +77,7 @@ async fn removal_spares_the_layers_of_a_pull_in_progress() {
 
 #[tokio::test]
 async fn container_reports_its_repo_digest_and_outlives_its_image() {
-    let Some(node) = Node::new(&["/bin/busybox"]) else {
-        return;
-    };
+    let node = Node::new(&["/bin/busybox"]);
     let busybox = fs::read("/bin/busybox").unwrap();
     let layer = tar([("bin/busybox", &busybox[..]), ("file", b"kept")]);
     let image = Image::new(ARCHITECTURE, [(layer.clone(), layer)]);
@@ -115,7 +113,7 @@ async fn container_reports_its_repo_digest_and_outlives_its_image() {
 
 #[tokio::test]
 async fn damaged_record_or_lost_layer_affects_only_its_image() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (store, images) = (store(&node), node.offline());
     let [intact, damaged, lost] = ["intact", "damaged", "lost"].map(|text| {
         let image = Image::of(&[text]);
@@ -139,7 +137,7 @@ async fn damaged_record_or_lost_layer_affects_only_its_image() {
 
 #[tokio::test]
 async fn interrupted_move_of_a_tag_is_completed() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (store, old, new) = (store(&node), Image::of(&["old"]), Image::of(&["new"]));
     store.import_from(&*old.archive("app")).unwrap();
     let before = fs::read(node.path(&record(&old))).unwrap();
@@ -153,7 +151,7 @@ async fn interrupted_move_of_a_tag_is_completed() {
 
 #[tokio::test]
 async fn first_format_opens_and_a_newer_one_is_left_alone() {
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let (id, diff_id) = ("1".repeat(64), "2".repeat(64));
     let first = format!(
         r#"{{"id":"sha256:{id}","names":["docker.io/library/old:1"],"size":4096,"config":"{{\"config\":{{\"User\":\"33\"}},\"rootfs\":{{\"diff_ids\":[\"sha256:{diff_id}\"]}}}}"}}"#
@@ -180,7 +178,7 @@ async fn kill_at_any_moment_of_a_pull_leaves_a_whole_image_or_none() {
         return;
     }
     const ROUNDS: u32 = 50;
-    let Some(node) = Node::new(&[]) else { return };
+    let node = Node::new(&[]);
     let contents = ["a", "b", "c"].map(|letter| letter.repeat(200_000));
     let layers = (contents.iter()).map(|text| tar([("first", text), ("last", text)]));
     let image = Image::new(ARCHITECTURE, layers.map(|plain| (gzip(&plain), plain)));

@@ -1,6 +1,6 @@
 //! The distribution project's registry, and certificates for it.
 
-use crate::{image::Image, node::Node};
+use super::{image::Image, node::Node};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use std::{fs::File, net::TcpStream, process::Stdio};
 use tokio::process::{Child, Command};
@@ -14,7 +14,7 @@ pub(crate) async fn start(node: &Node, port: u16, settings: &[(&str, &str)]) -> 
         node.path("registry")
     );
     let log = node.path(&format!("registry-{port}.log"));
-    let mut child = Command::new(luthier_lab::find_program("docker-registry").unwrap())
+    let mut child = Command::new(luthier_lab::require::program("docker-registry"))
         .arg("serve")
         .arg(node.write(&format!("registry-{port}.yaml"), config))
         .current_dir(node.path(""))

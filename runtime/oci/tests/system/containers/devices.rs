@@ -27,7 +27,7 @@ fn hook(stage: &str, text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cdi_device_brings_its_variables_groups_nodes_and_mounts() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let library = node.dir.path().join("library");
     fs::write(&library, "driver").unwrap();
@@ -55,7 +55,7 @@ async fn cdi_device_brings_its_variables_groups_nodes_and_mounts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hooks_run_in_order_and_the_one_in_the_container_is_confined() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let record = node.dir.path().join("record");
     let note = |stage| hook(stage, &format!("echo {stage} >>{}", record.display()));
@@ -87,7 +87,7 @@ async fn hooks_run_in_order_and_the_one_in_the_container_is_confined() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hook_that_fails_or_hangs_keeps_only_its_container_from_running() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let pod = Pod::new(&node, |c| c).await;
     let with_hook = |hook: Value| with_device(&node, script("echo ran"), json!({"hooks": [hook]}));
 
@@ -108,7 +108,7 @@ async fn hook_that_fails_or_hangs_keeps_only_its_container_from_running() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn block_device_behind_a_link_can_be_opened_at_any_path() {
     for ids in [None, Some(IdRange::new(1 << 20, 65536))] {
-        let Some(node) = TestNode::new() else { return };
+        let node = TestNode::new();
         let pod = Pod::new(&node, |c| c.with_user_namespace(ids)).await;
         // No driver has these numbers, so an open that is allowed fails with ENXIO
         let [disk, link, volume] = ["disk", "link", "volume"].map(|n| node.dir.path().join(n));
@@ -134,7 +134,7 @@ async fn block_device_behind_a_link_can_be_opened_at_any_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn device_in_dev_leaves_no_node_in_a_volume() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::without_image();
     node.set_image(image_with(&[("link", b"->/dev/v")]));
     let pod = Pod::new(&node, |c| c).await;
     let volume = node.dir.path().join("volume");
