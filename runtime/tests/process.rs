@@ -1,4 +1,4 @@
-//! Tests of the process runtime beyond the contract.
+//! Tests of the process runtime beyond the contract. The `system` tests include this file.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod support {
@@ -7,16 +7,16 @@ mod support {
 
 use luthier_runtime::{
     ContainerBackend, ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt,
-    ErrorKind, Exit, Mount, Output, PrepareContext, PreparedContainer, ProcessRuntime, Resources,
-    Result, SandboxConfig, SandboxId, SeLinux, Seccomp, StreamRequest,
+    ErrorKind, Exit, Mount, Output, PrepareContext, PreparedContainer, ProcessRuntime, Result,
+    SandboxConfig, SandboxId, SeLinux, Seccomp, StreamRequest,
 };
-use std::{fs, os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
-use support::test_node::TestNode;
+use std::{fs, time::Duration};
+pub(crate) use support::test_node::TestNode;
 
-const MINUTE: Duration = Duration::from_secs(60);
+pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
 /// Runs a shell script as a container of a pod `p`.
-async fn run(
+pub(crate) async fn run(
     node: &TestNode,
     runtime: &ProcessRuntime,
     script: &str,
@@ -32,7 +32,7 @@ async fn run(
     Ok((sandbox, id))
 }
 
-async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
+pub(crate) async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
     let exit = runtime.until("p", |pod| pod.by_id(id)?.state.exit().cloned());
     exit.await.unwrap()
 }
@@ -45,7 +45,7 @@ fn output(node: &TestNode) -> Vec<String> {
 }
 
 /// Waits until the container has logged at least `count` lines.
-async fn lines(node: &TestNode, count: usize) -> Vec<String> {
+pub(crate) async fn lines(node: &TestNode, count: usize) -> Vec<String> {
     loop {
         let lines = output(node);
         if lines.len() >= count {
@@ -55,13 +55,13 @@ async fn lines(node: &TestNode, count: usize) -> Vec<String> {
     }
 }
 
-fn is_alive(pid: &str) -> bool {
+pub(crate) fn is_alive(pid: &str) -> bool {
     let memory = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
     // An exiting process releases its memory just before it becomes a zombie
     !memory.is_empty() && !memory.starts_with("0 ")
 }
 
-fn shim(node: &TestNode) -> i32 {
+pub(crate) fn shim(node: &TestNode) -> i32 {
     let all = fs::read_dir("/proc").unwrap().flatten();
     let mut shims = all.filter_map(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
@@ -72,38 +72,9 @@ fn shim(node: &TestNode) -> i32 {
     shims.next().expect("no shim process was found")
 }
 
-fn kill_shim(node: &TestNode) {
+pub(crate) fn kill_shim(node: &TestNode) {
     let pid = nix::unistd::Pid::from_raw(shim(node));
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn background_processes_are_killed_when_the_main_process_exits() {
-    let node = TestNode::new();
-    let runtime = node.open().await;
-    let script = "setsid sleep 1000 </dev/null >/dev/null 2>&1 & echo $!; exit 5";
-    let (_, id) = run(&node, &runtime, script, |c| c).await.unwrap();
-    assert_eq!(ended(&runtime, &id).await.code, 5);
-    let pid = lines(&node, 1).await.remove(0);
-    assert!(!is_alive(&pid), "{pid} is still running");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_shim_leaves_no_process_and_its_containers_report_unknown_status() {
-    let node = TestNode::new();
-    let runtime = node.open().await;
-    let script = "setsid sleep 1000 & echo $!; echo $$; wait";
-    let (sandbox, id) = run(&node, &runtime, script, |c| c).await.unwrap();
-    let pids = lines(&node, 2).await;
-    kill_shim(&node);
-    let exit = ended(&runtime, &id).await;
-    assert_eq!((exit.code, &*exit.reason), (137, "ContainerStatusUnknown"));
-    assert!(!pids.iter().any(|pid| is_alive(pid)));
-    let view = runtime.view("p").await.unwrap();
-    assert!(!view.sandbox().unwrap().ready);
-    let next = ContainerConfig::new("next", "host:/bin/sh");
-    let refused = runtime.create(&sandbox, &next).await.unwrap_err();
-    assert!(matches!(refused.kind, ErrorKind::WrongState(_)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,55 +240,6 @@ async fn host_program_gets_its_environment_working_directory_and_mounts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn as_root_mounts_are_at_their_own_paths_and_the_host_does_not_see_them() {
-    let node = TestNode::new();
-    let runtime = node.open().await;
-    let status = runtime.status().await.unwrap();
-    if status
-        .limitations
-        .iter()
-        .any(|l| l.contains("mounts are not allowed"))
-    {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("file"), "mounted\n").unwrap();
-    fs::write(dir.path().join("hosts"), "other hosts\n").unwrap();
-    let (at, hosts) = (dir.path().to_owned(), dir.path().join("hosts"));
-    let with = |c: ContainerConfig| {
-        c.with_working_dir("/no-such-root").with_mounts([
-            Mount::new(&at, "/var/run/no/such/deeper"),
-            Mount::new(&at, "/no-such-root").with_read_only(true),
-            Mount::new(&at, "/var/run/no/such"),
-            Mount::new(&hosts, "/etc/hosts"),
-            Mount::new(&hosts, "/dev/no-such-log"),
-        ])
-    };
-    let script = "pwd; cat file /var/run/no/such/file /etc/hosts; (echo x >y) 2>/dev/null || echo refused; \
-        echo new >/dev/no-such-log; test -f /var/run/no/such/deeper/file && test -c /dev/null && test -x /bin/sh && ls /proc/self/ns >/dev/null && echo all there; sleep 1000";
-    let (_, id) = run(&node, &runtime, script, with).await.unwrap();
-    let output = lines(&node, 6).await;
-    assert_eq!(
-        output[..4],
-        ["/no-such-root", "mounted", "mounted", "other hosts"]
-    );
-    for line in ["refused", "all there"] {
-        assert!(
-            output.iter().any(|l| l == line),
-            "{line} is missing: {output:?}"
-        );
-    }
-    assert_eq!(fs::read_to_string(&hosts).unwrap(), "new\n");
-    for unseen in ["/no-such-root", "/run/no", "/dev/no-such-log"] {
-        assert!(!fs::exists(unseen).unwrap(), "{unseen} is on the host");
-    }
-    // A probe sees what the container sees
-    let probe = ["cat", "/var/run/no/such/file"].map(str::to_owned);
-    let probe = runtime.exec_sync(&id, &probe, MINUTE).await.unwrap();
-    assert_eq!(probe.stdout, b"mounted\n");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_copies_data_in_both_directions() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let node = TestNode::new();
@@ -339,49 +261,6 @@ async fn port_forward_copies_data_in_both_directions() {
     session.input.send("hello").await;
     let (response, ()) = tokio::join!(session.collect(), server);
     assert_eq!(response.unwrap(), (b"HELLO".to_vec(), vec![], 0));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cgroup_memory_limit_covers_all_processes_of_a_container() {
-    let node = TestNode::new();
-    let runtime = node.open().await;
-    if !runtime.capabilities().limits {
-        return;
-    }
-    let mut limits = Resources::default();
-    limits.memory_limit = Some(32 << 20);
-    limits.pids_limit = Some(20);
-    let limited = |c: ContainerConfig| c.with_resources(limits);
-    // The inner shell buffers all its input and is OOM-killed; the outer one continues
-    let script = "sh -c 'x=$(head -c 200000000 /dev/zero | tr \"\\0\" x)'; echo $?; exit 2";
-    let (_, id) = run(&node, &runtime, script, limited).await.unwrap();
-    let exit = ended(&runtime, &id).await;
-    assert_eq!((exit.code, exit.oom, &*exit.reason), (2, true, "OOMKilled"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_changes_the_limits_of_a_running_container() {
-    let node = TestNode::new();
-    let runtime = node.open().await;
-    if !runtime.capabilities().resize {
-        return;
-    }
-    // The shell blocks without forking
-    let script = "echo begun; read never";
-    let stdin = |c: ContainerConfig| c.with_stdin(true);
-    let (_, id) = run(&node, &runtime, script, stdin).await.unwrap();
-    lines(&node, 1).await;
-    let mut limits = Resources::default();
-    limits.pids_limit = Some(1);
-    runtime.update(&id, &limits).await.unwrap();
-    // With a pids limit of 1, the exec's shell cannot fork
-    let script = ["sh", "-c", "sleep 0 & wait"].map(str::to_owned);
-    let refused = runtime.exec_sync(&id, &script, MINUTE).await;
-    assert!(refused.is_err() || refused.unwrap().code != 0);
-    limits.pids_limit = Some(50);
-    runtime.update(&id, &limits).await.unwrap();
-    let works = runtime.exec_sync(&id, &script, MINUTE).await.unwrap();
-    assert_eq!(works.code, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -484,58 +363,4 @@ async fn shim_that_is_too_old_rejects_a_new_container_and_is_stopped_for_a_resta
         assert!(error.to_string().contains("earlier release"), "{error}");
         assert_eq!(runtime.view("p").await.unwrap().sandboxes[0].ready, stays);
     }
-}
-
-/// Runs all other tests in a subprocess with reduced privileges.
-async fn rerun_tests_with(change: impl FnOnce(&Path) -> Command + Send + 'static) {
-    let dir = tempfile::tempdir().unwrap();
-    let copy = |from: &Path, name: &str| {
-        let to = dir.path().join(name);
-        fs::copy(from, &to).unwrap();
-        to
-    };
-    let open = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-    fs::set_permissions(dir.path(), open).unwrap();
-    let test = copy(&std::env::current_exe().unwrap(), "test");
-    let shim = copy(env!("CARGO_BIN_EXE_luthier-shim").as_ref(), "shim");
-    let env = luthier_env::Env::real();
-    let output = env.blocking(move || {
-        change(&test)
-            .args(["--skip", "suite_passes_unprivileged", "--test-threads", "2"])
-            .env("TEST_SHIM", shim)
-            .env("TMPDIR", dir.path())
-            .current_dir("/")
-            .output()
-    });
-    let output = output.await.unwrap().unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{stdout}");
-}
-
-/// A non-root user has no cgroups or mounts, and cleanup must be complete without them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn suite_passes_unprivileged_as_non_root_user() {
-    if nix::unistd::geteuid().is_root() {
-        rerun_tests_with(|test| {
-            let mut command = Command::new(test);
-            command.uid(65534).gid(65534);
-            command
-        })
-        .await;
-    }
-}
-
-/// Imitates root in an unprivileged container, which may have cgroups but no namespaces.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn suite_passes_unprivileged_as_root_without_sys_admin() {
-    let setpriv = Path::new("/usr/bin/setpriv");
-    if !nix::unistd::geteuid().is_root() || !setpriv.exists() {
-        return eprintln!("SKIPPED root without CAP_SYS_ADMIN: it needs root and setpriv");
-    }
-    rerun_tests_with(move |test| {
-        let mut command = Command::new(setpriv);
-        command.arg("--bounding-set=-sys_admin").arg(test);
-        command
-    })
-    .await;
 }

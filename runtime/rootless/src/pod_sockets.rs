@@ -137,7 +137,7 @@ mod tests {
             let script = run_dir.path().join("pod");
             fs::write(&script, "(echo; read line); true").unwrap();
 
-            let mut shell = Command::new("bash");
+            let mut shell = Command::new("sh");
             shell.arg0(SHIM).arg(script).stderr(socket.into());
             shell.stdin(Stdio::piped()).stdout(Stdio::piped());
             let mut shim = shell.spawn().unwrap();

@@ -1,7 +1,6 @@
 use super::*;
 use crate::Propagation;
 use serde_json::{Value, json};
-use std::os::unix::fs::MetadataExt;
 use tempfile::TempDir;
 
 /// The directories `etc` and `run`, of which the second has priority.
@@ -262,24 +261,4 @@ fn edit_without_a_plain_setting_is_refused_by_name() {
             "{error}"
         );
     }
-}
-
-#[test]
-fn expressed_device_has_a_private_model_with_its_numbers_mode_and_owner() {
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED a test of device nodes: it needs root");
-    }
-    let node = Node::new();
-    let entry = json!({"path": "/no/d", "type": "c", "major": 120, "minor": 7, "fileMode": 0o660});
-    node.define("etc/a.json", "a", json!({"deviceNodes": [entry]}));
-    let models = node.0.path().join("models");
-
-    // The second container finds the model of the first
-    for _ in 0..2 {
-        let edits = node.edits(&["a"]).unwrap();
-        let plain = edits.clone().express(&container(&["a"]), Some(&models));
-        let model = fs::metadata(&plain.unwrap().devices[0].host_path).unwrap();
-        assert_eq!(DeviceNode::like("/no/d", &model).unwrap(), edits.nodes[0]);
-    }
-    assert_eq!(fs::metadata(models).unwrap().mode() & 0o777, 0o700);
 }

@@ -141,38 +141,6 @@ fn missing_huge_page_size_fails_only_a_limit_above_zero() {
     assert!(error.contains("1GB"), "{error}");
 }
 
-#[test]
-fn pod_group_is_limited_updated_listed_and_removed_only_when_empty() {
-    let root = format!("luthier-test-{}", std::process::id());
-    let Ok(groups) = PodCgroups::open(CgroupDriver::Cgroupfs, &root) else {
-        return eprintln!("SKIPPED the cgroups of pods: they need root");
-    };
-    let pod = "burstable/pod1-2";
-    assert_eq!(groups.cri_parent(pod), format!("/{root}/{pod}"));
-    groups.apply(pod, &limits()).unwrap();
-    let update = Resources {
-        pids_limit: Some(-1),
-        ..Resources::default()
-    };
-    groups.apply(pod, &update).unwrap();
-    let group = groups.cgroup(pod);
-    let memory = group.read("memory", "memory.limit_in_bytes", "memory.max");
-    assert_eq!(memory.unwrap(), "67108864\n");
-    assert_eq!(group.read("pids", "pids.max", "pids.max").unwrap(), "max\n");
-    let mut child = std::process::Command::new("sleep")
-        .arg("60")
-        .spawn()
-        .unwrap();
-    group.join(child.id() as i32).unwrap();
-    let busy = groups.remove(pod);
-    child.kill().unwrap();
-    child.wait().unwrap();
-    assert_eq!(busy.unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-    assert_eq!(groups.pods(), [pod]);
-    groups.remove("").unwrap();
-    assert_eq!(groups.cgroup("").dirs().count(), 0);
-}
-
 fn write_all(dir: &Path, files: &[(&str, &str)]) {
     fs::create_dir_all(dir).unwrap();
     for (name, text) in files {

@@ -158,19 +158,4 @@ mod tests {
         let status = shell.arg0("sh").args(["-c", "exit 7"]).status().unwrap();
         assert_eq!(status.code(), Some(7));
     }
-
-    #[test]
-    fn read_only_view_cannot_be_written_remounted_or_bound() {
-        if crate::shim::may_isolate().is_err() {
-            return eprintln!("SKIPPED the read-only view of the shim: mounts need root");
-        }
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let view = read_only_view(file.path()).unwrap();
-        let written = fs::write(path_of(&view), "other").unwrap_err();
-        assert_eq!(written.kind(), io::ErrorKind::ReadOnlyFilesystem);
-        let flags = nix::mount::MsFlags::MS_REMOUNT | nix::mount::MsFlags::MS_BIND;
-        let none = None::<&str>;
-        assert!(nix::mount::mount(none, &path_of(&view), none, flags, none).is_err());
-        assert!(os::clone_mount(&path_of(&view)).is_err());
-    }
 }

@@ -1,16 +1,13 @@
 //! A containerd and a registry in a network namespace of the test's thread.
 
 use luthier_env::Env;
-use luthier_lab::{Image, Registry, containerd::Containerd, find_program, isolate, wait};
+use luthier_lab::{Image, Registry, containerd::Containerd, isolate, require, wait};
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Exit, SandboxConfig,
     SandboxId,
 };
 use luthier_runtime_cri::{CriOptions, CriRuntime};
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 use tempfile::TempDir;
 
 pub(crate) const IMAGE: &str = "docker.io/library/busybox:test";
@@ -24,15 +21,10 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    /// Returns `None`, and reports the skip, without root or a program.
-    pub(crate) fn new() -> Option<Self> {
-        let has_all =
-            find_program("docker-registry").is_some() && Path::new("/usr/lib/cni/ptp").exists();
-        let others = (!has_all).then(|| "docker-registry or the CNI plugins are missing".into());
-        if let Some(why) = Containerd::missing().or(others) {
-            eprintln!("SKIPPED tests of containerd: {why}");
-            return None;
-        }
+    pub(crate) fn new() -> Self {
+        assert_eq!(Containerd::missing(), None);
+        require::programs(&["docker-registry", "/usr/lib/cni/ptp"]);
+
         isolate().unwrap();
         let directory = tempfile::tempdir().unwrap();
         let address = ([127, 0, 0, 1], 5000).into();
@@ -47,12 +39,12 @@ impl TestNode {
         daemon
             .import(&Image::busybox().unwrap().archive(IMAGE).unwrap())
             .unwrap();
-        Some(Self {
+        Self {
             env: Env::real(),
             daemon,
             registry,
             directory,
-        })
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

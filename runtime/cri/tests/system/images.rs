@@ -1,7 +1,7 @@
 //! Pulls, credentials and image volumes.
 
 use crate::node::{IMAGE, TestNode};
-use luthier_lab::{Daemon, Image, find_program};
+use luthier_lab::{Daemon, Image, require};
 use luthier_runtime::{Auth, ContainerRuntime, ErrorKind, ImageFailure, PullRequest, Result};
 use std::{fs, io, process::Command};
 
@@ -25,7 +25,7 @@ fn private_registry(node: &TestNode) -> Daemon {
     )
     .unwrap();
     fs::write(node.path("htpasswd"), HTPASSWD).unwrap();
-    let mut command = Command::new(find_program("docker-registry").unwrap());
+    let mut command = Command::new(require::program("docker-registry"));
     command.arg("serve").arg(node.path("registry/config.json"));
     command.env("REGISTRY_HTTP_ADDR", "127.0.0.1:5001");
     command.env("REGISTRY_AUTH_HTPASSWD_REALM", "test");
@@ -35,7 +35,7 @@ fn private_registry(node: &TestNode) -> Daemon {
 
 #[tokio::test]
 async fn private_image_needs_its_credentials_also_after_a_restart() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let (name, _registry) = ("private.test/app:1", private_registry(&node));
     let image = Image::busybox().unwrap().with_file("/private", "");
     node.registry.push(&image.archive(name).unwrap()).unwrap();
@@ -89,7 +89,7 @@ async fn private_image_needs_its_credentials_also_after_a_restart() {
 
 #[tokio::test]
 async fn image_volume_is_read_only_and_outlives_its_image_until_it_is_unmounted() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let name = "lab.test/data:1";
     let target = node.path("cri/volume");
     let image = Image::busybox().unwrap().with_file("/data", "kept");

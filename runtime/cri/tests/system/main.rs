@@ -5,6 +5,22 @@ mod faults;
 mod images;
 mod node;
 mod pods;
+mod snapshots;
+
+#[allow(dead_code, reason = "a private module, which `snapshots` tests")]
+#[path = "../../src/mounts.rs"]
+mod mounts;
+
+/// The one message that `mounts` uses.
+mod api {
+    pub(crate) mod containerd {
+        pub(crate) struct Mount {
+            pub(crate) kind: String,
+            pub(crate) source: String,
+            pub(crate) options: Vec<String>,
+        }
+    }
+}
 
 use futures::FutureExt;
 use luthier_runtime::{
@@ -17,7 +33,7 @@ use std::sync::Arc;
 
 #[tokio::test]
 async fn containerd_keeps_the_contract() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let mut failed = vec![];
     for (number, case) in test_cases().into_iter().enumerate() {
         let owner = number.to_string();

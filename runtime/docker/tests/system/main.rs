@@ -19,7 +19,7 @@ use test_node::{IMAGE, TestNode};
 /// Each case has an owner of its own, and four share the daemon at a time.
 #[tokio::test]
 async fn docker_passes_the_contract() {
-    let Some(node) = &TestNode::new() else { return };
+    let node = &TestNode::new();
     let cases = stream::iter(test_cases())
         .enumerate()
         .map(|(n, case)| async move {

@@ -7,7 +7,7 @@ use std::process::Command;
 
 #[tokio::test]
 async fn containers_of_a_pod_share_its_settings_and_serve_streams() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let dns = Dns {
         servers: vec!["10.43.0.10".into()],
@@ -118,8 +118,8 @@ async fn containers_of_a_pod_share_its_settings_and_serve_streams() {
 
 #[tokio::test]
 async fn commands_of_a_user_are_noticed_and_purge_removes_only_what_the_runtime_made() {
-    let Some(node) = TestNode::new() else { return };
-    let iptables = luthier_lab::find_program("iptables").unwrap();
+    let node = TestNode::new();
+    let iptables = luthier_lab::require::program("iptables");
     let firewall = |args: &[&str]| luthier_lab::output(Command::new(&iptables).args(args)).unwrap();
     // Docker leaves the policy alone where forwarding was already on
     firewall(&["-P", "FORWARD", "DROP"]);
@@ -169,7 +169,7 @@ async fn commands_of_a_user_are_noticed_and_purge_removes_only_what_the_runtime_
 
 #[tokio::test]
 async fn edits_of_a_cdi_device_reach_the_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let spec = node.path("cdi/gpu.yaml");
     std::fs::create_dir(node.path("cdi")).unwrap();
     let text = format!(

@@ -8,7 +8,7 @@ use luthier_runtime::{
 
 #[tokio::test]
 async fn sessions_carry_bulk_data_terminal_sizes_and_connections() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.connect("").await;
     let (sandbox, id) = run(
         &runtime,
@@ -105,7 +105,7 @@ async fn sessions_carry_bulk_data_terminal_sizes_and_connections() {
 
 #[tokio::test]
 async fn pod_keeps_its_settings_across_a_restart_and_is_hidden_from_another_owner() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let (first, stranger) = (node.connect("").await, node.connect("other").await);
     let pod = SandboxConfig::new("p", 0u32)
         .with_hostname("web")
@@ -165,7 +165,7 @@ async fn pod_keeps_its_settings_across_a_restart_and_is_hidden_from_another_owne
 
 #[tokio::test]
 async fn edits_of_a_cdi_device_reach_the_container() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let spec = node.path("cdi/gpu.yaml");
     std::fs::create_dir(node.path("cdi")).unwrap();
     let text = format!(

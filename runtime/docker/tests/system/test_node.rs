@@ -4,7 +4,7 @@ use luthier_env::Env;
 use luthier_lab::{
     Image, Registry,
     dockerd::{Dockerd, PAUSE_IMAGE},
-    find_program, wait,
+    require, wait,
 };
 use luthier_runtime::{
     ContainerConfig, ContainerId, ContainerRuntime, ContainerRuntimeExt, Exit, SandboxConfig,
@@ -39,13 +39,10 @@ impl Drop for RootCgroup {
 
 impl TestNode {
     /// Moves the thread to a new network namespace, and starts the daemon there.
-    pub(crate) fn new() -> Option<Self> {
-        let no_registry = find_program("docker-registry").is_none();
-        let no_registry = no_registry.then(|| "docker-registry is not installed".into());
-        if let Some(why) = Dockerd::missing().or(no_registry) {
-            eprintln!("SKIPPED the tests of Docker: {why}");
-            return None;
-        }
+    pub(crate) fn new() -> Self {
+        assert_eq!(Dockerd::missing(), None);
+        require::program("docker-registry");
+
         luthier_lab::isolate().unwrap();
         let directory = TempDir::with_prefix("luthier-").unwrap();
         let path = directory.path();
@@ -54,13 +51,13 @@ impl TestNode {
         daemon
             .import(&Image::busybox().unwrap().archive(IMAGE).unwrap())
             .unwrap();
-        Some(Self {
+        Self {
             env: Env::real(),
             daemon,
             registry: Registry::start(&path.join("registry"), mirror).unwrap(),
-            cgroup: RootCgroup(path.file_name()?.to_str()?.into()),
+            cgroup: RootCgroup(path.file_name().unwrap().to_str().unwrap().into()),
             directory,
-        })
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

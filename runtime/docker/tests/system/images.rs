@@ -7,7 +7,7 @@ use luthier_runtime::{Auth, ContainerRuntime, ErrorKind, ImageFailure, PullReque
 #[tokio::test]
 async fn only_unused_images_that_the_runtime_pulled_can_be_removed() {
     const APP: &str = "registry.k8s.io/team/app:1";
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let busybox = Image::busybox().unwrap();
     node.registry
         .push(&busybox.archive(IMAGE).unwrap())

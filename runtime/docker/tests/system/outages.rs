@@ -8,7 +8,7 @@ use std::{fs, time::Duration};
 
 #[tokio::test]
 async fn output_while_the_agent_is_down_is_logged_once_across_both_rotations() {
-    let Some(node) = TestNode::new() else { return };
+    let node = TestNode::new();
     let runtime = node.open().await;
     let pod = runtime.create_sandbox(&node.pod()).await.unwrap().id;
     let script = "echo 0; until [ -e /go ]; do sleep 0.05; done; printf '%9000d\n' $(seq 2500)";
@@ -41,9 +41,7 @@ async fn output_while_the_agent_is_down_is_logged_once_across_both_rotations() {
 
 #[tokio::test]
 async fn daemon_outage_is_reported_and_starts_no_container_again() {
-    let Some(mut node) = TestNode::new() else {
-        return;
-    };
+    let mut node = TestNode::new();
     let runtime = node.open().await;
     let pod = runtime.create_sandbox(&node.pod()).await.unwrap();
     let id = run(
@@ -94,9 +92,7 @@ async fn daemon_outage_is_reported_and_starts_no_container_again() {
 
 #[tokio::test]
 async fn interrupted_calls_run_a_container_at_most_once_and_leave_nothing() {
-    let Some(mut node) = TestNode::new() else {
-        return;
-    };
+    let mut node = TestNode::new();
     let mut runtime = node.open().await;
     let env = node.env.clone();
     let pod = node.pod();

@@ -27,9 +27,7 @@ async fn unusable_endpoint_is_rejected_with_the_cause() {
 
 #[tokio::test]
 async fn container_starts_once_despite_cancellations_stale_caches_and_a_killed_daemon() {
-    let Some(mut node) = TestNode::new() else {
-        return;
-    };
+    let mut node = TestNode::new();
     let (runtime, stale) = (node.connect("").await, node.connect("").await);
     fs::create_dir(node.path("out")).unwrap();
     let script = "trap 'exit 5' TERM; echo started >>/out/$0; until [ -e /out/$0.end ]; do sleep 0.05; done; exit 7";
