@@ -11,6 +11,7 @@ use super::{
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use luthier_env::Rng;
+use luthier_lab::few_or_all;
 use serde_json::json;
 use std::ops::Range;
 
@@ -242,17 +243,15 @@ fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
     assert_found(faulty, Violation::PreStopLate);
 }
 
-mod large {
-    use super::*;
+#[test]
+fn properties_hold_in_histories_of_further_pods() {
+    let seeds = few_or_all(QUICK_SEEDS.end..QUICK_SEEDS.end + 20, 0..10_000);
+    let mut histories = assert_properties(seeds.clone(), at_random_points);
 
-    #[test]
-    fn properties_hold_in_100_000_histories() {
-        let mut histories = assert_properties(0..10_000, at_random_points);
-        let mut seed = 10_000;
-        while histories < 100_000 {
-            histories += assert_properties(seed..seed + 1, at_every_point);
-            seed += 1;
-        }
-        println!("{histories} histories of {seed} pods");
+    let mut seed = seeds.end;
+    while histories < few_or_all(100, 100_000) {
+        histories += assert_properties(seed..seed + 1, at_every_point);
+        seed += 1;
     }
+    println!("{histories} histories of {} pods", seed - seeds.start);
 }

@@ -81,16 +81,27 @@ mod tests {
 
     #[test]
     fn created_paths_are_readable_by_every_user_under_a_strict_umask() {
-        use nix::sys::stat::{Mode, umask};
+        // All threads share the umask, so the test runs again in a process of its own.
+        if std::env::var_os("TEST_UMASK").is_none() {
+            let output = std::process::Command::new("sh")
+                .args(["-c", r#"umask "$TEST_UMASK" && exec "$0" "$@""#])
+                .arg(std::env::current_exe().unwrap())
+                .arg("created_paths_are_readable_by_every_user_under_a_strict_umask")
+                .env("TEST_UMASK", "077")
+                .output()
+                .unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains("ok. 1 passed"), "{report}");
+            return;
+        }
+
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).unwrap();
-        let before = umask(Mode::from_bits_truncate(0o077));
         for (name, type_) in [("a/b", "DirectoryOrCreate"), ("file", "FileOrCreate")] {
             let path = dir.path().join(name).display().to_string();
             let type_ = Some(type_.to_owned());
             check(&HostPathVolumeSource { path, type_ }).unwrap();
         }
-        umask(before);
         let mode = |name| fs::metadata(dir.path().join(name)).unwrap().permissions();
         let modes = [".", "a", "a/b", "file"].map(|name| mode(name).mode() & 0o777);
         assert_eq!(modes, [0o700, 0o755, 0o755, 0o644]);

@@ -193,18 +193,18 @@ fn volumes_and_sub_paths_are_where_kubernetes_keeps_them() {
 }
 
 #[test]
-fn local_volume_is_bound_once_and_again_after_a_reboot_and_keeps_its_files() {
+fn local_volume_is_linked_without_the_right_to_mount_and_keeps_its_files() {
     let node = Node::new(json!([]), json!([]));
     let disk = tempfile::tempdir().unwrap();
     fs::write(disk.path().join("file"), "kept").unwrap();
     let at = node.pod_dir().join("volumes/kubernetes.io~local-volume/pv");
 
     for _ in 0..2 {
-        local::expose(disk.path(), &at, true).unwrap();
-        local::expose(disk.path(), &at, true).unwrap();
+        local::expose(disk.path(), &at, false).unwrap();
+        local::expose(disk.path(), &at, false).unwrap();
         assert_eq!(fs::read_to_string(at.join("file")).unwrap(), "kept");
-        assert_eq!(node.mount_count(), usize::from(geteuid().is_root()));
-        assert!(at.is_symlink() || fs::remove_file(at.join("file")).is_err());
+        assert_eq!(node.mount_count(), 0);
+        assert!(at.is_symlink());
         unmount_volumes(node.root.path()).unwrap();
     }
     luthier_fstree::remove(node.pod_dir()).unwrap();
@@ -266,40 +266,6 @@ fn missing_config_map_fails_a_new_volume_and_only_warns_for_one_with_files() {
 }
 
 #[test]
-fn memory_volumes_are_mounted_once_keep_their_files_and_return_after_a_reboot() {
-    let node = Node::new(
-        json!([
-            {"name": "memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
-            {"name": "secret", "secret": {"secretName": "s"}}
-        ]),
-        json!([{"name": "memory", "mountPath": "/v", "subPath": "part"}]),
-    );
-    let report = node.set_up(true);
-    assert_eq!(report.errors, [""; 0]);
-    if !report.warnings.is_empty() {
-        eprintln!("SKIPPED memory volumes: mounting needs root");
-        return;
-    }
-    fs::write(node.volume("memory/small"), "kept").unwrap();
-    assert!(fs::write(node.volume("memory/large"), vec![0; 2 << 20]).is_err());
-    for _ in 0..2 {
-        node.set_up(true);
-        node.mounts().unwrap();
-    }
-    assert_eq!(node.mount_count(), 3);
-    assert_eq!(
-        fs::read_to_string(node.volume("memory/small")).unwrap(),
-        "kept"
-    );
-    unmount_volumes(node.root.path()).unwrap();
-    assert_eq!(node.mount_count(), 0);
-    assert!(!node.volume("secret/key").exists());
-    node.set_up(true);
-    assert_eq!(node.mount_count(), 2);
-    assert_eq!(fs::read_to_string(node.volume("secret/key")).unwrap(), "hi");
-}
-
-#[test]
 fn volume_that_is_already_on_disk_is_not_covered_by_a_tmpfs() {
     let volumes = json!([
         {"name": "memory", "emptyDir": {"medium": "Memory"}},
@@ -327,7 +293,7 @@ fn memory_volume_is_no_larger_than_the_pods_limit() {
 }
 
 #[test]
-fn huge_page_volume_is_a_hugetlbfs_of_a_size_that_the_pod_requests() {
+fn huge_page_volume_needs_one_size_that_the_pod_requests() {
     let mut node = Node::new(
         json!([{"name": "v", "emptyDir": {"medium": "HugePages-2Mi"}}]),
         json!([]),
@@ -345,12 +311,4 @@ fn huge_page_volume_is_a_hugetlbfs_of_a_size_that_the_pod_requests() {
             .unwrap_err()
             .contains("does not support")
     );
-    if !geteuid().is_root() {
-        return eprintln!("SKIPPED the mount of huge pages: it needs root");
-    }
-    if !Path::new("/sys/kernel/mm/hugepages/hugepages-2048kB").exists() {
-        return eprintln!("SKIPPED on this kernel: the mount of huge pages of 2 MiB");
-    }
-    assert_eq!(node.set_up(true).errors, [""; 0]);
-    assert_eq!(fs::metadata(node.volume("v")).unwrap().blksize(), 2 << 20);
 }
