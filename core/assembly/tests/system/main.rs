@@ -7,20 +7,19 @@
 extern crate tracing;
 
 mod admin_socket;
-mod stubs;
 
-use luthier::{DataDir, ErrorKind};
-use stubs::{Error, rootless, wording};
+use luthier::DataDir;
 
-/// The private module `worker::paths`, compiled again for its tests. The public API reaches it only
-/// through a whole node with containers.
-#[path = "../../src/worker"]
-mod worker {
-    #[expect(dead_code, reason = "the tests configure no kubelet")]
-    mod paths;
-    #[path = "../../tests/system/standard_paths.rs"]
-    mod standard_paths;
+/// Private modules, compiled again for their tests. The public API reaches them only through a
+/// whole node with containers.
+#[path = "../../src/worker/paths"]
+mod paths {
+    #[allow(dead_code, reason = "the tests report no condition of a Node")]
+    mod claim;
+    mod mounts;
+    mod record;
+    #[path = "../../../tests/system/standard_paths.rs"]
+    mod tests;
 
-    use crate::stubs::{KUBELET_DIR, runtime, settings};
-    use luthier::worker::{BuiltInRuntime, RuntimeKind};
+    const KUBELET_DIR: &str = "agent";
 }

@@ -1,10 +1,6 @@
 //! Nodes that take and give back the paths below a temporary `/var`, in a private mount namespace.
 
-use super::{
-    KUBELET_DIR,
-    paths::{self, Held, Obstacle, StandardPaths},
-    settings::Settings,
-};
+use super::{KUBELET_DIR, claim::*, mounts, record};
 use luthier::{DataDir, env::Env};
 use luthier_fstree::MountTable;
 use nix::{
@@ -16,35 +12,36 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
+use tempfile::TempDir;
 
 const NONE: Option<&str> = None;
-/// The standard paths, relative to `/var`.
-const PLACES: [&str; 3] = ["lib/kubelet", "log/pods", "log/containers"];
 
 /// A machine without systemd, all of whose files are on one private mount.
 struct Machine {
     env: Env,
     var: PathBuf,
+    dir: TempDir,
 }
 
 impl Machine {
-    /// Moves the calling thread to a new mount namespace, in which `/var` is empty.
+    /// Moves the calling thread to a new mount namespace.
     fn new() -> Self {
         luthier_lab::require::root();
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         mount(NONE, "/", NONE, MsFlags::MS_PRIVATE | MsFlags::MS_REC, NONE).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        tmpfs(dir.path());
 
-        let var = PathBuf::from("/var");
-        tmpfs(&var);
+        let var = dir.path().join("var");
         for name in ["lib", "log"] {
             fs::create_dir_all(var.join(name)).unwrap();
         }
         let env = Env::real();
-        Self { env, var }
+        Self { env, var, dir }
     }
 
     fn data(&self, name: &str) -> DataDir {
-        DataDir::open(self.var.join(name)).unwrap()
+        DataDir::open(self.dir.path().join(name)).unwrap()
     }
 
     /// Returns the data directory of a node that has a pod with a file in a memory volume.
@@ -57,18 +54,11 @@ impl Machine {
     }
 
     async fn take(&self, data: &DataDir) -> Result<Held, Obstacle> {
-        let settings = Settings {
-            wants_standard_paths: true,
-        };
-        match StandardPaths::settle(&self.env, &settings, data).await {
-            StandardPaths::Held(held) => Ok(held),
-            StandardPaths::Unavailable(obstacle) => Err(obstacle),
-            StandardPaths::Unwanted => panic!("the node should want the paths"),
-        }
+        take(&self.env, &self.var, data).await
     }
 
     async fn release(&self, data: &DataDir) {
-        paths::release(&self.env, data).await.unwrap();
+        release_in(&self.env, &self.var, data).await.unwrap();
     }
 
     async fn assert_refused(&self, data: &DataDir, holder: &Path) {
@@ -94,10 +84,16 @@ impl Machine {
         let own = table
             .mounts()
             .iter()
-            .filter(|m| m.point.starts_with(&self.var));
+            .filter(|m| m.point.starts_with(self.dir.path()));
         state.extend(own.map(|mount| format!("{mount:?}")));
         state.sort();
         state
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        umount2(self.dir.path(), MntFlags::MNT_DETACH).unwrap();
     }
 }
 
@@ -135,11 +131,11 @@ async fn logs_are_written_only_through_the_data_directory() {
     let data = machine.data("a");
     let _held = machine.take(&data).await.unwrap();
 
-    for (place, source) in [("log/pods", "logs"), ("log/containers", "container-logs")] {
-        let source = data.join(KUBELET_DIR).join(source);
+    for place in [LOGS, LINKS] {
+        let source = data.join(KUBELET_DIR).join(place.source);
         fs::write(source.join("file"), "line").unwrap();
 
-        let visible = machine.var.join(place).join("file");
+        let visible = machine.var.join(place.path).join("file");
         assert_eq!(fs::read_to_string(&visible).unwrap(), "line");
         let refusal = fs::write(&visible, "forged").unwrap_err();
         assert_eq!(refusal.kind(), io::ErrorKind::ReadOnlyFilesystem);
@@ -189,14 +185,11 @@ async fn stopped_node_with_pods_keeps_the_paths_over_a_reboot() {
     drop(machine.take(&first).await.unwrap());
     machine.assert_refused(&second, first.path()).await;
 
-    for place in PLACES {
-        let path = machine.var.join(place);
-        // Otherwise the volume of the pod would be unmounted with its copy.
-        mount(NONE, &path, NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE).unwrap();
-        umount2(&path, MntFlags::MNT_DETACH).unwrap();
+    for place in &PLACES {
+        mounts::detach(&machine.var.join(place.path)).unwrap();
     }
-    mount(NONE, &machine.var, NONE, MsFlags::MS_SLAVE, NONE).unwrap();
-    let file = machine.var.join("lib/kubelet.luthier");
+    mounts::unshare(machine.dir.path()).unwrap();
+    let file = record::path(&machine.var);
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace(r#""boot_id":""#, r#""boot_id":"old-"#)).unwrap();
 
@@ -237,8 +230,8 @@ async fn node_takes_no_path_if_another_program_has_files_in_one() {
     let machine = Machine::new();
     let data = machine.data("a");
 
-    for place in PLACES {
-        let path = machine.var.join(place);
+    for place in &PLACES {
+        let path = machine.var.join(place.path);
         fs::create_dir_all(path.join("foreign")).unwrap();
         fs::write(path.join("foreign/file"), "").unwrap();
         let before = machine.state();
@@ -271,14 +264,12 @@ async fn empty_directories_count_as_free_without_a_mount_and_are_left_as_they_we
 
     tmpfs(&leftovers[0]);
     let obstacle = machine.take(&data).await.unwrap_err();
-    assert!(matches!(obstacle, Obstacle::Occupied(_)), "{obstacle}");
+    assert_eq!(obstacle.reason(), "NotEmpty", "{obstacle}");
     umount(&leftovers[0]).unwrap();
 
     drop(machine.take(&data).await.unwrap());
     assert_eq!(machine.visible_node(), "a");
     machine.release(&data).await;
     assert_eq!(machine.state(), before);
-    for path in &leftovers {
-        assert_eq!(fs::read_dir(path).unwrap().count(), 0);
-    }
+    assert!(leftovers.iter().all(|path| is_empty(path).unwrap()));
 }

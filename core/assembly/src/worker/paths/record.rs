@@ -3,7 +3,7 @@
 //! The file is outside the data directory, which may be deleted, and outside `/run`, so that the
 //! node gets the paths again after a reboot. Its lock shows that the node is running.
 
-use super::{identity, named};
+use super::claim::{identity, named};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
