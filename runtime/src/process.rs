@@ -30,6 +30,7 @@ use crate::{
 use backend::AllImages;
 use host_programs::HostPrograms;
 use luthier_env::{Env, lock};
+use luthier_macros::compiled_once;
 use placement::Placement;
 use record::private_dir;
 use std::{
@@ -155,6 +156,7 @@ impl ProcessRuntime {
     ///
     /// # Errors
     /// As [`open`](Self::open).
+    #[compiled_once(Self)]
     pub async fn open_with(
         env: Env,
         options: ProcessOptions,
@@ -285,6 +287,7 @@ impl ProcessRuntime {
     ///
     /// # Errors
     /// A process cannot be killed, or a cgroup or file cannot be removed.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, options: &ProcessOptions) -> Result<()> {
         cleanup::purge(env, &options.run_dir)
             .await

@@ -19,6 +19,7 @@ use crate::{
 };
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, CancelOnDrop, Env};
+use luthier_macros::compiled_once;
 use luthier_pki::ServerTls;
 use luthier_store::Store;
 use std::{
@@ -98,6 +99,7 @@ impl ApiServer {
     ///
     /// `luthier_pki::server_config` builds a `tls` that requests client certificates, by which
     /// clients are authenticated.
+    #[compiled_once]
     pub async fn serve(
         &self,
         listener: tokio::net::TcpListener,
@@ -176,6 +178,7 @@ impl ApiServer {
     /// this logs a warning and returns.
     ///
     /// From now on the server fails `/readyz` and `/healthz`, but still serves requests.
+    #[compiled_once]
     pub async fn withdraw(&self) {
         let cx = &self.0.server.cx;
         cx.has_withdrawn.store(true, Ordering::Relaxed);

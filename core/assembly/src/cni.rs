@@ -11,6 +11,7 @@
 //! ```
 
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, Result};
 use luthier_net_cni::{Invocation, NetworkConfig, Response};
 use luthier_net_linux::{Mode, Nft, NodeId, PodNetwork, PodNetworkOptions};
@@ -28,6 +29,7 @@ const MTU_BYTES: RangeInclusive<u32> = 576..=65_535;
 ///
 /// Besides the fields of [`NetworkConfig`], it reads `mode` (`ptp`, `bridge` or `macvlan`), `mtu`
 /// and `nodeAddresses`. It needs `nft`, and rejects an `ipam` plugin.
+#[compiled_once]
 pub async fn serve(env: &Env, invocation: &Invocation) -> Response {
     luthier_net_cni::serve(env, invocation, async |config: &NetworkConfig| {
         let network = PodNetwork::open(env, options(env, config)?).await?;

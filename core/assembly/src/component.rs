@@ -7,6 +7,7 @@ use luthier_controllers::ControllerContext;
 use luthier_core::{Leadership, Metrics, Observer, Runner, ShutdownReport};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{Informers, ObjectKey};
+use luthier_macros::compiled_once;
 #[cfg(feature = "controllers")]
 use luthier_pki::CertificateAuthority;
 #[cfg(feature = "scheduler")]
@@ -131,6 +132,7 @@ impl ComponentRunner {
     }
 
     /// Runs the component until `cancel` is cancelled, then shuts down gracefully.
+    #[compiled_once]
     pub async fn run(self, cancel: Cancel) -> ShutdownReport {
         let (env, client) = (self.env.clone(), self.client.clone());
         let (lease, candidacy) = (self.lease.clone(), self.election.clone());

@@ -24,6 +24,7 @@ use kube::Client;
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{Metrics, ShutdownReport};
 use luthier_env::{Cancel, Env, Task};
+use luthier_macros::compiled_once;
 
 /// A running control plane in this process: the API server, the controllers and the scheduler.
 ///
@@ -120,6 +121,7 @@ impl ControlPlane {
     /// After `data_dir` or `listen`, it then lets requests in flight finish, stops the API server,
     /// closes the ports and the store that it opened, and releases the data directory. Otherwise
     /// the API server runs for as long as a handle or a client of it exists.
+    #[compiled_once]
     pub async fn stop(self) -> ShutdownReport {
         #[cfg(feature = "server")]
         if self.served.is_some() {

@@ -17,6 +17,7 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::await_condition};
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_pki::{
     CertificateTemplate, Credentials, JoinToken, Validity, kubeconfig, kubeconfig_with_token,
 };
@@ -112,6 +113,7 @@ impl Join {
     /// # Errors
     /// Fails if a stored file cannot be read, the server belongs to another cluster, the token is
     /// invalid or expired, or no certificate is signed within a minute.
+    #[compiled_once]
     pub async fn run(&self, env: &Env) -> Result<Joined, Error> {
         std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(ErrorKind::Join, e))?;
         let authority_file = self.folder.join("authority.pem");
@@ -169,6 +171,7 @@ impl Join {
     ///
     /// # Errors
     /// Fails if no certificate is signed within a minute.
+    #[compiled_once]
     pub async fn renew(&self, env: &Env, joined: &Joined) -> Result<Duration, Error> {
         let renewed = self.renew_if(env, joined, |validity| validity.renew_at() <= env.wall());
         Ok(renewed.await?.renew_in(env.wall()))
@@ -246,6 +249,7 @@ impl Join {
     ///
     /// # Errors
     /// Fails if no certificate is signed within a minute.
+    #[compiled_once]
     pub async fn serving(&self, env: &Env, client: &Client) -> Result<Credentials, Error> {
         self.renew_serving(env, client, false).await
     }
@@ -313,6 +317,7 @@ impl Join {
     /// # Errors
     /// Fails if the server belongs to another cluster or does not respond within a minute.
     #[doc(alias = "verify_server")]
+    #[compiled_once]
     pub async fn greet(&self, env: &Env, token: &JoinToken) -> Result<String, Error> {
         Ok(self.first_verified(env, token).await?.1)
     }

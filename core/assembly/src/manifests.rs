@@ -7,6 +7,7 @@ mod scan;
 use apply::{Applier, DEFINITION_KIND};
 use kube::{Api, Client};
 use luthier_env::{Cancel, Check, Env, Impact, MonotonicTime};
+use luthier_macros::compiled_once;
 use parse::Manifest;
 use scan::{Listing, Stamp};
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -36,6 +37,7 @@ const DEFINITION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Nothing is ever deleted. An object that is changed through the API is applied again only when
 /// its file changes or this function starts. Whoever can write to the folder has the permissions
 /// of `client`.
+#[compiled_once]
 pub async fn apply_continuously(env: Env, client: Client, folder: PathBuf, cancel: Cancel) {
     // The check is listed before any failure.
     let _listed = env.check(CHECK_NAME, "", Impact::Advisory);

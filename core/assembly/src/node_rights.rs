@@ -6,6 +6,7 @@ use kube::{
     Api, Client, Resource,
     api::{Patch, PatchParams},
 };
+use luthier_macros::compiled_once;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::fmt::Debug;
@@ -17,6 +18,7 @@ const NODE_NETWORK: &str = "luthier:node-network";
 const DNS_CUSTOMIZATION: &str = "luthier:dns-customization";
 
 /// Lets nodes read what their Services, NetworkPolicies and DNS are made of.
+#[compiled_once]
 pub async fn allow_node_network(admin: &Client) -> Result<(), Error> {
     let read = ["get", "list", "watch"];
     let role = json!({"rules": [

@@ -37,6 +37,7 @@ use luthier_core::{Runner, ShutdownReport};
 use luthier_env::{Cancel, Env, Task, error_chain};
 use luthier_kube::Informers;
 use luthier_kubelet::{Kubelet, NodeAddresses};
+use luthier_macros::compiled_once;
 use luthier_pki::ServerIdentity;
 use luthier_runtime::ContainerRuntime;
 use network::Network;
@@ -161,6 +162,7 @@ impl Worker {
     ///
     /// # Errors
     /// Fails if the Node cannot be watched.
+    #[compiled_once]
     pub async fn ready(&self) -> Result<(), Error> {
         let is_ready = |node: Option<&Node>| {
             let conditions = node.and_then(|n| n.status.as_ref()?.conditions.as_ref());
@@ -174,6 +176,7 @@ impl Worker {
     }
 
     /// Stops the worker. Its pods keep running, and the kernel keeps forwarding their traffic.
+    #[compiled_once]
     pub async fn stop(self) {
         self.kubelet.stop().await;
         self.network.stop().await;
@@ -191,6 +194,7 @@ impl Worker {
     /// # Errors
     /// Fails if something cannot be removed. The rest is still removed, and
     /// [`purge`](Self::purge) tries again.
+    #[compiled_once]
     pub async fn shutdown(self) -> Result<(), Error> {
         self.kubelet.drain(SHUTDOWN_GRACE_PERIOD).await;
         self.following.stop().await;
@@ -213,6 +217,7 @@ impl Worker {
     /// # Errors
     /// Fails if the path is not a data directory, a worker is using it, or something cannot be
     /// removed.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, data_dir: impl Into<DataDirSource>) -> Result<(), Error> {
         let source = data_dir.into();
         let purged = async {

@@ -8,6 +8,7 @@ use crate::{
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ pub async fn install_crds(
     Ok(())
 }
 
+#[compiled_once]
 pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> Result<(), Error> {
     let name = definition["metadata"]["name"].as_str().unwrap_or_default();
     let fail = |kind, cause: String| {

@@ -7,6 +7,7 @@ use kube::{
     discovery::{ApiResource, Scope, pinned_kind},
 };
 use luthier_env::lock;
+use luthier_macros::compiled_once;
 use std::{collections::BTreeMap, sync::Mutex};
 
 /// The resource that serves a kind.
@@ -21,6 +22,7 @@ pub(crate) struct Served {
 pub(crate) struct Discovery(Mutex<BTreeMap<(String, String), Served>>);
 
 impl Discovery {
+    #[compiled_once]
     pub(crate) async fn find(&self, client: &Client, types: &TypeMeta) -> Result<Served, Error> {
         let key = (types.api_version.clone(), types.kind.clone());
         let cached = lock(&self.0).get(&key).cloned();

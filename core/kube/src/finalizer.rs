@@ -4,6 +4,7 @@ use crate::{ApiError, Writer, kind::KnownKind, requests::Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Error, ResourceExt};
 use luthier_core::Next;
+use luthier_macros::compiled_once;
 use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;
@@ -125,6 +126,7 @@ enum Change {
 /// Changes the finalizers of the object that `meta` is from, unless it is gone.
 ///
 /// A conflict is resolved here. The update that caused it may not wake a loop with predicates.
+#[compiled_once]
 async fn update(
     target: &Target<'_>,
     mut meta: ObjectMeta,

@@ -5,6 +5,7 @@ use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, servic
 use hyper_util::rt::TokioIo;
 use luthier_core::MetricSet;
 use luthier_env::{Env, Task, lock};
+use luthier_macros::compiled_once;
 use std::{
     fmt,
     future::ready,
@@ -122,6 +123,7 @@ impl Monitoring {
     ///
     /// # Errors
     /// Fails if the address cannot be bound, and in a simulation, which has no sockets.
+    #[compiled_once]
     pub async fn listen(&self, address: SocketAddr) -> io::Result<MonitoringServer> {
         if self.env.is_simulated() {
             let cause = "a simulation has no sockets; call Monitoring::respond";

@@ -8,6 +8,7 @@ use kube::{Client, CustomResourceExt};
 use luthier_apimachinery::name::{is_label, is_subdomain};
 use luthier_core::{ControlLoop, Metrics, Options, Runner, ShutdownReport, lead};
 use luthier_env::{Cancel, Env, lock};
+use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
     fmt,
@@ -233,6 +234,7 @@ impl Operator {
         result
     }
 
+    #[compiled_once]
     async fn operate(
         &self,
         elector: Option<LeaseElector>,

@@ -1,6 +1,8 @@
 //! Attribute macros that Luthier's crates use internally. A program needs none of them.
 
 mod async_impl;
+mod boxing;
+mod compiled_once;
 
 use proc_macro::TokenStream;
 
@@ -21,4 +23,26 @@ pub fn async_impl(_: TokenStream, item: TokenStream) -> TokenStream {
         Ok(expanded) => expanded,
         Err(error) => error.into_compile_error().into(),
     }
+}
+
+/// Compiles the body of an async function in its own crate, and not in each crate that awaits it.
+///
+/// rustc generates the code of an `async fn` where its future is polled, together with that of
+/// everything that it awaits. So a program that starts a cluster would compile the whole start-up
+/// after each edit. This attribute puts the body behind a boxed future, for one allocation a call.
+///
+/// An associated function without a receiver needs `#[compiled_once(Self)]`.
+///
+/// # Guarantees
+/// The signature stays as written, and nothing runs before the first poll. The future is `Send`,
+/// `Sync` and unwind safe if the arguments are.
+///
+/// # Assumptions
+/// The body's future is `Send`, and the only generic arguments are `impl AsRef<T>` and
+/// `impl Into<T>`. Otherwise the code does not compile. A method of a generic type gains nothing.
+#[proc_macro_attribute]
+pub fn compiled_once(owner: TokenStream, item: TokenStream) -> TokenStream {
+    let owner = syn::parse_macro_input!(owner);
+    let function = syn::parse_macro_input!(item);
+    compiled_once::expand(owner, function).unwrap_or_else(|error| error.into_compile_error().into())
 }

@@ -5,6 +5,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Uri, header};
 use hyper_util::client::legacy::connect::{HttpConnector, proxy::SocksV5};
 use luthier_env::error_chain;
+use luthier_macros::compiled_once;
 use luthier_pki::{Trust, explain_tls_error};
 use std::{
     fmt, io,
@@ -90,6 +91,7 @@ impl Proxy {
     ///
     /// # Errors
     /// If the proxy cannot be reached, or refuses. The message names it and the whole cause.
+    #[compiled_once]
     pub async fn connect(&self, url: &Uri) -> io::Result<Stream> {
         self.open(url).await.map_err(|error| {
             let cause = explain_tls_error(&*error).unwrap_or_else(|| error_chain(&*error));

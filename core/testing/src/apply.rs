@@ -9,6 +9,7 @@ use luthier_apimachinery::name::is_label;
 use luthier_assembly::kit::{
     Applier, DEFINITION_KIND, Manifest, flatten, is_established, parse, rank,
 };
+use luthier_macros::compiled_once;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::path::Path;
@@ -89,6 +90,7 @@ impl TestCluster {
         self.apply_object(&K::crd()).await.map(drop)
     }
 
+    #[compiled_once]
     async fn apply_all(
         &self,
         namespace: &str,
@@ -111,6 +113,7 @@ impl TestCluster {
         Ok(())
     }
 
+    #[compiled_once]
     async fn apply_one(&self, manifest: &Manifest, applier: &mut Applier) -> Result<Value> {
         let applied = async {
             let stored = applier.write(manifest).await?;

@@ -11,6 +11,7 @@ use crate::containers::{ContainerOptions, node::RealNode};
 #[cfg(feature = "nodes")]
 use luthier_controllers::Options;
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{fmt, sync::Arc, time::Duration};
@@ -252,6 +253,7 @@ impl Builder {
         self.start_in(env, network).await
     }
 
+    #[compiled_once]
     pub(crate) async fn start_in(self, env: Env, network: Network) -> Result<TestCluster> {
         let plan = self
             .plan()

@@ -7,6 +7,7 @@ use super::{
 use kube::{Api, Client, Resource, core::NamespaceResourceScope};
 use luthier_apiserver::Identity;
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{
@@ -154,6 +155,7 @@ impl TestCluster {
     }
 
     /// Stops the cluster although clones may remain, and waits until its ports are closed.
+    #[compiled_once]
     pub async fn stop(self) {
         self.shut_down();
         let listeners = std::mem::take(&mut self.shared().state().listeners);

@@ -28,6 +28,7 @@ pub use options::ContainerOptions;
 pub use program_image::ProgramImage;
 
 use crate::{Result, TestCluster, report::failure};
+use luthier_macros::compiled_once;
 use node::RealNode;
 use node_images::Source;
 use std::{io, path::Path, sync::Arc};
@@ -42,6 +43,7 @@ impl TestCluster {
     /// # Errors
     /// Fails if a file or library is missing, the name is invalid, the node is off, or the cluster
     /// is not [`with_containers`](crate::Builder::with_containers).
+    #[compiled_once]
     pub async fn load_image(&self, image: &ProgramImage) -> Result {
         let node = self.real_node("load_image")?;
         let failed = |error| failure(format!("cannot load the image {}: {error}", image.name));
@@ -64,6 +66,7 @@ impl TestCluster {
     /// # Errors
     /// Fails if the archive is missing, damaged or has no named image for this machine, and as
     /// `load_image` does.
+    #[compiled_once]
     pub async fn load_archive(&self, path: impl AsRef<Path>) -> Result<Vec<String>> {
         let node = self.real_node("load_archive")?;
         let path = std::path::absolute(path)?;

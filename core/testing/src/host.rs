@@ -11,6 +11,7 @@ use k8s_openapi::api::{
 };
 use kube::api::{ObjectMeta, Patch};
 use luthier_apiserver::ApiServer;
+use luthier_macros::compiled_once;
 use serde_json::json;
 use std::future::pending;
 use tokio::sync::oneshot;
@@ -81,6 +82,7 @@ impl Host {
     /// # Errors
     /// Fails if the host does not start within the cluster's timeout, and for a master that
     /// [shares its caches](super::Builder::with_shared_caches).
+    #[compiled_once]
     pub async fn restart(&self) -> Result {
         let (shared, name) = (self.cluster.shared(), &self.name);
         if shared.stopped.is_cancelled() {
@@ -171,6 +173,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// Fails if none is elected within the cluster's timeout.
+    #[compiled_once]
     pub async fn leader(&self) -> Result<Host> {
         let shared = self.shared();
         if shared.plan.masters.len() == 1 {

@@ -4,6 +4,7 @@ pub(super) use luthier_assembly::kit::described;
 
 use super::{Error, TestCluster};
 use k8s_openapi::api::core::v1::Event;
+use luthier_macros::compiled_once;
 use luthier_store::StoreExt;
 use std::fmt;
 
@@ -37,6 +38,7 @@ pub(super) fn failure(message: impl Into<String>) -> Error {
 
 impl TestCluster {
     /// Returns the error of a wait for `what` that reached the timeout.
+    #[compiled_once]
     pub(super) async fn timed_out(&self, what: &str, details: &str) -> Error {
         let mut text = format!("timed out after {:?} waiting for {what}", self.timeout());
         if !details.is_empty() {

@@ -11,14 +11,19 @@ use super::{
     Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described,
     requests::latest_distinct,
 };
-use futures::FutureExt;
+use futures::{FutureExt, future::LocalBoxFuture};
 use luthier_env::lock;
 use luthier_sim::{Network, Sim, Simulation};
 use rerun::Call;
 use std::{
+    any::Any,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
+
+/// A scenario without its types, so that the simulation around it is not compiled for each test.
+type Scenario = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, Result<Output>> + Send>;
+type Output = Box<dyn Any + Send>;
 
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
 /// The number of events, and of failed requests, in a report.
@@ -168,6 +173,14 @@ impl Builder {
         plan: Plan,
         scenario: impl AsyncFnOnce(TestCluster) -> Result<T> + Send + 'static,
     ) -> Result<T, Failure> {
+        let erased: Scenario = Box::new(|cluster| {
+            async move { Ok(Box::new(scenario(cluster).await?) as Output) }.boxed_local()
+        });
+        let output = self.execute_erased(plan, erased)?.downcast();
+        Ok(*output.expect("the output should be the scenario's"))
+    }
+
+    fn execute_erased(&self, plan: Plan, scenario: Scenario) -> Result<Output, Failure> {
         // The report needs the cluster even if its thread has panicked or never returns.
         let started = Arc::new(Mutex::new(None));
         let slot = started.clone();
@@ -232,17 +245,17 @@ impl Options {
 }
 
 /// Runs the scenario until it or a process ends, and checks that its faults had an effect.
-async fn supervise<T>(
+async fn supervise(
     cluster: TestCluster,
     crash: Option<CrashPoint>,
-    scenario: impl AsyncFnOnce(TestCluster) -> Result<T>,
-) -> Result<T, (FailureKind, String)> {
+    scenario: Scenario,
+) -> Result<Output, (FailureKind, String)> {
     let traffic = cluster.faults().traffic();
     let has_crash = crash.is_some();
     traffic.lock().planned_crash = crash;
     let result = luthier_env::select! {
         failure = traffic.failure() => return Err(failure),
-        result = Box::pin(scenario(cluster.clone())) => result,
+        result = scenario(cluster.clone()) => result,
     };
     let result = result.map_err(|error| (FailureKind::Error, described(&*error)))?;
     // A crash may take the process along another path, on which a fault is not met.

@@ -7,6 +7,7 @@ use super::{Result, TestCluster, report::failure, shared::Shared, transport::STO
 use futures::FutureExt;
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, select};
+use luthier_macros::compiled_once;
 use std::{
     fmt, io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -92,6 +93,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// As for [`serve`](Self::serve).
+    #[compiled_once]
     pub async fn serve_on(&self, address: SocketAddr) -> Result<Served> {
         let (shared, env) = (self.shared(), self.env());
         if env.is_simulated() {

@@ -3,6 +3,7 @@
 use super::{Result, TestCluster, report::failure, shared::Shared, transport::STOPPED};
 use futures::StreamExt;
 use luthier_env::{lock, select};
+use luthier_macros::compiled_once;
 use luthier_store::{Event, KeyRange, WatchRequest};
 use serde_json::Value;
 use std::{
@@ -59,6 +60,7 @@ impl TestCluster {
     /// # Errors
     /// Fails with the busiest objects and writers if objects still change after the
     /// [timeout](Self::with_timeout), or as soon as one of them changes endlessly.
+    #[compiled_once]
     pub async fn settle_for(&self, quiet: Duration) -> Result {
         let (shared, env) = (self.shared(), self.env());
         let tally = Arc::new(Mutex::new(Tally::default()));

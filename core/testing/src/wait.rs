@@ -1,19 +1,21 @@
 //! Waiting for an object or for any condition.
 
+mod watched;
+
 use super::{
     Kind, Result, TestCluster,
     report::{described, failure},
 };
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{
-    Api, Resource,
-    core::{DynamicObject, GroupVersion, TypeMeta},
+    core::{ApiResource, GroupVersion},
     discovery::{Scope, pinned_kind},
-    runtime::watcher::{self, Event},
 };
-use serde::{Serialize, de::DeserializeOwned};
-use std::{fmt::Debug, pin::pin, time::Duration};
+use luthier_macros::compiled_once;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::time::Duration;
+use watched::Watched;
 
 /// The first and the longest pause between two attempts, in virtual time and in real time.
 const VIRTUAL_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -21,46 +23,6 @@ const REAL_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::f
 
 const SATISFIED: &str = "to satisfy the condition";
 const GONE: &str = "to be gone";
-
-/// The object that a wait is for.
-struct Watched<K> {
-    api: Api<K>,
-    name: String,
-    /// The kind and the path, for messages.
-    subject: String,
-}
-
-impl<K> Watched<K> {
-    /// Parses `path`. `api` gets the object's namespace.
-    fn new(
-        kind: &str,
-        is_namespaced: bool,
-        path: &str,
-        api: impl FnOnce(&str) -> Api<K>,
-    ) -> Result<Self> {
-        let (namespace, name) = path.split_once('/').unwrap_or(("default", path));
-        let (expected, subject) = if is_namespaced {
-            (
-                "NAME or NAMESPACE/NAME",
-                format!("{kind} {namespace}/{name}"),
-            )
-        } else {
-            (
-                "NAME, because the kind has cluster scope",
-                format!("{kind} {name}"),
-            )
-        };
-        let has_extra_part = if is_namespaced { name } else { path }.contains('/');
-        if namespace.is_empty() || name.is_empty() || has_extra_part {
-            return Err(failure(format!("{kind} {path:?}: expected {expected}")));
-        }
-        Ok(Self {
-            api: api(namespace),
-            name: name.to_owned(),
-            subject,
-        })
-    }
-}
 
 impl TestCluster {
     /// Waits until the object `name` exists and satisfies `condition`, and returns it.
@@ -76,8 +38,12 @@ impl TestCluster {
         name: &str,
         mut condition: impl FnMut(&K) -> bool,
     ) -> Result<K> {
-        let check = |object: Option<&K>| object.filter(|object| condition(object)).cloned();
-        self.watch(self.typed(name)?, SATISFIED, check).await
+        let check = |state: Option<Value>| {
+            // `kube::Client` decodes text too, so the test needs no second decoder.
+            let object = state.map(|json| serde_json::from_str::<K>(&json.to_string()));
+            Ok(object.transpose()?.filter(&mut condition))
+        };
+        self.watch(self.typed::<K>(name)?, SATISFIED, check).await
     }
 
     /// Waits until the object `name` does not exist. It may never have existed.
@@ -85,8 +51,7 @@ impl TestCluster {
     /// # Errors
     /// Fails after the timeout, with the object's last state, which shows its finalizers.
     pub async fn until_gone<K: Kind>(&self, name: &str) -> Result {
-        let check = |object: Option<&K>| object.is_none().then_some(());
-        self.watch(self.typed(name)?, GONE, check).await
+        self.watch(self.typed::<K>(name)?, GONE, check_gone).await
     }
 
     /// Waits like [`until`](Self::until) for an object of a kind that is given by name, and first
@@ -116,18 +81,9 @@ impl TestCluster {
     ) -> Result<T> {
         let watched = self.discovered(api_version, kind, name).await?;
         let subject = watched.subject.clone();
-        let types = TypeMeta {
-            api_version: api_version.to_owned(),
-            kind: kind.to_owned(),
-        };
-        let check = |object: Option<&DynamicObject>| {
-            let mut object = object?.clone();
-            // The items of a list may lack them.
-            object.types = Some(types.clone());
-            match serde_json::to_value(object).and_then(serde_json::from_value::<T>) {
-                Ok(decoded) => condition(&decoded).then_some(Ok(decoded)),
-                Err(error) => Some(Err(error)),
-            }
+        let check = |state: Option<Value>| {
+            let decoded = state.map(serde_json::from_value::<T>);
+            Ok(decoded.filter(|decoded| decoded.as_ref().map_or(true, &mut condition)))
         };
 
         let decoded = self.watch(watched, SATISFIED, check).await?;
@@ -141,8 +97,7 @@ impl TestCluster {
     /// Fails after the timeout, also if the kind is not served.
     pub async fn until_gone_dynamic(&self, api_version: &str, kind: &str, name: &str) -> Result {
         let watched = self.discovered(api_version, kind, name).await?;
-        let check = |object: Option<&DynamicObject>| object.is_none().then_some(());
-        self.watch(watched, GONE, check).await
+        self.watch(watched, GONE, check_gone).await
     }
 
     /// Calls `condition` until it returns `Ok(true)`, at least once a second. An error counts as
@@ -184,18 +139,13 @@ impl TestCluster {
         }
     }
 
-    fn typed<K: Kind>(&self, path: &str) -> Result<Watched<K>> {
-        let api = |namespace: &str| K::api(self.client(), namespace);
-        Watched::new(&K::kind(&()), K::IS_NAMESPACED, path, api)
+    fn typed<K: Kind>(&self, path: &str) -> Result<Watched> {
+        Watched::new(self, &ApiResource::erase::<K>(&()), K::IS_NAMESPACED, path)
     }
 
     /// Waits until a kind is served, as after an operator has installed its definition.
-    async fn discovered(
-        &self,
-        api_version: &str,
-        kind: &str,
-        path: &str,
-    ) -> Result<Watched<DynamicObject>> {
+    #[compiled_once]
+    async fn discovered(&self, api_version: &str, kind: &str, path: &str) -> Result<Watched> {
         let client = self.client();
         let wanted = api_version.parse::<GroupVersion>()?.with_kind(kind);
         let mut last_error = String::new();
@@ -216,69 +166,32 @@ impl TestCluster {
         };
 
         let is_namespaced = capabilities.scope == Scope::Namespaced;
-        Watched::new(kind, is_namespaced, path, |namespace| {
-            if is_namespaced {
-                Api::namespaced_with(client, namespace, &resource)
-            } else {
-                Api::all_with(client, &resource)
-            }
-        })
+        Watched::new(self, &resource, is_namespaced, path)
     }
 
-    /// Passes each state of an object to `check`, until that returns a value.
-    async fn watch<K, T>(
+    /// Passes each state of an object to `check`, until that returns a value. A state that it
+    /// cannot decode is passed over, and named after a timeout.
+    async fn watch<T>(
         &self,
-        watched: Watched<K>,
+        mut watched: Watched,
         goal: &str,
-        mut check: impl FnMut(Option<&K>) -> Option<T>,
-    ) -> Result<T>
-    where
-        K: Resource + Clone + Debug + Serialize + DeserializeOwned + Send + 'static,
-    {
-        let Watched { api, name, subject } = watched;
-        let escaped = name.replace('\\', r"\\").replace(',', r"\,");
-        let selector = format!("metadata.name={}", escaped.replace('=', r"\="));
-        let config = watcher::Config::default().fields(&selector);
-        // The outer `None` means that the API has not answered yet.
-        let (mut last, mut error) = (None::<Option<K>>, None);
-        let events = async {
-            let mut events = pin!(watcher::watcher(api, config));
-            let (mut listed, mut pauses) = (None, self.pauses());
+        mut check: impl FnMut(Option<Value>) -> serde_json::Result<Option<T>>,
+    ) -> Result<T> {
+        let states = async {
             loop {
-                let state = match events.next().await? {
-                    Ok(Event::Init) => {
-                        listed = None;
-                        continue;
-                    }
-                    Ok(Event::InitApply(object)) => {
-                        listed = Some(object);
-                        continue;
-                    }
-                    Ok(Event::InitDone) => listed.take(),
-                    Ok(Event::Apply(object)) => Some(object),
-                    Ok(Event::Delete(_)) => None,
-                    Err(cause) => {
-                        error = Some(described(&cause));
-                        self.sleep(pauses.next()?).await;
-                        continue;
-                    }
-                };
-                error = None;
-                if let Some(value) = check(last.insert(state).as_ref()) {
-                    return Some(value);
+                match check(watched.next_state(self).await) {
+                    Ok(Some(value)) => return value,
+                    Ok(None) => {}
+                    Err(error) => watched.error = Some(format!("cannot decode it: {error}")),
                 }
             }
         };
-        if let Ok(Some(value)) = self.env().timeout(self.timeout(), events).await {
+        if let Ok(value) = self.env().timeout(self.timeout(), states).await {
             return Ok(value);
         }
-        let mut details = match last {
-            Some(Some(object)) => format!("last state:\n{}", yaml(object)),
-            Some(None) => "it does not exist\n".to_owned(),
-            None => String::new(),
-        };
-        details.extend(error.map(|error| format!("last error: {error}")));
-        Err(self.timed_out(&format!("{subject} {goal}"), &details).await)
+
+        let what = format!("{} {goal}", watched.subject);
+        Err(self.timed_out(&what, &watched.into_details()).await)
     }
 
     fn pauses(&self) -> impl Iterator<Item = Duration> + use<> {
@@ -289,6 +202,10 @@ impl TestCluster {
         };
         std::iter::successors(Some(first), move |pause| Some(longest.min(*pause * 2)))
     }
+}
+
+fn check_gone(state: Option<Value>) -> serde_json::Result<Option<()>> {
+    Ok(state.is_none().then_some(()))
 }
 
 /// Returns a duration of `seconds`.
@@ -306,12 +223,4 @@ pub fn is_node_ready(node: &Node) -> bool {
 pub fn is_pod_ready(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|s| &s.conditions);
     (conditions.flatten()).any(|c| c.type_ == "Ready" && c.status == "True")
-}
-
-fn yaml<K: Resource + Debug + Serialize>(mut object: K) -> String {
-    object.meta_mut().managed_fields = None;
-    let value = serde_json::to_value(&object).ok();
-    let text = value.and_then(|value| serde_saphyr::to_string(&value).ok());
-    let text = text.unwrap_or_else(|| format!("{object:#?}"));
-    text.lines().map(|line| format!("  {line}\n")).collect()
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use h2::client::{Builder, SendRequest};
 use luthier_env::{Cancel, CancelOnDrop, Env};
+use luthier_macros::compiled_once;
 use std::{io, sync::Arc};
 use tokio::sync::Semaphore;
 
@@ -33,6 +34,7 @@ impl Tunnel {
     ///
     /// # Errors
     /// Fails if the connection cannot be written to.
+    #[compiled_once(Self)]
     pub async fn start(
         env: &Env,
         connection: Box<dyn Duplex>,

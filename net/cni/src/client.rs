@@ -20,6 +20,7 @@ use config::ConfigList;
 use exec::{Executor, Variables};
 use ipnet::IpNet;
 use luthier_env::{Env, MonotonicTime, lock};
+use luthier_macros::compiled_once;
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
     NetworkPlugin, NodeRanges, Result,
@@ -94,6 +95,7 @@ impl Cni {
     /// # Errors
     /// [`ErrorKind::NotReady`] if another process has the directory, [`ErrorKind::Corrupt`] if a
     /// newer release wrote it, or an error of the file system.
+    #[compiled_once(Self)]
     pub async fn open(env: &Env, options: CniOptions) -> Result<Self> {
         let cni = Self::load(env, options)?;
         cni.0.options.save(env).await?;
@@ -130,6 +132,7 @@ impl Cni {
     ///
     /// # Errors
     /// As [`open`](Self::open), or if a plugin fails. Retry the call.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, options: &CniOptions) -> Result<()> {
         if !options.state_dir.exists() {
             return Ok(());

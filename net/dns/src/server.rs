@@ -16,6 +16,7 @@ use crate::{
     resolver::Resolver,
 };
 use luthier_env::{Cancel, Env, Task};
+use luthier_macros::compiled_once;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
@@ -117,6 +118,7 @@ impl Server {
     ///
     /// # Errors
     /// [`ErrorKind::Bind`] if the port is taken or needs privileges.
+    #[compiled_once(Self)]
     pub async fn start(env: &Env, zone: Zone, options: Options) -> Result<Self, Error> {
         let sockets = Sockets::bind(options.address)?;
         Self::start_on(env, zone, options, &sockets).await
@@ -127,6 +129,7 @@ impl Server {
     ///
     /// # Errors
     /// [`ErrorKind::Bind`] if this process has too many open files.
+    #[compiled_once(Self)]
     pub async fn start_on(
         env: &Env,
         zone: Zone,

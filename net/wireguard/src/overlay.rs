@@ -14,6 +14,7 @@ use crate::{
 use async_trait::async_trait;
 use ipnet::IpNet;
 use luthier_env::{Env, lock};
+use luthier_macros::compiled_once;
 use luthier_net::{Error, ErrorKind, NodeRoute, Overlay, Result};
 use luthier_net_linux::{Nft, NodeId, Vxlan, netlink::with_netlink};
 use std::{
@@ -81,6 +82,7 @@ impl WireGuard {
     /// [`ErrorKind::Unsupported`] for invalid options, [`ErrorKind::Corrupt`] for a damaged key
     /// file, and [`ErrorKind::Denied`] without `CAP_NET_ADMIN`. [`ErrorKind::Failed`] if the port
     /// is taken, or if the kernel has neither WireGuard nor TUN.
+    #[compiled_once(Self)]
     pub async fn open(env: &Env, options: WireGuardOptions, nft: Nft) -> Result<Self> {
         if let Some(why) = options.refusal() {
             return Err(Error::new(ErrorKind::Unsupported(why), "open", SUBJECT));
@@ -138,6 +140,7 @@ impl WireGuard {
     ///
     /// # Errors
     /// If the cleanup is incomplete. Retry the call.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, id: NodeId, nft: Option<&Nft>) -> Result<()> {
         with_netlink(env, "tear down", SUBJECT, move |netlink| {
             for name in Self::interfaces(id) {

@@ -13,6 +13,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_runtime::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, Error, ErrorKind, ExecOutput,
     Handler, Hint, ImageService, NetworkOwner, PodAccounting, PodStats, PodStatus, Resources,
@@ -54,6 +55,7 @@ impl CriRuntime {
     /// # Errors
     /// [`ErrorKind::InvalidConfig`] for a malformed endpoint or owner, [`ErrorKind::Unavailable`]
     /// if the daemon does not respond, and [`ErrorKind::Unsupported`] if it does not serve CRI v1.
+    #[compiled_once(Self)]
     pub async fn connect(env: Env, options: CriOptions) -> Result<Self> {
         let node = Node::connect(env, options).await?;
         node.relist().await?;
@@ -67,6 +69,7 @@ impl CriRuntime {
     ///
     /// # Errors
     /// As [`connect`](Self::connect), and if something cannot be removed. The rest is still removed.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, options: &CriOptions) -> Result<()> {
         let runtime = &Self::connect(env.clone(), options.clone()).await?;
         let mut ids = vec![];

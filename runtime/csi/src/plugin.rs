@@ -18,6 +18,7 @@ use luthier_core::MetricRecorder;
 use luthier_env::Env;
 use luthier_kube::Objects;
 use luthier_kubelet::{VolumeContext, VolumePlugin, VolumeSource, VolumeStats};
+use luthier_macros::compiled_once;
 use luthier_plugins::{HandlerError, Plugin, PluginHandler};
 use std::{
     fmt, io,
@@ -78,6 +79,7 @@ impl Csi {
     ///
     /// # Errors
     /// A directory below the root cannot be listed.
+    #[compiled_once(Self)]
     pub async fn open(env: Env, client: Client, options: Options) -> io::Result<Self> {
         let visible_root = options.visible_root.as_ref().unwrap_or(&options.root);
         let visible_root = std::path::absolute(visible_root)?;

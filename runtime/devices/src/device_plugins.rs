@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus}
 use luthier_core::MetricRecorder;
 use luthier_env::{Cancel, CancelOnDrop, Env};
 use luthier_kubelet::{ContainerDevices, DeviceCapacity, DeviceError, DeviceHost, DeviceManager};
+use luthier_macros::compiled_once;
 use luthier_plugins::{HandlerError, Plugin, PluginHandler, Server};
 use luthier_runtime::KeyedLocks;
 use state::State;
@@ -76,6 +77,7 @@ impl DevicePlugins {
 
     /// Removes the sockets in `device-plugins`, so that running plugins register again, and serves
     /// registrations until `cancel`. Call it once.
+    #[compiled_once]
     pub async fn run(self, cancel: Cancel) {
         let manager = &self.0;
         let _sessions = CancelOnDrop(manager.stop.clone());

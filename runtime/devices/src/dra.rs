@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceStatus};
 use luthier_core::MetricRecorder;
 use luthier_env::{Cancel, CancelOnDrop, Env, lock, select};
 use luthier_kubelet::{ContainerDevices, DeviceError, DeviceHost, DeviceManager};
+use luthier_macros::compiled_once;
 use luthier_plugins::{HandlerError, Plugin, PluginHandler};
 use luthier_runtime::KeyedLocks;
 use std::{
@@ -98,6 +99,7 @@ impl DraDrivers {
 
     /// Follows the registered drivers until `cancel`, and deletes this node's ResourceSlices of
     /// those that are absent. Call it once.
+    #[compiled_once]
     pub async fn run(self, cancel: Cancel) {
         let _tasks = CancelOnDrop(self.0.stop.clone());
         select! {

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_core::CounterFamily;
 use luthier_env::{Cancel, MonotonicTime, lock};
 use luthier_kubelet::{ContainerRole, DeviceHost, pod_containers};
+use luthier_macros::compiled_once;
 use luthier_plugins::{Code, RpcError, Server, messages};
 use std::{
     future::ready,
@@ -122,6 +123,7 @@ impl PodResources {
     }
 
     /// Serves at `pod-resources/kubelet.sock` in the kubelet's root directory, until `cancel`.
+    #[compiled_once]
     pub async fn run(self, cancel: Cancel) {
         let env = self.plugins.env().clone();
         let directory = self.plugins.root().join("pod-resources");

@@ -11,6 +11,7 @@ use crate::{
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
 use luthier_env::{Env, lock};
+use luthier_macros::compiled_once;
 use luthier_runtime::{
     Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, Error, ErrorKind,
     ExecOutput, Handler, Hint, ImageService, PodAccounting, PodMeter, PodStats, PodStatus,
@@ -38,6 +39,7 @@ impl DockerRuntime {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if the daemon does not respond. [`ErrorKind::Unsupported`] if it
     /// is older than 20.10, is rootless, remaps users or is on another machine.
+    #[compiled_once(Self)]
     pub async fn open(env: Env, options: DockerOptions) -> Result<Self> {
         let engine = Engine::open(env, options).await?;
         engine.relist().await?;
@@ -72,6 +74,7 @@ impl DockerRuntime {
     ///
     /// # Errors
     /// As [`open`](Self::open), or if something cannot be removed. The call can be repeated.
+    #[compiled_once(Self)]
     pub async fn purge(env: Env, directory: &Path) -> Result<()> {
         let subject = directory.display().to_string();
         let recorded = engine::installation(directory);

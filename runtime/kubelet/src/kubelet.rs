@@ -22,6 +22,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use luthier_core::ShutdownReport;
 use luthier_env::{Cancel, Env, MonotonicTime, Task};
+use luthier_macros::compiled_once;
 use luthier_runtime::ContainerRuntime;
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::io::DuplexStream;
@@ -109,6 +110,7 @@ impl Kubelet {
     }
 
     /// Stops the agent. Containers keep running.
+    #[compiled_once]
     pub async fn stop(mut self) -> ShutdownReport {
         self.halt().await
     }
@@ -125,6 +127,7 @@ impl Kubelet {
     /// controllers replace them. They get the periods of the `shutdown-*`
     /// [options](crate::KubeletOptions), or else 20 s and 10 s. Returns once their statuses are in
     /// the API, and at most 3 s after the last period.
+    #[compiled_once]
     pub async fn shut_down_node(&self) {
         shutdown::shut_down(
             self.agent.node_shutdown(),
@@ -139,6 +142,7 @@ impl Kubelet {
     /// is not updated, so an agent that starts later restarts them as their policies allow. Pods
     /// with a `hostPath` volume may be drivers, so they stop after those with volumes of added
     /// plugins, within the same `grace`.
+    #[compiled_once]
     pub async fn drain(mut self, grace: Duration) -> ShutdownReport {
         let report = self.halt().await;
         let agent = &self.agent;

@@ -11,6 +11,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_runtime::{
     ContainerBackend, Error, Feature, FsUsage, Image, ImageFailure, ImageReference, ImageService,
     PrepareContext, PreparedContainer, PullRequest, Result, cdi::SpecDirs,
@@ -80,6 +81,7 @@ impl Images {
     ///
     /// # Errors
     /// [`ErrorKind::Image`](luthier_runtime::ErrorKind::Image).
+    #[compiled_once]
     pub async fn import(&self, archive: impl Into<PathBuf>) -> Result<Vec<String>> {
         let path = archive.into();
         let subject = path.display().to_string();

@@ -138,6 +138,7 @@ pub use registry::Registries;
 pub use store::ImageStore;
 
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_runtime::{
     ContainerRuntime, Error, ProcessOptions, ProcessRuntime, Result, Shim, cdi::SpecDirs, shim,
 };
@@ -231,6 +232,7 @@ pub fn run_if_asked() {
 /// # Errors
 /// A directory cannot be used. If the program is its own shim and `main` has not called
 /// [`run_if_asked`], each `create_sandbox` fails.
+#[compiled_once]
 pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
     let mut process = options.process;
     if let Err(why) = may_run() {
@@ -284,6 +286,7 @@ fn may_run() -> std::result::Result<(), String> {
 ///
 /// # Errors
 /// A process cannot be killed, or a cgroup or file cannot be removed.
+#[compiled_once]
 pub async fn purge(env: &Env, options: &Options) -> Result<()> {
     ProcessRuntime::purge(env, &options.process).await?;
     let written = options.data_dir.join("containers");

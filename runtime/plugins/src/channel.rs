@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env};
+use luthier_macros::compiled_once;
 use std::{
     io,
     path::{Path, PathBuf},
@@ -49,6 +50,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if nothing listens on the socket, or the connection breaks.
+    #[compiled_once]
     pub async fn send(&self, request: http::Request<Body>) -> io::Result<http::Response<Incoming>> {
         let response = self.connection().await?.sender.send_request(request);
         response.await.map_err(io::Error::other)

@@ -16,6 +16,7 @@ use futures::{
 use hyper::{body::Incoming, server::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use luthier_env::{Cancel, Env, select};
+use luthier_macros::compiled_once;
 use prost::Message;
 use std::{
     collections::BTreeMap, convert::Infallible, fmt, future::ready, sync::Arc, time::Duration,
@@ -84,6 +85,7 @@ impl Server {
     }
 
     /// Serves until `cancel`, and then closes all connections. The socket's file stays.
+    #[compiled_once]
     pub async fn serve(self, listener: UnixListener, cancel: Cancel) {
         let methods = Arc::new(self.methods);
         let mut connections = FuturesUnordered::new();

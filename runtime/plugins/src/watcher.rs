@@ -14,6 +14,7 @@ use crate::registration::{Handlers, PluginHandler, Registration};
 use changes::Changes;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use luthier_env::{Cancel, Env, select};
+use luthier_macros::compiled_once;
 use scan::{Socket, scan};
 use std::{
     collections::BTreeMap,
@@ -60,6 +61,7 @@ impl Watcher {
     }
 
     /// Runs until `cancel`.
+    #[compiled_once]
     pub async fn run(self, cancel: Cancel) {
         let handlers = Arc::new(self.handlers);
         let mut listing = Listing::new(self.directory);

@@ -14,6 +14,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
 use luthier_kube::{ApiError, ObjectKey, Objects, key_of};
+use luthier_macros::compiled_once;
 use luthier_sched::{NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
@@ -91,6 +92,7 @@ impl ClusterSnapshot {
     ///
     /// # Errors
     /// As [`take`](Self::take).
+    #[compiled_once(Self)]
     pub async fn take_for(
         client: &Client,
         namespace: &str,
@@ -107,6 +109,7 @@ impl ClusterSnapshot {
     ///
     /// # Errors
     /// If a request fails, or the client is not allowed to list one of the kinds.
+    #[compiled_once(Self)]
     pub async fn take(client: &Client) -> Result<Self, kube::Error> {
         Self::read_boxed(client).await
     }

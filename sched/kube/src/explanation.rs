@@ -4,6 +4,7 @@ use crate::{ClusterSnapshot, Profiles};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Client, core::Request};
 use luthier_kube::ApiError;
+use luthier_macros::compiled_once;
 use luthier_sched::{PodInfo, Remedy, Resolution, Scheduler, Verdict};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
@@ -87,6 +88,7 @@ impl PodExplanation {
     ///
     /// # Errors
     /// If the request fails or is forbidden.
+    #[compiled_once(Self)]
     pub async fn get(
         client: &Client,
         namespace: &str,

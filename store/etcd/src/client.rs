@@ -17,6 +17,7 @@ use async_trait::async_trait;
 pub use channel::Channel;
 use futures::StreamExt;
 use luthier_env::{Check, Env, Impact, lock};
+use luthier_macros::compiled_once;
 use luthier_store::{
     Backup, BackupStream, Error, ErrorKind, KeyRange, Leases, RangeRequest, RangeResponse, Result,
     Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
@@ -153,6 +154,7 @@ impl EtcdStore {
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid) if an endpoint is malformed.
     /// [`Unavailable`](ErrorKind::Unavailable) if no endpoint responds or authentication fails.
+    #[compiled_once(Self)]
     pub async fn connect(env: &Env, options: ClientOptions) -> Result<Self> {
         let channel = Channel::new(env, &options.endpoints, options.tls.clone());
         let channel = channel.map_err(|reason| {

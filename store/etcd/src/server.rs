@@ -29,6 +29,7 @@ use futures::future::BoxFuture;
 use http::ListenerMode;
 use inflight::InflightBudget;
 use luthier_env::{Cancel, Env};
+use luthier_macros::compiled_once;
 use luthier_store::{Revision, Store};
 use scans::ScanLimiter;
 use std::{sync::Arc, task::Context, time::Duration};
@@ -257,6 +258,7 @@ impl EtcdServer {
     /// s.
     ///
     /// To authenticate clients, pass a TLS configuration that requires client certificates.
+    #[compiled_once]
     pub async fn serve(
         &self,
         listener: TcpListener,
@@ -268,6 +270,7 @@ impl EtcdServer {
 
     /// Serves only `/metrics`, `/health`, `/livez`, `/readyz` and `/version`. Unlike
     /// [`serve`](Self::serve), it offers no gRPC and so no access to keys.
+    #[compiled_once]
     pub async fn serve_probes(
         &self,
         listener: TcpListener,
@@ -278,6 +281,7 @@ impl EtcdServer {
     }
 
     /// Serves like [`serve`](Self::serve), on a Unix socket. File permissions control access.
+    #[compiled_once]
     pub async fn serve_unix(&self, listener: UnixListener, stop: Cancel) {
         self.unix(listener, stop).await;
     }

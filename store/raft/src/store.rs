@@ -14,6 +14,7 @@ use crate::{
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, RealDisk};
+use luthier_macros::compiled_once;
 use luthier_store::{
     ApplyResult, Backup, Command, Error, ErrorKind, Leases, LocalStore, MemberStatus, Membership,
     Quota, RangeRequest, RangeResponse, Result, Revision, Sequencer, State, StateMachine, Store,
@@ -85,6 +86,7 @@ impl RaftStore {
     /// - [`Corrupt`](ErrorKind::Corrupt) if acknowledged data is corrupt.
     /// - [`Unsupported`](ErrorKind::Unsupported) if a newer version wrote it.
     /// - Any file system error.
+    #[compiled_once(Self)]
     pub async fn open(env: &Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         let dir = dir.as_ref();
         let disk =
@@ -104,6 +106,7 @@ impl RaftStore {
     /// # Errors
     ///
     /// The same as for [`open`](Self::open).
+    #[compiled_once(Self)]
     pub async fn open_on(env: &Env, disk: Arc<dyn Disk>, options: Options) -> Result<Self> {
         Self::start_boxed(env, disk, options, None).await
     }
@@ -115,6 +118,7 @@ impl RaftStore {
     ///
     /// The same as for [`open`](Self::open), and [`Removed`](luthier_store::MemberRefusal::Removed)
     /// if this member was removed. It can rejoin only with an empty directory.
+    #[compiled_once(Self)]
     pub async fn open_member(
         env: &Env,
         disk: Arc<dyn Disk>,
@@ -232,6 +236,7 @@ impl RaftStore {
     /// # Errors
     ///
     /// [`InUse`](ErrorKind::InUse) if the directory is not empty, and any file system error.
+    #[compiled_once(Self)]
     pub async fn restore(
         env: &Env,
         dir: impl AsRef<Path>,
@@ -265,6 +270,7 @@ impl RaftStore {
     /// # Errors
     ///
     /// The same as for [`open`](Self::open). The error names what is corrupt, and where.
+    #[compiled_once(Self)]
     pub async fn read(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
         let read = env.blocking(move || DataDirReport::read(&dir)).await;
@@ -294,6 +300,7 @@ impl RaftStore {
     ///
     /// The same as for [`open`](Self::open). On error, nothing has changed.
     #[doc(alias = "force_new_cluster")]
+    #[compiled_once(Self)]
     pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
         let recovered = env.blocking(move || DataDirReport::recover(&dir)).await;

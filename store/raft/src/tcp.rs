@@ -4,6 +4,7 @@ use crate::{Inbox, Peer, PeerMessage, Transport};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use luthier_env::{Cancel, Check, Env, Impact, lock};
+use luthier_macros::compiled_once;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -112,6 +113,7 @@ impl TcpTransport {
     /// # Errors
     ///
     /// Any socket error.
+    #[compiled_once(Self)]
     pub async fn bind(env: &Env, address: SocketAddr, tls: Tls) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind(address).await?;
         Self::new(env, listener, tls, None)
@@ -125,6 +127,7 @@ impl TcpTransport {
     /// # Errors
     ///
     /// Any socket error, or a failure to start the thread.
+    #[compiled_once(Self)]
     pub async fn bind_with_thread(
         env: &Env,
         address: SocketAddr,

@@ -27,6 +27,7 @@ use crate::{
 };
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Cancel, CancelOnDrop, Env};
+use luthier_macros::compiled_once;
 use std::{
     fmt::Display,
     mem::take,
@@ -41,6 +42,7 @@ impl Builder {
     /// # Errors
     /// If a setting, a resource or a hook is invalid, a file of [`Access`](crate::Access) cannot be
     /// used, the store fails, or the environment has stopped running tasks.
+    #[compiled_once]
     pub async fn build(self) -> Result<ApiServer, BuildError> {
         self.start_boxed().await
     }

@@ -5,6 +5,7 @@ use http::{HeaderValue, Request};
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use kube::{Api, Client, client::Body};
 use luthier_kube::ApiError;
+use luthier_macros::compiled_once;
 use std::collections::{BTreeMap, BTreeSet};
 use tower::service_fn;
 
@@ -43,6 +44,7 @@ pub async fn impersonate_service_accounts(
     Ok(move |account: &str| usable.get(account).unwrap_or(&client).clone())
 }
 
+#[compiled_once]
 async fn usable_accounts(client: &Client) -> kube::Result<BTreeMap<String, Client>> {
     let bound = match bound_accounts(client).await {
         Err(error) if matches!(error.status(), Some(403 | 404)) => BTreeSet::new(),

@@ -7,6 +7,7 @@ use crate::{
     server::{datastore::Choice, keys, snapshot_file::file_error, store::failed},
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use std::{
     fs::{self, File},
     io,
@@ -85,6 +86,7 @@ impl Backup {
     /// # Errors
     /// Fails if that directory exists, `dir` has no server's keys, a file cannot be copied, or as
     /// [`Snapshot::save`].
+    #[compiled_once]
     pub async fn save(&self, env: &Env, dir: impl AsRef<Path>) -> Result<BackupReport, Error> {
         let dir = dir.as_ref();
         self.create(dir).map_err(|e| e.with_op("save"))?;
@@ -109,6 +111,7 @@ impl Backup {
     ///
     /// # Errors
     /// Fails if the backup is incomplete, or the directory is in use or has a store or other keys.
+    #[compiled_once]
     pub async fn restore(
         &self,
         env: &Env,

@@ -7,6 +7,7 @@ use crate::{
     server::certificate_files::authority,
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use std::{path::Path, time::Duration};
 
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,6 +28,7 @@ pub enum CertificateRotation {
 /// # Errors
 /// Fails if the CA is missing or has expired, or a running process has not finished after 60 s. In
 /// the last case it goes on trying.
+#[compiled_once]
 pub async fn rotate_certificates(
     env: &Env,
     dir: impl AsRef<Path>,

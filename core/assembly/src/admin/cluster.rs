@@ -2,6 +2,7 @@
 
 use super::{Invitation, JoinTokens, Members, invitation};
 use crate::{ControlPlane, Error, ErrorKind};
+use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the control plane does not [`listen`](crate::Builder::listen), or the token cannot
     /// be stored.
+    #[compiled_once]
     pub async fn join_token(&self, ttl: Option<Duration>) -> Result<JoinToken, Error> {
         let Some(served) = self.served().filter(|served| served.address.is_some()) else {
             let text = "no worker can join a control plane without a port: call `listen`";
@@ -27,6 +29,7 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the control plane does not [`listen`](crate::Builder::listen), its store is not the
     /// one in its [`data_dir`](crate::Builder::data_dir), or the peer port is in use.
+    #[compiled_once]
     pub async fn invite_server(&self, ttl: Option<Duration>) -> Result<Invitation, Error> {
         let served = self.served();
         let data = served.and_then(|served| served.data.as_ref());

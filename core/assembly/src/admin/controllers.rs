@@ -6,6 +6,7 @@ use kube::Client;
 use luthier_controllers::Options;
 use luthier_core::{Observer, ReconcileOutcome};
 use luthier_env::{Check, Env, Impact, error_chain};
+use luthier_macros::compiled_once;
 use luthier_pki::CertificateAuthority;
 use std::{
     collections::BTreeMap,
@@ -24,6 +25,7 @@ use std::{
 /// # Errors
 /// Fails if `options` names an unknown controller, the API server does not respond, or the pod
 /// ranges or the CA differ from those that the cluster has recorded.
+#[compiled_once]
 pub async fn standalone_controllers(
     client: &Client,
     mut options: Options,

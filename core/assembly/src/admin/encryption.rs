@@ -4,12 +4,14 @@ use crate::{
     Error,
     server::socket::{EncryptionStatus, SecretsCommand},
 };
+use luthier_macros::compiled_once;
 use std::path::Path;
 
 /// Counts the Secrets through the server that is running in the data directory `dir`.
 ///
 /// # Errors
 /// Fails if no server is running there, or it cannot read its store.
+#[compiled_once]
 pub async fn encryption_status(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
     SecretsCommand::Status
         .send(dir.as_ref())
@@ -30,6 +32,7 @@ pub async fn encryption_status(dir: impl AsRef<Path>) -> Result<EncryptionStatus
 ///
 /// # Errors
 /// As [`encryption_status`], and if a member of the Raft store has only run earlier releases.
+#[compiled_once]
 pub async fn rotate_encryption_key(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
     SecretsCommand::Rotate
         .send(dir.as_ref())

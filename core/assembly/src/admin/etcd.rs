@@ -8,6 +8,7 @@ pub use peers::EtcdPeers;
 use crate::{DataDir, DataDirSource, Error, ErrorKind, server::store};
 use listener::{Listener, Purpose};
 use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_macros::compiled_once;
 use luthier_store::Limits;
 use luthier_store_etcd::{EtcdServer, Member, ServerOptions};
 use luthier_store_raft::{Network, Options, RaftStore, TcpTransport};
@@ -113,6 +114,7 @@ impl EtcdMember {
     }
 
     /// Drains requests for up to 5 s, closes the store and its ports, and unlocks the directory.
+    #[compiled_once]
     pub async fn stop(mut self) {
         self.stop.cancel();
         let _ = (&mut self.running).await;
@@ -193,6 +195,7 @@ impl EtcdBuilder {
     ///
     /// # Errors
     /// Fails if either step does.
+    #[compiled_once]
     pub async fn start(self) -> Result<EtcdMember, Error> {
         self.bind().await?.start().await
     }
@@ -202,6 +205,7 @@ impl EtcdBuilder {
     /// # Errors
     /// Fails if a setting is invalid or missing, a file is unreadable, or a port or the directory
     /// is in use.
+    #[compiled_once]
     pub async fn bind(mut self) -> Result<BoundEtcdMember, Error> {
         let invalid = |text: &str| Err(Error::message(ErrorKind::Config, text));
         if let Some(method) = self.repeated {
@@ -264,6 +268,7 @@ impl BoundEtcdMember {
     ///
     /// # Errors
     /// Fails if the store is corrupt or belongs to another cluster, or this member was removed.
+    #[compiled_once]
     pub async fn start(self) -> Result<EtcdMember, Error> {
         let (env, data, stop) = (self.env, self.data, Cancel::new());
         let limits = Options::default().with_limits(self.limits);

@@ -14,6 +14,7 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, Config, Resource, api::PostParams, config::Kubeconfig};
 use luthier_env::{Env, error_chain};
+use luthier_macros::compiled_once;
 use luthier_pki::{ControlPlaneKeys, JoinToken};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -40,6 +41,7 @@ pub struct Invitation {
 ///
 /// # Errors
 /// Fails if no server is running in `dir`, it has no Raft store, or its peer port is in use.
+#[compiled_once]
 pub async fn invite_server(
     env: &Env,
     dir: impl AsRef<Path>,

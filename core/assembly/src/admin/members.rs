@@ -15,6 +15,7 @@ use kube::{
     runtime::{conditions::is_deleted, wait::await_condition},
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use serde_json::json;
 use std::{fmt, net::SocketAddr, num::ParseIntError, str::FromStr, time::Duration};
 
@@ -94,6 +95,7 @@ impl Members {
     ///
     /// # Errors
     /// Fails if the request fails.
+    #[compiled_once]
     pub async fn list(&self) -> Result<Vec<Member>, Error> {
         let all = self.read("list").await?;
         Ok(all.into_iter().map(|(member, _)| member).collect())
@@ -104,6 +106,7 @@ impl Members {
     /// # Errors
     /// Fails if the server is unknown or the only voter, or is still a member after 60 s. In the
     /// last case the cluster goes on trying.
+    #[compiled_once]
     pub async fn remove(&self, id: MemberId) -> Result<Removal, Error> {
         const OP: &str = "remove";
         let all = self.require(OP).await?;
@@ -134,6 +137,7 @@ impl Members {
     /// # Errors
     /// Fails if the server is unknown, or is still a learner after 60 s. In the last case it is
     /// promoted once it has caught up.
+    #[compiled_once]
     pub async fn promote(&self, id: MemberId) -> Result<(), Error> {
         const OP: &str = "promote";
         let name = find(&self.require(OP).await?, id, OP)?.name_any();
@@ -161,6 +165,7 @@ impl Members {
     /// # Errors
     /// Fails if the server is unknown, the address is unusable or another server's, or the change
     /// is not made within 60 s. In the last case the cluster goes on trying.
+    #[compiled_once]
     pub async fn update(&self, id: MemberId, address: SocketAddr) -> Result<(), Error> {
         const OP: &str = "update";
         let refuse = |text: String| Err(Error::message(ErrorKind::Member, text).with_op(OP));

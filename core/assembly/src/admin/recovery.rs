@@ -5,6 +5,7 @@ use crate::{
     server::store::{check, offline_error},
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_store_raft::{DataDirReport, RaftStore};
 use std::path::Path;
 
@@ -18,6 +19,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// Fails like [`check`], or if the store cannot be written.
+#[compiled_once]
 pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Error> {
     const OP: &str = "recover";
     let dir = dir.as_ref();

@@ -7,6 +7,7 @@ use crate::{
     server::{datastore::Choice, settings, store::check},
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use std::{collections::BTreeMap, fs, io, path::Path};
 
 /// Returns the cluster's recorded settings by name, such as `cluster-cidr`, without a running
@@ -15,6 +16,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 ///
 /// # Errors
 /// Fails like [`check`] on a server, and if an agent's copy cannot be read.
+#[compiled_once]
 pub async fn recorded_settings(
     env: &Env,
     dir: impl AsRef<Path>,

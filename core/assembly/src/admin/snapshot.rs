@@ -14,6 +14,7 @@ use crate::{
     },
 };
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_store::{KeyRange, RangeRequest, State, StoreStatus};
 use luthier_store_etcd::snapshot;
 use luthier_store_raft::{Options, RaftStore};
@@ -80,6 +81,7 @@ impl Snapshot {
     /// # Errors
     /// Fails if the server uses an external etcd or its own store, a running store has no quorum,
     /// a stopped one fails its [`check`](crate::admin::check), or the file cannot be written.
+    #[compiled_once(Self)]
     pub async fn save(
         env: &Env,
         dir: impl AsRef<Path>,
@@ -149,6 +151,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// Fails if the directory is in use, has a store already, or cannot be written.
+    #[compiled_once]
     pub async fn restore(
         self,
         env: &Env,

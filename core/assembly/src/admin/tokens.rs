@@ -9,6 +9,7 @@ use kube::{
     config::Kubeconfig,
 };
 use luthier_env::{Env, WallTime, error_chain};
+use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -55,6 +56,7 @@ impl JoinTokens {
     ///
     /// # Errors
     /// Fails if `authority_pem` is not a certificate, or the request fails.
+    #[compiled_once]
     pub async fn create(
         &self,
         authority_pem: &str,
@@ -114,6 +116,7 @@ impl JoinTokens {
     ///
     /// # Errors
     /// Fails if the request fails.
+    #[compiled_once]
     pub async fn list(&self) -> Result<Vec<TokenInfo>, Error> {
         let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
         let found = self.secrets.list(&params).await;
@@ -125,6 +128,7 @@ impl JoinTokens {
     ///
     /// # Errors
     /// Fails if there is no token with this ID, or the request fails.
+    #[compiled_once]
     pub async fn delete(&self, id: &str) -> Result<(), Error> {
         let (name, params) = (secret_name(id), DeleteParams::default());
         let deleted = self.secrets.delete(&name, &params).await;

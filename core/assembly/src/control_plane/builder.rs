@@ -8,6 +8,7 @@ use kube::Resource;
 use luthier_apiserver::{AdmissionHook, AdmissionRequest, ApiServer, Denial};
 use luthier_core::{MetricRecorder, MetricSet, Metrics};
 use luthier_env::{Cancel, Env};
+use luthier_macros::compiled_once;
 use luthier_pki::CertificateAuthority;
 use luthier_store::Store;
 use serde::{Serialize, de::DeserializeOwned};
@@ -212,6 +213,7 @@ impl Builder {
     /// [`ErrorKind::Config`] for an invalid value, an unknown controller name or conflicting calls,
     /// and [`ErrorKind::ApiServer`] if the API server cannot read the store. With `data_dir` or
     /// `listen` also `DataDir`, `Listen`, `Store`, `Settings`, `Certificate`, `Join` and `Request`.
+    #[compiled_once]
     pub async fn start(mut self) -> Result<ControlPlane, Error> {
         if let Some(problem) = self.problem.take() {
             return Err(problem);

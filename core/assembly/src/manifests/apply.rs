@@ -8,6 +8,7 @@ use kube::{
     core::{DynamicObject, GroupVersion, Request, Resource},
     discovery::{self, ApiGroup, Scope},
 };
+use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -73,6 +74,7 @@ impl Applier {
     }
 
     /// Writes an object by a forced server-side apply, and returns it as it was stored.
+    #[compiled_once]
     pub async fn write(&mut self, manifest: &Manifest) -> Result<Value> {
         let request = Request::new(self.collection_path(manifest).await?);
         let mut object = manifest.object.clone();

@@ -5,6 +5,7 @@ use crate::{
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
 };
 use luthier_env::{Env, RealDisk, error_chain};
+use luthier_macros::compiled_once;
 use luthier_store::{self as store, Limits, MemberRefusal};
 use luthier_store_raft::{DataDirReport, Network, Options, RaftStore};
 use std::{path::Path, sync::Arc};
@@ -142,6 +143,7 @@ pub(crate) fn failed<E: std::error::Error>(
 /// # Errors
 /// Fails if the store is missing, in use or corrupt, or belongs to another cluster than the rest of
 /// the directory.
+#[compiled_once]
 pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Error> {
     const OP: &str = "check";
     let dir = dir.as_ref();

@@ -11,6 +11,7 @@ use crate::{ClusterNetwork, DataDirSource, Error, machine::node_name, wording::W
 use k8s_openapi::api::core::v1::Taint;
 use luthier_env::Env;
 use luthier_kube::Informers;
+use luthier_macros::compiled_once;
 use luthier_net::{NetworkPlugin, ServiceDataplane};
 use luthier_pki::JoinToken;
 use luthier_runtime::{ContainerRuntime, Shim};
@@ -523,6 +524,7 @@ impl Builder {
     /// - [`Join`](crate::ErrorKind::Join): the token is missing, invalid or of another cluster.
     /// - [`Node`](crate::ErrorKind::Node): the Node is refused, or its name is taken.
     /// - `Runtime`, `Network`, `Listen`, `Certificate`: that part could not be set up.
+    #[compiled_once]
     pub async fn start(self) -> Result<Worker, Error> {
         let Self { env, settings, .. } = self;
         if let Some(mistake) = self.mistake.0 {

@@ -7,6 +7,7 @@ use super::{
     protocol::{Greeting, MAX_RESPONSE_BYTES, Request, Response, VERSION, receive, send},
 };
 use luthier_env::{Impact, error_chain, lock};
+use luthier_macros::compiled_once;
 use luthier_pki::{Credentials, JoinToken, ServerIdentity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -120,6 +121,7 @@ impl Connection {
         serde_json::from_value(value).map_err(|e| request.error(ErrorKind::Invalid, e))
     }
 
+    #[compiled_once]
     async fn call_untyped(&self, request: &Request) -> Result<Value> {
         let _permit = self.in_flight.acquire().await;
         let mut failures = vec![];
@@ -181,6 +183,7 @@ impl Connection {
         idle.pop().map(|(_, stream)| stream)
     }
 
+    #[compiled_once]
     pub(super) async fn greet(
         &self,
         address: SocketAddr,

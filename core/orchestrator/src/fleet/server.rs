@@ -23,6 +23,7 @@ use cleanup::Cleanup;
 use listener::Gate;
 use luthier_core::{Leadership, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
+use luthier_macros::compiled_once;
 use luthier_sched::{Scheduler, plugins};
 use luthier_store::Limits;
 use luthier_store_raft::{Network, RaftStore, Tls};
@@ -221,6 +222,7 @@ fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) ->
 }
 
 /// Opens the store, and waits until this member votes.
+#[compiled_once]
 async fn open_store(
     machine: &Machine,
     address: SocketAddr,

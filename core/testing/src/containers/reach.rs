@@ -8,6 +8,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Pod, Service};
+use luthier_macros::compiled_once;
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
@@ -76,6 +77,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// Fails if there is no such host. A connection that the target refuses is closed.
+    #[compiled_once]
     pub async fn forward(&self, target: &str) -> Result<SocketAddr> {
         let node = self.real_node("forward")?.clone();
         let address = self.resolve(target).await?;
@@ -99,6 +101,7 @@ impl TestCluster {
         Ok(local)
     }
 
+    #[compiled_once]
     async fn get(&self, uri: &Uri) -> Result<String> {
         let host = uri.host().unwrap_or_default();
         let target = format!("{host}:{}", uri.port_u16().unwrap_or(80));
@@ -122,6 +125,7 @@ impl TestCluster {
         Ok(String::from_utf8_lossy(&body.collect().await?.to_bytes()).into_owned())
     }
 
+    #[compiled_once]
     async fn resolve(&self, target: &str) -> Result<SocketAddr> {
         let invalid = |why: &str| failure(format!("cannot connect to {target}: {why}"));
         let parts = target.rsplit_once(':');

@@ -4,6 +4,7 @@ use super::masks::Masks;
 use crate::{Result, TestCluster};
 use k8s_openapi::ByteString;
 use luthier_env::lock;
+use luthier_macros::compiled_once;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,6 +50,7 @@ pub(super) struct EndState {
 
 impl EndState {
     /// Reads every object, and leaves out the `ignored` pairs of kind and JSON pointer.
+    #[compiled_once(Self)]
     pub(super) async fn read(cluster: &TestCluster, ignored: &[(String, String)]) -> Result<Self> {
         let kinds = cluster.faults().kinds();
         for (name, pointer) in ignored {

@@ -3,6 +3,7 @@
 use super::{Outcome, Process, Write, ledger::NO_REQUEST};
 use crate::{Request, Result, TestCluster, report::failure};
 use luthier_env::lock;
+use luthier_macros::compiled_once;
 use std::{collections::BTreeMap, time::Duration};
 
 /// An assertion ends early once it has this many writes to report.
@@ -21,6 +22,7 @@ impl TestCluster {
     /// Lists the writes by frequency. Also fails if the silence of the process would prove nothing:
     /// if it is down, restarts, reaches no master, has never sent a request, or is forbidden to
     /// list or watch a resource.
+    #[compiled_once]
     pub async fn assert_no_writes(&self, process: &Process, duration: Duration) -> Result {
         self.assert_quiet(process, duration, |_| true).await
     }
@@ -33,6 +35,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// As for `assert_no_writes`.
+    #[compiled_once]
     pub async fn assert_no_changes(&self, process: &Process, duration: Duration) -> Result {
         self.assert_quiet(process, duration, has_changed).await
     }

@@ -26,6 +26,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env, lock};
 use luthier_kube::{Informers, Recorder};
+use luthier_macros::compiled_once;
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 /// The interval between checks for log rotation.
@@ -41,6 +42,7 @@ impl Builder {
     /// # Errors
     /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`],
     /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
+    #[compiled_once]
     pub async fn start(mut self) -> Result<Kubelet> {
         self.options.validate()?;
         self.client = luthier_kube::measured(&self.env, self.client, &self.metrics, "kubelet");

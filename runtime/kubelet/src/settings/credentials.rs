@@ -19,6 +19,7 @@ use calls::Calls;
 use docker_config::DockerConfig;
 use futures::future::join_all;
 use luthier_env::{Env, lock};
+use luthier_macros::compiled_once;
 use luthier_runtime::{
     Auth, Error, ErrorKind, ImageFailure, ImageReference, ImageService, PullRequest,
 };
@@ -137,6 +138,7 @@ impl ImageCredentials {
     /// # Errors
     /// Those of [`ImageService::pull`]. The message also names each source of credentials that
     /// failed.
+    #[compiled_once]
     pub async fn pull(
         &self,
         images: &dyn ImageService,

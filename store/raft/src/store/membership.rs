@@ -9,6 +9,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use luthier_env::Env;
+use luthier_macros::compiled_once;
 use luthier_store::{
     ClusterStatus, Error, ErrorKind, MemberRefusal, MemberStatus, Membership, Result, Sequencer,
 };
@@ -102,6 +103,7 @@ impl RaftStore {
     /// - [`Invalid`](ErrorKind::Invalid) if the store already has a network, or if `network` has
     ///   addresses to join: an open store is already a cluster of its own.
     /// - [`Unavailable`](ErrorKind::Unavailable) if the store has stopped.
+    #[compiled_once]
     pub async fn connect(&self, network: Network) -> Result<()> {
         let invalid = |what| Err(Error::new(ErrorKind::Invalid, "connect").with_subject(what));
         if !network.join.is_empty() {

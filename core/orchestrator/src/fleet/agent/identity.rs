@@ -9,6 +9,7 @@ use crate::fleet::{
     state_file::StateFile,
 };
 use luthier_env::error_chain;
+use luthier_macros::compiled_once;
 use luthier_pki::{Credentials, JoinToken};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -27,6 +28,7 @@ pub(in crate::fleet) struct Identity {
 
 impl Identity {
     /// Loads or creates the identity, and counts this start.
+    #[compiled_once(Self)]
     pub(in crate::fleet) async fn open(
         machine: &Machine,
         file: &StateFile,
@@ -70,6 +72,7 @@ impl Identity {
     }
 
     /// Returns a connection under the agent's certificate, and first joins if it has none.
+    #[compiled_once]
     pub(in crate::fleet) async fn connect(
         &mut self,
         machine: &Machine,

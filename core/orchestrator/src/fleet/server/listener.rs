@@ -11,6 +11,7 @@ use crate::fleet::{
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
+use luthier_macros::compiled_once;
 use luthier_store_raft::{RaftStore, Tls};
 use serde_json::Value;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
@@ -58,6 +59,7 @@ impl Gate {
         })
     }
 
+    #[compiled_once]
     pub(super) async fn serve(self: Arc<Self>, mut sockets: Listener, stop: Cancel) {
         let check = self.env.check("accept", "the API port", Impact::Advisory);
         let mut handshakes = VecDeque::<oneshot::Sender<()>>::new();
