@@ -40,7 +40,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let mut run = Command::new(root().join("target/release/luthier-bench"));
         run.args(args);
         if args.iter().any(|name| WITH_TOOLS.contains(&name.as_str())) {
-            run.env("LUTHIER_TOOLS", tools::install(&root().join("target")).dir);
+            run.env("LUTHIER_TOOLS", tools::install());
         }
         vec![
             cargo(&[&["build", "--release"][..], &both[..]].concat()),

@@ -28,10 +28,9 @@ struct Edge {
     is_dev: bool,
 }
 
-/// Returns the members with a file that differs from `base`, committed or not, and those that
-/// depend on them. The default is the commit where the branch left its upstream, or `HEAD` without
-/// one.
-pub(crate) fn affected(root: &Path, base: Option<&str>) -> Result<Vec<String>, String> {
+/// Returns the members with a file that differs from `base`, committed or not. The default is the
+/// commit where the branch left its upstream, or `HEAD` without one.
+pub(crate) fn changed(root: &Path, base: Option<&str>) -> Result<Vec<String>, String> {
     let git = |args: &[&str]| {
         output(Command::new("git").args(args).current_dir(root)).map_err(|e| e.to_string())
     };
@@ -48,7 +47,11 @@ pub(crate) fn affected(root: &Path, base: Option<&str>) -> Result<Vec<String>, S
         "--",
     ])? + &git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
 
-    let changed = owners(&members(root)?, files.split_terminator('\0'));
+    Ok(owners(&members(root)?, files.split_terminator('\0')))
+}
+
+/// Returns the `changed` members, and those that depend on them.
+pub(crate) fn affected(root: &Path, changed: Vec<String>) -> Result<Vec<String>, String> {
     Ok(with_dependents(changed, &edges(&metadata(root)?)))
 }
 
@@ -85,7 +88,7 @@ fn with_dependents(changed: Vec<String>, edges: &[Edge]) -> Vec<String> {
     affected.into_iter().collect()
 }
 
-fn metadata(root: &Path) -> Result<Value, String> {
+pub(crate) fn metadata(root: &Path) -> Result<Value, String> {
     let mut cargo = crate::cargo();
     cargo.args(["metadata", "--no-deps", "--format-version", "1"]);
     let json = output(cargo.current_dir(root)).map_err(|e| e.to_string())?;
@@ -106,6 +109,31 @@ pub(crate) fn published(root: &Path) -> Result<Vec<Value>, String> {
     let packages = metadata["packages"].as_array().into_iter().flatten();
     let published = packages.filter(|package| package["publish"].is_null());
     Ok(published.cloned().collect())
+}
+
+/// Returns the names of the members that a cargo command does not select by default.
+pub(crate) fn outside_default_members(root: &Path) -> Result<Vec<String>, String> {
+    let metadata = metadata(root)?;
+    let defaults = metadata["workspace_default_members"].as_array();
+    let defaults = defaults.ok_or("cargo metadata lists no default members")?;
+    Ok(names(&metadata, |package| {
+        !defaults.contains(&package["id"])
+    }))
+}
+
+/// Returns the names of the members that have this integration test.
+pub(crate) fn with_test_target(root: &Path, name: &str) -> Result<Vec<String>, String> {
+    Ok(names(&metadata(root)?, |package| {
+        let mut targets = package["targets"].as_array().into_iter().flatten();
+        targets.any(|target| target["kind"][0] == "test" && target["name"] == name)
+    }))
+}
+
+fn names(metadata: &Value, is_wanted: impl Fn(&Value) -> bool) -> Vec<String> {
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let wanted = packages.filter(|package| is_wanted(package));
+    let names = wanted.filter_map(|package| package["name"].as_str());
+    names.map(str::to_owned).collect()
 }
 
 pub(crate) fn members(root: &Path) -> Result<Vec<Member>, String> {

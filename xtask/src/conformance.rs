@@ -220,15 +220,14 @@ fn default_timeout(selection: Option<Selection>) -> &'static str {
 }
 
 fn enter_namespaces(args: &Args, words: &[String]) -> luthier_lab::Outcome {
-    let tools = tools::install(&root().join("target"));
-    for missing in &tools.missing {
-        eprintln!("not installed: {missing}");
-    }
+    let tools = tools::install();
     let luthier = match &args.luthier {
         Some(luthier) => luthier.clone(),
         None => {
             let mut build = crate::cargo();
-            build.args(["build", "--release"]).current_dir(root());
+            build
+                .args(["build", "--release", "--bin=luthier"])
+                .current_dir(root());
             output(build.stderr(Stdio::inherit()))?;
             root().join("target/release/luthier")
         }
@@ -249,7 +248,7 @@ fn enter_namespaces(args: &Args, words: &[String]) -> luthier_lab::Outcome {
         .args(words);
     inside
         .env(BINARY_ENV_VAR, luthier)
-        .env("LUTHIER_TOOLS", tools.dir);
+        .env("LUTHIER_TOOLS", tools);
     for name in ["http_proxy", "https_proxy", "all_proxy"] {
         inside.env_remove(name).env_remove(name.to_uppercase());
     }

@@ -5,7 +5,11 @@
 //! implementation `liar` is deliberately faulty: it violates exactly that test case, which shows
 //! that the case can fail.
 
-use crate::{Outcome, process::root, tools};
+use crate::{
+    Outcome,
+    process::{is_root, root},
+    tools,
+};
 use std::{
     io::{BufRead, BufReader},
     process::Stdio,
@@ -40,10 +44,17 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     if !matches!(args, [] | [_]) || args.iter().any(|a| a != "--table") {
         return Err("usage: cargo xtask contract [--table]".to_owned());
     }
-    let tools = tools::install(&root().join("target"));
+    let mut skipped = vec![];
     let mut command = crate::cargo();
-    command.env("LUTHIER_TOOLS", tools.dir);
-    command.args(["test", "--tests", "--no-fail-fast"]);
+    command.args(["test", "--no-fail-fast"]);
+    if is_root() {
+        tools::install();
+        // Unlike `--tests`, a pattern also selects the system tests.
+        command.args(["--lib", "--test=*"]);
+    } else {
+        skipped.push("the implementations in system tests: they need root".to_owned());
+        command.arg("--tests");
+    }
     for package in PACKAGES {
         command.args(["--package", package]);
     }
@@ -56,7 +67,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         .spawn()
         .map_err(|e| e.to_string())?;
     let lines = BufReader::new(child.stderr.take().expect("stderr should be piped")).lines();
-    let (mut contracts, mut skipped) = (vec![], vec![]);
+    let mut contracts = vec![];
     for line in lines.map_while(Result::ok) {
         if let Some(case) = line.strip_prefix("CLAUSE ") {
             record(&mut contracts, case).ok_or_else(|| format!("malformed CLAUSE line: {line}"))?;

@@ -48,7 +48,7 @@ pub(crate) fn run(words: &[String]) -> Outcome {
 fn enter_namespaces(options: &Options, words: &[String]) -> luthier_lab::Outcome {
     let tools = match env::var_os("LUTHIER_TOOLS") {
         Some(directory) => directory.into(),
-        None => tools::install(&root().join("target")).dir,
+        None => tools::install(),
     };
     if options.luthier.is_none() {
         let mut build = crate::cargo();

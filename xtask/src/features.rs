@@ -28,11 +28,19 @@ const MEMBER_FEATURES: &[(&str, &[&str])] = &[
     ("luthier-store-raft", &["tcp", "testing"]),
 ];
 
-/// Checks that `cargo test -p CRATE` builds each dependency with the features of the whole
-/// workspace, and so reuses its artifacts.
+/// Checks that `cargo run`, `cargo test` and `cargo test -p CRATE` build each dependency with the
+/// features of the whole workspace, and so share their artifacts.
 pub(crate) fn check(root: &Path) -> Outcome {
     let workspace = resolved(root, &["--workspace"])?;
     let mut differences = vec![];
+    for (command, edges) in [
+        ("run", "--edges=no-dev"),
+        ("test", "--edges=normal,build,dev"),
+    ] {
+        let plain = resolved(root, &[edges])?;
+        let differing = plain.difference(&workspace);
+        differences.extend(differing.map(|package| format!("cargo {command} builds {package}")));
+    }
     for (name, _) in changes::members(root)? {
         if !EXEMPT.contains(&name.as_str()) {
             let alone = resolved(root, &["--package", &name])?;
@@ -45,12 +53,13 @@ pub(crate) fn check(root: &Path) -> Outcome {
     }
     Err(format!(
         "the workspace enables more features. Add those of a library to xtask/features/Cargo.toml, \
-         and those of a member to the dev-dependencies of the crate named:\n  {}",
+         and those of a member to xtask/entry-points/Cargo.toml or the dev-dependencies of the crate \
+         named:\n  {}",
         differences.join("\n  ")
     ))
 }
 
-/// Returns each package of a test build with its features.
+/// Returns each package of a build with its features.
 fn resolved(root: &Path, scope: &[&str]) -> Result<BTreeSet<String>, String> {
     let mut cargo = crate::cargo();
     cargo.args(["tree", "--prefix", "none", "--format", "{p} [{f}]"]);

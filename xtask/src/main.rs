@@ -16,6 +16,7 @@ mod features;
 mod fuzz;
 mod golden;
 mod kinds;
+mod lowest_versions;
 mod manual;
 #[cfg(test)]
 mod manual_tests;
@@ -40,7 +41,7 @@ type Outcome = Result<(), String>;
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks; --lint-in-build: for a single build",
+        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks",
         test::run,
     ),
     Command(
@@ -72,6 +73,11 @@ const COMMANDS: &[Command] = &[
         "msrv",
         "check the workspace with the oldest supported Rust",
         release_checks::msrv,
+    ),
+    Command(
+        "lowest-versions",
+        "check the libraries and the binary with the lowest versions that the manifests allow",
+        lowest_versions::run,
     ),
     Command(
         "semver",

@@ -19,18 +19,14 @@ const CONFORMANCE_TEST: &str = "ConfigMap should run through a ConfigMap lifecyc
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let filter = args.join(" ");
-    let tools = tools::install(&root().join("target"));
+    let tools = tools::install();
     let mut build = crate::cargo();
     build.args(["build", "--workspace", "--bins", "--examples"]);
     succeed(build.current_dir(root()))?;
     let scratch = root().join("target/manual");
     fs::create_dir_all(&scratch).map_err(|e| format!("{}: {e}", scratch.display()))?;
     let path = env::var_os("PATH").unwrap_or_default();
-    let path = env::join_paths(
-        [tools.dir.clone()]
-            .into_iter()
-            .chain(env::split_paths(&path)),
-    );
+    let path = env::join_paths([tools.clone()].into_iter().chain(env::split_paths(&path)));
     let path = path.map_err(|e| e.to_string())?;
 
     let (mut report, mut failures) = (vec![], 0);
@@ -45,7 +41,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
                 if command.get_current_dir().is_none() {
                     command.current_dir(&scratch);
                 }
-                command.env("LUTHIER_TOOLS", &tools.dir).env("PATH", &path);
+                command.env("LUTHIER_TOOLS", &tools).env("PATH", &path);
                 succeed(&mut command).map(|()| "ok".to_owned())
             }
             Reduced::Skip(why) => Ok(format!("skipped: {why}")),
@@ -89,7 +85,9 @@ fn reduce(invocation: &Invocation) -> Reduced {
     match words[1..] {
         ["xtask", "test", ..] => Reduced::Skip("this is the test suite".to_owned()),
         ["xtask", "test-vm", ..] => Reduced::Skip("it has no smaller form".to_owned()),
-        ["run", "--release"] => Reduced::Skip("the test suite runs it".to_owned()),
+        ["run"] | ["run", "--release"] | ["test"] => {
+            Reduced::Skip("the test suite runs it".to_owned())
+        }
         ["run", "--release", "-p", _, "--example", name] => with(example(name), &[], &[]),
         ["test", ref args @ ..] => {
             let mut cargo = crate::cargo();

@@ -1,5 +1,5 @@
 //! Checks that a test takes every code block of the manual, and that the cargo commands name things
-//! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/cluster/manual` the
+//! that exist. `cargo xtask manual` runs those, and `examples/cluster/tests/system/manual` the
 //! rest.
 
 use crate::{COMMANDS, bench::STANDALONE, conformance, docs_tests::read_all, process::root};
@@ -27,8 +27,10 @@ fn every_code_block_is_claimed_by_a_test() {
         ("rust" | "rust,test_harness", "") => {
             doctests.contains(&format!("include_str!(\"../../../{}\")", block.page))
         }
-        // It needs root, and a test of real clusters runs the example.
-        ("rust,no_run", "") => block.text == read("core/cluster/examples/real-cluster.rs"),
+        // It needs user namespaces, and a system test runs the copy.
+        ("rust,no_run", "") => {
+            block.text == read("core/cluster/tests/system/containers/guide_example.rs")
+        }
         ("sh", "") => {
             let commands = block.invocations();
             let mut programs = commands.iter().map(|command| command.words.first());
@@ -91,14 +93,14 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
         while let Some(word) = words.next() {
             let exists = match word {
                 "--" | "--lib" | "--locked" | "--nocapture" | "--open" => true,
-                "--release" | "--workspace" => true,
+                "--bins" | "--examples" | "--release" | "--workspace" => true,
                 // Without a value, the page has a placeholder there.
                 "-p" => {
                     package = words.next().unwrap_or(package);
                     source += &workspace.source(package);
                     true
                 }
-                "--test" | "--example" => {
+                "--bin" | "--test" | "--example" => {
                     let name = words.next().unwrap();
                     workspace.target(package, &word[2..], name).is_file()
                 }
@@ -118,7 +120,8 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
             assert!(exists, "{word} in {command:?}");
         }
         for variable in &command.variables {
-            let is_read = source.contains(&format!("\"{variable}\""));
+            let is_read = variable == luthier_lab::FULL_RUN_VARIABLE
+                || source.contains(&format!("\"{variable}\""));
             assert!(is_read, "{variable} in {command:?}");
         }
     }

@@ -31,6 +31,11 @@ pub(crate) fn root() -> PathBuf {
         .to_owned()
 }
 
+/// Returns whether this process runs as root.
+pub(crate) fn is_root() -> bool {
+    capture(Command::new("id").arg("-u")).is_ok_and(|id| id == "0\n")
+}
+
 /// Runs a command and returns its standard output. The error has its standard error.
 pub(crate) fn capture(command: &mut Command) -> Result<String, String> {
     luthier_lab::output(command).map_err(|e| e.to_string())

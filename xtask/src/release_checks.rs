@@ -13,7 +13,7 @@ pub(crate) const SEMVER_CHECKS: &str = "cargo-semver-checks";
 
 /// Checks advisories, licences and sources by `deny.toml`. `args` go to `cargo deny check`.
 pub(crate) fn deny(args: &[String]) -> Outcome {
-    let mut deny = Command::new(tools::cargo_deny(&root().join("target"))?);
+    let mut deny = Command::new(tools::cargo_deny()?);
     deny.args(["--workspace", "--locked", "check"]).args(args);
     succeed(deny.current_dir(root()))
 }

@@ -1,6 +1,10 @@
 //! Lints and type checks of the code that is not Rust.
 
-use crate::{Outcome, process::succeed, tools::on_path};
+use crate::{
+    Outcome,
+    process::succeed,
+    tools::{announce_download, on_path},
+};
 use std::{fs, io, path::Path, process::Command};
 
 const PYTHON_CHECKERS: [&str; 2] = ["mypy==2.5.*", "ruff==0.17.*"];
@@ -14,6 +18,9 @@ pub(crate) fn javascript(root: &Path, skipped: &mut Vec<String>) -> Outcome {
         return Ok(());
     }
     let dir = root.join("target/scripts");
+    if !dir.exists() {
+        announce_download("eslint, typescript", &dir);
+    }
     copy(&root.join("core/console"), &dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     for arguments in [
         "install --prefer-offline --ignore-scripts --no-audit --no-fund",
@@ -37,6 +44,7 @@ pub(crate) fn python(root: &Path, skipped: &mut Vec<String>) -> Outcome {
     let checkers = root.join("target/python");
     let ruff = checkers.join("bin/ruff");
     if !ruff.exists() {
+        announce_download(&PYTHON_CHECKERS.join(", "), &checkers);
         let mut pip = Command::new("pip3");
         pip.args(["install", "--quiet", "--target"]).arg(&checkers);
         succeed(pip.args(PYTHON_CHECKERS))?;

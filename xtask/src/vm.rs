@@ -59,7 +59,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         None => {
             succeed(
                 crate::cargo()
-                    .args(["build", "--release"])
+                    .args(["build", "--release", "--bin=luthier"])
                     .current_dir(root()),
             )?;
             root().join("target/release/luthier")
@@ -71,7 +71,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
 }
 
 fn test(luthier: &Path, groups: &[&str]) -> Fallible {
-    let tools = tools::install(&root().join("target"));
+    let tools = tools::install();
     let dir = root().join("target/vm");
     fs::create_dir_all(&dir)?;
     let lock = File::open(&dir)?;
@@ -85,7 +85,7 @@ fn test(luthier: &Path, groups: &[&str]) -> Fallible {
     if groups.contains(&"wireguard") {
         programs.push((test_program("luthier-net-wireguard")?, "wireguard-tests"));
     }
-    let kernel = disk::build(&dir, programs, &tools.dir, groups)?;
+    let kernel = disk::build(&dir, programs, &tools, groups)?;
     let log = dir.join("console.log");
     println!(
         "booting {}; its console is in {}",
@@ -113,10 +113,17 @@ fn test(luthier: &Path, groups: &[&str]) -> Fallible {
     }
 }
 
-/// Builds the unit tests of a package, and returns their program.
+/// Builds the system tests of a package, and returns their program.
 fn test_program(package: &str) -> Fallible<PathBuf> {
     let mut cargo = crate::cargo();
-    cargo.args(["test", "--no-run", "--lib", "--package", package]);
+    cargo.args([
+        "test",
+        "--no-run",
+        "--test",
+        crate::test::SYSTEM_TARGET,
+        "--package",
+        package,
+    ]);
     cargo.args(["--message-format", "json-render-diagnostics"]);
     let messages = output(cargo.current_dir(root()).stderr(Stdio::inherit()))?;
 
@@ -124,7 +131,7 @@ fn test_program(package: &str) -> Fallible<PathBuf> {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         message["executable"].as_str().map(PathBuf::from)
     });
-    Ok(program.ok_or_else(|| format!("{package} has no unit tests"))?)
+    Ok(program.ok_or_else(|| format!("{package} has no system tests"))?)
 }
 
 /// Runs the guest until it powers off, and returns its reports.

@@ -40,16 +40,13 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     succeed(sums.args(["--check", "SHA256SUMS"]).current_dir(&output))?;
 
     bootstrap_debian()?;
-    let tools = tools::install(&root().join("target"));
-    for missing in &tools.missing {
-        println!("not installed: {missing}");
-    }
+    let tools = tools::install();
 
     let mut inside = Command::new("unshare");
     inside.arg("--mount");
     inside.arg(env::current_exe().map_err(|e| e.to_string())?);
     inside.args(["test-dist", INSIDE]).args(formats);
-    succeed(inside.env("LUTHIER_TOOLS", tools.dir))?;
+    succeed(inside.env("LUTHIER_TOOLS", tools))?;
     check_sizes(&files)
 }
 

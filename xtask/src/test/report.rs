@@ -37,7 +37,7 @@ impl Report {
     }
 
     /// Prints what was skipped, and returns the failures. Under CI a skip is one too, or a machine
-    /// without root or a program would pass with a tenth of the tests missing.
+    /// without root would pass without the system tests.
     pub(super) fn summarize(mut self, is_ci: bool) -> Outcome {
         self.skipped.sort_unstable();
         self.skipped.dedup();
@@ -70,6 +70,20 @@ pub(super) fn skips(report: &str) -> Vec<String> {
     let lines = report.split(['\n', '<', '>']);
     let reasons = lines.filter_map(|line| line.strip_prefix("SKIPPED "));
     reasons.map(|r| r.replace("&apos;", "'")).collect()
+}
+
+/// Returns the seconds and the name of each test in a JUnit report, the slowest first.
+pub(super) fn slowest(report: &str) -> Vec<(f64, String)> {
+    let cases = report.split("<testcase").skip(1);
+    let mut tests: Vec<_> = cases.filter_map(seconds_and_name).collect();
+    tests.sort_by(|a, b| b.0.total_cmp(&a.0));
+    tests
+}
+
+fn seconds_and_name(case: &str) -> Option<(f64, String)> {
+    let attribute = |name: &str| case.split_once(&format!(" {name}=\""))?.1.split('"').next();
+    let name = format!("{} {}", attribute("classname")?, attribute("name")?);
+    Some((attribute("time")?.parse().ok()?, name))
 }
 
 /// Runs a command, passes its output through, and appends the reason of each `SKIPPED` line to
@@ -118,6 +132,14 @@ mod tests {
         let report =
             "<system-err>SKIPPED a: no root\nnot SKIPPED b\nSKIPPED c&apos;s\n</system-err>";
         assert_eq!(skips(report), ["a: no root", "c's"]);
+    }
+
+    #[test]
+    fn tests_of_a_junit_report_are_sorted_by_their_time() {
+        let report = r#"<testsuite name="s" time="99">
+            <testcase name="a" classname="x" timestamp="t" time="9.5"/>
+            <testcase name="b" classname="y" timestamp="t" time="10.0"/>"#;
+        assert_eq!(slowest(report), [(10.0, "y b".into()), (9.5, "x a".into())]);
     }
 
     #[test]

@@ -277,7 +277,7 @@ test_rootless() {
 # The mesh's own tests, with the kernel's WireGuard beside the userspace one, and alone.
 test_wireguard() {
   must modprobe -a tun wireguard
-  local tests="$(wireguard-tests --list tests::kernel:: | sed -n 's/: test$//p')" name
+  local tests="$(wireguard-tests --list kernel:: | sed -n 's/: test$//p')" name
   must test -n "$tests"
   for name in $tests; do
     wireguard-tests --exact $name --nocapture >/out/log 2>&1

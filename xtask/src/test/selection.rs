@@ -1,0 +1,133 @@
+//! The packages that a run checks, and the programs that their system tests need.
+
+use crate::{changes, tools};
+use std::path::Path;
+
+/// The name of the test target for all that needs root or other programs.
+pub(crate) const SYSTEM_TARGET: &str = "system";
+
+/// The programs of each package's system tests. A package that is not listed gets all programs.
+const PROGRAMS: &[(&str, &str)] = &[
+    ("luthier", "busybox docker-registry ip nft"),
+    ("luthier-assembly", ""),
+    ("luthier-bench", "busybox ip nft"),
+    ("luthier-example-fleet", "busybox ip nft"),
+    ("luthier-example-sites", "nft nginx"),
+    ("luthier-fstree", ""),
+    ("luthier-kubelet", ""),
+    ("luthier-net-cni", "/usr/lib/cni/bridge cni ip iptables"),
+    ("luthier-net-dns", "dig"),
+    ("luthier-net-kube", "ip nft"),
+    ("luthier-net-linux", "ip iptables nft"),
+    ("luthier-net-wireguard", "ip nft wireguard-go"),
+    ("luthier-pki", "openssl update-ca-certificates"),
+    ("luthier-rootless", ""),
+    ("luthier-runtime", ""),
+    (
+        "luthier-runtime-cri",
+        "/usr/lib/cni/bridge busybox containerd docker-registry ip runc",
+    ),
+    (
+        "luthier-runtime-docker",
+        "busybox containerd dmsetup docker-registry dockerd ip iptables runc",
+    ),
+    (
+        "luthier-runtime-oci",
+        "busybox containerd docker-registry ip openssl runc",
+    ),
+    ("luthier-simulation", ""),
+    ("luthier-store-etcd", "busybox etcd-3.4 etcd-3.5 pip3"),
+];
+
+/// The names of the packages for each step.
+#[derive(Debug)]
+pub(super) struct Selection {
+    pub(super) linted: Vec<String>,
+    /// The packages whose ordinary tests run by name, apart from a plain `cargo test`.
+    pub(super) tested: Vec<String>,
+    /// The packages whose system tests run.
+    pub(super) system: Vec<String>,
+}
+
+impl Selection {
+    pub(super) fn workspace(root: &Path) -> Result<Self, String> {
+        let members = changes::members(root)?;
+        Ok(Self {
+            linted: members.into_iter().map(|(name, _)| name).collect(),
+            tested: changes::outside_default_members(root)?,
+            system: changes::with_test_target(root, SYSTEM_TARGET)?,
+        })
+    }
+
+    /// Selects what differs from `base`, and its dependents without their system tests. Those of
+    /// the binary take most of a whole run, and it depends on every library.
+    pub(super) fn since(root: &Path, base: Option<&str>) -> Result<Self, String> {
+        let changed = changes::changed(root, base)?;
+        let mut system = changes::with_test_target(root, SYSTEM_TARGET)?;
+        system.retain(|package| changed.contains(package));
+
+        let affected = changes::affected(root, changed)?;
+        Ok(Self {
+            linted: affected.clone(),
+            tested: affected,
+            system,
+        })
+    }
+
+    /// Returns the programs that the selected system tests need.
+    pub(super) fn programs(&self) -> Vec<&'static str> {
+        let mut programs = vec![];
+        for package in &self.system {
+            match PROGRAMS.iter().find(|(name, _)| name == package) {
+                Some((_, listed)) => programs.extend(listed.split_whitespace()),
+                None => return tools::programs(),
+            }
+        }
+        programs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::root;
+
+    #[test]
+    fn listed_packages_have_system_tests_and_their_programs_can_be_installed() {
+        let system = Selection::workspace(&root()).unwrap().system;
+        for (package, programs) in PROGRAMS {
+            assert!(system.iter().any(|name| name == package), "{package}");
+            for program in programs.split_whitespace() {
+                assert!(tools::programs().contains(&program), "{program}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_selected_system_tests_get_their_programs() {
+        let mut selection = Selection::workspace(&root()).unwrap();
+        assert!(selection.programs().contains(&"chromium"));
+
+        selection.system = vec!["luthier-net-dns".to_owned()];
+        assert_eq!(selection.programs(), ["dig"]);
+    }
+
+    #[test]
+    fn plain_cargo_test_selects_every_library_and_example() {
+        let left_out = changes::outside_default_members(&root()).unwrap();
+        for (name, directory) in changes::members(&root()).unwrap() {
+            let is_tool = directory.starts_with("xtask");
+            assert!(is_tool || !left_out.contains(&name), "{name}");
+        }
+    }
+
+    #[test]
+    fn plain_cargo_test_leaves_out_exactly_the_system_targets() {
+        let metadata = changes::metadata(&root()).unwrap();
+        let packages = metadata["packages"].as_array().unwrap().iter();
+        let targets = packages.flat_map(|package| package["targets"].as_array().unwrap());
+        for target in targets.filter(|target| target["kind"][0] == "test") {
+            assert_eq!(target["test"], target["name"] != SYSTEM_TARGET, "{target}");
+        }
+    }
+}
