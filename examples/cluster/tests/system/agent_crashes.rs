@@ -3,11 +3,10 @@
 
 use crate::{testbed::Testbed, wait::eventually};
 use luthier::env::{Env, RealDisk, Rng};
-use luthier_lab::Image;
+use luthier_lab::{Image, few_or_all};
 use luthier_net::DiskIpam;
 use std::{collections::BTreeSet, fmt::Debug, fs, sync::Arc, time::Duration};
 
-const KILLS: usize = 50;
 const AGENT: usize = 1;
 /// Roughly the time a restarted agent needs to pull, attach and detach, so that kills hit all
 /// three.
@@ -139,7 +138,8 @@ fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network(
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     let (mut rng, busybox) = (Rng::new(seed), Image::busybox().unwrap());
-    for round in 0..KILLS {
+    let kills: usize = few_or_all(8, 50);
+    for round in 0..kills {
         let image = format!("round:{round}");
         testbed.push(&image, &busybox.clone().with_file("/round", &*image));
         testbed.apply(&pod(&format!("round-{round}"), &image));
@@ -175,7 +175,7 @@ fn killed_agent_shims_and_containers_leak_nothing_and_down_restores_the_network(
         &(steady_processes, steady_paths),
     );
     // New pods, because the killed ones would wait out their back-off
-    let last = (KILLS - 3..KILLS).map(|n| pod(&format!("last-{n}"), &format!("round:{n}")));
+    let last = (kills - 3..kills).map(|n| pod(&format!("last-{n}"), &format!("round:{n}")));
     testbed.apply(&last.collect::<String>());
     testbed.sh("kubectl wait --for=condition=Ready pods --all --timeout 2m");
     assert_eq!(testbed.sh(steady), steady_before);

@@ -16,7 +16,7 @@ spec:
       containers:
       - name: main
         image: IMAGE
-        command: [/bin/sh, -c, 'while echo version $VERSION; do sleep 0.2; done']
+        command: [/bin/sh, -c, 'trap exit TERM; while echo version $VERSION; do sleep 0.2; done']
         env: [{ name: VERSION, value: one }]
 ";
 
@@ -175,7 +175,10 @@ fn check_output(sandbox: &Sandbox) {
         "selfsubjectaccessreviews",
     );
     prints("kubectl auth can-i create pods", "yes");
-    prints("timeout 5 kubectl get pods -l app=web -w || true", "web-");
+    prints(
+        "head -n 2 <(exec kubectl get pods -l app=web -w); kill $!",
+        "web-",
+    );
     prints("kubectl top nodes", "CPU(cores)");
     let why = sandbox.fails("kubectl create -f - <<< '{\"apiVersion\":\"v1\",\"kind\":\"Pod\",\"metadata\":{\"name\":\"x\"},\"spec\":{\"kontainers\":[]}}'");
     assert!(why.contains("unknown field \"spec.kontainers\""), "{why}");

@@ -18,6 +18,9 @@ const HARMLESS_NODE: [(&str, &str); 3] = [
     NO_STANDARD_PATHS,
 ];
 
+/// The variable that keeps kubectl from spending a fifth of its short life collecting garbage.
+pub(crate) const RARE_GO_GC: (&str, &str) = ("GOGC", "800");
+
 /// Gives the test's thread a network namespace of its own, so that no cluster can change the
 /// machine's network.
 fn isolate_once() {
@@ -172,8 +175,7 @@ impl Sandbox {
             .env("PATH", env::join_paths(path).unwrap())
             .env("HOME", self.path())
             .env("KUBECONFIG", self.data().join("kubeconfig"))
-            // kubectl would spend a fifth of its short life collecting garbage.
-            .env("GOGC", "800")
+            .envs([RARE_GO_GC])
             .env("IP", &self.address)
             .envs(HARMLESS_NODE)
             .stdin(Stdio::null())

@@ -3,11 +3,12 @@
 use crate::contract_table::print_results;
 use crate::etcd::Etcd;
 use async_trait::async_trait;
+use futures::{StreamExt, stream};
 use luthier_env::Env;
 use luthier_lab::require;
 use luthier_store::{
     Store,
-    testing::{self, Fixture, TestResult},
+    testing::{self, Fixture, Report, TestResult},
 };
 use luthier_store_etcd::{ClientOptions, EtcdStore};
 use std::{
@@ -68,14 +69,20 @@ impl Fixture for RealEtcd {
     }
 }
 
+/// Runs four cases at a time, each with its own etcd. They mostly wait for elections and leases.
 async fn over_etcd(version: &str) {
-    let program = require::program(&format!("etcd-{version}"));
-    let fixture = RealEtcd {
-        env: Env::real(),
-        program,
-        current: Mutex::default(),
-    };
-    let report = testing::run(&fixture).await;
+    let program = &require::program(&format!("etcd-{version}"));
+    let verdicts = stream::iter(testing::test_cases()).map(|case| async move {
+        let fixture = RealEtcd {
+            env: Env::real(),
+            program: program.clone(),
+            current: Mutex::default(),
+        };
+        (*case, testing::run_test_case(&fixture, case).await)
+    });
+    let mut report = Report::default();
+    report.verdicts = verdicts.buffered(4).collect().await;
+
     print_results(&format!("etcd {version}"), &report);
     assert!(report.passed(), "{report}");
     let progress =

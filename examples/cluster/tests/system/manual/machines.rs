@@ -1,7 +1,7 @@
 //! Machines like those that the manual assumes, each with its own network namespace, host name and
 //! working directory, so that commands run with their default flags.
 
-use crate::sandbox::Sandbox;
+use crate::sandbox::{RARE_GO_GC, Sandbox};
 use luthier_lab::{Daemon, Network, manual::Block, require};
 use std::{
     env, fs,
@@ -148,7 +148,7 @@ impl Machine<'_> {
             .arg(format!("hostname $NAME; {script}"))
             .current_dir(self.directory())
             .env_clear()
-            .envs([("NAME", name), ("ADDRESS", address)])
+            .envs([("NAME", name), ("ADDRESS", address), RARE_GO_GC])
             .env("PATH", env::join_paths(path).unwrap())
             .env("HOME", self.directory())
             .env("KUBECONFIG", "luthier-data/kubeconfig");

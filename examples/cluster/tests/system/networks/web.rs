@@ -56,7 +56,9 @@ fn mark(testbed: &Testbed, name: &str) -> String {
 }
 
 pub(super) fn apply(testbed: &Testbed, items: &[Value]) {
-    testbed.apply(&json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string());
+    // The server validates separate documents. For a List, kubectl loads all of OpenAPI v2.
+    let documents = Vec::from_iter(items.iter().map(Value::to_string));
+    testbed.apply(&documents.join("\n"));
 }
 
 fn object(testbed: &Testbed, kind: &str, name: &str) -> Value {

@@ -15,6 +15,14 @@ fn forbidden(disguise: &str, command: &str) -> String {
     )
 }
 
+/// Returns a host on which `luthier doctor` does not wait for name servers outside the lab.
+fn workstation_without_name_servers() -> Workstation {
+    let machine = Workstation::new(&[]);
+    let hide = "[ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf";
+    machine.on_host(0, hide);
+    machine
+}
+
 /// Returns the report of `luthier doctor`, without its line breaks.
 fn report(machine: &Workstation, doctor: &str) -> String {
     let text = machine.as_user(&format!("{doctor} 2>&1 || true"));
@@ -30,7 +38,7 @@ fn assert_has(text: &str, parts: &[&str]) {
 
 #[test]
 fn doctor_names_the_setting_that_forbids_user_namespaces() {
-    let machine = Workstation::new(&[]);
+    let machine = workstation_without_name_servers();
     let set = |name: &str, value: u8| {
         format!(
             "mount -t tmpfs none /proc/sys/user; mount -t tmpfs none /proc/sys/kernel
@@ -92,7 +100,7 @@ fn node_runs_host_programs_where_user_namespaces_are_forbidden() {
 
 #[test]
 fn doctor_names_each_missing_program_and_file() {
-    let machine = Workstation::new(&[]);
+    let machine = workstation_without_name_servers();
     let doctor = || report(&machine, &block("rootless").lines()[0]);
     let good = doctor();
     assert_has(
