@@ -161,7 +161,8 @@ impl Vxlan {
     ///
     /// # Bounds
     /// Each pod range on a link is probed every 5 seconds, or with more than 125 of them at 25 a
-    /// second. With retries, at most 50 probes a second go on the links.
+    /// second. With retries, at most 50 probes a second go on the links. Until a peer answers,
+    /// a ping between the nodes' own addresses precedes each IPv4 probe.
     pub fn with_probed_routing(self) -> Self {
         self.settings().direct_routing = DirectRouting::Probed;
         self

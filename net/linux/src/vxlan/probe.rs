@@ -204,7 +204,7 @@ impl Context {
     async fn apply(&self, mut state: OwnedMutexGuard<State>, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::Send(target, packet) => {
+                Action::Send(target, packet) | Action::Greet(target, packet) => {
                     // A probe that cannot be sent counts as lost.
                     if let Err(error) = sockets::send(&target, &packet) {
                         tracing::debug!("cannot probe node {}: {error}", target.node);
@@ -242,6 +242,10 @@ impl Context {
             match (via, tunnel.filter(|tunnel| tunnel.is_own)) {
                 (Via::Link, _) => netlink.replace_route(&direct),
                 (Via::Tunnel, Some(own)) => {
+                    // Some kernels reject an IPv6 gateway that another interface has a route to.
+                    if range.addr().is_ipv6() {
+                        netlink.delete_route(&direct)?;
+                    }
                     netlink.replace_route(&tunnel_route(id, range, own.link))
                 }
                 (Via::Tunnel, None) => netlink.delete_route(&direct),

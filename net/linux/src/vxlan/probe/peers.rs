@@ -41,6 +41,8 @@ pub(in crate::vxlan) struct Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Send(Target, Packet),
+    /// Sends a packet whose reply does not matter: see [`Peer::greet`].
+    Greet(Target, Packet),
     /// Moves the route of a range to another path.
     Route(Target, IpNet, Via),
 }
@@ -141,6 +143,9 @@ impl Peers {
         if let Some(round) = peer.round {
             self.tokens.remove(&round.token);
             actions.extend(peer.end_round(round));
+        }
+        if peer.round.is_none() || peer.misses > 0 {
+            actions.extend(peer.greet(token));
         }
         self.tokens.insert(token, key);
         peer.round = Some(Round {
@@ -329,6 +334,22 @@ impl Peer {
         self.is_direct = via == Via::Link;
         self.offered_at = None;
         Action::Route(self.target.clone(), self.range, via)
+    }
+
+    /// Returns an echo request between the nodes' own IPv4 addresses, which makes each resolve the
+    /// other. An ARP request takes its sender from the packet that waits for it, and a strict
+    /// `rp_filter` drops one from a pod address that is routed through the tunnel.
+    fn greet(&self, token: u64) -> Option<Action> {
+        let packet = Packet {
+            source: self.target.local.address,
+            destination: self.target.hop.address,
+            kind: Kind::Request,
+            token,
+            via: Via::Link,
+            stance: Stance::Tunnel,
+        };
+        let uses_arp = packet.source.is_ipv4() && packet.destination.is_ipv4();
+        uses_arp.then(|| Action::Greet(self.target.clone(), packet))
     }
 
     fn send(&self, now: MonotonicTime, kind: Kind, token: u64, via: Via) -> Option<Action> {

@@ -116,7 +116,9 @@ impl Pair {
                     self.nodes[from].is_direct = via == Via::Link;
                     self.nodes[from].switches += 1;
                 }
-                Action::Send(_, packet) => queue.extend(self.deliver(from, packet, packet.via)),
+                Action::Send(_, packet) | Action::Greet(_, packet) => {
+                    queue.extend(self.deliver(from, packet, packet.via))
+                }
             }
         }
     }
@@ -254,7 +256,7 @@ fn five_thousand_silent_peers_are_all_probed_within_the_rate() {
                 Action::Send(_, packet) if packet.via == Via::Link => {
                     probed.push(packet.destination);
                 }
-                Action::Send(..) => {}
+                Action::Send(..) | Action::Greet(..) => {}
                 Action::Route(..) => panic!("silence has moved a route: {action:?}"),
             }
         }
@@ -262,6 +264,20 @@ fn five_thousand_silent_peers_are_all_probed_within_the_rate() {
 
     assert!(probed.len() <= 50 * (SECONDS + 1), "{}", probed.len());
     assert_eq!(BTreeSet::from_iter(probed).len(), 5000);
+}
+
+#[test]
+fn unanswered_peer_gets_a_packet_from_the_nodes_own_address_before_each_probe() {
+    let mut peers = Peers::default();
+    peers.set(MonotonicTime::default(), [target(0, 1)].into(), |_| false);
+
+    for token in 0..2 {
+        let actions = peers.start_round(peers.next_due().unwrap(), token);
+        let [Action::Greet(target, greeting), Action::Send(..)] = &actions[..] else {
+            panic!("{actions:?}");
+        };
+        assert_eq!(greeting.source, target.local.address);
+    }
 }
 
 #[test]
