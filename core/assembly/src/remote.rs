@@ -33,7 +33,8 @@ const MAX_RETRY_AFTER_SECONDS: u64 = 10;
 /// - TLS uses the process's default rustls provider if one is installed, and otherwise ring. It
 ///   installs none, and works also when ring and aws-lc-rs are both in the build.
 /// - The server's certificate is verified by the rules of Go: see [`Roots`](luthier_pki::Roots).
-/// - `proxy_url` may be `http`, `https` or `socks5`, with credentials.
+/// - `proxy_url` may be `http`, `https` or `socks5`, with credentials. If it is the environment's
+///   `HTTPS_PROXY`, it is not used for a loopback address, as in kubectl.
 /// - A request times out after 65 s. For a watch, a followed log or an upgrade, the timeout applies
 ///   only to the response headers.
 /// - A request is retried, up to 5 times, only after a response with `Retry-After`. A write is

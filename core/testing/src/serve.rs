@@ -26,7 +26,9 @@ use tokio::net::TcpListener;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result {
 /// let served = TestCluster::builder().start().await?.serve().await?;
-/// let client = kube::Client::try_from(Kubeconfig::from_yaml(served.kubeconfig())?)?;
+/// let mut config = kube::Config::try_from(Kubeconfig::from_yaml(served.kubeconfig())?)?;
+/// config.proxy_url = None; // kube applies HTTPS_PROXY to loopback too
+/// let client = kube::Client::try_from(config)?;
 /// assert_eq!(client.apiserver_version().await?.major, "1");
 /// # Ok(()) }
 /// ```

@@ -39,7 +39,7 @@ pub(super) fn client(config: &Config) -> Result<Client, Error> {
         name: (name.transpose())
             .map_err(|e| Error::RustlsTls(RustlsTlsError::InvalidServerName(e)))?,
     };
-    let Some(url) = &config.proxy_url else {
+    let Some(url) = proxy_url(config, |name| std::env::var(name).ok()) else {
         return over(config, tls.over(tcp()));
     };
     let unsupported = || Error::ProxyProtocolUnsupported {
@@ -68,6 +68,21 @@ pub(super) fn client(config: &Config) -> Result<Client, Error> {
         }
         _ => Err(unsupported()),
     }
+}
+
+/// Returns the proxy of `config`, unless kube took it from the environment for a server on this
+/// machine. Go's `httpproxy`, and so kubectl, never applies those variables to loopback.
+fn proxy_url(config: &Config, variable: impl Fn(&str) -> Option<String>) -> Option<&Uri> {
+    let proxy = config.proxy_url.as_ref()?;
+    let host = config.cluster_url.host().unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    let is_local = host == "localhost" || address.is_ok_and(|ip| ip.is_loopback());
+
+    let mut inherited = ["HTTPS_PROXY", "https_proxy"]
+        .into_iter()
+        .filter_map(variable);
+    let is_exempt = is_local && inherited.any(|value| *proxy == *value);
+    (!is_exempt).then_some(proxy)
 }
 
 struct Tls {
@@ -117,4 +132,27 @@ fn over(
         .map_err(BoxError::from)
         .service(http);
     Ok(Client::new(service, &config.default_namespace))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inherited_proxy_is_not_used_for_loopback_and_an_explicit_one_is() {
+        let is_proxied = |server: &str, proxy: &str| {
+            let mut config = Config::new(server.parse().unwrap());
+            config.proxy_url = Some(proxy.parse().unwrap());
+            proxy_url(&config, |_| Some("http://inherited.test:3128".into())).is_some()
+        };
+        for local in [
+            "https://127.0.0.1:6443",
+            "https://[::1]",
+            "https://localhost",
+        ] {
+            assert!(!is_proxied(local, "http://inherited.test:3128"), "{local}");
+            assert!(is_proxied(local, "socks5://explicit.test"), "{local}");
+        }
+        assert!(is_proxied("https://api.test", "http://inherited.test:3128"));
+    }
 }
