@@ -4,9 +4,10 @@
 //! `#[compiled_once]`. This crate stands for a user's, and `cargo xtask test` limits its size.
 
 use luthier::{
-    ComponentRunner, ControlPlane, Join, Worker, admin, apiserver, csi, kube, kubelet, manifests,
-    net_cni, net_dns, net_linux, net_wireguard, runtime, runtime_cri, runtime_docker, runtime_oci,
-    sched_kube, store_etcd, store_raft,
+    ComponentRunner, ControlPlane, Join, Worker, admin, apiserver, csi,
+    k8s_openapi::api::core::v1::ConfigMap,
+    kube, kubelet, manifests, net_cni, net_dns, net_linux, net_wireguard, runtime, runtime_cri,
+    runtime_docker, runtime_oci, sched_kube, store_etcd, store_raft,
     testing::{self, TestCluster},
     worker,
 };
@@ -86,6 +87,7 @@ pub fn test(cluster: &TestCluster) {
     poll(testing::Host::restart(any()));
     poll(cluster.apply_yaml(any()));
     poll(cluster.until_gone_dynamic(any(), any(), any()));
+    poll(cluster.until(any(), |_: &ConfigMap| true));
     poll(cluster.settle());
     poll(cluster.serve());
     poll(cluster.load_image(any()));

@@ -39,7 +39,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-#[expect(
+#[allow(
     deprecated,
     reason = "ring lacks post-quantum key exchange, but builds with only a C compiler"
 )]

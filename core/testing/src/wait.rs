@@ -8,7 +8,8 @@ use super::{
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{
-    core::{ApiResource, GroupVersion},
+    Resource,
+    core::{ApiResource, DynamicObject, GroupVersion},
     discovery::{Scope, pinned_kind},
 };
 use luthier_macros::compiled_once;
@@ -140,7 +141,9 @@ impl TestCluster {
     }
 
     fn typed<K: Kind>(&self, path: &str) -> Result<Watched> {
-        Watched::new(self, &ApiResource::erase::<K>(&()), K::IS_NAMESPACED, path)
+        let resource = ApiResource::erase::<K>(&());
+        let url_path = |namespace: Option<&str>| K::url_path(&(), namespace);
+        Watched::new(self, &resource, K::IS_NAMESPACED, &url_path, path)
     }
 
     /// Waits until a kind is served, as after an operator has installed its definition.
@@ -166,7 +169,8 @@ impl TestCluster {
         };
 
         let is_namespaced = capabilities.scope == Scope::Namespaced;
-        Watched::new(self, &resource, is_namespaced, path)
+        let url_path = |namespace: Option<&str>| DynamicObject::url_path(&resource, namespace);
+        Watched::new(self, &resource, is_namespaced, &url_path, path)
     }
 
     /// Passes each state of an object to `check`, until that returns a value. A state that it

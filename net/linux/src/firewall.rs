@@ -20,6 +20,7 @@ pub use traffic::ClusterTraffic;
 use crate::{NodeId, family::Family, nfnetlink::Socket};
 use found::{FIREWALLD, Filter, Found, mentions_pods};
 use luthier_env::{Env, MonotonicTime};
+use luthier_macros::compiled_once;
 use luthier_net::{Error, ErrorKind, Result};
 use std::{
     io,
@@ -171,11 +172,13 @@ impl HostFirewall {
     ///
     /// # Errors
     /// If a rule cannot be removed. Retry the call.
+    #[compiled_once(Self)]
     pub async fn purge(env: &Env, id: NodeId, directory: &Path) -> Result<()> {
         let found = read(env).await?;
         close(&found, id, directory).await
     }
 
+    #[compiled_once]
     async fn observe(&mut self) -> Result<()> {
         let socket = self.socket.as_mut();
         let generation = socket.and_then(|socket| socket.generation().ok());
@@ -199,6 +202,7 @@ impl HostFirewall {
     }
 
     /// Returns whether it has edited a table.
+    #[compiled_once]
     async fn open(&self, traffic: &ClusterTraffic) -> Result<bool> {
         if !self.adds_rules {
             Self::purge(&self.env, self.id, &self.directory).await?;
@@ -340,6 +344,7 @@ pub enum FirewallState {
 ///
 /// # Errors
 /// [`ErrorKind::Denied`] without `CAP_NET_ADMIN`.
+#[compiled_once]
 pub async fn find_firewalls(env: &Env) -> Result<Vec<FirewallReport>> {
     let found = read(env).await?;
     let state = |is_opened| {

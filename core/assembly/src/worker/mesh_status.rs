@@ -1,7 +1,6 @@
 //! The socket on which a node reports the state of its mesh, as JSON. It is read on demand, so a
 //! change of a path costs the API no write.
 
-use luthier_macros::compiled_once;
 use std::{
     fs::File,
     io,
@@ -44,7 +43,7 @@ impl super::Worker {
     ///
     /// # Errors
     /// Fails if the node is not running, or its directory cannot be read.
-    #[compiled_once(Self)]
+    #[luthier_macros::compiled_once(Self)]
     pub async fn mesh_status(
         dir: impl AsRef<Path>,
     ) -> Result<Option<luthier_net_wireguard::MeshStatus>, crate::Error> {

@@ -6,13 +6,14 @@ use crate::{
 };
 use futures::{StreamExt, stream::BoxStream};
 use kube::{
-    Api,
-    core::{ApiResource, DynamicObject, TypeMeta},
+    Api, Resource,
+    core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, TypeMeta},
     runtime::watcher::{self, Event},
 };
 use luthier_macros::compiled_once;
+use serde::Deserialize;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 /// The object that a wait is for.
 pub(super) struct Watched {
@@ -21,18 +22,20 @@ pub(super) struct Watched {
     /// The failure since the last state, if any.
     pub(super) error: Option<String>,
     types: TypeMeta,
-    events: BoxStream<'static, watcher::Result<Event<DynamicObject>>>,
+    events: BoxStream<'static, watcher::Result<Event<Untyped>>>,
     pauses: Box<dyn Iterator<Item = Duration> + Send>,
     /// The outer `None` means that the API has not answered yet.
     last: Option<Option<Value>>,
 }
 
 impl Watched {
-    /// Parses `path`. The first request is sent by [`next_state`](Self::next_state).
+    /// Parses `path`. `url_path` returns the kind's collection in a namespace. The first request is
+    /// sent by [`next_state`](Self::next_state).
     pub(super) fn new(
         cluster: &TestCluster,
         resource: &ApiResource,
         is_namespaced: bool,
+        url_path: &dyn Fn(Option<&str>) -> String,
         path: &str,
     ) -> Result<Self> {
         let kind = &resource.kind;
@@ -53,11 +56,11 @@ impl Watched {
             return Err(failure(format!("{kind} {path:?}: expected {expected}")));
         }
 
-        let api = if is_namespaced {
-            Api::namespaced_with(cluster.client(), namespace, resource)
-        } else {
-            Api::all_with(cluster.client(), resource)
+        let collection = Collection {
+            resource: resource.clone(),
+            url_path: url_path(is_namespaced.then_some(namespace)),
         };
+        let api = Api::all_with(cluster.client(), &collection);
         let escaped = name.replace('\\', r"\\").replace(',', r"\,");
         let selector = format!("metadata.name={}", escaped.replace('=', r"\="));
         let config = watcher::Config::default().fields(&selector);
@@ -93,7 +96,7 @@ impl Watched {
             }
         };
 
-        let state = object.map(|mut object| {
+        let state = object.map(|Untyped(mut object)| {
             // The items of a list may lack them.
             object.types = Some(self.types.clone());
             json!(object)
@@ -111,6 +114,50 @@ impl Watched {
         };
         details.extend(self.error.map(|error| format!("last error: {error}")));
         details
+    }
+}
+
+/// An object at a given URL. Unlike a `DynamicObject`, it follows a type that has its own
+/// [`Resource::url_path`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(transparent)]
+struct Untyped(DynamicObject);
+
+struct Collection {
+    resource: ApiResource,
+    url_path: String,
+}
+
+impl Resource for Untyped {
+    type DynamicType = Collection;
+    type Scope = DynamicResourceScope;
+
+    fn kind(of: &Collection) -> Cow<'_, str> {
+        Cow::from(&of.resource.kind)
+    }
+
+    fn group(of: &Collection) -> Cow<'_, str> {
+        Cow::from(&of.resource.group)
+    }
+
+    fn version(of: &Collection) -> Cow<'_, str> {
+        Cow::from(&of.resource.version)
+    }
+
+    fn plural(of: &Collection) -> Cow<'_, str> {
+        Cow::from(&of.resource.plural)
+    }
+
+    fn url_path(of: &Collection, _: Option<&str>) -> String {
+        of.url_path.clone()
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.0.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.0.metadata
     }
 }
 

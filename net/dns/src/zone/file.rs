@@ -8,6 +8,7 @@ mod tests;
 use super::{Key, Zone};
 use format::{Header, Line, push_line};
 use luthier_env::{Cancel, Env, Impact, replace_file};
+use luthier_macros::compiled_once;
 use std::{
     collections::BTreeSet,
     fs::{self, File},
@@ -51,6 +52,7 @@ struct Saved {
 
 impl ZoneFile {
     /// Fills a new `zone` from the file at `path`, and logs what cannot be read.
+    #[compiled_once(Self)]
     pub async fn restore(env: &Env, path: impl Into<PathBuf>, zone: Zone) -> Self {
         let file = Self {
             path: path.into(),
@@ -84,6 +86,7 @@ impl ZoneFile {
 
     /// Saves each change of the synced zone, the last ones after `stop`. A write that keeps failing
     /// is logged, and fails the health check `dns-file`.
+    #[compiled_once]
     pub async fn keep_saved(self, env: &Env, stop: Cancel) {
         let subject = self.path.display().to_string();
         let check = env.check("dns-file", subject, Impact::Advisory);
