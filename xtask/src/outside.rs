@@ -115,6 +115,7 @@ impl Project {
         cargo.current_dir(&self.0);
         cargo.env("CARGO_TARGET_DIR", root().join("target/outside"));
         cargo.env_remove("K8S_OPENAPI_ENABLED_VERSION");
+        cargo.env_remove("PROTOC");
         cargo.env_remove("RUSTFLAGS");
         cargo
     }

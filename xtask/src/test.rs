@@ -49,7 +49,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let root = root();
     let args = args.iter().map(String::as_str);
     let args: Vec<&str> = args.filter(|arg| *arg != LINT_IN_BUILD).collect();
-    let (extent, packages) = match args[..] {
+    let (extent, mut packages) = match args[..] {
         [] => (Extent::Standard, Selection::workspace(&root)?),
         ["--full"] => (Extent::Full, Selection::workspace(&root)?),
         ["--quick"] => (Extent::Quick, Selection::since(&root, None)?),
@@ -66,7 +66,13 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         println!("changed, or dependent on a change: {names}");
     }
 
+    let privileged = if is_root() {
+        vec![]
+    } else {
+        packages.remove_privileged()
+    };
     let run = Run {
+        privileged,
         image_cache: env::temp_dir().join(format!("luthier-test-{}", std::process::id())),
         root,
         extent,
@@ -86,6 +92,8 @@ struct Run {
     image_cache: PathBuf,
     extent: Extent,
     packages: Selection,
+    /// The packages whose system tests this user cannot run.
+    privileged: Vec<String>,
 }
 
 impl Run {
@@ -97,7 +105,7 @@ impl Run {
         let mut report = Report::default();
         let is_full = self.extent == Extent::Full;
         // Announced now and installed after the first tier, which must pass without them.
-        let installation = is_root().then(|| tools::Plan::announce(&self.packages.programs()));
+        let installation = tools::Plan::announce(&self.packages.programs());
         let outside = is_full.then(|| {
             // At a low priority it would end last, with a chain of crates that uses one core.
             Project::create("packages", "latest")
@@ -115,14 +123,7 @@ impl Run {
             self.tests(&self.packages.tested)
         });
 
-        report.step("system tests", |skipped| match installation {
-            _ if self.packages.system.is_empty() => Ok(()),
-            Some(installation) => self.system_tests(installation, skipped),
-            None => {
-                skipped.push("all system tests: they need root".to_owned());
-                Ok(())
-            }
-        });
+        report.step("system tests", |s| self.system_tests(installation, s));
         if self.extent == Extent::Quick {
             return report;
         }
@@ -182,14 +183,23 @@ impl Run {
 
     /// Installs the programs of the system tests while it builds those, and runs them.
     fn system_tests(&self, installation: tools::Plan, skipped: &mut Vec<String>) -> Outcome {
+        if !self.privileged.is_empty() {
+            let names = self.privileged.join(", ");
+            skipped.push(format!("for want of root, the system tests of {names}"));
+        }
+        if self.packages.system.is_empty() {
+            return Ok(());
+        }
+
         let mut targets = package_flags(&self.packages.system);
         targets.extend(["--test", SYSTEM_TARGET]);
 
         thread::scope(|threads| {
             // A test fails if its program could not be installed, and the others still run.
             threads.spawn(|| installation.install());
-            // Tests also start the programs of other packages.
-            succeed(&mut self.cargo(&["build", "--bins", "--examples"]))?;
+            if self.packages.starts_other_packages() {
+                succeed(&mut self.cargo(&["build", "--bins", "--examples"]))?;
+            }
             succeed(self.cargo(&["test", "--no-run"]).args(&targets))
         })?;
 

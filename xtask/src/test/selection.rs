@@ -39,6 +39,14 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-store-etcd", "busybox etcd-3.4 etcd-3.5 pip3"),
 ];
 
+/// The packages whose system tests need no root.
+const UNPRIVILEGED: &[&str] = &[
+    "luthier-net-dns",
+    "luthier-pki",
+    "luthier-simulation",
+    "luthier-store-etcd",
+];
+
 /// The names of the packages for each step.
 #[derive(Debug)]
 pub(super) struct Selection {
@@ -76,14 +84,33 @@ impl Selection {
 
     /// Returns the programs that the selected system tests need.
     pub(super) fn programs(&self) -> Vec<&'static str> {
-        let mut programs = vec![];
-        for package in &self.system {
-            match PROGRAMS.iter().find(|(name, _)| name == package) {
-                Some((_, listed)) => programs.extend(listed.split_whitespace()),
-                None => return tools::programs(),
-            }
-        }
-        programs
+        self.system
+            .iter()
+            .flat_map(|name| programs_of(name))
+            .collect()
+    }
+
+    /// Returns whether a selected system test starts a program that another package builds.
+    pub(super) fn starts_other_packages(&self) -> bool {
+        let mut selected = self.system.iter();
+        selected.any(|name| name == "luthier-cli" || name == "luthier-bench")
+    }
+
+    /// Removes the system tests that need root, to run or to install their programs, and returns
+    /// their packages.
+    pub(super) fn remove_privileged(&mut self) -> Vec<String> {
+        let removed = self.system.extract_if(.., |package| {
+            let has_programs = programs_of(package).into_iter().all(tools::on_path);
+            !(UNPRIVILEGED.contains(&package.as_str()) && has_programs)
+        });
+        removed.collect()
+    }
+}
+
+fn programs_of(package: &str) -> Vec<&'static str> {
+    match PROGRAMS.iter().find(|(name, _)| *name == package) {
+        Some((_, listed)) => listed.split_whitespace().collect(),
+        None => tools::programs(),
     }
 }
 
