@@ -73,7 +73,8 @@ fn main() {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let dir = tempfile::tempdir().unwrap();
+            // `TMPDIR` may be too long for the paths of sockets.
+            let dir = tempfile::tempdir_in("/tmp").unwrap();
             let run = async { test(Node::start(dir.path()).await).await.end().await };
             let done = AssertUnwindSafe(run).catch_unwind().await;
             // Clean up even if the test panicked.

@@ -193,9 +193,11 @@ async fn memory_volumes_are_mounted_once_keep_their_files_and_return_after_a_reb
     assert_eq!(cluster.root.mount_count(&uid), 3);
     assert_eq!(fs::read_to_string(memory.join("small")).unwrap(), "kept");
 
-    // A reboot also takes the mounts.
+    // A reboot also takes the sandbox and the mounts.
     agent.stop().await;
-    cluster.end_container(&uid).await;
+    for sandbox in &cluster.runtime.view(&uid).await.unwrap().sandboxes {
+        cluster.runtime.remove_sandbox(&sandbox.id).await.unwrap();
+    }
     cluster.root.unmount();
     assert_eq!(cluster.root.mount_count(&uid), 0);
     assert!(!key.exists());

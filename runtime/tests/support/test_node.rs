@@ -15,7 +15,8 @@ impl TestNode {
     pub(crate) fn new() -> Self {
         Self {
             env: Env::real(),
-            dir: TempDir::new().unwrap(),
+            // `TMPDIR` may be too long for the paths of sockets.
+            dir: TempDir::new_in("/tmp").unwrap(),
         }
     }
 

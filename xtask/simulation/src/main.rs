@@ -121,22 +121,25 @@ mod tests {
         !counts.contains(&0)
     }
 
-    /// Runs `seeds` until each kind of event has occurred, or all of them in a full run.
-    fn assert_invariants_hold(seeds: Range<u64>) {
-        let required_end = luthier_lab::few_or_all(seeds.start + 1, seeds.end);
-        let (mut total, failures) = sweep(seeds.start..required_end, 1, Settings::default());
+    /// Runs the first of `seeds`, or all of them in a full run.
+    fn assert_invariants_hold(seeds: Range<u64>) -> Summary {
+        let end = luthier_lab::few_or_all(seeds.start + 1, seeds.end);
+        let (total, failures) = sweep(seeds.start..end, 1, Settings::default());
         assert!(failures.is_empty(), "{} seeds failed", failures.len());
-
-        let mut spare = required_end..seeds.end;
-        while !has_every_event(&total) {
-            let seed = spare.next().expect("each kind of event should occur");
-            total.add(&history::run(seed, Settings::default()).unwrap());
-        }
+        assert!(end < seeds.end || has_every_event(&total));
+        total
     }
 
     #[test]
     fn invariants_hold_for_seeds_from_0() {
-        assert_invariants_hold(0..20);
+        let mut total = assert_invariants_hold(0..20);
+
+        // A short run, too, must see each kind of event.
+        let mut spare = 1..20;
+        while !has_every_event(&total) {
+            let seed = spare.next().expect("each kind of event should occur");
+            total.add(&history::run(seed, Settings::default()).unwrap());
+        }
     }
 
     #[test]
