@@ -1,12 +1,7 @@
 //! Nodes on containerd and on Docker, and a node with several runtimes.
 
 use crate::{applications, testbed::Testbed};
-use luthier_lab::{
-    Runtime,
-    containerd::Containerd,
-    dockerd::{Dockerd, PAUSE_IMAGE},
-    require,
-};
+use luthier_lab::{Runtime, dockerd::PAUSE_IMAGE, require};
 use serde_json::{Value, json};
 use std::fs;
 

@@ -117,7 +117,7 @@ impl Pair {
                     self.nodes[from].switches += 1;
                 }
                 Action::Send(_, packet) | Action::Greet(_, packet) => {
-                    queue.extend(self.deliver(from, packet, packet.via))
+                    queue.extend(self.deliver(from, packet, packet.via));
                 }
             }
         }
