@@ -3,8 +3,9 @@
 use crate::{Outcome, process::succeed};
 use std::{fs, path::Path, process::Command};
 
-/// The limit for the library of luthier-entry-points.
-const MAX_LIBRARY_BYTES: u64 = 2_000_000;
+/// The limit for the library of luthier-entry-points. On x86-64, its calls, destructors and one
+/// decoder take about 725 kB.
+const MAX_LIBRARY_BYTES: u64 = 850_000;
 
 /// Compiles luthier-entry-points with `cargo`, and checks its size.
 pub(super) fn check(mut cargo: Command, root: &Path) -> Outcome {
