@@ -87,6 +87,12 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
     for command in commands {
         let mut words = command.words.iter().map(String::as_str);
         let verb = words.next().unwrap();
+        if verb == "add" {
+            let (name, version) = words.next_back().unwrap().split_once('@').unwrap();
+            let requirement = format!("\n{name} = \"{version}");
+            assert!(read("Cargo.toml").contains(&requirement), "{command:?}");
+            continue;
+        }
         let verbs = ["build", "doc", "install", "new", "publish", "run", "test"];
         assert!(verbs.contains(&verb), "{command:?}");
         let (mut package, mut source) = ("luthier-cli", String::new());

@@ -62,12 +62,6 @@ impl Namespace {
     }
 }
 
-/// Returns whether `ip` is installed and this process may create network namespaces.
-pub fn is_available() -> bool {
-    let has_ip = Command::new("ip").arg("-V").output().is_ok();
-    has_ip && on_thread(|| unshare(CloneFlags::CLONE_NEWNET).is_ok())
-}
-
 /// Runs a script in the namespace of the calling thread, and returns its output.
 pub fn sh(script: &str) -> String {
     try_sh(script).unwrap_or_else(|error| panic!("{error}"))
