@@ -95,6 +95,7 @@ impl TestNode {
     }
 
     /// Returns a new node that takes over the images, and so need not unpack them again.
+    #[expect(clippy::disallowed_methods, reason = "moves directories")]
     fn successor(self) -> Self {
         self.purge();
         let next = Self::without_image();
