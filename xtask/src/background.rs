@@ -26,16 +26,12 @@ impl<'scope> Background<'scope> {
         }))
     }
 
-    /// Waits for the commands, prints their output, and appends the reason of each `SKIPPED` line
-    /// to `skipped`.
-    pub(crate) fn wait(self, skipped: &mut Vec<String>) -> Outcome {
+    /// Waits for the commands, and prints their output.
+    pub(crate) fn wait(self) -> Outcome {
         let (log, outcome) = self.0.join().expect("the thread should not panic");
         let log = String::from_utf8_lossy(&log);
         for line in log.lines().filter(|line| !line.contains(" Compiling ")) {
-            match line.strip_prefix("SKIPPED ") {
-                Some(reason) => skipped.push(reason.to_owned()),
-                None => println!("{line}"),
-            }
+            println!("{line}");
         }
         outcome
     }
@@ -75,16 +71,18 @@ mod tests {
 
     #[test]
     fn first_failure_ends_the_commands_and_is_named() {
-        let scripts = ["echo SKIPPED $WHY in $PWD >&2", "exit 3", "echo SKIPPED b"];
+        let scripts = ["echo $WHY in $PWD >&2", "exit 3", "echo b"];
         let commands = scripts.map(|script| {
             let mut sh = Command::new("sh");
             when_idle(sh.args(["-c", script]).env("WHY", "a").current_dir("/"))
         });
-        let mut skipped = vec![];
-        let outcome = std::thread::scope(|threads| {
-            Background::start(threads, commands.into()).wait(&mut skipped)
+        let (log, outcome) = std::thread::scope(|threads| {
+            Background::start(threads, commands.into())
+                .0
+                .join()
+                .unwrap()
         });
         assert!(outcome.unwrap_err().contains("exit 3` failed"));
-        assert_eq!(skipped, ["a in /"]);
+        assert_eq!(log, b"a in /\n");
     }
 }

@@ -115,7 +115,7 @@ impl Run {
         report.step("format", |_| {
             succeed(&mut self.cargo(&["fmt", "--all", "--check"]))
         });
-        report.step("lints", |_| self.lints());
+        let lints = self.start_lints(threads);
         if self.extent != Extent::Quick {
             report.step("cargo test", |_| self.tests(&[]));
         }
@@ -125,6 +125,7 @@ impl Run {
 
         report.step("system tests", |s| self.system_tests(installation, s));
         if self.extent == Extent::Quick {
+            report.step("lints", |_| lints?.wait());
             return report;
         }
 
@@ -139,16 +140,17 @@ impl Run {
         });
         self.check_sources(&mut report);
         self.compare_with_kubernetes(&mut report);
+        report.step("lints", |_| lints?.wait());
 
         if let Some(checks) = facade_and_docs {
-            report.step("each feature of the facade, and rustdoc", |s| {
-                checks?.wait(s)
+            report.step("each feature of the facade, and rustdoc", |_| {
+                checks?.wait()
             });
         }
         if let Some(outside) = outside {
-            report.step("the README's examples, from packaged crates", |s| {
+            report.step("the README's examples, from packaged crates", |_| {
                 let (examples, _project) = outside?;
-                examples.wait(s)
+                examples.wait()
             });
         }
         if is_full {
@@ -157,22 +159,26 @@ impl Run {
         report
     }
 
-    fn lints(&self) -> Outcome {
-        let linted = &self.packages.linted;
-        let clippy = |targets: &[&str]| {
-            let mut clippy = crate::cargo();
-            clippy.args(["clippy", "--keep-going"]).args(targets);
-            clippy.args(package_flags(linted)).current_dir(&self.root);
-            succeed(clippy.args(["--", "-D", "warnings"]))
-        };
-        clippy(&["--all-targets"])?;
+    fn start_lints<'s>(&self, threads: &'s Scope<'s, '_>) -> Result<Background<'s>, String> {
+        let mut commands = vec![self.clippy(&["--all-targets"])];
 
         // That flag leaves out the targets that `cargo test` does not run.
         let system = changes::with_test_target(&self.root, SYSTEM_TARGET)?;
+        let linted = &self.packages.linted;
         if system.iter().any(|package| linted.contains(package)) {
-            clippy(&["--test", SYSTEM_TARGET])?;
+            commands.push(self.clippy(&["--test", SYSTEM_TARGET]));
         }
-        Ok(())
+        Ok(Background::start(threads, commands))
+    }
+
+    fn clippy(&self, targets: &[&str]) -> Command {
+        let mut clippy = crate::cargo();
+        clippy.args(["clippy", "--quiet", "--keep-going"]);
+        // In the tests' folder, it would hold the lock that their builds need.
+        clippy.arg("--target-dir=target/lints").args(targets);
+        clippy.args(package_flags(&self.packages.linted));
+        clippy.args(["--", "-D", "warnings"]);
+        when_idle(clippy.current_dir(&self.root))
     }
 
     /// Runs `cargo test` for `packages`, or without any, as the README does.
