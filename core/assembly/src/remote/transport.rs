@@ -76,7 +76,7 @@ fn proxy_url(config: &Config, variable: impl Fn(&str) -> Option<String>) -> Opti
     let proxy = config.proxy_url.as_ref()?;
     let host = config.cluster_url.host().unwrap_or_default();
     let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-    let is_local = host == "localhost" || address.is_ok_and(|ip| ip.is_loopback());
+    let is_local = host == "localhost" || address.is_ok_and(|ip| ip.to_canonical().is_loopback());
 
     let mut inherited = ["HTTPS_PROXY", "https_proxy"]
         .into_iter()
@@ -148,6 +148,7 @@ mod tests {
         for local in [
             "https://127.0.0.1:6443",
             "https://[::1]",
+            "https://[::ffff:127.0.0.1]",
             "https://localhost",
         ] {
             assert!(!is_proxied(local, "http://inherited.test:3128"), "{local}");
