@@ -8,7 +8,7 @@ use crate::{
 use std::process::Command;
 
 /// The commit of the last release that has no tag.
-const UNTAGGED_RELEASE: &str = "ecb03f5";
+const UNTAGGED_RELEASE: &str = "818664f";
 pub(crate) const SEMVER_CHECKS: &str = "cargo-semver-checks";
 
 /// Checks advisories, licences and sources by `deny.toml`. `args` go to `cargo deny check`.
