@@ -99,7 +99,8 @@ pub struct Ctx {
 
 impl Ctx {
     /// Returns a random stream determined by the loop, key and attempt, regardless of concurrent
-    /// work.
+    /// work. A later reconcile of the key gets the same numbers, so draw identifiers from
+    /// [`Env::fresh_rng`] instead.
     pub fn rng(&self) -> Rng {
         self.env.rng(&self.name)
     }

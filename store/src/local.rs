@@ -184,7 +184,7 @@ impl<S: Sequencer> LocalStore<S> {
             limits,
             expiry: Mutex::new(expiry),
             changed: changed.clone(),
-            ids: Mutex::new(env.rng("leases")),
+            ids: Mutex::new(env.fresh_rng("leases")),
             compacting: AtomicBool::new(false),
         });
         let (env, weak) = (env.clone(), Arc::downgrade(&inner));

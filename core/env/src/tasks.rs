@@ -38,6 +38,9 @@ use tokio::{sync::oneshot, task::AbortHandle};
 pub struct Env {
     clock: Arc<dyn Clock>,
     root_rng: Rng,
+    /// The number of calls of [`Env::fresh_rng`] for each stream of a simulation. All nodes share
+    /// it, because a node may be created again under its name.
+    stream_uses: Arc<Mutex<BTreeMap<u64, u64>>>,
     simulated: bool,
     tasks: Arc<Mutex<Tasks>>,
     health: Health,
@@ -77,6 +80,12 @@ macro_rules! impl_error {
 impl_error!(Elapsed, "time limit reached");
 impl_error!(TaskError, "the task ended without a result");
 
+fn system_seed() -> u64 {
+    let mut seed = [0; 8];
+    getrandom::fill(&mut seed).expect("the system random number generator should be available");
+    u64::from_ne_bytes(seed)
+}
+
 impl Env {
     /// Creates an environment with the system clock and a random seed. Must be called inside a
     /// tokio runtime.
@@ -84,13 +93,7 @@ impl Env {
     /// # Panics
     /// Panics if the operating system's random number generator fails.
     pub fn real() -> Self {
-        let mut seed = [0; 8];
-        getrandom::fill(&mut seed).expect("the system random number generator should be available");
-        Self::with(
-            Arc::new(SystemClock::new()),
-            u64::from_ne_bytes(seed),
-            false,
-        )
+        Self::with(Arc::new(SystemClock::new()), system_seed(), false)
     }
 
     /// Creates a deterministic environment from `seed`, for a runtime with paused time.
@@ -110,6 +113,7 @@ impl Env {
         Self {
             clock,
             root_rng: Rng::new(seed),
+            stream_uses: Arc::default(),
             simulated,
             tasks: Arc::default(),
             health: Health::default(),
@@ -123,6 +127,7 @@ impl Env {
         Self {
             clock: clock.unwrap_or_else(|| self.clock.clone()),
             root_rng: self.root_rng.fork(name),
+            stream_uses: self.stream_uses.clone(),
             simulated: self.simulated,
             tasks: Arc::default(),
             health: Health::default(),
@@ -180,9 +185,34 @@ impl Env {
     }
 
     /// Returns the random stream `name`. Every call restarts the same stream, so keep the generator
-    /// to draw more than once.
+    /// to draw more than once. Draw identifiers from [`fresh_rng`](Self::fresh_rng) instead.
     pub fn rng(&self, name: &str) -> Rng {
         self.root_rng.fork(name)
+    }
+
+    /// Returns a random stream that no earlier call has returned, for UIDs and other identifiers
+    /// that must not repeat when a component starts again or runs twice.
+    ///
+    /// In real time the operating system seeds it. In a simulation it is determined by the seed,
+    /// the node's name, `name`, and the number of earlier calls with those. The first one equals
+    /// [`rng`](Self::rng). A simulation keeps a counter for each name, so use a fixed set of them.
+    ///
+    /// # Panics
+    /// Panics if the operating system's random number generator fails.
+    pub fn fresh_rng(&self, name: &str) -> Rng {
+        if !self.simulated {
+            return Rng::new(system_seed());
+        }
+
+        let first = self.rng(name);
+        let mut all_uses = lock(&self.stream_uses);
+        let uses = all_uses.entry(first.clone().next_u64()).or_default();
+        *uses += 1;
+        if *uses == 1 {
+            first
+        } else {
+            first.fork(&format!("use {uses}"))
+        }
     }
 
     /// Fills `out` with cryptographically secure random bytes. In a simulation, the bytes come from
@@ -545,5 +575,23 @@ mod tests {
             env.timeout(Duration::from_secs(1), async { 3 }).await,
             Ok(3)
         );
+    }
+
+    #[tokio::test]
+    async fn fresh_streams_differ_across_clones_and_nodes_of_one_name() {
+        for root in [Env::real(), Env::simulated(1)] {
+            let node = root.node("a", None);
+            let starts = [node.clone(), node, root.node("a", None)];
+            let ids = starts.map(|env| env.fresh_rng("uid").uuid());
+            assert_eq!(std::collections::BTreeSet::from(ids).len(), 3);
+        }
+    }
+
+    #[tokio::test]
+    async fn seed_determines_fresh_streams_and_the_first_is_the_named_stream() {
+        let run = |env: Env| [(); 3].map(|()| env.fresh_rng("uid").uuid());
+        let ids = run(Env::simulated(1));
+        assert_eq!(ids, run(Env::simulated(1)));
+        assert_eq!(ids[0], Env::simulated(1).rng("uid").uuid());
     }
 }

@@ -113,7 +113,11 @@ async fn run(
     let mut status = "is running without leader election".to_owned();
     if let Some(lease) = lease {
         status = format!("is running with leader election on the Lease {lease}");
-        let holder = format!("{}_{}", luthier::machine::name(), env.rng("holder").uuid());
+        let holder = format!(
+            "{}_{}",
+            luthier::machine::name(),
+            env.fresh_rng("holder").uuid()
+        );
         runner = (runner.with_lease(lease)).with_election(holder, args.leader_elect_lease_duration);
     }
     let end = env.spawn(name, runner.run(shutdown_signal(&env)));

@@ -89,7 +89,7 @@ impl Node {
             mtu: earlier_mtu.unwrap_or(options.tunnel_mtu(ETHERNET_MTU_BYTES)),
             tunnels: None,
             plan: None,
-            paths: Paths::new(options.probe_interval, env.rng("wireguard-probes")),
+            paths: Paths::new(options.probe_interval, env.fresh_rng("wireguard-probes")),
             relayed: BTreeSet::new(),
             routes: BTreeSet::new(),
             repaired: None,
@@ -283,7 +283,7 @@ impl Node {
         self.plan = None;
         self.paths = Paths::new(
             self.options.probe_interval,
-            self.env.rng("wireguard-probes"),
+            self.env.fresh_rng("wireguard-probes"),
         );
         self.relayed.clear();
         self.repaired = None;

@@ -59,9 +59,9 @@ impl Context {
             mutating: plugins().filter(|plugin| plugin.mutates()).collect(),
             validating: plugins().filter(|plugin| plugin.validates()).collect(),
             connect: OnceLock::new(),
-            uids: Mutex::new(env.rng("apiserver/uid")),
-            suffixes: Mutex::new(env.rng("apiserver/generateName")),
-            draws: Mutex::new(env.rng("apiserver/allocation")),
+            uids: Mutex::new(env.fresh_rng("apiserver/uid")),
+            suffixes: Mutex::new(env.fresh_rng("apiserver/generateName")),
+            draws: Mutex::new(env.fresh_rng("apiserver/allocation")),
             env,
         }
     }

@@ -56,7 +56,7 @@ impl Auditor {
         Ok(Arc::new(Self {
             policy,
             sink,
-            ids: Mutex::new(env.rng("apiserver/audit")),
+            ids: Mutex::new(env.fresh_rng("apiserver/audit")),
         }))
     }
 

@@ -74,7 +74,7 @@ impl Userspace {
             env: env.clone(),
             tun: tun.map_err(|e| tun_error(name, &e))?,
             socket: Socket::bind(port)?,
-            peers: RwLock::new(Peers::new(key, env.rng("wireguard-indexes"))),
+            peers: RwLock::new(Peers::new(key, env.fresh_rng("wireguard-indexes"))),
             mtu: AtomicUsize::new(ETHERNET_MTU_BYTES as usize),
         });
 

@@ -316,7 +316,7 @@ fn load_or_create_identity(env: &Env, root: &Path) -> std::io::Result<String> {
     {
         return Ok(text.trim().to_owned());
     }
-    let id = env.rng("agent identity").uuid();
+    let id = env.fresh_rng("agent identity").uuid();
     luthier_env::replace_file(&file, id.as_bytes())?;
     Ok(id)
 }
