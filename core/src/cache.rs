@@ -1,5 +1,7 @@
 //! Indexed in-memory caches with change subscriptions.
 
+#[cfg(test)]
+mod deletion_tests;
 mod growth;
 mod index;
 mod packed;
@@ -73,6 +75,16 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     }
     /// Streams the current objects, then [`Delta::Synced`], then every change. A slow subscriber
     /// blocks no writer and misses no key.
+    ///
+    /// # Guarantees
+    /// An object that is added and deleted before delivery arrives as an upsert of its last state
+    /// and then a deletion, so a loop that has read it meanwhile is woken to undo its work. The
+    /// deletion of a delivered object and the addition of its successor may arrive as one upsert.
+    ///
+    /// # Caveats
+    /// Once 1,024 deleted objects wait for one subscriber, [`MemoryCache`] and informers keep only
+    /// those that may have been read or counted, and at most 16 for a key. Drop a stream that you
+    /// no longer poll.
     fn subscribe(&self) -> BoxStream<'static, Delta<T>>;
     /// Subscribes to the objects that `index` maps to `value`. An object that stops matching is
     /// delivered as a deletion.
@@ -453,15 +465,10 @@ mod tests {
         assert!(matches!(next(&mut s), Some(Delta::Synced)));
         c.put(1, 11);
         c.put(1, 12);
-        c.put(2, 20);
-        c.remove(&2);
         assert!(
             matches!(next(&mut s), Some(Delta::Upsert { old: Some(o), new }) if *o == 10 && *new == 12)
         );
-        assert!(
-            next(&mut s).is_none(),
-            "an object added and deleted before delivery should be skipped"
-        );
+        assert!(next(&mut s).is_none());
         c.remove(&1);
         assert!(matches!(next(&mut s), Some(Delta::Delete(o)) if *o == 12));
     }

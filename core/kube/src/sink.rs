@@ -40,7 +40,13 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
 
         // After a relist most objects are unchanged and must not trigger a reconcile. Comparing
         // versions is not enough, because a restored store reuses them.
-        let is_same = |old: &K, new: &K| old.meta() == new.meta();
+        let is_same = |old: &K, new: &K| {
+            if old.meta().uid != new.meta().uid {
+                // A relist shows no deletion for an object whose name was used again.
+                MemoryCache::remove(self, &key);
+            }
+            old.meta() == new.meta()
+        };
         if let Some(dynamic) = (&mut object as &mut dyn Any).downcast_mut::<DynamicObject>()
             && dynamic.types.is_none()
         {

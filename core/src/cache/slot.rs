@@ -21,6 +21,18 @@ pub(super) struct Slot(Arc<Mutex<Stored>>);
 struct Stored {
     object: Object,
     usage: Usage,
+    exposure: Exposure,
+    /// The cache's number of counts when the key was added. A count reads no slot.
+    counts_before: u32,
+}
+
+/// The extent to which readers may have seen an object.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Exposure {
+    Unread,
+    /// An earlier state was read, or the object may have been counted.
+    Existence,
+    LatestState,
 }
 
 /// A slot is among the candidates, once, while it is `Used` or `Idle`.
@@ -37,9 +49,23 @@ enum Usage {
 }
 
 impl Slot {
-    pub(super) fn new(object: Object) -> Self {
-        let usage = Usage::Untracked;
-        Self(Arc::new(Mutex::new(Stored { object, usage })))
+    pub(super) fn new(object: Object, counts_before: u32) -> Self {
+        Self(Arc::new(Mutex::new(Stored {
+            object,
+            usage: Usage::Untracked,
+            exposure: Exposure::Unread,
+            counts_before,
+        })))
+    }
+
+    /// Returns the object's exposure, given the cache's current number of counts.
+    pub(super) fn exposure(&self, counts: u32) -> Exposure {
+        let stored = lock(&self.0);
+        if counts == stored.counts_before {
+            stored.exposure
+        } else {
+            stored.exposure.max(Exposure::Existence)
+        }
     }
 
     /// Makes the slot a candidate for packing, now and after each use.
@@ -57,12 +83,14 @@ impl Slot {
     pub(super) fn get(&self, candidates: &Candidates) -> Object {
         let mut stored = lock(&self.0);
         self.mark_used(&mut stored, candidates);
+        stored.exposure = Exposure::LatestState;
         stored.object.clone()
     }
 
     pub(super) fn replace(&self, object: Object, candidates: &Candidates) -> Object {
         let mut stored = lock(&self.0);
         self.mark_used(&mut stored, candidates);
+        stored.exposure = stored.exposure.min(Exposure::Existence);
         std::mem::replace(&mut stored.object, object)
     }
 

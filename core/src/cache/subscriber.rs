@@ -2,7 +2,7 @@
 
 use super::{
     packed::Object,
-    slot::{Candidates, Slots},
+    slot::{Candidates, Exposure, Slots},
     table::hash_of,
 };
 use crate::Key;
@@ -19,6 +19,12 @@ const IDLE_CAPACITY: usize = 64;
 
 /// The number of replaced objects that an undelivered change keeps.
 const MAX_STEPS: usize = 4;
+
+/// The number of deleted objects that a queue keeps even if nobody has read them.
+const MAX_UNREAD_DELETIONS: usize = 1024;
+
+/// The number of deleted objects that one key keeps in a queue beyond [`MAX_UNREAD_DELETIONS`].
+const MAX_DELETIONS_PER_KEY: usize = 16;
 
 pub(super) enum Notification<K> {
     Changed(Arc<K>, Merged),
@@ -49,6 +55,64 @@ impl Merged {
             self.steps.push(step);
         } else {
             self.steps = vec![None];
+        }
+    }
+}
+
+/// The queued changes to one key.
+struct Backlog {
+    merged: Merged,
+    /// The last states of deleted objects, which `merged` does not show. The oldest is first.
+    deleted: Vec<Object>,
+    /// Whether the key was absent on the way, so that the subscriber does not know its object.
+    was_absent: bool,
+}
+
+impl Backlog {
+    fn new(old: Option<Object>, new: Option<Object>) -> Self {
+        Self {
+            was_absent: old.is_none() || new.is_none(),
+            merged: Merged::new(old, new),
+            deleted: vec![],
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.merged.old.is_none() && self.merged.new.is_none() && self.deleted.is_empty()
+    }
+
+    /// Prepares for the deletion of the key's object, and returns whether its last state is kept.
+    fn keep_deleted(&mut self, exposure: Exposure, queue_has_room: bool) -> bool {
+        let is_kept = if self.was_absent {
+            let key_has_room = self.deleted.len() < MAX_DELETIONS_PER_KEY;
+            queue_has_room || (exposure != Exposure::Unread && key_has_room)
+        } else {
+            // The deletion is delivered anyway, but the last state may concern another reader.
+            exposure == Exposure::LatestState
+        };
+        self.was_absent = true;
+
+        let Some(last) = self.merged.new.as_ref().filter(|_| is_kept) else {
+            return false;
+        };
+        self.deleted.push(last.clone());
+        true
+    }
+
+    /// Passes on the changes in order. Each begins with the state in which the previous one ended.
+    fn deliver(self, mut send: impl FnMut(Merged)) {
+        let mut rest = self.merged;
+        for object in self.deleted {
+            // The unknown step makes it pass every filter.
+            send(Merged {
+                old: rest.old.take(),
+                steps: vec![None],
+                new: Some(object.clone()),
+            });
+            send(Merged::new(Some(object), None));
+        }
+        if rest.old.is_some() || rest.new.is_some() {
+            send(rest);
         }
     }
 }
@@ -103,13 +167,34 @@ pub(super) struct Subscriber<K> {
     pending: Mutex<Pending<K>>,
 }
 
-/// A subscriber's undelivered changes: at most one per key, in order of first change. `None` in
+/// A subscriber's undelivered changes: one backlog per key, in order of first change. `None` in
 /// `order` represents [`Notification::Synced`].
 struct Pending<K> {
     order: VecDeque<Option<HashedKey<K>>>,
-    changes: BTreeMap<HashedKey<K>, Merged>,
+    changes: BTreeMap<HashedKey<K>, Backlog>,
+    /// The rest of the backlog that is being delivered.
+    ready: VecDeque<Notification<K>>,
+    /// The number of deleted objects in `changes`.
+    deletions: usize,
+    /// The number of backlogs that have become empty since the last sweep.
+    emptied: usize,
     /// The reader, if it has found the queue empty.
     waker: Option<Waker>,
+}
+
+impl<K: Key> Pending<K> {
+    /// Removes the empty backlogs once they may be half of all, so the amortized cost is constant.
+    fn sweep_if_due(&mut self) {
+        if self.emptied * 2 <= self.order.len() {
+            return;
+        }
+        self.emptied = 0;
+        self.changes.retain(|_, backlog| !backlog.is_empty());
+        self.order.retain(|key| {
+            key.as_ref()
+                .is_none_or(|key| self.changes.contains_key(key))
+        });
+    }
 }
 
 impl<K: Key> Subscriber<K> {
@@ -118,10 +203,13 @@ impl<K: Key> Subscriber<K> {
         let hashed = |key: &Arc<K>| HashedKey::new(hash_of(&**key), key.clone());
         let keys: Vec<_> = objects.keys().map(hashed).collect();
         let added = objects.values();
-        let added = added.map(|slot| Merged::new(None, Some(slot.get(candidates))));
+        let added = added.map(|slot| Backlog::new(None, Some(slot.get(candidates))));
         let pending = Pending {
             changes: keys.iter().cloned().zip(added).collect(),
             order: keys.into_iter().map(Some).collect(),
+            ready: VecDeque::new(),
+            deletions: 0,
+            emptied: 0,
             waker: None,
         };
         Self {
@@ -134,11 +222,28 @@ impl<K: Key> Subscriber<K> {
         self.enqueue(|pending| pending.order.push_back(None));
     }
 
-    pub(super) fn push(&self, key: &HashedKey<K>, old: Option<&Object>, new: Option<&Object>) {
+    pub(super) fn push(
+        &self,
+        key: &HashedKey<K>,
+        old: Option<&Object>,
+        new: Option<&Object>,
+        exposure: Exposure,
+    ) {
         self.enqueue(|pending| match pending.changes.entry(key.clone()) {
-            Entry::Occupied(change) => change.into_mut().extend(new.cloned(), self.keeps_steps),
+            Entry::Occupied(change) => {
+                let backlog = change.into_mut();
+                let has_room = pending.deletions < MAX_UNREAD_DELETIONS;
+                if new.is_none() && backlog.keep_deleted(exposure, has_room) {
+                    pending.deletions += 1;
+                }
+                backlog.merged.extend(new.cloned(), self.keeps_steps);
+                if backlog.is_empty() {
+                    pending.emptied += 1;
+                    pending.sweep_if_due();
+                }
+            }
             Entry::Vacant(change) => {
-                change.insert(Merged::new(old.cloned(), new.cloned()));
+                change.insert(Backlog::new(old.cloned(), new.cloned()));
                 pending.order.push_back(Some(key.clone()));
             }
         });
@@ -158,18 +263,25 @@ impl<K: Key> Subscriber<K> {
 
     pub(super) fn poll(&self, cx: &Context<'_>) -> Poll<Notification<K>> {
         let mut pending = lock(&self.pending);
-        while let Some(next) = pending.order.pop_front() {
+        while pending.ready.is_empty()
+            && let Some(next) = pending.order.pop_front()
+        {
             let Some(key) = next else {
                 return Poll::Ready(Notification::Synced);
             };
             let change = pending.changes.remove(&key);
             let change = change.expect("a queued key should have a pending change");
-            // Otherwise it was added and deleted before delivery.
-            if change.old.is_some() || change.new.is_some() {
-                return Poll::Ready(Notification::Changed(key.key, change));
-            }
+            pending.deletions -= change.deleted.len();
+            change.deliver(|merged| {
+                let notification = Notification::Changed(key.key.clone(), merged);
+                pending.ready.push_back(notification);
+            });
+        }
+        if let Some(notification) = pending.ready.pop_front() {
+            return Poll::Ready(notification);
         }
 
+        pending.ready.shrink_to(IDLE_CAPACITY);
         pending.order.shrink_to(IDLE_CAPACITY);
         match &mut pending.waker {
             Some(waker) => waker.clone_from(cx.waker()),

@@ -7,7 +7,7 @@ use super::{
     index::{Index, IndexFn, missing_from},
     packed::{Codec, Object, needs_decoding, unpacked},
     packer::Packer,
-    slot::{Candidates, Slot, Slots},
+    slot::{Candidates, Exposure, Slot, Slots},
     subscriber::{HashedKey, Notification, Subscriber},
     table::{Table, hash_of},
 };
@@ -37,6 +37,8 @@ struct State<K> {
     logged_unknown_index: bool,
     all_subscribers: Vec<Weak<Subscriber<K>>>,
     index_subscribers: BTreeMap<(&'static str, String), Vec<Weak<Subscriber<K>>>>,
+    /// The number of counts that found an object. It wraps.
+    counts: u32,
     synced: bool,
     version: u64,
     /// Waiters by the version they need. Each is woken once: with thousands of waiters, waking all
@@ -66,6 +68,7 @@ impl<K: Key> UntypedCache<K> {
             logged_unknown_index: false,
             all_subscribers: vec![],
             index_subscribers: BTreeMap::new(),
+            counts: 0,
             synced: false,
             version: 0,
             waiters: BTreeMap::new(),
@@ -175,7 +178,12 @@ impl<K: Key> UntypedCache<K> {
             let Some(subscriber) = subscriber.upgrade() else {
                 return false;
             };
-            subscriber.push(&key, change.old.as_ref(), change.new.as_ref());
+            subscriber.push(
+                &key,
+                change.old.as_ref(),
+                change.new.as_ref(),
+                change.exposure,
+            );
             true
         });
         state.update_indexes(&change, &key);
@@ -246,7 +254,9 @@ impl<K: Key> UntypedCache<K> {
 
     pub(super) fn count(&self, index: &str, value: &str) -> usize {
         let mut state = lock(&self.state);
-        state.indexed(index, value).map_or(0, Slots::len)
+        let count = state.indexed(index, value).map_or(0, Slots::len);
+        state.counts = state.counts.wrapping_add(u32::from(count > 0));
+        count
     }
 
     pub(super) fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
@@ -327,6 +337,7 @@ impl<K: Key> State<K> {
             let old = Some(slot.peek());
             return Some(Change {
                 key,
+                exposure: slot.exposure(self.counts),
                 slot,
                 old,
                 new,
@@ -336,6 +347,7 @@ impl<K: Key> State<K> {
         if let Some((key, slot)) = self.objects.get(hash, &key) {
             return Some(Change {
                 key: key.clone(),
+                exposure: slot.exposure(self.counts),
                 slot: slot.clone(),
                 old: Some(slot.replace(object, candidates)),
                 new,
@@ -343,13 +355,14 @@ impl<K: Key> State<K> {
         }
 
         let key = Arc::new(key);
-        let slot = Slot::new(object);
+        let slot = Slot::new(object, self.counts);
         self.objects.insert(hash, &key, &slot);
         if let Some(packer) = &mut self.packer {
             packer.added(&slot, self.objects.ordered(), candidates);
         }
         Some(Change {
             key,
+            exposure: Exposure::Unread,
             slot,
             old: None,
             new,
@@ -380,7 +393,7 @@ impl<K: Key> State<K> {
                     let Some(subscriber) = subscriber.upgrade() else {
                         return false;
                     };
-                    subscriber.push(key, old, new);
+                    subscriber.push(key, old, new, change.exposure);
                     true
                 });
                 if subscribers.is_empty() {
@@ -394,6 +407,8 @@ impl<K: Key> State<K> {
 /// A change of one key, with at least one of the two objects.
 struct Change<K> {
     key: Arc<K>,
+    /// The exposure of `old`.
+    exposure: Exposure,
     slot: Slot,
     old: Option<Object>,
     new: Option<Object>,

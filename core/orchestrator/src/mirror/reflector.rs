@@ -205,6 +205,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
             self.undecodable.remove(&kv.key[..]);
             return;
         }
+        if old.is_some_and(|old| old.kv.created != kv.created) {
+            // A relist shows no deletion for a key that was created again.
+            self.cache.remove(&name);
+        }
         match serde_json::from_slice(&kv.value) {
             Ok(value) => {
                 if let Some(check) = self.undecodable.remove(&kv.key[..]) {
@@ -213,9 +217,6 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
                 self.cache.put(name.clone(), Record { name, value, kv });
             }
             Err(cause) => {
-                if old.is_some_and(|old| old.kv.created != kv.created) {
-                    self.cache.remove(&name); // that version was deleted
-                }
                 let expected = std::any::type_name::<T>();
                 self.report_undecodable(&kv.key, &format!("not the JSON of {expected}: {cause}"));
             }

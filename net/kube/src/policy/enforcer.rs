@@ -304,18 +304,17 @@ impl Peers {
         }
 
         let mut holders = Vec::new();
-        for (key, pod) in &pods {
+        for pod in pods.values() {
             let addresses = PodFacts::of(pod, "").addresses;
             for address in &addresses {
                 holders.append(&mut self.pods.by_index(BY_ADDRESS, &address.to_string()));
             }
-            interest.compiled.insert(key.clone());
-            interest.compiled_addresses.extend(addresses);
         }
         for pod in holders {
             pods.entry(key_of(&*pod)).or_insert(pod);
         }
 
+        interest.compiled = pods.keys().cloned().collect();
         *current = interest;
         pods.into_values().collect()
     }
@@ -354,9 +353,7 @@ impl PodFilter {
     fn matters(&self, pod: &Pod) -> bool {
         let facts = PodFacts::of(pod, &self.node);
         let interest = lock(&self.interest);
-        let is_compiled = |address| interest.compiled_addresses.contains(address);
-        let was_peer =
-            interest.compiled.contains(&key_of(pod)) || facts.addresses.iter().any(is_compiled);
+        let was_peer = interest.compiled.contains(&key_of(pod));
         if facts.is_local || was_peer || is_peer(&interest, &self.namespaces, &facts) {
             return true;
         }

@@ -19,7 +19,7 @@ use kube::{
     core::{Selector, SelectorExt},
 };
 use luthier_kube::{ObjectKey, Objects, SelectExt};
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The index of pods by the name of each of their ports.
 pub(super) const BY_PORT_NAME: &str = "port-name";
@@ -30,11 +30,9 @@ pub(super) struct Interest {
     peers: Vec<Peer>,
     /// The ports that egress rules name. Any pod can define their numbers.
     egress_ports: BTreeSet<String>,
-    /// The peers and local pods of the last compilation. It may have read a version that no delta
+    /// The pods of the last compilation. It may have read a version that no delta
     /// shows, because deltas are coalesced.
     pub(super) compiled: BTreeSet<ObjectKey>,
-    /// The addresses of those pods. No delta reports a pod that is added and deleted at once.
-    pub(super) compiled_addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug)]
