@@ -4,6 +4,7 @@
     reason = "system calls without a safe wrapper; each block has a SAFETY comment"
 )]
 
+use luthier_env::forking::require_one_thread;
 use nix::{
     NixPath,
     errno::Errno,
@@ -13,7 +14,7 @@ use nix::{
         signal::{SigHandler, Signal, signal},
         socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg},
     },
-    unistd::{ForkResult, fork},
+    unistd::ForkResult,
 };
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -28,12 +29,18 @@ use std::{
     process::{Command, ExitStatus},
 };
 
+/// Forks, or fails if the process has several threads.
+fn fork() -> io::Result<ForkResult> {
+    require_one_thread()?;
+    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
+    Ok(unsafe { nix::unistd::fork() }?)
+}
+
 /// Forks, exits the parent and returns in the orphaned child.
 ///
 /// The process must be single-threaded, so call this at the start of `main`.
 pub(crate) fn daemonize() -> io::Result<()> {
-    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
-    match unsafe { fork() }? {
+    match fork()? {
         ForkResult::Child => Ok(()),
         // Skips exit handlers and buffer flushes, which now belong to the child
         // SAFETY: _exit has no conditions.
@@ -43,8 +50,7 @@ pub(crate) fn daemonize() -> io::Result<()> {
 
 /// Forks, and returns whether this is the child. Only for processes of one thread.
 pub(crate) fn fork_and_continue() -> io::Result<bool> {
-    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
-    Ok(unsafe { fork() }?.is_child())
+    Ok(fork()?.is_child())
 }
 
 /// Returns the unused pages of the stack and the heap to the kernel.
@@ -74,16 +80,17 @@ pub(crate) fn release_unused_memory() {
 pub(crate) fn before_exec(
     command: &mut Command,
     f: impl FnMut() -> io::Result<()> + Send + Sync + 'static,
-) {
-    // SAFETY: the shim has one thread, so no lock is held by one that the child does not have.
+) -> io::Result<()> {
+    require_one_thread()?;
+    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
     unsafe { command.pre_exec(f) };
+    Ok(())
 }
 
 /// Runs `f` in a child process, which then exits, and returns the child's PID. The parent drops
 /// `f`, and so closes the descriptors that it owns. Only for processes of one thread.
 pub(crate) fn run_in_child(f: impl FnOnce()) -> io::Result<i32> {
-    // SAFETY: the shim has one thread, so no lock is held by one that the child does not have.
-    match unsafe { fork() }? {
+    match fork()? {
         ForkResult::Parent { child } => Ok(child.as_raw()),
         ForkResult::Child => {
             // A panic must not unwind into the parent's code
@@ -94,20 +101,16 @@ pub(crate) fn run_in_child(f: impl FnOnce()) -> io::Result<i32> {
     }
 }
 
-/// Closes every descriptor, runs `f`, which must use none, and exits.
-pub(crate) fn close_all_and(f: fn()) -> ! {
-    // SAFETY: this never returns, so no owner of a descriptor uses or closes it again.
+/// Closes every descriptor, runs `f`, and exits.
+///
+/// # Safety
+/// The process must have one thread, and `f` must use no descriptor.
+pub(crate) unsafe fn close_all_and(f: fn()) -> ! {
+    // SAFETY: this neither returns nor unwinds, so no owner of a descriptor uses or closes it again.
     unsafe {
         close_from(0);
-        f();
-        libc::_exit(0)
+        libc::_exit(std::panic::catch_unwind(f).is_err().into())
     }
-}
-
-/// Closes all descriptors but the standard streams. Only for the start of `main`.
-pub(crate) fn close_inherited() {
-    // SAFETY: nothing in this process owns a descriptor yet.
-    unsafe { close_from(3) }
 }
 
 /// # Safety

@@ -36,6 +36,7 @@ pub(crate) use program::ShimProgram;
 pub(crate) use spawner::Spawner;
 
 use crate::{Error, ErrorKind, cgroup::Cgroup, marker::NAME, os};
+use luthier_env::forking;
 use nix::sys::{
     signal::{SigSet, Signal},
     stat::{Mode, umask},
@@ -81,7 +82,8 @@ impl Shim {
         }
         let why = "each pod runs this program again as its shim, so `main` must begin with \
                    `luthier::run_if_asked()`, or the `run_if_asked` of luthier-runtime-oci or \
-                   luthier-runtime. In a test, name a program that does with \
+                   luthier-runtime, before any thread starts. \
+                   In a test, name a program that does with \
                    `with_shim(Shim::Path(..))`";
         let kind = ErrorKind::InvalidConfig(why.into());
         Err(Error::new(kind, "use", "the shim"))
@@ -93,27 +95,46 @@ impl Shim {
 /// Call it at the start of `main`, before any thread is spawned. A call from another thread, such
 /// as a test's, does not make this executable a shim: see [`Shim::check`].
 ///
+/// A shim forks, which is sound only with one thread. If it finds more, as under `#[tokio::main]`,
+/// it executes the program again and runs before `main`. That needs glibc; with another C library
+/// [`Shim::check`] fails.
+///
 /// ```
 /// luthier_runtime::shim::run_if_asked();
 /// // Only a process that is not a shim gets here
 /// assert_ne!(std::env::args().next().as_deref(), Some("luthier-shim"));
 /// ```
 pub fn run_if_asked() {
-    run_with(Vec::new);
+    luthier_env::restart_if_threaded!(NAME, run_if_asked);
+    enter(Vec::new, forking::CAN_RESTART);
 }
 
 /// Runs the shim like [`run_if_asked`], with launchers for containers other than host programs.
+///
+/// `launchers` does not exist before `main`, so the process must have one thread. Otherwise
+/// [`Shim::check`] fails, and a process that was started as a shim exits with an error.
 pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
+    enter(launchers, false);
+}
+
+/// The `argv[0]` of a shim.
+#[doc(hidden)]
+pub const ROLE: &str = NAME;
+
+/// Acts like [`run_with`]. `restarts` is whether the caller restarts a shim that has threads.
+#[doc(hidden)]
+pub fn enter(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>, restarts: bool) {
     let mut args = std::env::args_os();
     if args.next().is_none_or(|name| name != NAME) {
-        if nix::unistd::gettid() == nix::unistd::getpid() {
+        if nix::unistd::gettid() == nix::unistd::getpid()
+            && (restarts || forking::require_one_thread().is_ok())
+        {
             HAS_ENTRY_POINT.store(true, Ordering::Relaxed);
         }
         return;
     }
     let mut dir = PathBuf::from(args.next().unwrap_or_default());
     let cgroups = Cgroup::find("");
-    // Either fork comes first, because it leaves behind any thread that still uses a descriptor
     let forked = if dir.ends_with(spawner::PLACEHOLDER_ID) && dir.pop() {
         spawner::serve(&dir).map(|pod| dir = pod.unwrap_or_else(|| std::process::exit(0)))
     } else {
@@ -122,6 +143,7 @@ pub fn run_with(launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>) {
     let code = match forked.and_then(|()| become_shim(&dir, cgroups, launchers)) {
         Ok(()) => 0,
         Err(e) => {
+            eprintln!("{e}");
             let _ = fs::write(dir.join("shim.log"), format!("{e}\n"));
             1
         }
@@ -135,7 +157,7 @@ fn become_shim(
     launchers: impl FnOnce() -> Vec<Box<dyn Launcher>>,
 ) -> std::io::Result<()> {
     // Descriptors that the agent inherited without close-on-exec would leak into host programs
-    os::close_inherited();
+    forking::release_inherited_files()?;
     let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     nix::unistd::setsid()?;
     // Containers and their mount points must not depend on the agent's umask
@@ -162,7 +184,8 @@ fn become_shim(
 /// The part of a shim that starts the processes of one type of container.
 ///
 /// Each started process must be a child of the shim, lead its own session, and call
-/// [`reset_signals`] before it executes its program.
+/// [`reset_signals`] before it executes its program. A launcher must leave no thread running: the
+/// shim refuses to fork while it has several.
 pub trait Launcher: Debug {
     /// Returns the name by which [`PreparedContainer::kind`](crate::PreparedContainer) selects this
     /// launcher.

@@ -36,6 +36,9 @@ mod compat;
 pub mod contract;
 mod disk;
 mod error;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod forking;
 mod hash;
 mod health;
 #[cfg(target_os = "linux")]

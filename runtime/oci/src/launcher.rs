@@ -89,6 +89,8 @@ impl Launcher for Oci {
 
     fn start(&mut self, context: &LaunchContext<'_>, io: Io) -> Result<StartedProcess, String> {
         let bundle: Bundle = serde_json::from_str(context.spec).context("invalid launch spec")?;
+        // libcontainer forks, and the shim changes its own namespaces
+        luthier_env::forking::require_one_thread().context("start the container")?;
         let shared_memory = match &mut self.shared_memory {
             Some(created) => created,
             none => {

@@ -220,7 +220,11 @@ pub fn run_if_asked() {
     if Shim::Reexec.check().is_err() {
         SHIM_RUNS_IMAGES.store(true, Ordering::Relaxed);
     }
-    shim::run_with(|| vec![Box::new(launcher::Oci::default())]);
+    luthier_env::restart_if_threaded!(shim::ROLE, run_if_asked);
+    shim::enter(
+        || vec![Box::new(launcher::Oci::default())],
+        luthier_env::forking::CAN_RESTART,
+    );
 }
 
 /// Opens a runtime for OCI containers and host programs, and adopts the pods that a previous agent

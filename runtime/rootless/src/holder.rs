@@ -19,14 +19,14 @@ use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
     sys::prctl,
-    unistd::{close, getpid, gettid, pause, setsid},
+    unistd::{getpid, gettid, pause, setsid},
 };
 use std::{
     fs,
     io::{self, BufRead, BufReader, Read, Write},
     net::Shutdown,
     os::{
-        fd::{AsFd, OwnedFd, RawFd},
+        fd::{AsFd, OwnedFd},
         unix::{net::UnixStream, process::CommandExt},
     },
     path::Path,
@@ -63,7 +63,8 @@ pub fn run_if_asked() {
 
 /// Returns once the parent has asked this process to stay.
 fn hold() -> io::Result<()> {
-    close_inherited()?;
+    // A shell's pipe would stay open for good.
+    luthier_env::forking::release_inherited_files()?;
     setsid()?;
     prctl::set_name(c"luthier-holder")?;
     let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -86,17 +87,6 @@ fn report(parent: &mut UnixStream, call: &str, result: nix::Result<()>) -> io::R
     parent.write_all(format!("{}\n", fault.unwrap_or_default()).as_bytes())?;
     result?;
     parent.read_exact(&mut [0])
-}
-
-/// Closes the descriptors without close-on-exec. A shell's pipe would stay open for good.
-fn close_inherited() -> io::Result<()> {
-    let entries = fs::read_dir("/proc/self/fd")?.flatten();
-    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok());
-    for number in Vec::from_iter(numbers.filter(|number| *number > 2)) {
-        // One of them was the directory's own.
-        let _ = close(number);
-    }
-    Ok(())
 }
 
 /// A holder whose namespaces are ready to be entered. Dropping it ends the process.

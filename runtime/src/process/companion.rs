@@ -147,7 +147,7 @@ impl Companion {
 
     fn detach(&self) -> io::Result<UnixStream> {
         os::daemonize()?;
-        os::close_inherited();
+        luthier_env::forking::release_inherited_files()?;
         nix::unistd::setsid()?;
         nix::sys::prctl::set_name(&CString::new(self.name)?)?;
 

@@ -36,11 +36,15 @@ pub(super) fn start(id_count: Option<u32>) -> io::Result<i32> {
     let pid = os::run_in_child(move || match confine(uid) {
         Ok(()) => {
             let _ = writer.write_all(READY.as_bytes());
-            os::close_all_and(|| {
-                loop {
-                    pause();
-                }
-            })
+            // SAFETY: this child has started no thread, and `pause` uses no descriptor.
+            #[expect(unsafe_code, reason = "the confined process cannot count its threads")]
+            unsafe {
+                os::close_all_and(|| {
+                    loop {
+                        pause();
+                    }
+                })
+            }
         }
         Err(e) => drop(write!(writer, "{e}")),
     })?;

@@ -94,6 +94,7 @@ impl Drop for Spawner {
 /// Serves the agent. Returns in each forked shim, with the pod's directory and its listener as
 /// stdin. Returns `None` in the spawner when the agent has gone.
 pub(super) fn serve(run_dir: &Path) -> io::Result<Option<PathBuf>> {
+    luthier_env::forking::require_one_thread()?;
     nix::unistd::setsid()?;
     // The kernel then reaps the shims
     os::ignore_signal(Signal::SIGCHLD)?;

@@ -283,6 +283,7 @@ fn run_agent_until(
 
 /// Forks, and returns the child's PID in the parent.
 fn fork() -> io::Result<Option<Pid>> {
+    luthier_env::forking::require_one_thread()?;
     // SAFETY: there is one thread, so no lock is held by one that the child does not have.
     #[expect(unsafe_code, reason = "the agent needs the keeper's `Namespaces`")]
     let forked = unsafe { nix::unistd::fork() };

@@ -133,7 +133,8 @@ pub(super) fn run(
 /// Runs `f` in a child, which writes its error to `errors` and exits. The parent drops `f`.
 #[allow(unsafe_code, reason = "fork has no safe wrapper")]
 fn fork(mut errors: &PipeWriter, f: impl FnOnce() -> Result<(), String>) -> Result<Pid, String> {
-    // SAFETY: the shim has one thread, so no lock is held by one that the child does not have.
+    luthier_env::forking::require_one_thread().context("fork")?;
+    // SAFETY: there is one thread, so no lock is held by one that the child does not have.
     match unsafe { unistd::fork() }.context("fork")? {
         ForkResult::Parent { child } => Ok(child),
         ForkResult::Child => {

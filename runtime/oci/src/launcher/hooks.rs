@@ -66,6 +66,7 @@ impl StartHooks {
         writer.write_all(&state).context("write the state")?;
         drop(writer);
 
+        luthier_env::forking::require_one_thread().context("fork")?;
         // SAFETY: this process has one thread. Those of earlier hooks ended with their hooks.
         match unsafe { unistd::fork() }.context("fork")? {
             ForkResult::Child => {
