@@ -144,7 +144,7 @@ impl RaftStore {
         options: Options,
         network: Option<Network>,
     ) -> Result<Self> {
-        let rng = env.fresh_rng("raft");
+        let rng = env.rng("raft");
         let (messages, mut inbox) = mpsc::channel(MAX_INBOX_MESSAGES);
         if let Some(network) = &network {
             network.transport.open(Inbox(messages.downgrade()));
