@@ -75,7 +75,7 @@ mod tests {
             found.map(|(key, _)| **key).collect()
         };
         for key in 0..3u8 {
-            table.insert(7, &Arc::new(key), &Slot::new(Arc::new(())));
+            table.insert(7, &Arc::new(key), &Slot::new(Arc::new(()), 0));
         }
         assert_eq!(keys(&table), [0, 1, 2]);
 
