@@ -39,7 +39,8 @@ const NEW_SOCKET_FILE: &str = "dns.sock.new";
 const LOG_FILE: &str = "dns.log";
 const OFFER_VERSION: u32 = 1;
 
-static COMPANION: Companion = Companion::new("luthier-dns");
+const PROCESS_NAME: &str = "luthier-dns";
+static COMPANION: Companion = Companion::new(PROCESS_NAME);
 
 /// The settings of a node's DNS servers. Paths are absolute, and need not be UTF-8.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -136,6 +137,7 @@ impl Standby {
 
 /// Runs the standby and exits, if this process was started as one.
 pub(crate) fn run_if_asked() {
+    luthier_env::restart_if_threaded!(PROCESS_NAME, run_if_asked);
     COMPANION.run_if_asked(process::run);
 }
 

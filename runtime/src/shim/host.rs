@@ -175,7 +175,8 @@ fn run(
         // Only an errno reaches the parent, so the message is passed through a file
         cwd.inspect_err(|e| drop(fs::write(&child_error_file, e.to_string())))?;
         privileges::confine(&child_spec, ours)
-    })?;
+    })
+    .map_err(|e| e.to_string())?;
     let child = new.spawn().map_err(|e| {
         let message = fs::read_to_string(&error_file);
         message.unwrap_or_else(|_| format!("{program}: {e}"))

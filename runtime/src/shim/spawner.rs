@@ -134,3 +134,65 @@ fn set_command_line(name: &str, dir: &Path) -> io::Result<()> {
     let memory = File::options().write(true).open("/proc/self/mem")?;
     memory.write_all_at(&line, addresses.start)
 }
+
+#[cfg(all(test, target_env = "gnu"))]
+mod tests {
+    use super::*;
+    use crate::shim;
+    use std::{env, fs, os::unix::process::CommandExt, process::Stdio, thread};
+
+    #[used]
+    #[allow(unsafe_code, reason = "the harness owns `main`")]
+    #[unsafe(link_section = ".init_array.00300")]
+    static MAIN: extern "C" fn() = main_with_a_thread;
+
+    /// Stands in for a `#[tokio::main]` in the copies of this program that the tests start.
+    #[allow(clippy::disallowed_methods, reason = "it needs a real thread")]
+    extern "C" fn main_with_a_thread() {
+        let Some(entry) = env::var_os("TEST_SHIM_ENTRY") else {
+            return;
+        };
+        thread::spawn(|| {
+            loop {
+                thread::park();
+            }
+        });
+        if entry == "run_with" {
+            shim::run_with(Vec::new);
+        } else {
+            shim::run_if_asked();
+        }
+        std::process::exit(2);
+    }
+
+    fn program(entry: &str) -> Command {
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0(NAME)
+            .env("TEST_SHIM_ENTRY", entry)
+            .stderr(Stdio::null());
+        command
+    }
+
+    #[test]
+    fn program_with_threads_becomes_a_spawner_of_one_thread() {
+        let dir = tempfile::tempdir().unwrap();
+        let spawner = Spawner::start(program("run_if_asked"), dir.path())
+            .unwrap()
+            .unwrap();
+        let threads = fs::read_dir(format!("/proc/{}/task", spawner.pid())).unwrap();
+        assert_eq!(threads.count(), 1);
+    }
+
+    #[test]
+    fn program_with_threads_and_own_launchers_refuses_to_fork() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(
+            Spawner::start(program("run_with"), dir.path())
+                .unwrap()
+                .is_none()
+        );
+        let log = fs::read_to_string(dir.path().join("shim.log")).unwrap();
+        assert!(log.contains("several threads"), "{log}");
+    }
+}
