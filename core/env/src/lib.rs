@@ -39,6 +39,7 @@ mod error;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod forking;
+mod format_version;
 mod hash;
 mod health;
 #[cfg(target_os = "linux")]
@@ -70,8 +71,8 @@ pub use text::decode_text;
 // Shared by Luthier's crates, and no part of the public API.
 #[doc(hidden)]
 pub use {
-    cancel::CancelOnDrop, search_path::program_candidates, sync::lock, text::hex,
-    time_slice::TimeSlice,
+    cancel::CancelOnDrop, format_version::refuse_newer_format, search_path::program_candidates,
+    sync::lock, text::hex, time_slice::TimeSlice,
 };
 
 #[doc(hidden)]
