@@ -19,6 +19,8 @@ pub(super) fn package(release: &Release, scratch: &Path, output: &Path) -> Resul
     let metadata = Tree::create(scratch.join("control"))?;
     metadata.add("control", control(release))?;
     metadata.add_program("prerm", include_str!("prerm.sh"))?;
+    metadata.add_program("postinst", include_str!("postinst.sh"))?;
+    metadata.add_program("postrm", include_str!("postrm.sh"))?;
 
     // The members of deb(5), in their order. dpkg-deb would not pass options to xz.
     let members = Tree::create(scratch.join("members"))?;
