@@ -42,6 +42,7 @@ struct VolumeData {
     /// In the file of a staged volume, it is set only for a block volume.
     #[serde(rename = "specVolID")]
     name: Option<String>,
+    volume_lifecycle_mode: Option<String>,
 }
 
 impl VolumeData {
@@ -107,11 +108,11 @@ impl Found {
             ..User::default()
         };
         let target = target.strip_prefix(root).unwrap_or(target).to_owned();
-        self.volumes
-            .entry(data.id())
-            .or_default()
-            .users
-            .insert(target, user);
+        let volume = self.volumes.entry(data.id()).or_default();
+        volume.users.insert(target, user);
+        if data.volume_lifecycle_mode.as_deref() == Some("Ephemeral") {
+            volume.needs_attachment = Some(false);
+        }
     }
 
     fn add_staging(&mut self, file: &Path) {
@@ -148,7 +149,12 @@ pub(crate) fn note_staging(root: &Path, id: &VolumeId, block_name: Option<&str>)
         data["specVolID"] = json!(name);
     }
     write(&root.join(shared_directory(id)).join(DATA_FILE), &data)?;
-    create_directory(&root.join(staging_path(id, block_name)))
+
+    let point = root.join(staging_path(id, block_name));
+    if is_listed(&point)? {
+        return Ok(());
+    }
+    create_directory(&point)
 }
 
 /// Undoes [`note_staging`], unless something is mounted at the staging path.
@@ -183,7 +189,7 @@ pub(crate) fn may_be_published(root: &Path, spec: &Spec) -> Result<bool> {
 /// [`clear_publication`] keeps what the pod writes there.
 pub(crate) fn finish_publication(root: &Path, visible_root: &Path, spec: &Spec) -> Result<()> {
     let target = visible_root.join(spec.target());
-    if fs::symlink_metadata(root.join(spec.target())).is_err_and(|e| is_missing(&e)) {
+    if !is_listed(&root.join(spec.target()))? {
         if spec.is_block {
             return Err(Error::NothingPublished(target));
         }
@@ -289,6 +295,12 @@ fn remove_if_empty(path: &Path) -> Result<()> {
         Err(e) if is_missing(&e) || e.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
         other => other.map_err(disk_error(path)),
     }
+}
+
+/// Returns whether `path` exists, without a call on what is mounted there, which may be frozen.
+fn is_listed(path: &Path) -> Result<bool> {
+    let siblings = entries(path.parent().unwrap_or(path))?;
+    Ok(siblings.iter().any(|entry| entry == path))
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {

@@ -5,6 +5,7 @@
 use crate::{
     api::{Map, NodeInfo},
     error::{Error, Result},
+    files,
     host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
 };
 use futures::StreamExt;
@@ -24,7 +25,8 @@ use luthier_kube::{ObjectKey, Objects};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Asks the attach/detach controller to attach the volumes of the node's pods.
+/// Asks the attach/detach controller to attach the volumes of the node's pods. From then on it
+/// relies on `volumesInUse`, so a new Node gets that first.
 const MANAGED_ANNOTATION: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 /// The node's ID with each driver, as JSON.
 const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
@@ -79,7 +81,7 @@ async fn reconcile(
     }
 
     let mut reported = Ok(());
-    if in_use_change(host, node).is_some() {
+    if in_use_change(host, node, true).is_some() {
         reported = report_in_use(host).await.map(drop);
     }
 
@@ -102,17 +104,45 @@ pub(crate) fn attached_volumes(node: &Node) -> impl Iterator<Item = &String> {
 
 /// Brings `volumesInUse` up to date, and returns a Node that is no older than that write.
 pub(crate) async fn report_in_use(host: &Host) -> Result<Node> {
+    await_settings(host).await?;
+    let damaged = host.damaged.clone();
+    let knows_all = damaged.is_empty()
+        || host
+            .on_disk(move |_| files::check_repaired(&damaged))
+            .await
+            .is_ok();
+
     let _turn = host.shared.node_writes.lock().await;
-    update_node(host, &|node| in_use_change(host, node)).await
+    update_node(host, &|node| in_use_change(host, node, knows_all)).await
 }
 
-fn in_use_change(host: &Host, node: &Node) -> Option<Value> {
+/// Waits for the CSIDrivers that [`in_use_change`] reads from the cache.
+async fn await_settings(host: &Host) -> Result<()> {
+    for driver in host.volumes.drivers_in_doubt() {
+        host.settings(&driver).await?;
+    }
+    Ok(())
+}
+
+/// Returns the patch of `volumesInUse`, if it needs one. Without `may_remove` it only adds.
+fn in_use_change(host: &Host, node: &Node, may_remove: bool) -> Option<Value> {
     let reported = node
         .status
         .iter()
         .flat_map(|s| s.volumes_in_use.iter().flatten());
     let listed = reported.clone().chain(attached_volumes(node)).collect();
-    let in_use = host.volumes.in_use(&listed);
+
+    // A new Node lists nothing, whatever is attached to its machine.
+    let mut attaching = host.volumes.drivers_in_doubt();
+    attaching.retain(|driver| {
+        let settings = host.cached_settings(driver);
+        settings.is_none_or(|settings| settings.attach_required != Some(false))
+    });
+
+    let mut in_use = host.volumes.in_use(&listed, &attaching);
+    if !may_remove {
+        in_use.extend(reported.clone().cloned());
+    }
     if reported.eq(&in_use) {
         return None;
     }
@@ -138,9 +168,19 @@ pub(crate) async fn check_topology(host: &Host, info: &NodeInfo) -> Result<()> {
 /// Writes the registered drivers to the Node and then to the CSINode, whose readers expect the
 /// labels that it names.
 pub(crate) async fn describe_drivers(host: &Host) -> Result<()> {
+    await_settings(host).await?;
     let _turn = host.shared.node_writes.lock().await;
     let infos = lock(&host.shared.registry).infos.clone();
-    let node = update_node(host, &|node| metadata_change(node, &infos)).await?;
+
+    let is_new = |node: &Node| !node.annotations().contains_key(MANAGED_ANNOTATION);
+    let next_change = |node: &Node| {
+        let first = in_use_change(host, node, false).filter(|_| is_new(node));
+        first.or_else(|| metadata_change(node, &infos))
+    };
+    let mut node = update_node(host, &next_change).await?;
+    if is_new(&node) {
+        node = update_node(host, &next_change).await?;
+    }
     write_csi_node(host, &node, &infos).await?;
 
     let is_removed = |name: &String| infos.get(name) == Some(&None);

@@ -125,13 +125,27 @@ impl Volumes {
         }
     }
 
+    /// Returns the drivers of the volumes of which it is unknown whether they need an attachment.
+    pub(crate) fn drivers_in_doubt(&self) -> BTreeSet<String> {
+        let all = lock(&self.0);
+        let unknown = all
+            .iter()
+            .filter(|(_, volume)| volume.needs_attachment.is_none() && volume.is_on_node());
+        unknown.map(|(id, _)| id.driver.clone()).collect()
+    }
+
     /// Returns the Node's `volumesInUse`. Where it is unknown whether a volume needs an attachment,
-    /// it does if it is `listed` in the Node's status.
-    pub(crate) fn in_use(&self, listed: &BTreeSet<&String>) -> BTreeSet<String> {
+    /// it does if it is `listed` in the Node's status or its driver is among the `attaching`.
+    pub(crate) fn in_use(
+        &self,
+        listed: &BTreeSet<&String>,
+        attaching: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
         let all = lock(&self.0);
         let attached = all.iter().filter_map(|(id, volume)| {
             let name = id.to_string();
-            let is_attached = volume.needs_attachment.unwrap_or(listed.contains(&name));
+            let may_be_attached = listed.contains(&name) || attaching.contains(&id.driver);
+            let is_attached = volume.needs_attachment.unwrap_or(may_be_attached);
             is_attached.then_some(name)
         });
         attached.collect()

@@ -488,3 +488,31 @@ async fn pod_fails_and_the_limit_is_updated_when_the_node_can_attach_no_more() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn new_node_reports_the_volumes_on_disk_before_the_controller_relies_on_it() {
+    let mut lab = Lab::start(json!({})).await;
+    lab.add_volume("ReadWriteOnce", "Filesystem").await;
+    lab.attach(json!({"attached": true})).await;
+    lab.add_pod("a").await;
+    lab.await_phase("a", "Running").await;
+
+    lab.stop_agent().await;
+    let nodes = lab.all::<Node>();
+    let force = DeleteParams::default().grace_period(0);
+    lab.pods().delete("a", &force).await.unwrap();
+    nodes.delete(NODE, &force).await.unwrap();
+    lab.start_agent().await;
+
+    let managed = "volumes.kubernetes.io/controller-managed-attach-detach";
+    lab.until("the annotation", async || {
+        nodes
+            .get(NODE)
+            .await
+            .unwrap()
+            .annotations()
+            .contains_key(managed)
+    })
+    .await;
+    assert_eq!(lab.volumes_in_use().await, [disk().to_string()]);
+}

@@ -22,6 +22,10 @@ use std::sync::Arc;
 /// Unpublishes a pod's volume, and tries to unstage it if that was its last user.
 pub(crate) async fn tear_down(host: &Arc<Host>, spec: &Spec) -> Result<()> {
     patiently(host, &spec.id, unpublish(host.clone(), spec.clone())).await?;
+    if !host.damaged.is_empty() {
+        // Its file may be the one that has kept every volume in `volumesInUse`.
+        host.shared.node_outdated.notify_one();
+    }
 
     // An agent that drains its node has no loop left to do it.
     if host.volumes.with(&spec.id, |v| v.users.is_empty()) == Some(true) {

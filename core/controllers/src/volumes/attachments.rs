@@ -339,7 +339,9 @@ impl AttachDetachController {
 fn recheck_delay(step: Step, waited: Duration) -> Option<Duration> {
     match step {
         // Once that time is over, only a change of the node can end the wait.
-        Step::AwaitUnmount => (waited < MAX_UNMOUNT_WAIT).then(|| MAX_UNMOUNT_WAIT - waited),
+        Step::AwaitUnmount => {
+            (waited < MAX_UNMOUNT_WAIT).then(|| RECHECK_INTERVAL.min(MAX_UNMOUNT_WAIT - waited))
+        }
         _ => Some(RECHECK_INTERVAL),
     }
 }

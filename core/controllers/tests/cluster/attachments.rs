@@ -445,3 +445,22 @@ async fn claim_of_a_half_expanded_volume_has_the_size_of_its_file_system() {
     let status = &cluster.get(CLAIMS, "grown").await["status"];
     assert_eq!(status["capacity"]["storage"], "1Gi");
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_registers_again_keeps_its_attachment_until_it_has_reported_its_volumes() {
+    let (cluster, _) = start("ReadWriteOnce").await;
+    mount_on_a(&cluster).await;
+    cluster.delete(NODES, "a").await;
+    cluster.create(NODES, named("a")).await;
+    set_ready(&cluster, "a", "True").await;
+    delete_pod(&cluster, "first").await;
+    add_pod(&cluster, "second", "b", "data").await;
+    cluster.sleep(60).await;
+    assert_eq!(attached_to(&cluster).await, ["a"]);
+
+    let annotations = json!({ "volumes.kubernetes.io/controller-managed-attach-detach": "true" });
+    let patch = json!({ "metadata": { "annotations": annotations } });
+    cluster.patch(NODES, "a", patch).await;
+    cluster.sleep(25).await;
+    assert_eq!(attached_to(&cluster).await, ["b"]);
+}

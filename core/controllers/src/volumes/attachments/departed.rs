@@ -26,7 +26,9 @@ impl Departed {
         match delta {
             // A deletion may arrive without the updates just before it, in which a ready node
             // could have reported a mount.
-            Delta::Delete(node) if plan::health(node) != Health::Ready => {
+            Delta::Delete(node)
+                if plan::is_managed(node) && plan::health(node) != Health::Ready =>
+            {
                 let in_use = BTreeSet::from_iter(plan::in_use(node));
                 let unused = plan::listed(node).filter(|name| !in_use.contains(name));
                 let mut all = lock(&self.0);

@@ -14,7 +14,8 @@ use std::{sync::Arc, time::Duration};
 /// The time after which a volume that no pod needs is detached from an unready node that still
 /// reports it in use.
 pub(super) const MAX_UNMOUNT_WAIT: Duration = Duration::from_secs(6 * 60);
-/// The annotation with which a kubelet leaves attaching to this controller.
+/// The annotation with which a kubelet leaves attaching to this controller. Until a Node has it,
+/// its `volumesInUse` may be incomplete.
 const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// The state of one volume on one node.
@@ -93,12 +94,11 @@ impl Placement {
         let name = id.to_string();
         let node = self.node.as_deref();
         let is_listed = node.is_some_and(|node| listed(node).any(|other| other == name));
-        let is_managed = node.is_some_and(|node| node.annotations().contains_key(MANAGED));
 
         match &self.attachment {
             None if is_listed => Step::Unlist,
             None if !self.is_wanted() => Step::Settled,
-            None if !is_managed => Step::AwaitNode,
+            None if !node.is_some_and(is_managed) => Step::AwaitNode,
             None if is_blocked => Step::AwaitOtherNode,
             None => Step::Attach,
             // A deletion cannot be undone. Pods that need the volume get a new attachment after it.
@@ -121,9 +121,14 @@ impl Placement {
     }
 
     fn step_to_detach(&self, name: &str, waited: Duration) -> Step {
-        let node = self.node.as_deref();
+        let reports_use = |node: &Node| in_use(node).any(|other| other == name);
+
+        // A Node that has registered again counts as deleted until it has reported its volumes.
+        let node = self.node.as_deref().filter(|node| {
+            is_managed(node) || reports_use(node) || health(node) == Health::OutOfService
+        });
         let may_be_mounted = match node {
-            Some(node) => in_use(node).any(|other| other == name),
+            Some(node) => reports_use(node),
             // The machine of a deleted Node may still be running, with the volume mounted.
             None => self.is_attached() && !self.was_unused_at_deletion,
         };
@@ -135,6 +140,10 @@ impl Placement {
             Health::Unready | Health::Ready => Step::AwaitUnmount,
         }
     }
+}
+
+pub(super) fn is_managed(node: &Node) -> bool {
+    node.annotations().contains_key(MANAGED)
 }
 
 pub(super) fn health(node: &Node) -> Health {
