@@ -175,6 +175,9 @@ pub struct Mount {
     /// are. A runtime without [`Feature::ReadOnlyMounts`](crate::Feature) may then ignore
     /// `read_only`.
     pub generated: bool,
+    /// Whether a runtime that confines containers with SELinux gives the files the container's
+    /// label. It is for a workload's own volumes, never for files that the host uses.
+    pub relabel: bool,
 }
 
 impl Mount {
@@ -187,6 +190,7 @@ impl Mount {
             propagation: Propagation::Private,
             recursive_read_only: false,
             generated: false,
+            relabel: false,
         }
     }
 
@@ -201,6 +205,13 @@ impl Mount {
     #[must_use]
     pub fn with_generated(mut self, generated: bool) -> Self {
         self.generated = generated;
+        self
+    }
+
+    /// Sets whether its files get the container's SELinux label.
+    #[must_use]
+    pub fn with_relabel(mut self, relabel: bool) -> Self {
+        self.relabel = relabel;
         self
     }
 

@@ -263,7 +263,8 @@ impl Node {
             container_path: text(&mount.container_path)?,
             host_path: absolute(&mount.host_path)?,
             read_only: mount.read_only || mount.recursive_read_only,
-            relabel: self.supports(Feature::SeLinux) && self.belongs_to_pod(mount),
+            relabel: self.supports(Feature::SeLinux)
+                && (mount.relabel || self.belongs_to_pod(mount)),
             propagation: match mount.propagation {
                 Propagation::Private => 0,
                 Propagation::HostToContainer => 1,

@@ -39,11 +39,13 @@
 //! | `pods/<uid>/volumes/<plugin>/<name>` | volumes; without root, `host:` programs find them below `$CONTAINER_SANDBOX_MOUNT_POINT` |
 //! | `pods/<uid>/volumeDevices/<plugin>/<name>` | links to block volumes |
 //! | `pods/<uid>/links/<volume>` | links to the host paths of `hostPath` and `local` volumes |
+//! | `pods/<uid>/claims/<volume>` | the PersistentVolume behind a link, and the identity of its directory |
 //! | `pods/<uid>/volume-subpaths/<volume>/<container>/<index>` | bind mounts of subPaths |
 //! | `pods/<uid>/userns` | the pod's range of 65,536 host IDs, with `hostUsers: false` |
 //! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
 //! | `pods/<uid>/plugins/<volume>` | the plugin and source of a volume, until its teardown |
 //! | `pods/<uid>/static-pod` | a static pod's last valid manifest |
+//! | `disks/<name>` | a `local` PersistentVolume whose path has been a mount point |
 //! | `records/<uid>` | the stage of the pod's life, and the last two runs of each container |
 //! | `checkpoints/` | the archives that requests to `/checkpoint` have written |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |

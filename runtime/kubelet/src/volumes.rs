@@ -19,7 +19,9 @@
 
 mod atomic;
 mod built_in;
+mod claim;
 mod devices;
+mod disks;
 mod host_path;
 pub(crate) mod in_use;
 pub(crate) mod layout;
@@ -31,6 +33,7 @@ mod plugin;
 pub(crate) mod pod_file;
 mod propagation;
 pub(crate) mod record;
+mod responsiveness;
 mod sharing;
 pub(crate) mod simulated;
 #[cfg(target_os = "linux")]

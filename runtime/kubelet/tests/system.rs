@@ -5,7 +5,9 @@
 mod local;
 
 use k8s_openapi::{
-    api::core::v1::{Namespace, Pod, Secret, ServiceAccount},
+    api::core::v1::{
+        Namespace, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
+    },
     serde::{Serialize, de::DeserializeOwned},
 };
 use kube::{Api, Client, api::PostParams};
@@ -17,6 +19,7 @@ use luthier_runtime::{
     Capabilities, ContainerRuntime, Handler, RuntimeWrapper, Simulated, Wrapped,
 };
 use luthier_store::MemoryStore;
+use nix::mount::{MsFlags, mount, umount};
 use serde_json::{Value, from_value, json};
 use std::{
     fmt::Debug,
@@ -245,4 +248,55 @@ fn local_volume_is_bound_once_and_again_after_a_reboot_and_keeps_its_files() {
 
     luthier_fstree::remove(pod_dir).unwrap();
     assert!(disk.path().join("file").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_waits_for_the_disk_of_its_local_volume_after_a_restart_and_after_a_reboot() {
+    let disk = TempDir::new().unwrap();
+    let cluster = Cluster::new().await;
+    // Below `plugins`, so that it is unmounted with the root directory.
+    let point = cluster.root.0.path().join("plugins/disk");
+    fs::create_dir_all(&point).unwrap();
+    let none: Option<&str> = None;
+    let mount_disk = || mount(Some(disk.path()), &point, none, MsFlags::MS_BIND, none).unwrap();
+    mount_disk();
+
+    let claim = json!({"metadata": {"name": "claim"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "volumeName": "pv",
+        "resources": {"requests": {"storage": "1Gi"}}
+    }});
+    let claim: PersistentVolumeClaim = create(Api::namespaced(cluster.client(), "ns"), claim).await;
+    let on_node = json!({"key": "kubernetes.io/hostname", "operator": "Exists"});
+    let volume = json!({"metadata": {"name": "pv"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "local": {"path": point},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+        "claimRef": {"namespace": "ns", "name": "claim", "uid": claim.metadata.uid}
+    }});
+    create(Api::<PersistentVolume>::all(cluster.client()), volume).await;
+
+    let agent = cluster.start_agent().await;
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "claim"}}]);
+    let container = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let uid = cluster.run(volumes, container).await;
+    let assert_waits_for_the_disk = async || {
+        cluster.env.sleep(Duration::from_secs(30)).await;
+        let view = cluster.runtime.view(&uid).await.unwrap();
+        assert!(!view.containers.iter().any(|c| c.state.is_running()));
+        mount_disk();
+        cluster.assert_starts(&uid).await;
+    };
+
+    // A pod of an earlier release has only its bind mount.
+    fs::remove_file(cluster.root.pod_dir(&uid).join("claims/v")).unwrap();
+    umount(&point).unwrap();
+    cluster.end_container(&uid).await;
+    assert_waits_for_the_disk().await;
+
+    agent.stop().await;
+    for sandbox in &cluster.runtime.view(&uid).await.unwrap().sandboxes {
+        cluster.runtime.remove_sandbox(&sandbox.id).await.unwrap();
+    }
+    cluster.root.unmount();
+    let _agent = cluster.start_agent().await;
+    assert_waits_for_the_disk().await;
 }

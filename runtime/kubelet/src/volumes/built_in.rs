@@ -4,8 +4,8 @@
 //! `pkg/volume/projected`.
 
 use super::{
-    atomic, host_path, layout, local, ownership::FsGroup, payload, propagation, sharing,
-    tmpfs::Tmpfs,
+    atomic, claim::ClaimedVolume, host_path, layout, local, ownership::FsGroup, payload,
+    propagation, sharing, tmpfs::Tmpfs,
 };
 use crate::{
     agent::{
@@ -72,17 +72,22 @@ impl VolumePlugin for BuiltIn {
             files.iter_mut().for_each(|file| file.owner = None);
         }
 
+        let claimed = match &plan {
+            Ok(Plan::Link { source: path, .. }) => ClaimedVolume::new(source, path),
+            _ => None,
+        };
         let mut fs_group = fs_group(pod);
         let mut volume_lock = None;
-        if let Ok(Plan::Link {
-            source,
-            apply_fs_group: true,
-        }) = &plan
-        {
-            let target = Path::new(&source.path);
-            volume_lock = Some(sharing::lock_volume(directory.directories, target).await);
-            if let Some(group) = fs_group {
-                fs_group = sharing::group_to_apply(context, target, group).await?;
+        if let Some(claimed) = &claimed {
+            volume_lock = Some(sharing::lock_volume(directory.directories, claimed.path()).await);
+            check_claimed(context, claimed.clone()).await?;
+            if let Ok(Plan::Link {
+                apply_fs_group: true,
+                ..
+            }) = &plan
+                && let Some(group) = fs_group
+            {
+                fs_group = sharing::group_to_apply(context, claimed.path(), group).await?;
             }
         }
 
@@ -93,9 +98,13 @@ impl VolumePlugin for BuiltIn {
         };
         let must_share = setup.may_mount && propagation::is_needed(pod, source.volume);
         let name = source.volume.name.clone();
-        let apply = move |_: &Path| {
+        let apply = move |pod_dir: &Path| {
             let _volume_lock = volume_lock;
-            setup.apply(&name, plan)
+            let warning = setup.apply(&name, plan)?;
+            if let Some(claimed) = claimed {
+                claimed.record(pod_dir, &name)?;
+            }
+            Ok(warning)
         };
         let warning = directory.run(apply).await?;
         lock(context.warnings).extend(warning);
@@ -105,6 +114,18 @@ impl VolumePlugin for BuiltIn {
         }
         expose_local_volume(context).await
     }
+}
+
+/// Checks that the pod can have a claim's volume, before any file in it is changed.
+async fn check_claimed(context: &VolumeContext<'_>, claimed: ClaimedVolume) -> io::Result<()> {
+    if claimed.is_for_one_pod {
+        sharing::check_only_user(context, claimed.clone()).await?;
+    }
+    let directory = context.directory;
+    let Some(root) = directory.directories.root.clone() else {
+        return Ok(());
+    };
+    directory.run(move |_| claimed.check_present(&root)).await
 }
 
 async fn expose_local_volume(context: &VolumeContext<'_>) -> io::Result<()> {

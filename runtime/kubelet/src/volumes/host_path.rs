@@ -52,6 +52,15 @@ pub(super) fn check(source: &HostPathVolumeSource) -> Result<PathBuf, String> {
     }
 }
 
+/// Checks the path again for a container that starts. One without a type is created if it is missing.
+pub(super) fn prepare_for_container(source: &HostPathVolumeSource) -> io::Result<()> {
+    let path = check(source).map_err(io::Error::other)?;
+    if source.type_.as_deref().is_none_or(str::is_empty) {
+        create_if_missing(&path)?;
+    }
+    Ok(())
+}
+
 /// Creates a directory and its missing parents with the mode 0755, whatever the umask.
 fn create_directory(path: &Path) -> io::Result<()> {
     let missing: Vec<_> = path.ancestors().take_while(|p| !p.exists()).collect();

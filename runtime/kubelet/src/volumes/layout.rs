@@ -26,6 +26,7 @@ pub(super) const OLD_SUB_PATHS: &str = "parts";
 pub(crate) const EMPTY_DIR: &str = "kubernetes.io/empty-dir";
 pub(crate) const IMAGE: &str = "kubernetes.io/image";
 pub(super) const LOCAL: &str = "kubernetes.io/local-volume";
+pub(super) const CSI: &str = "kubernetes.io/csi";
 pub(super) const HOST_PATH: &str = "kubernetes.io/host-path";
 
 /// Returns the name of Kubernetes' plugin for a volume whose files are in the pod's directory.
@@ -70,6 +71,11 @@ pub(super) fn conventional(plugin: &str, source: VolumeSource<'_>) -> PathBuf {
     let name = name.unwrap_or(&source.volume.name).replace('/', "~");
     let top = if source.is_block() { DEVICES } else { VOLUMES };
     Path::new(top).join(escape(plugin)).join(name)
+}
+
+/// Returns the directory with the pod's entries for `local` volumes that are file systems.
+pub(super) fn local_volumes(pod_dir: &Path) -> PathBuf {
+    pod_dir.join(VOLUMES).join(escape(LOCAL))
 }
 
 fn escape(plugin: &str) -> String {

@@ -20,8 +20,11 @@ use std::{fs, io, os::unix::fs::symlink, path::Path};
 /// Shows `target` at `at`: a directory as a bind mount if possible, anything else as a link.
 /// Idempotent, and restores the mount after a reboot.
 pub(super) fn expose(target: &Path, at: &Path, may_mount: bool) -> io::Result<()> {
-    if at.is_symlink() {
-        return Ok(());
+    if let Ok(shown) = fs::read_link(at) {
+        if shown == fs::canonicalize(target)? {
+            return Ok(());
+        }
+        fs::remove_file(at)?;
     }
     if luthier_fstree::is_mount_point(at)? {
         return protect(at);

@@ -2,7 +2,7 @@
 //!
 //! Source: `makeMounts` in `pkg/kubelet/kubelet_pods.go`.
 
-use super::{atomic, host_path, layout, plugin, simulated, sub_path};
+use super::{atomic, claim, host_path, layout, plugin, responsiveness, simulated, sub_path};
 use crate::{
     spec::{
         containers::PodContainer,
@@ -69,6 +69,12 @@ pub(crate) async fn prepare_mounts(
     if let Some(disk) = disk {
         return Ok(work.apply_in_memory(disk, pod));
     }
+
+    for MountSpec { volume, .. } in &work.wanted {
+        let checked = responsiveness::check(storage.env, storage.directories, uid, volume).await;
+        checked.map_err(|e| ConfigError(format!("volume {:?}: {e}", volume.name)))?;
+    }
+
     let guard = storage.directories.lock(uid).await;
     let work = move || {
         let _guard = guard;
@@ -205,6 +211,12 @@ impl MountPlan {
                 io::Error::new(e.kind(), format!("volume {:?}: {e}", wanted.volume.name))
             };
             let place = plugin::locate(&self.directory, &wanted.volume).map_err(named)?;
+            let is_managed = match &place.plugin {
+                Some(name) => name == layout::CSI,
+                None => self
+                    .check_link(&wanted.volume, &place.path)
+                    .map_err(named)?,
+            };
             let source = self.source(wanted, place.path, index).map_err(named)?;
             let recursive = match wanted.recursive_read_only.as_deref() {
                 Some("IfPossible") => self.has_recursive_read_only,
@@ -214,6 +226,7 @@ impl MountPlan {
                 .with_read_only(wanted.read_only || place.is_read_only)
                 .with_recursive_read_only(recursive)
                 .with_generated(wanted.projected)
+                .with_relabel(is_managed && !place.is_read_only)
                 .with_propagation(wanted.propagation);
             mounts.push(mount);
         }
@@ -263,14 +276,20 @@ impl MountPlan {
         mounts
     }
 
+    /// Checks the host path behind a built-in volume, if it has one. Returns whether that is a
+    /// `local` volume, which unlike a `hostPath` is relabelled for SELinux.
+    fn check_link(&self, volume: &Volume, link: &Path) -> io::Result<bool> {
+        match (&volume.host_path, fs::read_link(link)) {
+            (Some(source), _) => host_path::prepare_for_container(source).map(|()| false),
+            (None, Ok(target)) => claim::check_unchanged(&self.directory, &volume.name, &target),
+            (None, Err(_)) => Ok(false),
+        }
+    }
+
     fn source(&self, wanted: &MountSpec, mut volume: PathBuf, index: usize) -> io::Result<PathBuf> {
         // The node's root has no entry there, unless a plugin provides it.
         if wanted.is_host_root && fs::symlink_metadata(&volume).is_err() {
             volume = PathBuf::from("/");
-        }
-        if let Ok(target) = fs::read_link(&volume) {
-            // A hostPath without a type.
-            host_path::create_if_missing(&target)?;
         }
         let volume = fs::canonicalize(volume)?;
         let Some(path) = &wanted.sub_path else {

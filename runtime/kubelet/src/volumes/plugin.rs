@@ -12,7 +12,7 @@ use crate::{
     spec::{is_volume_used, uid_of},
 };
 use k8s_openapi::api::core::v1::{PersistentVolume, Volume};
-use luthier_fstree::is_mount_point;
+use luthier_fstree::MountTable;
 use serde::Deserialize;
 use serde_json::json;
 use std::{
@@ -184,7 +184,7 @@ pub(super) async fn set_up(config: &PodConfig, context: &VolumeContext<'_>) -> i
     plugin.set_up(&own_context).await?;
 
     let note_mount = move |pod_dir: &Path| {
-        if !record.is_mount && !path.is_symlink() && is_mount_point(&path)? {
+        if !record.is_mount && is_mounted(&path)? {
             record.is_mount = true;
             record.write(pod_dir)?;
         }
@@ -198,6 +198,8 @@ pub(super) struct Place {
     pub(super) path: PathBuf,
     /// Whether the volume's source is read-only.
     pub(super) is_read_only: bool,
+    /// The name of the added plugin that provides it.
+    pub(super) plugin: Option<String>,
 }
 
 /// Finds a volume that is set up. Blocks.
@@ -212,18 +214,35 @@ pub(super) fn locate(pod_dir: &Path, volume: &Volume) -> io::Result<Place> {
             return Ok(Place {
                 path: layout::built_in(pod_dir, volume),
                 is_read_only: claim.is_some_and(|claim| claim.read_only == Some(true)),
+                plugin: None,
             });
         }
         Err(e) => return Err(e),
     };
 
     let path = record.path_in(pod_dir);
-    if record.is_mount && !is_mount_point(&path)? {
+    if record.is_mount && !is_mounted(&path)? {
         let why = format!("{} is no longer mounted; recreate the pod", path.display());
         return Err(io::Error::other(why));
     }
     let is_read_only = record.source().is_read_only();
-    Ok(Place { path, is_read_only })
+    Ok(Place {
+        path,
+        is_read_only,
+        plugin: Some(record.plugin),
+    })
+}
+
+/// Returns whether `path` is a mount point, without a call on the mount, which may be frozen.
+fn is_mounted(path: &Path) -> io::Result<bool> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else {
+        return Ok(false);
+    };
+    let point = match fs::canonicalize(parent) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+        other => other?.join(name),
+    };
+    Ok(MountTable::read()?.at(&point).is_some())
 }
 
 /// Records the duration of an operation on a volume, under the name of its plugin.

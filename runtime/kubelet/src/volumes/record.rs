@@ -32,3 +32,11 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
         io::Error::new(e.kind(), format!("{}: {e}{remedy}", path.display()))
     })
 }
+
+/// Reads a file that may be missing. Any other failure is an error.
+pub(super) fn read_optional<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}

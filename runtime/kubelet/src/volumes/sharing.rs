@@ -1,10 +1,10 @@
-//! `fsGroup` on a local volume that several pods use.
+//! `ReadWriteOncePod` and `fsGroup` on a local volume that several pods name.
 //!
-//! Only a pod that is alone on the volume applies it, so that the modes of files do not change under
+//! Only a pod that is alone on the volume applies `fsGroup`, so that modes do not change under
 //! a running pod (`SetUpAt` in Kubernetes' pkg/volume/local/local.go). Kubernetes counts mounts. A
 //! link outlives its pod's end and a reboot, so it counts only while the pod's sandbox is ready.
 
-use super::{layout, ownership::FsGroup};
+use super::{claim::ClaimedVolume, layout, ownership::FsGroup};
 use crate::{
     agent::{
         directories::Directories, records::RecordStore, runtime_calls, volume_plugin::VolumeContext,
@@ -26,6 +26,37 @@ pub(super) async fn lock_volume(directories: &Directories, target: &Path) -> Own
     // No pod's UID has a slash.
     let key = format!("volume/{}", PathBuf::from_iter(target).display());
     directories.lock(&key).await
+}
+
+/// Fails if another pod has the volume (`GenerateMountVolumeFunc` in Kubernetes'
+/// pkg/volume/util/operationexecutor/operation_generator.go).
+///
+/// A pod has it from its setup until it has ended, also between two sandboxes and across a reboot.
+pub(super) async fn check_only_user(
+    context: &VolumeContext<'_>,
+    volume: ClaimedVolume,
+) -> io::Result<()> {
+    let find_others = move |pod_dir: &Path| {
+        let mut uids = Vec::new();
+        if volume.is_set_up_in(pod_dir)? {
+            return Ok(uids);
+        }
+        for other in entries(pod_dir.parent().unwrap_or(pod_dir))? {
+            if volume.is_set_up_in(&other)? {
+                uids.extend(other.file_name().map(|uid| uid.display().to_string()));
+            }
+        }
+        Ok(uids)
+    };
+    let others: Vec<String> = context.directory.run(find_others).await?;
+
+    let has_ended = |uid: &String| matches!(context.records.get(uid).life, Life::Terminated(_));
+    if others.iter().all(has_ended) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "volume uses the ReadWriteOncePod access mode and is already in use by another pod",
+    ))
 }
 
 /// Returns `group`, unless the pod has the volume already or another pod uses it. In that last case
@@ -102,12 +133,12 @@ fn other_pods_with_link(pod_dir: &Path, target: &Path) -> io::Result<Vec<String>
     Ok(uids)
 }
 
-fn links_to(link: &Path, target: &Path) -> bool {
+pub(super) fn links_to(link: &Path, target: &Path) -> bool {
     fs::read_link(link).is_ok_and(|there| there == target)
 }
 
 /// Lists a directory, which its pod's removal may take away at any time.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     use io::ErrorKind::{NotADirectory, NotFound};
 
     let listed: io::Result<Vec<_>> =

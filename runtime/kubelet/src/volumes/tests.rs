@@ -312,3 +312,70 @@ fn huge_page_volume_needs_one_size_that_the_pod_requests() {
             .contains("does not support")
     );
 }
+
+#[test]
+fn vanished_host_path_is_created_for_a_container_only_if_its_type_allows() {
+    for (type_, is_created) in [
+        ("", true),
+        ("DirectoryOrCreate", true),
+        ("Directory", false),
+    ] {
+        let disk = tempfile::tempdir().unwrap();
+        let volume = json!({"name": "v", "hostPath": {"path": disk.path(), "type": type_}});
+        let node = Node::new(json!([volume]), json!([{"name": "v", "mountPath": "/v"}]));
+        assert_eq!(node.set_up(false).errors, [""; 0]);
+        assert!(!node.mounts().unwrap()[0].relabel);
+
+        fs::remove_dir(&disk).unwrap();
+        assert_eq!(node.mounts().is_ok(), is_created, "{type_}");
+        assert_eq!(disk.path().exists(), is_created, "{type_}");
+    }
+}
+
+#[test]
+fn container_gets_a_local_volume_only_while_it_is_the_directory_of_the_setup() {
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
+    let mut node = Node::new(json!([volume]), json!([{"name": "v", "mountPath": "/v"}]));
+    let disks = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let path = node.root.path().join("data");
+    let bound = from_value(json!({"spec": {"local": {"path": path}}})).unwrap();
+    node.fetched.claims.insert("c".into(), bound);
+    std::os::unix::fs::symlink(&disks[0], &path).unwrap();
+    assert_eq!(node.set_up(false).errors, [""; 0]);
+
+    // Without a record, as an earlier release leaves the pod.
+    node.mounts().unwrap();
+    fs::remove_file(&path).unwrap();
+    assert!(node.mounts().unwrap_err().contains("does not exist"));
+    std::os::unix::fs::symlink(&disks[0], &path).unwrap();
+
+    let source = VolumeSource::new(
+        volumes(&node.pod).next().unwrap(),
+        node.fetched.claims.get("c"),
+    );
+    let claimed = claim::ClaimedVolume::new(source, &from_value(json!({"path": path})).unwrap());
+    claimed.unwrap().record(&node.pod_dir(), "v").unwrap();
+    assert!(node.mounts().unwrap()[0].relabel);
+
+    fs::remove_file(&path).unwrap();
+    std::os::unix::fs::symlink(&disks[1], &path).unwrap();
+    assert!(
+        node.mounts()
+            .unwrap_err()
+            .contains("no longer the directory")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_whose_last_check_still_hangs_is_reported_as_not_responding() {
+    let root = tempfile::tempdir().unwrap();
+    let env = Env::simulated(1);
+    let directories = Directories::new(env.clone(), Some(root.path().to_owned()));
+    let volume = from_value(json!({"name": "v", "csi": {"driver": "d"}})).unwrap();
+    let check = || responsiveness::check(&env, &directories, "uid", &volume);
+
+    let hanging = directories.lock("response/uid/v").await;
+    assert_eq!(check().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    drop(hanging);
+    check().await.unwrap();
+}

@@ -228,21 +228,7 @@ async fn fs_group_is_applied_to_a_local_volume_only_while_no_other_pod_uses_it()
     let agent = || c.node_with("n1", runtime.clone()).root_dir(root.path());
     let first = agent().start().await.unwrap();
 
-    let claim = json!({"metadata": {"name": "claim"}, "spec": {
-        "accessModes": ["ReadWriteOnce"], "volumeName": "pv",
-        "resources": {"requests": {"storage": "1Gi"}}
-    }});
-    let claims = Api::<PersistentVolumeClaim>::namespaced(c.admin.clone(), "ns");
-    let claim = c.create(claims, claim).await;
-    let on_node = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
-    let volume = json!({"metadata": {"name": "pv"}, "spec": {
-        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
-        "local": {"path": disk.path()},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
-        "claimRef": {"namespace": "ns", "name": "claim", "uid": claim.metadata.uid}
-    }});
-    c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
-        .await;
+    add_local_claim(&c, disk.path(), "ReadWriteOnce").await;
 
     let key = disk.path().join("key");
     fs::write(&key, "").unwrap();
@@ -273,4 +259,58 @@ async fn fs_group_is_applied_to_a_local_volume_only_while_no_other_pod_uses_it()
     // Pods that have ended keep their links.
     c.after(70).await;
     assert_eq!(mode_after_start("successor", group).await, 0o660);
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_volume_for_one_pod_goes_to_a_second_only_when_the_first_has_ended() {
+    let c = Cluster::new().await;
+    let root = tempfile::tempdir().unwrap();
+    let disk = tempfile::tempdir().unwrap();
+    let runtime = Simulated::new(c.env.node("runtime", None));
+    let agent = || c.node_with("n1", runtime.clone()).root_dir(root.path());
+    let kubelet = agent().start().await.unwrap();
+    add_local_claim(&c, disk.path(), "ReadWriteOncePod").await;
+
+    let start = async |name: &str, seconds: u32| {
+        let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "claim"}});
+        let spec = json!({"activeDeadlineSeconds": seconds, "volumes": [volume]});
+        let container = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let uid = c.start_pod(name, spec, container).await;
+        c.after(2).await;
+        uid
+    };
+    let first = start("first", 100).await;
+    start("second", 1000).await;
+    assert_eq!(c.ready_pods().await, ["first"]);
+    assert!(c.events().await.contains("already in use by another pod"));
+
+    // The first keeps the volume while it has no sandbox.
+    kubelet.stop().await;
+    let view = runtime.view(&first).await.unwrap();
+    runtime.stop_sandbox(&view.sandboxes[0].id).await.unwrap();
+    let _kubelet = agent().start().await.unwrap();
+    c.after(45).await;
+    assert_eq!(c.ready_pods().await, ["first"]);
+
+    c.after(300).await;
+    assert_eq!(c.ready_pods().await, ["second"]);
+}
+
+/// Creates the claim `claim`, bound to a `local` volume of the node `n1`.
+async fn add_local_claim(c: &Cluster, path: &Path, mode: &str) {
+    let claim = json!({"metadata": {"name": "claim"}, "spec": {
+        "accessModes": [mode], "volumeName": "pv",
+        "resources": {"requests": {"storage": "1Gi"}}
+    }});
+    let claims = Api::<PersistentVolumeClaim>::namespaced(c.admin.clone(), "ns");
+    let claim = c.create(claims, claim).await;
+    let on_node = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
+    let volume = json!({"metadata": {"name": "pv"}, "spec": {
+        "accessModes": [mode], "capacity": {"storage": "1Gi"},
+        "local": {"path": path},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+        "claimRef": {"namespace": "ns", "name": "claim", "uid": claim.metadata.uid}
+    }});
+    c.create(Api::<PersistentVolume>::all(c.admin.clone()), volume)
+        .await;
 }

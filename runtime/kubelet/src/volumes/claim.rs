@@ -1,0 +1,216 @@
+//! The guards of a claim whose volume is a path of the node: `local` or `hostPath`.
+//!
+//! Kubernetes keeps a pod on its directory with a writable bind mount (`pkg/volume/local/local.go`).
+//! Here containers get the path itself, which also works on a node that cannot mount, and the path
+//! is checked before each start against `claims/<volume>` in the pod's directory.
+//!
+//! Pods of earlier releases lack that record. Their path must exist, and agree with their bind
+//! mount if they have one. Every function that takes a path blocks.
+
+use super::{
+    disks, host_path, layout, record,
+    sharing::{entries, links_to},
+};
+use crate::agent::volume_plugin::VolumeSource;
+use k8s_openapi::api::core::v1::HostPathVolumeSource;
+use luthier_fstree::is_mount_point;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::{
+    fs, io,
+    os::unix::fs::{FileTypeExt, MetadataExt},
+    path::{Path, PathBuf},
+};
+
+const RECORDS: &str = "claims";
+
+/// The PersistentVolume of a claim that is being set up.
+#[derive(Clone)]
+pub(super) struct ClaimedVolume {
+    name: String,
+    uid: String,
+    source: HostPathVolumeSource,
+    /// The place of a `local` volume's [entry](super::local) in a pod's directory.
+    entry: PathBuf,
+    is_local_directory: bool,
+    /// Whether its access mode is `ReadWriteOncePod`.
+    pub(super) is_for_one_pod: bool,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Record {
+    /// The name of the PersistentVolume.
+    name: String,
+    source: HostPathVolumeSource,
+    /// The directory of a `local` volume. A reboot may change it, and repeats the setup.
+    directory: Option<FileId>,
+}
+
+#[derive(Copy, Clone, PartialEq, Deserialize, Serialize)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl ClaimedVolume {
+    /// Returns `None` for a volume that is not a claim.
+    pub(super) fn new(volume: VolumeSource<'_>, source: &HostPathVolumeSource) -> Option<Self> {
+        let bound = volume.persistent_volume?;
+        let spec = bound.spec.as_ref()?;
+        let mut modes = spec.access_modes.iter().flatten();
+        Some(Self {
+            name: bound.metadata.name.clone().unwrap_or_default(),
+            uid: bound.metadata.uid.clone().unwrap_or_default(),
+            source: source.clone(),
+            entry: layout::conventional(layout::LOCAL, volume),
+            is_local_directory: spec.local.is_some() && !volume.is_block(),
+            is_for_one_pod: modes.any(|mode| mode == "ReadWriteOncePod"),
+        })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        Path::new(&self.source.path)
+    }
+
+    /// Checks that a `local` volume's directory is there. `root` is the kubelet's root directory.
+    pub(super) fn check_present(&self, root: &Path) -> io::Result<()> {
+        if !self.is_local_directory {
+            return Ok(());
+        }
+
+        let kind = metadata(self.path())?.file_type();
+        if kind.is_dir() {
+            return disks::check(root, &self.name, &self.uid, self.path());
+        }
+        let fault = if kind.is_block_device() {
+            "is a block device, which this node neither formats nor mounts; mount it and name the \
+             directory in the PersistentVolume, or use volumeMode: Block"
+        } else {
+            "is not a directory"
+        };
+        Err(io::Error::other(format!("{} {fault}", self.source.path)))
+    }
+
+    /// Records that the pod has it as its volume `name`.
+    pub(super) fn record(&self, pod_dir: &Path, name: &str) -> io::Result<()> {
+        let directory = self.is_local_directory.then(|| FileId::of(self.path()));
+        let record = Record {
+            name: self.name.clone(),
+            source: self.source.clone(),
+            directory: directory.transpose()?,
+        };
+        record::write(&pod_dir.join(RECORDS).join(name), &json!(record))
+    }
+
+    /// Returns whether this or an earlier release has set it up for a pod.
+    pub(super) fn is_set_up_in(&self, pod_dir: &Path) -> io::Result<bool> {
+        let is_own = |link: &PathBuf| links_to(link, self.path());
+        if fs::symlink_metadata(pod_dir.join(&self.entry)).is_ok()
+            || entries(&pod_dir.join(layout::VOLUMES))?.iter().any(is_own)
+        {
+            return Ok(true);
+        }
+
+        // A `hostPath` or another PersistentVolume may have the same path.
+        for link in entries(&pod_dir.join(layout::LINKS))?
+            .into_iter()
+            .filter(is_own)
+        {
+            let name = link.file_name().unwrap_or_default();
+            if Record::read(pod_dir, name)?.is_some_and(|record| record.name == self.name) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Checks the `target` of the pod's volume `name` before a container gets it. Returns whether it is
+/// the directory of a `local` volume.
+///
+/// # Errors
+/// It is missing, or is not the directory that the pod was given.
+pub(super) fn check_unchanged(pod_dir: &Path, name: &str, target: &Path) -> io::Result<bool> {
+    let recorded = match Record::read(pod_dir, name)? {
+        Some(Record {
+            directory: None,
+            source,
+            ..
+        }) => {
+            return host_path::prepare_for_container(&source).map(|()| false);
+        }
+        other => other.and_then(|record| record.directory),
+    };
+
+    let present = FileId::of(target)?;
+    let bound = bound_directories(pod_dir)?;
+    if bound.contains(&present) {
+        return Ok(true);
+    }
+
+    // Some file systems renumber the inodes that no mount holds, so a new number alone is no proof.
+    let differs = match recorded {
+        Some(earlier) if earlier != present => {
+            earlier.device != present.device || disks::is_empty(target)?
+        }
+        _ => false,
+    };
+    if differs || !are_all_linked(pod_dir, &bound)? {
+        return Err(io::Error::other(format!(
+            "{} is no longer the directory that the pod started with; mount its disk again, or \
+             recreate the pod to use what is there now",
+            target.display()
+        )));
+    }
+    Ok(recorded.is_some())
+}
+
+/// Returns the directories that the pod's bind mounts hold.
+fn bound_directories(pod_dir: &Path) -> io::Result<Vec<FileId>> {
+    let mut bound = Vec::new();
+    for entry in entries(&layout::local_volumes(pod_dir))? {
+        if !entry.is_symlink() && is_mount_point(&entry)? {
+            bound.push(FileId::of(&entry)?);
+        }
+    }
+    Ok(bound)
+}
+
+/// Returns whether one of the pod's links still leads to each of `directories`.
+fn are_all_linked(pod_dir: &Path, directories: &[FileId]) -> io::Result<bool> {
+    let mut links = entries(&pod_dir.join(layout::LINKS))?;
+    links.extend(entries(&pod_dir.join(layout::VOLUMES))?);
+    Ok(directories.iter().all(|directory| {
+        links
+            .iter()
+            .any(|link| FileId::of(link).is_ok_and(|found| found == *directory))
+    }))
+}
+
+impl Record {
+    fn read(pod_dir: &Path, name: impl AsRef<Path>) -> io::Result<Option<Self>> {
+        record::read_optional(&pod_dir.join(RECORDS).join(name))
+    }
+}
+
+impl FileId {
+    fn of(path: &Path) -> io::Result<Self> {
+        let found = metadata(path)?;
+        Ok(Self {
+            device: found.dev(),
+            inode: found.ino(),
+        })
+    }
+}
+
+fn metadata(path: &Path) -> io::Result<fs::Metadata> {
+    fs::metadata(path).map_err(|e| {
+        let why = match e.kind() {
+            io::ErrorKind::NotFound => {
+                format!("path {path:?} does not exist; mount its disk or restore it")
+            }
+            _ => format!("path {path:?}: {e}"),
+        };
+        io::Error::new(e.kind(), why)
+    })
+}
