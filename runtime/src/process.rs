@@ -170,6 +170,7 @@ impl ProcessRuntime {
             return Err(Error::new(ErrorKind::InvalidConfig(why), "open", subject));
         }
         private_dir(&dir).map_err(|e| Error::failed("open", &subject, e))?;
+        record::check_versions(&dir).map_err(|e| Error::failed("open", &subject, e))?;
         let mut capabilities = Capabilities::new("luthier", NetworkOwner::Host);
         capabilities.exec = true;
         capabilities.tty = true;

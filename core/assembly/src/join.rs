@@ -116,6 +116,8 @@ impl Join {
     #[compiled_once]
     pub async fn run(&self, env: &Env) -> Result<Joined, Error> {
         std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(ErrorKind::Join, e))?;
+        ClusterGuard::check_saved_version(&self.folder)
+            .map_err(|e| Error::new(ErrorKind::Join, e))?;
         let authority_file = self.folder.join("authority.pem");
         let stored_ca = match std::fs::read_to_string(&authority_file) {
             Ok(pem) => Some(pem),

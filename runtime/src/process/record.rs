@@ -11,6 +11,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The version of a pod's directory: the field `version` of its `sandbox.json`, or 1 without it.
+const VERSION: u64 = 1;
+
 /// The persisted configuration of a sandbox.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -170,6 +173,29 @@ pub(super) fn load<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
+/// Fails if a pod's directory has a newer version. Adoption would take the records that it cannot
+/// decode for an interrupted creation, and kill the pod.
+pub(super) fn check_versions(run_dir: &Path) -> io::Result<()> {
+    #[derive(Deserialize)]
+    struct Header {
+        version: u64,
+    }
+
+    for (_, dir) in subdirectories(run_dir) {
+        let path = dir.join("sandbox.json");
+        if let Ok(Some(Header { version })) = load(&path)
+            && version > VERSION
+        {
+            return Err(io::Error::other(format!(
+                "{} has version {version}, and this release reads up to {VERSION}: run the newer \
+                 release that wrote it",
+                path.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the names and paths of the subdirectories of `path`, sorted by name.
 pub(super) fn subdirectories(path: &Path) -> Vec<(String, PathBuf)> {
     let all = fs::read_dir(path).into_iter().flatten().flatten();
@@ -272,5 +298,18 @@ mod tests {
         let text = serde_json::to_string(&SandboxRecord::new(&config, 0, PathBuf::new())).unwrap();
         let record: SandboxRecord = serde_json::from_str(&text).unwrap();
         assert_eq!(record.config(), config);
+    }
+
+    #[test]
+    fn sandbox_without_a_version_is_accepted_and_a_newer_one_refused() {
+        let run_dir = tempfile::tempdir().unwrap();
+        fs::create_dir(run_dir.path().join("a")).unwrap();
+        let file = run_dir.path().join("a/sandbox.json");
+        fs::write(&file, SANDBOX_V1).unwrap();
+        check_versions(run_dir.path()).unwrap();
+
+        fs::write(&file, r#"{"version":2,"created":"noon"}"#).unwrap();
+        let error = check_versions(run_dir.path()).unwrap_err();
+        assert!(error.to_string().contains("has version 2"), "{error}");
     }
 }

@@ -111,6 +111,11 @@ impl ClusterGuard {
         Client::new(send, namespace)
     }
 
+    /// Fails if the position in `dir` has a newer format, which a guard would overwrite.
+    pub(crate) fn check_saved_version(dir: &Path) -> io::Result<()> {
+        luthier_env::refuse_newer_format(&dir.join(POSITION_FILE), FILE_HEADER)
+    }
+
     /// Creates a guard whose memory is kept in the directory `dir`.
     pub(crate) fn saved_in(env: &Env, dir: &Path) -> Self {
         let path = dir.join(POSITION_FILE);
@@ -294,7 +299,7 @@ impl Position {
                 if let Some(position) = line.and_then(Self::parse) {
                     return Some(position);
                 }
-                "it is damaged or of a newer version".to_owned()
+                "it is damaged".to_owned()
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(error) => error.to_string(),

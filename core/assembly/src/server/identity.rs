@@ -48,6 +48,9 @@ impl Remembered {
             return Ok(this);
         }
 
+        ClusterGuard::check_saved_version(data.path())
+            .map_err(|e| Error::message(ErrorKind::DataDir, e.to_string()))?;
+
         // Earlier releases left no position, and the first one did not record its datastore.
         let recorded = Choice::recorded(data.path())?;
         this.had_store = match &recorded {

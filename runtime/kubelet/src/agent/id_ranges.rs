@@ -30,8 +30,9 @@ pub(crate) struct IdRanges(Mutex<BTreeMap<String, u32>>);
 
 impl IdRanges {
     /// Reads the records below the agent's root directory. One that cannot be read is skipped with
-    /// a warning, and its pod gets a new range with its next sandbox.
-    pub(crate) fn load(root: &Path) -> Self {
+    /// a warning, and its pod gets a new range with its next sandbox. A newer one is an error,
+    /// because another pod could get its range.
+    pub(crate) fn load(root: &Path) -> io::Result<Self> {
         let mut all = BTreeMap::new();
         for entry in fs::read_dir(root.join("pods"))
             .into_iter()
@@ -39,6 +40,7 @@ impl IdRanges {
             .flatten()
         {
             let path = entry.path().join(FILE_NAME);
+            luthier_env::refuse_newer_format(&path, RECORD_PREFIX)?;
             match read_record(&path) {
                 Ok(first) => drop(all.insert(entry.file_name().to_string_lossy().into(), first)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -47,7 +49,7 @@ impl IdRanges {
                 }
             }
         }
-        Self(Mutex::new(all))
+        Ok(Self(Mutex::new(all)))
     }
 
     pub(crate) fn release(&self, pod_uid: &str) {
@@ -141,9 +143,12 @@ mod tests {
             "luthier-userns 1 0",
         )
         .unwrap();
-        let ranges = IdRanges::load(root.path());
+        let ranges = IdRanges::load(root.path()).unwrap();
         assert_ne!(ranges.reserve("new"), Some(preferred));
         assert_eq!(ranges.reserve("old"), Some(preferred));
         assert!(ranges.reserve("damaged") >= Some(FIRST_HOST_ID));
+
+        fs::write(root.path().join("pods/old/userns"), "luthier-userns 2 x").unwrap();
+        assert!(IdRanges::load(root.path()).is_err());
     }
 }

@@ -37,7 +37,8 @@ struct Entry {
 }
 
 impl RecordStore {
-    /// Reads all records. For one that is damaged or newer, the pod's reported status has to do.
+    /// Reads all records. For one that is damaged, the pod's reported status has to do. A newer one
+    /// is an error, because it would be overwritten.
     pub(crate) fn open(root: &Path) -> io::Result<Self> {
         let directory = root.join("records");
         if let Err(e) = ensure_directory(&directory) {
@@ -64,6 +65,7 @@ impl RecordStore {
                 continue;
             }
 
+            luthier_env::refuse_newer_format(&file.path(), HEADER)?;
             let uid = file.file_name().to_string_lossy().into_owned();
             let saved = read(&file.path()).unwrap_or_else(|e| {
                 tracing::warn!(

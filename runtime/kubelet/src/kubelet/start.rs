@@ -67,6 +67,12 @@ impl Builder {
             })?,
             (None, None) => self.name.clone(),
         };
+        let id_ranges = match &self.root {
+            Some(root) => IdRanges::load(root).map_err(|e| {
+                Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
+            })?,
+            None => IdRanges::default(),
+        };
         let records = match &self.root {
             Some(root) => RecordStore::open(root).map_err(|e| {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
@@ -122,7 +128,6 @@ impl Builder {
             .events
             .then(|| Recorder::new(&self.env, self.client.clone(), "kubelet", &self.name));
         let node = LocalNode::new(self.name.clone(), nodes);
-        let id_ranges = self.root.as_deref().map(IdRanges::load).unwrap_or_default();
         let watches = self
             .volume_watches
             .unwrap_or_else(|| VolumeWatches::new(self.env.clone(), self.client.clone()));

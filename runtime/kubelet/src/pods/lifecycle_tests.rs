@@ -52,7 +52,7 @@ async fn run_that_was_never_reported_is_not_repeated_after_a_reboot() {
 
 #[tokio::test(start_paused = true)]
 async fn reported_status_replaces_an_unreadable_record_after_a_reboot() {
-    for content in ["", "luthier-pod-life 1\n{", "luthier-pod-life 2\n{}"] {
+    for content in ["", "luthier-pod-life 1\n{"] {
         let mut node = test_node();
         node.add(pod("a", with_policy("web", "Never")));
         node.after(1.0).await;
@@ -492,4 +492,13 @@ fn container_whose_post_start_hook_failed_restarts_after_the_next_has_started() 
         let names: Vec<_> = starts.iter().map(|start| start.name.as_str()).collect();
         assert_eq!(names.join(" "), expected, "{runtime_words}");
     }
+}
+
+#[test]
+fn record_of_a_newer_version_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    fs::create_dir(root.path().join("records")).unwrap();
+    fs::write(root.path().join("records/a"), "luthier-pod-life 2\n{}").unwrap();
+    let error = crate::agent::records::RecordStore::open(root.path()).unwrap_err();
+    assert!(error.to_string().contains("has version 2"), "{error}");
 }
