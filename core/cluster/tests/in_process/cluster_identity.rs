@@ -240,3 +240,27 @@ async fn restore_in_place_adds_only_missing_volumes_and_rejects_an_incomplete_ba
         .unwrap_err();
     assert_has(&error.to_string(), "snapshot.db is missing");
 }
+
+#[tokio::test]
+async fn api_server_that_starts_again_on_one_env_repeats_no_uid_or_generated_name() {
+    let map = serde_json::from_value(json!({ "metadata": { "generateName": "m-" } })).unwrap();
+    for env in [Env::real(), Env::simulated(1)] {
+        let mut created = Vec::new();
+        for _ in 0..2 {
+            let store = store_with(&env, State::new());
+            let api = ApiServer::builder(env.clone(), store)
+                .build()
+                .await
+                .unwrap();
+            let maps = Api::<ConfigMap>::namespaced(api.client(Identity::admin()), "default");
+            created.push(
+                maps.create(&Default::default(), &map)
+                    .await
+                    .unwrap()
+                    .metadata,
+            );
+        }
+        assert_ne!(created[0].uid, created[1].uid);
+        assert_ne!(created[0].name, created[1].name);
+    }
+}
