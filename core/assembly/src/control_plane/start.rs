@@ -1,6 +1,6 @@
 //! Starting a server: the store and the keys first, then the API, then the ports.
 
-use super::builder::StoreWrappers;
+use super::{builder::StoreWrappers, components::setup_client};
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     cluster_network::MESH_PORT,
@@ -211,7 +211,7 @@ impl Starting {
 
         if let Some(remembered) = &state.remembered {
             remembered
-                .check_position(&state.guard, cluster.admin())
+                .check_position(&state.guard, setup_client(cluster.api()))
                 .await?;
         }
         self.record(&cluster, &state, shared.or(advertised)).await?;
@@ -251,7 +251,11 @@ impl Starting {
             .transpose()?;
         let kubeconfig = written.as_ref().map(|all| all.text.clone());
         let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
-        bindings::apply(cluster.admin()).await?;
+        if let Err(error) = bindings::apply(setup_client(cluster.api())).await {
+            warn!("cannot update the permissions of nodes: {error}");
+            let retrying = bindings::retry(self.env.clone(), setup_client(cluster.api()));
+            self.resources.spawn(&self.env, "permissions", retrying);
+        }
         if let Some(upkeep) = state.upkeep {
             upkeep.start(&self.resources, written, self.options.wording)?;
         }
@@ -543,12 +547,17 @@ impl Starting {
         if matches!(state.choice, Choice::Etcd(_)) {
             self.start_compaction(state.store.clone());
         }
-        if let Err(error) = publish::publish(cluster.admin(), &state.settings).await {
+        if let Err(error) = publish::publish(setup_client(cluster.api()), &state.settings).await {
             warn!("cannot publish the cluster's settings for agents: {error}");
             // Until then the agents follow no change, such as of encryption in either direction.
             let store = state.store.clone();
             let settings = state.settings.clone();
-            let retrying = publish::retry(self.env.clone(), cluster.admin(), store, settings);
+            let retrying = publish::retry(
+                self.env.clone(),
+                setup_client(cluster.api()),
+                store,
+                settings,
+            );
             self.resources.spawn(&self.env, "settings", retrying);
         }
         if state.settings.network.is_encrypted() || marker::has_marks(cluster.api()) {
@@ -559,12 +568,13 @@ impl Starting {
         let authority = state.pki.authority().certificate_pem();
         if let Some(server) = advertised
             && let Err(error) =
-                publish::publish_cluster_info(cluster.admin(), server, authority).await
+                publish::publish_cluster_info(setup_client(cluster.api()), server, authority).await
         {
             warn!("cannot publish cluster-info: {error}");
         }
         if self.options.changes.contains(&Setting::ServiceCidr) {
-            let retired = publish::retire_service_range(cluster.admin(), &state.settings).await;
+            let retired =
+                publish::retire_service_range(setup_client(cluster.api()), &state.settings).await;
             retired.map_err(|e| {
                 let text = format!("cannot change the service range: {e}");
                 Error::message(ErrorKind::Request, text)

@@ -193,7 +193,8 @@ impl Following {
     /// Returns whether no server is at another address than `own`. Otherwise this one must not
     /// publish loopback, which the others would pass on to their nodes.
     async fn is_only_machine_with_a_server(&mut self, own: IpAddr) -> bool {
-        let client = self.dependents.api.client(Identity::admin());
+        let user = Identity::service_account("kube-system", "luthier-address-follower");
+        let client = self.dependents.api.client(user.component());
         let all = Api::<Endpoints>::namespaced(client, "default");
         let read = self.env.timeout(SERVER_LIST_TIMEOUT, all.get("kubernetes"));
         let Ok(Ok(endpoints)) = read.await else {

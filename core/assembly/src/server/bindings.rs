@@ -8,7 +8,11 @@ use crate::{
 };
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use kube::Client;
+use luthier_env::{Env, Impact};
 use serde_json::json;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The role, and its binding, with which a component outside a server learns the other servers.
 const SERVER_DISCOVERY: &str = "luthier:server-discovery";
@@ -38,6 +42,23 @@ pub(crate) async fn apply(admin: Client) -> Result<(), Error> {
     allow_kubelet_calls(&admin).await?;
     allow_node_network(&admin).await?;
     allow_server_discovery(&admin).await
+}
+
+/// Repeats a failed [`apply`] until it succeeds. A policy or webhook can refuse the writes, and only
+/// a server that runs lets anyone correct that. Until then the check `settings` fails.
+pub(crate) async fn retry(env: Env, client: Client) {
+    let check = env.check(
+        "settings",
+        "updating the permissions of nodes",
+        Impact::Advisory,
+    );
+    loop {
+        env.sleep(RETRY_INTERVAL).await;
+        match apply(client.clone()).await {
+            Ok(()) => return check.passed(),
+            Err(error) => check.failed(error),
+        }
+    }
 }
 
 /// Kubernetes' kubelet asks the API whether its caller may read logs and statistics, or run commands.

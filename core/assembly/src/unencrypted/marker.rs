@@ -36,7 +36,7 @@ pub(crate) fn has_marks(api: &ApiServer) -> bool {
 
 /// Returns the loop, which runs until it is dropped.
 pub(crate) fn run(env: &Env, api: &ApiServer) -> impl Future + Send + use<> {
-    let user = Identity::new("system:luthier-mesh").group("system:masters");
+    let user = Identity::service_account("kube-system", "luthier-mesh-marker").component();
     let informers = Informers::new(env.clone(), api.client(user));
     let marker = Marker {
         nodes: informers.all(),
