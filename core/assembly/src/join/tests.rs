@@ -200,3 +200,25 @@ fn server_url_needs_a_scheme_and_defaults_to_port_443() {
         assert_eq!(address(invalid), None, "{invalid}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn deleted_request_with_a_finalizer_holds_no_name() {
+    let cluster = Cluster::start().await;
+    cluster.join(&cluster.machine("a", "n1")).await.unwrap();
+
+    let requests = Api::<CertificateSigningRequest>::all(cluster.plane.admin());
+    let hold = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/keep"]}}));
+    for request in requests.list(&Default::default()).await.unwrap() {
+        let name = request.metadata.name.unwrap();
+        requests
+            .patch(&name, &PatchParams::default(), &hold)
+            .await
+            .unwrap();
+        requests
+            .delete(&name, &DeleteParams::default())
+            .await
+            .unwrap();
+    }
+
+    cluster.join(&cluster.machine("b", "n1")).await.unwrap();
+}

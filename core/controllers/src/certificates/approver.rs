@@ -3,6 +3,7 @@
 //! Source: `pkg/controller/certificates/approver/sarapprove.go`.
 
 use super::{
+    cleaner::has_lapsed,
     has_condition, is_issued,
     name_claims::{NameClaims, REGISTERED, holds_name},
     parse_csr,
@@ -102,6 +103,7 @@ impl ControlLoop for CsrApprover {
         match key {
             Key::NodeName(name) => self.claim_name(cx, name).await?,
             Key::Request(key) => match self.requests.get(key) {
+                Some(request) if has_lapsed(&request, now(&cx.env)) => {}
                 Some(request) if self.claims.of(&request).is_none() => {
                     if let Some(message) = self.approval(&request).await? {
                         self.decide(cx, &request, APPROVED, message).await?;
@@ -195,6 +197,7 @@ impl CsrApprover {
             };
             // The cache may not contain the latest approval yet.
             match self.writer.get_live(&*request).await? {
+                Some(request) if has_lapsed(&request, now(&cx.env)) => {}
                 Some(request) if is_pending(&request) => pending.push((request, claim)),
                 Some(request) if holds_name(&request) && claim.registered => {
                     let release = |r: &mut CertificateSigningRequest| {

@@ -44,6 +44,12 @@ fn expires(r: &CertificateSigningRequest) -> Option<Timestamp> {
     })
 }
 
+/// Returns whether a request is deleted or due for deletion. A finalizer, or a cleaner that does
+/// not run, can keep it for any time.
+pub(super) fn has_lapsed(request: &CertificateSigningRequest, now: Timestamp) -> bool {
+    request.metadata.deletion_timestamp.is_some() || expires(request).is_some_and(|at| at <= now)
+}
+
 #[async_impl]
 impl ControlLoop for CsrCleaner {
     type Key = ObjectKey;

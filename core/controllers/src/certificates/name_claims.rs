@@ -2,7 +2,7 @@
 //!
 //! A name is taken while its Node exists. Between approval and registration the approved request
 //! holds the name. Once the Node has been seen, the request is annotated and holds nothing, so
-//! deleting the Node frees the name.
+//! deleting the Node frees the name. Neither does a request that is deleted or due for deletion.
 
 use super::{has_condition, parse_csr, rules::NODE_CLIENT};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;

@@ -15,7 +15,7 @@ use crate::{
     storage::Object,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use luthier_env::hex;
+use luthier_env::{WallTime, hex};
 use luthier_object::{status::Result, tree::Tree};
 use ring::digest::{SHA256, digest};
 use std::{collections::BTreeSet, sync::Arc};
@@ -23,6 +23,8 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The annotation with a node's public key and endpoints, as JSON.
 const BACKEND_DATA: &str = "flannel.alpha.coreos.com/backend-data";
 const REGISTERED: &str = "luthier.dev/node-registered";
+/// The time after its approval in which a request lets a node register.
+const JOIN_SECONDS: i64 = 3600;
 
 pub(super) const ENCRYPTED_NETWORK: Plugin = Plugin::new("EncryptedNetwork", |write| {
     write.kind.plural == "nodes" && write.kind.group.is_empty() && !is_own(write)
@@ -139,10 +141,29 @@ async fn is_joining(cx: &Context, credential: &[String]) -> Result<bool> {
         request
             .path(&["metadata", "annotations", REGISTERED])
             .is_none()
+            && is_current(&request, cx.env.wall())
             && !text(&["spec", "username"]).starts_with("system:node:")
             && credential_id(&text(&["status", "certificate"]))
                 .is_some_and(|id| credential.contains(&id))
     }))
+}
+
+/// Returns whether a request is neither deleted nor old. That it exists proves neither, because a
+/// finalizer or a stopped cleaner can keep it.
+fn is_current(request: &Tree, now: WallTime) -> bool {
+    let root = request.root();
+    let seconds = |at, path: &[&str]| {
+        let time = request.text(at, path).parse::<jiff::Timestamp>().ok()?;
+        Some(time.as_second())
+    };
+    let approved = items(request, root, &["status", "conditions"])
+        .filter_map(|condition| seconds(condition, &["lastUpdateTime"]))
+        .max()
+        .or_else(|| seconds(root, &["metadata", "creationTimestamp"]));
+
+    let now = (now.0 / 1_000_000_000).cast_signed();
+    request.path(&["metadata", "deletionTimestamp"]).is_none()
+        && approved.is_some_and(|approved| now < approved + JOIN_SECONDS)
 }
 
 /// Returns the ID that the authenticator gives the first certificate in a request's status.

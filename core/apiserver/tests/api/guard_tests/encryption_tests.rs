@@ -161,3 +161,18 @@ async fn writer_of_config_maps_cannot_turn_encryption_off() {
     expect(&api, "add-on", &format!("DELETE {path}"), Value::Null, 403).await;
     expect(&api, "add-on", &format!("POST {MAPS}"), named("other"), 201).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_deleted_or_an_hour_old_registers_no_node_although_it_exists() {
+    let api = encrypted().await;
+    let held = sign(&api, "token", "held").await;
+    let finalizer = json!({"metadata": {"finalizers": ["example.com/keep"]}});
+    write(&api, &format!("PATCH {REQUESTS}/held"), finalizer).await;
+    write(&api, &format!("DELETE {REQUESTS}/held"), json!({})).await;
+    assert!(!can_register(&api, &held).await);
+
+    let uncleaned = sign(&api, "token", "uncleaned").await;
+    assert!(can_register(&api, &uncleaned).await);
+    tokio::time::advance(std::time::Duration::from_secs(3601)).await;
+    assert!(!can_register(&api, &uncleaned).await);
+}
