@@ -344,7 +344,8 @@ impl Dialer {
             return false;
         };
         let found = cx.view().get("", "nodes", "", node).cloned();
-        let Some(mut kubelet) = found.map(|node| NodeAddress::of(&node.tree())) else {
+        let Some(mut kubelet) = found.map(|node| NodeAddress::in_view(&cx.view(), &node.tree()))
+        else {
             return false;
         };
 

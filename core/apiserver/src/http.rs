@@ -17,6 +17,7 @@ mod position;
 mod receive;
 pub(crate) mod render;
 mod reports;
+mod revocable;
 mod route;
 mod router;
 mod serve;

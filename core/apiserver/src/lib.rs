@@ -155,6 +155,7 @@ pub mod registry;
 #[doc(hidden)]
 pub mod request;
 mod response;
+mod revocation;
 mod storage;
 #[doc(hidden)]
 pub mod tables;

@@ -22,7 +22,7 @@ pub(crate) use observer::{Derived, Observer};
 
 use bytes::Bytes;
 use encryption::Encryptor;
-use luthier_env::{Check, Env, Impact};
+use luthier_env::{Check, Env, Impact, MonotonicTime, lock};
 use luthier_object::status::{Cause, Result, Status};
 use luthier_store::{ErrorKind, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt};
 use std::{
@@ -54,6 +54,8 @@ pub(crate) struct Storage {
     space: space::Space,
     /// Fails while writes are acknowledged before the cache has them.
     cache_lag: Check,
+    /// The start of the latest call of [`fresh`](Self::fresh) that has succeeded.
+    fresh_at: Mutex<Option<MonotonicTime>>,
 }
 
 impl Storage {
@@ -73,6 +75,7 @@ impl Storage {
             timelines: Derived::default(),
             in_flight: Default::default(),
             leases: Mutex::default(),
+            fresh_at: Mutex::default(),
             env,
             store,
             encryptor,
@@ -90,10 +93,20 @@ impl Storage {
     /// # Errors
     /// 504 if the cache does not catch up within 3 s.
     pub(crate) async fn fresh(&self) -> Result<View> {
+        let start = self.env.now();
         let request = RangeRequest::new(KeyRange::one("/registry")).with_keys_only();
         let newest = self.measured("getCurrentResourceVersion", "", self.store.range(request));
         let newest = newest.await.map_err(store_failed)?;
-        self.reached(newest.revision.0).await
+        let view = self.reached(newest.revision.0).await?;
+
+        *lock(&self.fresh_at) = Some(start);
+        Ok(view)
+    }
+
+    /// Returns whether the cache is known to have every write that is older than `age`.
+    pub(crate) fn was_fresh_within(&self, age: Duration) -> bool {
+        let fresh_at = *lock(&self.fresh_at);
+        fresh_at.is_some_and(|at| self.env.now() < at + age)
     }
 
     /// Returns a view at `revision` or later.

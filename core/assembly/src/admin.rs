@@ -3,6 +3,7 @@
 //! | task | API | needs |
 //! |---|---|---|
 //! | let a worker join | [`JoinTokens`] | a client |
+//! | lock a worker out | [`revoke_node`] | a client |
 //! | list, promote and remove servers | [`Members`] | a client |
 //! | let a server join | [`invite_server`] | a running server's data directory |
 //! | list and replace certificates | [`certificates()`], [`rotate_certificates`] | a server's or agent's data directory |
@@ -13,7 +14,7 @@
 //! | run a store for etcd's clients | `EtcdMember` | the feature `etcd` |
 //! | pull, import and remove a node's images | `Images` | the feature `oci` |
 //!
-//! A [`ControlPlane`](crate::ControlPlane) has shortcuts for the first three:
+//! A [`ControlPlane`](crate::ControlPlane) has shortcuts for the first four:
 //!
 //! ```
 //! use luthier::{ControlPlane, admin, env::Env};
@@ -50,6 +51,7 @@ mod images;
 mod invitation;
 mod members;
 mod recovery;
+mod revocation;
 mod settings;
 #[cfg(feature = "etcd")]
 mod snapshot;
@@ -75,6 +77,7 @@ pub use images::Images;
 pub use invitation::{Invitation, invite_server};
 pub use members::{Member, MemberId, Members, Removal};
 pub use recovery::recover;
+pub use revocation::{RevokedNode, revoke_node};
 pub use settings::recorded_settings;
 #[cfg(feature = "etcd")]
 pub use snapshot::{Restored, Snapshot};

@@ -265,8 +265,11 @@ impl Join {
         let addresses = self.addresses.iter().map(IpAddr::to_string);
         let template =
             CertificateTemplate::kubelet_server(&self.node, addresses.chain([self.node.clone()]));
+        // One of another generation was revoked before the machine joined again.
+        let generation = self.load("node")?.and_then(|client| client.generation());
         if let Some(stored) = self
             .load("serving")?
+            .filter(|stored| stored.generation() == generation)
             .filter(|stored| !is_forced && !is_due(env, stored))
         {
             let names = stored.names().map_err(|e| Error::new(ErrorKind::Join, e))?;
@@ -345,7 +348,8 @@ impl Join {
             kube::Error::Api(status) => status,
             other => return Error::new(ErrorKind::Join, other),
         };
-        if status.code != 401 {
+        // The response to a revoked certificate has the remedy.
+        if status.code != 401 || status.message.contains("is revoked") {
             return Error::new(ErrorKind::Join, *status);
         }
         // As in `run`, the token is used only without a current certificate.

@@ -148,7 +148,7 @@ impl Remote {
                 match response.status() {
                     StatusCode::UNAUTHORIZED => self
                         .check
-                        .failed("the server rejects the client's credentials (401): they may have expired, or the \
+                        .failed("the server rejects the client's credentials (401): they may have expired or been revoked, or the \
                          clock of either machine may be wrong"),
                     _ => self.check.passed(),
                 }

@@ -3,8 +3,8 @@
 mod key;
 
 use crate::{
-    CertificateTemplate, Credentials, Error, ErrorKind, Result, SigningRequest, Validity,
-    check_clock_of, clock, der, verify::Certificate,
+    CertificateTemplate, Credentials, Error, ErrorKind, Generation, Result, SigningRequest,
+    Validity, check_clock_of, clock, der, verify::Certificate,
 };
 use key::{AuthorityKey, Draft};
 use luthier_env::{Env, WallTime, hex};
@@ -201,6 +201,7 @@ impl CertificateAuthority {
             public_key_info: &key.subject_public_key_info(),
             names: &template.names,
             other_names: &[],
+            generation: None,
         };
         let leaf = self.certify(env, &holder, &usages, template.lifetime)?;
         Credentials::new(leaf + &self.pem, key.serialize_pem())
@@ -226,6 +227,7 @@ impl CertificateAuthority {
             public_key_info: &request.public_key_info,
             names: &request.names,
             other_names: &request.typed_other_names,
+            generation: request.generation,
         };
         self.certify(env, &holder, usages, lifetime)
     }
@@ -262,6 +264,10 @@ impl CertificateAuthority {
         );
         env.secret(&stream, &mut serial);
         serial[0] &= 0x7f; // serial numbers must be positive
+        let serial = match holder.generation {
+            Some(generation) => generation.serial(&serial),
+            None => serial.to_vec(),
+        };
         params.serial_number = Some(SerialNumber::from_slice(&serial));
 
         let draft = params.signed_by(&Draft::of_holder(holder.public_key_info), &self.issuer);
@@ -302,6 +308,7 @@ struct Holder<'a> {
     public_key_info: &'a [u8],
     names: &'a [String],
     other_names: &'a [SanType],
+    generation: Option<Generation>,
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> String {

@@ -42,7 +42,7 @@
 //! The cluster CA signs both API server and client certificates; extended key usage separates them.
 //! Nodes choose their own names, so their serving certificates come from a second CA,
 //! [`CertificateAuthority::for_nodes`]. Certificates are valid for a year and CAs for ten. There is
-//! no revocation list: a certificate is valid until it expires.
+//! no revocation list in TLS: a server that revokes names checks each peer's [`Generation`].
 
 mod alt_name;
 mod authority;
@@ -59,6 +59,7 @@ mod kubeconfig;
 mod provider;
 mod rejection;
 mod request;
+mod revocation;
 mod signature;
 mod template;
 mod tls;
@@ -83,6 +84,7 @@ pub use kubeconfig::{
 pub use provider::provider;
 pub use rejection::{CertificateError, explain_tls_error};
 pub use request::SigningRequest;
+pub use revocation::{Generation, Revocation};
 pub use template::{CertificateTemplate, Subject};
 pub use tls::{
     ServerIdentity, ServerTls, client_config, client_config_with, client_verifier, server_config,

@@ -1,7 +1,7 @@
 //! Creation and parsing of PKCS #10 certificate requests.
 
 use crate::{
-    CertificateTemplate, Error, ErrorKind, Result, Subject,
+    CertificateTemplate, Error, ErrorKind, Generation, Result, Subject,
     alt_name::name_text,
     signature::{Fault, PublicKey, Scheme},
 };
@@ -33,6 +33,7 @@ pub struct SigningRequest {
     pub(crate) typed_other_names: Vec<SanType>,
     pub(crate) raw_subject: Vec<u8>,
     pub(crate) public_key_info: Vec<u8>,
+    pub(crate) generation: Option<Generation>,
 }
 
 impl SigningRequest {
@@ -89,7 +90,15 @@ impl SigningRequest {
             typed_other_names,
             raw_subject: info.subject.as_raw().to_vec(),
             public_key_info: info.subject_pki.raw.to_vec(),
+            generation: None,
         })
+    }
+
+    /// Sets the generation of the certificate. The text of a request cannot choose one.
+    #[must_use]
+    pub fn with_generation(mut self, generation: Option<Generation>) -> Self {
+        self.generation = generation;
+        self
     }
 
     /// Returns the request's public key as a DER SubjectPublicKeyInfo, which identifies the

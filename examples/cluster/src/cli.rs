@@ -78,6 +78,9 @@ pub(crate) enum Command {
     /// Create, list and delete join tokens for agents
     #[command(subcommand)]
     Token(Token),
+    /// Revoke an agent
+    #[command(subcommand)]
+    Node(crate::revoke::Command),
     /// List, add and remove the servers of a cluster
     #[command(subcommand)]
     Member(Member),

@@ -38,6 +38,7 @@ mod open_files;
 mod output;
 mod progress;
 mod registries;
+mod revoke;
 mod rootless;
 mod secrets_encrypt;
 mod server;
@@ -172,6 +173,7 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Simulate(command) => explain::simulate_drain(command).await,
         Command::Etcd(args) => etcd::run(args).await,
         Command::Token(command) => token::run(command).await,
+        Command::Node(command) => revoke::run(command).await,
         Command::Member(command) => member::run(command).await,
         Command::Certificate(command) => certificate::run(command).await,
         Command::SecretsEncrypt(command) => secrets_encrypt::run(command).await,

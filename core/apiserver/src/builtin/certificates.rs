@@ -9,6 +9,7 @@ use crate::{
     builtin::Rules,
     extend::{Context, Extensions, FieldMask, Resource},
     request::Write,
+    revocation,
     tables::{Column, Row, human},
     validation::{Errors, Field, name},
 };
@@ -17,6 +18,7 @@ use luthier_object::{
     kinds::Kind,
     tree::{self, Tree},
 };
+use luthier_pki::Generation;
 use std::{collections::BTreeSet, sync::Arc};
 
 const USAGES: [&str; 23] = [
@@ -102,7 +104,7 @@ fn state(row: Row<'_>) -> String {
     parts.join(",")
 }
 
-fn record_requestor(_: &Context, write: &Write<'_>, new: &mut Tree) {
+fn record_requestor(cx: &Context, write: &Write<'_>, new: &mut Tree) {
     if write.old.is_some() {
         return;
     }
@@ -120,6 +122,14 @@ fn record_requestor(_: &Context, write: &Write<'_>, new: &mut Tree) {
         for value in values {
             new.push(list, value);
         }
+    }
+
+    // The signer copies this into the certificate. The spec of a request never changes.
+    new.remove(extra, Generation::ATTRIBUTE);
+    let pem = decoded(&Field::root(new).peek("spec.request"));
+    if let Some(generation) = revocation::generation_for(&cx.view(), user, &pem) {
+        let list = new.array_at(extra, Generation::ATTRIBUTE);
+        new.push(list, &generation.to_string());
     }
 }
 

@@ -1,12 +1,13 @@
 //! Connections from the API server to kubelets, for logs, exec, attach and port-forward.
 
 use super::timeouts::{self, NEXT_ADDRESS_DELAY, NODE_DIAL_TIMEOUT};
+use crate::{revocation, storage::View};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_macros::async_impl;
 use luthier_object::tree::Tree;
-use luthier_pki::{CertificateAuthority, Subject, explain_tls_error};
+use luthier_pki::{CertificateAuthority, Generation, Revocation, Subject, explain_tls_error};
 use luthier_tunnel::{Destination, Tunnel};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use std::{fmt, io, net::SocketAddr, sync::Arc};
@@ -15,6 +16,9 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
+
+/// The label of a server's Node, which a node cannot give itself.
+const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -90,6 +94,7 @@ pub struct NodeAddress {
     /// built with `with_node_authority`. A dialer that uses TLS should trust these.
     pub authorities_pem: Option<Arc<str>>,
     via: Via,
+    revocation: Revocation,
 }
 
 /// The node's tunnel, if [`TlsDialer`] is to use it. It is no part of the address's identity.
@@ -137,7 +142,18 @@ impl NodeAddress {
             port: port.filter(|p| *p > 0).unwrap_or(10250),
             authorities_pem: None,
             via: Via::default(),
+            revocation: Revocation::Never,
         }
+    }
+
+    /// Reads the address of a Node in `view`, at which its revoked certificates are rejected.
+    pub(crate) fn in_view(view: &View, node: &Tree) -> Self {
+        let mut address = Self::of(node);
+        // A server issues its own certificate, without a generation, and may have a former agent's name.
+        if node.path(&["metadata", "labels", SERVER_LABEL]).is_none() {
+            address.revocation = revocation::of_node(view, &address.name);
+        }
+        address
     }
 
     pub(super) fn through(mut self, tunnel: Tunnel) -> Self {
@@ -272,6 +288,12 @@ impl TlsDialer {
             let why = format!("the server at its address has the certificate of node {other}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
+        if let Some([leaf, ..]) = stream.get_ref().1.peer_certificates()
+            && node.revocation.covers(Generation::of(leaf))
+        {
+            let why = "the server at its address has a revoked certificate";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
         Ok(Box::new(stream))
     }
 }
@@ -387,6 +409,7 @@ mod tests {
         let config = client_config(&env, own.certificate_pem(), None).unwrap();
         let dialer = NodeCaDialer::wrap(Arc::new(TlsDialer::new(config)), &cluster).unwrap();
         for (issuer, name, accepted) in [
+            (&nodes, "revoked", false),
             (&nodes, "n1", true),
             (&cluster, "n1", true),
             (&own, "n1", true),
@@ -394,6 +417,10 @@ mod tests {
             (&nodes, "n2", false),
             (&cluster, "n2", false),
         ] {
+            let (name, revocation) = match name {
+                "revoked" => ("n1", Revocation::AllBut(Generation::new(&env))),
+                name => (name, Revocation::Never),
+            };
             let shown = issuer.issue(
                 &env,
                 &CertificateTemplate::kubelet_server(name, ["127.0.0.1"]),
@@ -405,6 +432,7 @@ mod tests {
                 name: "n1".into(),
                 hosts: vec!["127.0.0.1".into()],
                 port: listener.local_addr().unwrap().port(),
+                revocation,
                 ..NodeAddress::default()
             };
             let serve = async {

@@ -21,6 +21,7 @@ use crate::{
     registry::Call,
     request::{Identity, Info, Query, Request},
     response::{ApiResponse, Body, Format, Incoming, Media, Offer, erase, websocket},
+    revocation::NodeCertificate,
 };
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -186,6 +187,20 @@ impl Peer {
 
     /// Returns the user whose credentials a request has.
     pub(super) async fn identify(&self, head: &Parts, info: &Info) -> Result<Identity> {
+        let user = self.read_credentials(head, info).await?;
+        if let Some(certificate) = NodeCertificate::of(&user) {
+            let storage = &self.router.cx.storage;
+            if info.is_resource {
+                certificate.confirm(storage).await?;
+            } else {
+                // Health checks and tunnels have to work while the store does not.
+                certificate.check(&storage.view())?;
+            }
+        }
+        Ok(user)
+    }
+
+    async fn read_credentials(&self, head: &Parts, info: &Info) -> Result<Identity> {
         if let Some(identity) = &self.identity {
             return Ok(identity.clone());
         }

@@ -5,6 +5,7 @@ use super::{
     coalesce::Coalesced,
     connection::{Activity, CloseReason},
     handle::{MAX_HEADER_BYTES, Peer},
+    revocable,
     yielding::Yielding,
 };
 use crate::{
@@ -171,7 +172,8 @@ pub(crate) async fn serve(
                     peer.holder = Holder::Unknown;
                 }
             }
-            converse(peer, Box::new(stream), mounts).await;
+            let stream = revocable::watch(&mut peer, Box::new(stream));
+            converse(peer, stream, mounts).await;
         };
         env.spawn("apiserver/connection", work).detach();
     }

@@ -21,6 +21,7 @@ mod priority;
 mod quota;
 mod reserved;
 mod resize;
+mod revocation;
 mod runtime_class;
 mod security;
 mod standards;
@@ -82,9 +83,10 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         // Kubernetes has these two and the escalation check in its registries.
         Arc::new(device::ADMIN_ACCESS),
         Arc::new(claim_status::AUTHORIZATION),
-        // Only Luthier has these three.
+        // Only Luthier has these.
         Arc::new(reserved::ReservedMetadata),
         Arc::new(encryption::ENCRYPTED_NETWORK),
+        Arc::new(revocation::NodeRevocation),
         Arc::new(host_programs::HOST_PROGRAMS),
     ];
     plugins.extend(dynamic::mutating(settings.dialer.clone()));

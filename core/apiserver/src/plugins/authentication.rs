@@ -63,13 +63,13 @@ use luthier_object::{
     kinds::subresource_kind,
     status::{Result, Status},
 };
-use luthier_pki::{Subject, TokenKey, Validity};
+use luthier_pki::{Generation, Subject, TokenKey, Validity};
 use ring::digest::{SHA256, digest};
 use std::{fmt, sync::Arc};
 
 const GROUP: &str = "authentication.k8s.io";
 /// The key in [`Identity::extra`] that identifies the credential used.
-pub(crate) const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+pub(crate) const CREDENTIAL_ID_KEY: &str = Identity::CREDENTIAL_ID_KEY;
 
 /// The authenticator of an API server. See the [module documentation](self).
 #[derive(Clone)]
@@ -233,5 +233,11 @@ fn by_certificate(der: &[u8]) -> Option<(Identity, Validity)> {
     who.groups.splice(0..0, subject.groups);
     let id = format!("X509SHA256={}", hex(digest(&SHA256, der)));
     who.extra.insert(CREDENTIAL_ID_KEY.into(), vec![id]);
+    if who.name.starts_with("system:node:")
+        && let Some(generation) = Generation::of(der)
+    {
+        who.extra
+            .insert(Generation::ATTRIBUTE.into(), vec![generation.to_string()]);
+    }
     Some((who, validity))
 }

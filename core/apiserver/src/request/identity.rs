@@ -30,6 +30,9 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// The key in [`extra`](Self::extra) that identifies the credential used.
+    pub(crate) const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+
     /// Creates an authenticated user, who is a member of `system:authenticated`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {

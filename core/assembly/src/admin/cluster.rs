@@ -1,6 +1,6 @@
 //! The administration of a control plane in this process.
 
-use super::{Invitation, JoinTokens, Members, invitation};
+use super::{Invitation, JoinTokens, Members, RevokedNode, invitation};
 use crate::{ControlPlane, Error, ErrorKind};
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
@@ -41,6 +41,15 @@ impl ControlPlane {
         let token = invitation::server_token(self.env(), self.admin(), data.path(), authority, ttl);
         let token = token.await?;
         Ok(Invitation { server, token })
+    }
+
+    /// Revokes the certificates of the node `name`, and deletes its Node and its pods.
+    ///
+    /// # Errors
+    /// See [`admin::revoke_node`](super::revoke_node).
+    #[compiled_once]
+    pub async fn revoke_node(&self, name: &str) -> Result<RevokedNode, Error> {
+        super::revoke_node(self.env(), self.admin(), name).await
     }
 
     /// Returns a handle that lists, promotes and removes the cluster's servers.

@@ -3,6 +3,7 @@
 //! Source: `pkg/controller/certificates/signer/signer.go`.
 
 use super::{
+    cleaner::has_lapsed,
     has_condition, is_issued, parse_csr,
     rules::{CLIENT, NODE_CLIENT, NODE_SERVING, check},
 };
@@ -18,7 +19,7 @@ use k8s_openapi::{
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{KubeSources, ObjectKey, Objects};
 use luthier_macros::async_impl;
-use luthier_pki::CertificateAuthority;
+use luthier_pki::{CertificateAuthority, Generation};
 use std::{sync::Arc, time::Duration};
 
 /// The minimum lifetime that a request can ask for.
@@ -54,6 +55,7 @@ impl ControlLoop for CsrSigner {
                 && !has_condition(r, "Denied")
                 && !has_condition(r, "Failed")
                 && !is_issued(r)
+                && !has_lapsed(r, now(&cx.env))
                 && signers.contains(&r.spec.signer_name.as_str())
         };
         let Some(request) = self.requests.get(key).filter(|r| is_signable(r)) else {
@@ -94,6 +96,14 @@ impl CsrSigner {
         let csr = parse_csr(request)
             .ok_or("the certificate request is malformed or has an invalid signature")?;
         check(&spec.signer_name, &csr, usages)?;
+
+        // The API server sets this for a node whose name was revoked before.
+        let generation = spec
+            .extra
+            .as_ref()
+            .and_then(|extra| Generation::parse(extra.get(Generation::ATTRIBUTE)?.first()?));
+        let csr = csr.with_generation(generation);
+
         let requested_seconds = spec.expiration_seconds.and_then(|s| u64::try_from(s).ok());
         let lifetime = requested_seconds.map_or(self.max_lifetime, |s| {
             Duration::from_secs(s)

@@ -16,6 +16,7 @@ pub(super) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
         "Administer it",
         &[
             "token",
+            "node",
             "member",
             "image",
             "backup",
@@ -243,6 +244,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("token create", "Let agents join for an hour", "luthier token create --ttl 1h > token"),
     ("token list", "List the tokens and their expiry", "luthier token list"),
     ("token delete", "Revoke a token", "luthier token delete abc123"),
+    ("node revoke", "Lock out a machine that was lost", "luthier node revoke worker-3"),
     ("member add", "Print the command for a new server", "sudo luthier member add"),
     ("member list", "Show the leader, and each server's lag", "luthier member list"),
     ("member remove", "Remove a server for good", "luthier member remove 8e9e05c52164694d"),

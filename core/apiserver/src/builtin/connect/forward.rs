@@ -318,7 +318,7 @@ impl Connection<'_> {
         let view = self.cx.view();
         let node = view.get("", "nodes", "", name);
         let node = node.ok_or_else(|| Status::not_found("", "nodes", name))?;
-        Ok(NodeAddress::of(&node.tree()))
+        Ok(NodeAddress::in_view(&view, &node.tree()))
     }
 
     pub(super) async fn dial_node(&self, node: &NodeAddress) -> Result<NodeStream> {

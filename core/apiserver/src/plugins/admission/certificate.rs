@@ -29,7 +29,7 @@ pub(super) const SUBJECT_RESTRICTION: Plugin =
 const GROUP: &str = "certificates.k8s.io";
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 /// The groups that no requested client certificate may have, because RBAC does not limit them and
-/// a certificate cannot be revoked. The second is that of Raft peers, which get the whole store.
+/// only nodes can be revoked. The second is that of Raft peers, which get the whole store.
 const RESERVED_GROUPS: [&str; 2] = ["system:masters", "luthier:masters"];
 
 /// Parses the PKCS #10 request in a CertificateSigningRequest.

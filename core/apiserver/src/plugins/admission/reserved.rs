@@ -61,7 +61,7 @@ static ANNOTATIONS: [Annotation; 3] = [
 ];
 
 /// The right to change the lists of the cluster's servers. The resource exists only in RBAC rules.
-static UPDATE_SERVERS: Right = Right::new("update", "luthier.dev", "servers");
+pub(super) static UPDATE_SERVERS: Right = Right::new("update", "luthier.dev", "servers");
 /// The right to admit a machine to the cluster.
 pub(super) static CREATE_NODES: Right = Right::new("create", "", "nodes");
 /// The namespace and the name of the ConfigMap from which nodes learn whether to encrypt.

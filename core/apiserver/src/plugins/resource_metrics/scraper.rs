@@ -213,6 +213,6 @@ fn address(cx: &Context, name: &str) -> Result<NodeAddress, &'static str> {
     if is_unreachable {
         Err("its kubelet has stopped posting its status")
     } else {
-        Ok(NodeAddress::of(&node))
+        Ok(NodeAddress::in_view(&view, &node))
     }
 }

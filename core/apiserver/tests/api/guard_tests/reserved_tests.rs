@@ -140,3 +140,16 @@ async fn node_reads_its_own_local_volumes_and_no_others() {
         .await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn writer_of_config_maps_can_neither_revoke_a_node_nor_undo_that() {
+    let api = server().await;
+    let maps = "/api/v1/namespaces/kube-system/configmaps";
+    let record = json!({"metadata": {"name": "luthier-revoked.n"}});
+    grant(&api, "add-on", "", rule(&["*"], "configmaps")).await;
+
+    expect(&api, "add-on", &format!("POST {maps}"), record.clone(), 403).await;
+    expect(&api, ADMIN, &format!("POST {maps}"), record, 201).await;
+    let delete = format!("DELETE {maps}/luthier-revoked.n");
+    expect(&api, "add-on", &delete, Value::Null, 403).await;
+}
