@@ -174,6 +174,10 @@ fn initial_state(chunks: &mut Vec<Result<Bytes>>) -> Result<State> {
 
 #[async_trait]
 impl Sequencer for Journaled {
+    fn is_durable(&self) -> bool {
+        true
+    }
+
     async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if matches!(&command, Command::Txn(t) if !t.writes()) {
             return self.machine.apply(&command); // read-only: nothing to log

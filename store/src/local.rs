@@ -56,6 +56,11 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether commands outlast the process. See [`Store::is_durable`].
+    fn is_durable(&self) -> bool {
+        false
+    }
+
     /// Returns whether commands are kept nowhere. See [`Store::is_volatile`].
     fn is_volatile(&self) -> bool {
         false
@@ -437,6 +442,10 @@ impl<S: Sequencer> Store for LocalStore<S> {
 
     fn is_volatile(&self) -> bool {
         self.0.sequencer.is_volatile()
+    }
+
+    fn is_durable(&self) -> bool {
+        self.0.sequencer.is_durable()
     }
 
     fn leases(&self) -> Option<&dyn Leases> {

@@ -80,9 +80,15 @@ pub trait Store: Debug + Send + Sync + 'static {
     fn backup(&self) -> Option<&dyn Backup> {
         None
     }
-    /// Returns whether the store is meant to lose its data when the process exits. A server takes
-    /// any other store that has become empty for a lost one, and refuses to start on it.
+    /// Returns whether the store is meant to lose its data when the process exits. A server
+    /// starts a new cluster on such a store when it has become empty.
     fn is_volatile(&self) -> bool {
+        false
+    }
+    /// Returns whether the store is meant to keep its data when the process exits. A server refuses
+    /// to start on such a store when it has become empty. On one that is neither durable nor
+    /// [volatile](Self::is_volatile), it logs a warning and starts a new cluster.
+    fn is_durable(&self) -> bool {
         false
     }
 }
@@ -127,6 +133,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         fn membership(&self) -> Option<&dyn Membership> { (**self).membership() }
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
         fn is_volatile(&self) -> bool { (**self).is_volatile() }
+        fn is_durable(&self) -> bool { (**self).is_durable() }
     }
 )* } }
 forward!(Arc<S>, Box<S>);

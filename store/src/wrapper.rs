@@ -103,6 +103,11 @@ pub trait StoreWrapper: Debug + Send + Sync + 'static {
     fn is_volatile(&self) -> bool {
         self.inner().is_volatile()
     }
+
+    /// See [`Store::is_durable`].
+    fn is_durable(&self) -> bool {
+        self.inner().is_durable()
+    }
 }
 
 /// The [`Store`] of a [`StoreWrapper`].
@@ -143,6 +148,9 @@ impl<W: StoreWrapper> Store for WrappedStore<W> {
     }
     fn is_volatile(&self) -> bool {
         self.0.is_volatile()
+    }
+    fn is_durable(&self) -> bool {
+        self.0.is_durable()
     }
 }
 

@@ -493,6 +493,10 @@ impl Store for EtcdStore {
         Some(self)
     }
 
+    fn is_durable(&self) -> bool {
+        true
+    }
+
     fn backup(&self) -> Option<&dyn Backup> {
         Some(self)
     }

@@ -539,6 +539,10 @@ impl Store for RaftStore {
     fn membership(&self) -> Option<&dyn Membership> {
         Some(self)
     }
+    fn is_durable(&self) -> bool {
+        true
+    }
+
     fn backup(&self) -> Option<&dyn Backup> {
         self.store.backup()
     }

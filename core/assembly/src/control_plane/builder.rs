@@ -30,9 +30,10 @@ impl StoreWrappers {
 
 /// A builder for a [`ControlPlane`].
 ///
-/// No call discards an earlier one. Calls either add up, as those of [`with_api`](Self::with_api)
-/// do, or [`start`](Self::start) rejects them as a conflict. The `without_` methods are the
-/// exception: they switch a part off, with its settings.
+/// A second `with_store`, `with_authority`, `with_controllers`, `with_scheduler` or `with_election`
+/// replaces the first, with a warning. Other calls either add up, as those of
+/// [`with_api`](Self::with_api) do, or [`start`](Self::start) rejects them as a conflict. The
+/// `without_` methods switch a part off, with its settings.
 ///
 /// ```
 /// use luthier::{ControlPlane, env::Env};
@@ -91,7 +92,7 @@ impl Builder {
     /// Secrets are stored unencrypted, unless `data_dir` or [`with_api`](Self::with_api) supplies a
     /// key.
     pub fn with_store(self, store: Arc<dyn Store>) -> Self {
-        self.set_by("with_store", |b| &mut b.store, store, Arc::ptr_eq)
+        self.replace_by("with_store", |b| &mut b.store, store, Arc::ptr_eq)
     }
 
     /// Wraps the store, be it built in or your own. See
@@ -183,7 +184,7 @@ impl Builder {
         let is_same = |a: &Arc<CertificateAuthority>, b: &Arc<CertificateAuthority>| {
             a.certificate() == b.certificate()
         };
-        self.set_by("with_authority", |b| &mut b.authority, authority, is_same)
+        self.replace_by("with_authority", |b| &mut b.authority, authority, is_same)
     }
 
     /// Disables the built-in controllers. Nothing creates ServiceAccounts then, so pods are
@@ -292,25 +293,15 @@ impl Builder {
     }
 
     /// Stores the value of a `method` that takes only one.
-    #[cfg(feature = "operator")]
+    #[cfg(feature = "server")]
     pub(crate) fn set<T: PartialEq>(
-        self,
-        method: &str,
-        field: impl FnOnce(&mut Self) -> &mut Option<T>,
-        value: T,
-    ) -> Self {
-        self.set_by(method, field, value, T::eq)
-    }
-
-    pub(crate) fn set_by<T>(
         mut self,
         method: &str,
         field: impl FnOnce(&mut Self) -> &mut Option<T>,
         value: T,
-        is_same: impl FnOnce(&T, &T) -> bool,
     ) -> Self {
         let field = field(&mut self);
-        if field.as_ref().is_some_and(|old| !is_same(old, &value)) {
+        if field.as_ref().is_some_and(|old| *old != value) {
             return self.reject(format!(
                 "`{method}` was called twice, and the second value would replace the first: call \
                  it once"
@@ -320,7 +311,24 @@ impl Builder {
         self
     }
 
+    /// Stores the value of a `method` whose last call counts.
+    pub(crate) fn replace_by<T>(
+        mut self,
+        method: &str,
+        field: impl FnOnce(&mut Self) -> &mut Option<T>,
+        value: T,
+        is_same: impl FnOnce(&T, &T) -> bool,
+    ) -> Self {
+        let field = field(&mut self);
+        if field.as_ref().is_some_and(|old| !is_same(old, &value)) {
+            warn!("`{method}` was called twice, and the second value replaces the first");
+        }
+        *field = Some(value);
+        self
+    }
+
     /// Makes `start` fail.
+    #[cfg(feature = "operator")]
     pub(crate) fn reject(mut self, why: String) -> Self {
         let error = Error::message(ErrorKind::Config, why);
         self.problem.get_or_insert(error);

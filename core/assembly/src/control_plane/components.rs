@@ -104,7 +104,7 @@ impl Builder {
     /// then on by default, but follows `options` if they are given.
     #[cfg(feature = "controllers")]
     pub fn with_controllers(self, options: Options) -> Self {
-        self.set_by(
+        self.replace_by(
             "with_controllers",
             |b| b.components.controllers.enable(),
             options,
@@ -139,7 +139,7 @@ impl Builder {
     /// ```
     #[cfg(feature = "scheduler")]
     pub fn with_scheduler(self, profiles: Profiles) -> Self {
-        self.set_by(
+        self.replace_by(
             "with_scheduler",
             |b| b.components.scheduler.enable(),
             profiles,
@@ -188,7 +188,12 @@ impl Builder {
             ));
         }
         let candidacy = (holder, term);
-        self.set("with_election", |b| &mut b.components.election, candidacy)
+        self.replace_by(
+            "with_election",
+            |b| &mut b.components.election,
+            candidacy,
+            PartialEq::eq,
+        )
     }
 
     /// Makes the controllers and the scheduler cache whole pods, not only the fields that they
@@ -203,7 +208,7 @@ impl Builder {
     /// JSON: by default after 2 s. See [`Informers::with_packing`].
     #[cfg(any(feature = "controllers", feature = "scheduler"))]
     pub fn with_packing(self, packing: luthier_core::Packing) -> Self {
-        self.set_by(
+        self.replace_by(
             "with_packing",
             |b| &mut b.components.packing,
             packing,

@@ -82,7 +82,18 @@ impl Remembered {
         }
 
         // A program may keep only its keys on disk, and start each run with a new cluster.
-        if self.choice == Choice::Custom && store.is_volatile() && !self.had_store {
+        if self.choice == Choice::Custom
+            && (store.is_volatile() || !store.is_durable())
+            && !self.had_store
+        {
+            if !store.is_volatile() {
+                warn!(
+                    "the program's store no longer holds the cluster of {}, so a new one starts. \
+                     Implement `Store::is_volatile` if that is intended, or `Store::is_durable` \
+                     to refuse such a start",
+                    self.data.path().display()
+                );
+            }
             self.is_replaced = true;
             return Ok(());
         }

@@ -162,16 +162,10 @@ async fn invalid_and_conflicting_calls_are_rejected_before_anything_is_written()
     let etcd = ExternalEtcd::new(["http://127.0.0.1:1"]);
     let ranges = Options::default().with_cluster_cidrs(["10.1.0.0/16".parse().unwrap()]);
     let unknown = Options::default().with_controllers(["deployment", "no-such-loop"]);
-    let (options, profiles) = (Options::default, Profiles::default);
     let no_leases = api_only(&env).with_api(|api| api.with_groups(str::is_empty));
     #[rustfmt::skip]
     let cases = [
         (new().with_controllers(unknown), "\"no-such-loop\": it is not one of bootstrap"),
-        (new().with_controllers(options()).with_controllers(options()), "`with_controllers` was"),
-        (new().with_scheduler(profiles()).with_scheduler(profiles()), "`with_scheduler` was"),
-        (new().with_store(store()).with_store(store()), "`with_store` was called twice"),
-        (new().with_authority(authority()).with_authority(authority()), "`with_authority` was"),
-        (new().with_election("a", TERM).with_election("b", TERM), "`with_election` was"),
         (no_leases.with_election("a", TERM).with_loop(|p| signer(p, "a")), "coordination.k8s.io"),
         (new().with_election("", TERM), "invalid holder"),
         (durable().data_dir(temp.path().join("other")), "`data_dir` was called twice"),
@@ -208,4 +202,28 @@ async fn invalid_and_conflicting_calls_are_rejected_before_anything_is_written()
         assert!(error.to_string().contains(expected), "{expected}: {error}");
         assert_eq!(temp.path().read_dir().unwrap().count(), 0, "{expected}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_store_authority_controllers_scheduler_and_election_take_the_last_value() {
+    let env = Env::simulated(1);
+    let stores = [(); 2].map(|()| Arc::new(MemoryStore::new(&env)));
+    let mut builder = ControlPlane::builder(env.clone());
+    for (store, name) in stores.iter().zip(["first", "last"]) {
+        let authority = luthier::pki::CertificateAuthority::create(&env, name).unwrap();
+        builder = builder
+            .with_store(store.clone())
+            .with_authority(Arc::new(authority))
+            .with_controllers(Options::default())
+            .with_scheduler(Profiles::default())
+            .with_election(name, TERM);
+    }
+
+    builder.start().await.unwrap().stop().await;
+
+    let revision =
+        async |store: &MemoryStore| luthier::store::Store::status(store).await.unwrap().revision;
+    let unused = revision(&MemoryStore::new(&env)).await;
+    assert_eq!(revision(&stores[0]).await, unused);
+    assert!(revision(&stores[1]).await > unused);
 }

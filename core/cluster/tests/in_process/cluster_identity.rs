@@ -9,7 +9,7 @@ use luthier::{
     apiserver::{ApiServer, Identity, timelines},
     env::{Env, error_chain},
     server::{Datastore, Setting},
-    store::{MemoryStore, State, StoreExt},
+    store::{self, MemoryStore, State, StoreExt},
 };
 use luthier_store_raft::RaftStore;
 use serde_json::json;
@@ -262,5 +262,40 @@ async fn api_server_that_starts_again_on_one_env_repeats_no_uid_or_generated_nam
         }
         assert_ne!(created[0].uid, created[1].uid);
         assert_ne!(created[0].name, created[1].name);
+    }
+}
+
+/// A store in memory that implements only the required methods.
+#[derive(Debug)]
+struct OwnStore(MemoryStore);
+
+#[luthier::async_trait]
+impl store::Store for OwnStore {
+    async fn range(&self, request: store::RangeRequest) -> store::Result<store::RangeResponse> {
+        store::Store::range(&self.0, request).await
+    }
+    async fn txn(&self, txn: store::Txn) -> store::Result<store::TxnResponse> {
+        store::Store::txn(&self.0, txn).await
+    }
+    async fn watch(&self, request: store::WatchRequest) -> store::Result<store::WatchStream> {
+        store::Store::watch(&self.0, request).await
+    }
+    async fn compact(&self, revision: store::Revision) -> store::Result<()> {
+        store::Store::compact(&self.0, revision).await
+    }
+    async fn status(&self) -> store::Result<store::StoreStatus> {
+        store::Store::status(&self.0).await
+    }
+}
+
+#[tokio::test]
+async fn own_store_in_memory_starts_a_second_time_on_its_data_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    for _ in 0..2 {
+        let own = Arc::new(OwnStore(MemoryStore::new(&Env::real())));
+        let cluster = server(temp.path()).with_store(own).start().await.unwrap();
+
+        create(&cluster.admin(), "once").await.unwrap();
+        cluster.stop().await;
     }
 }
