@@ -8,6 +8,8 @@ use std::{future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
 /// The longest time for a request that is not long-running, as in Kubernetes.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(60);
+/// The cap on a configured limit, which keeps the sum with the start from overflowing.
+const MAX_CONFIGURED_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The time that a request may take.
 #[derive(Clone, Copy, Debug)]
@@ -59,9 +61,17 @@ impl Deadline {
         }
     }
 
+    /// Replaces the limit, also by a longer one.
+    pub(super) fn with_limit(self, limit: Duration) -> Self {
+        Self {
+            limit: limit.min(MAX_CONFIGURED_TIME),
+            ..self
+        }
+    }
+
     /// Returns the longest wait in a queue: a quarter of the time, as in Kubernetes.
     pub(super) fn patience(self) -> Duration {
-        self.limit / 4
+        self.limit.min(MAX_REQUEST_TIME) / 4
     }
 
     pub(super) fn exceeded(self) -> Status {

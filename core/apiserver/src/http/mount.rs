@@ -9,8 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, request::Parts};
 use hyper::body::Incoming;
-use luthier_object::limits::MAX_BODY_BYTES;
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 type Handler =
     dyn Fn(Request<Incoming>, Option<Bytes>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
@@ -29,11 +28,16 @@ pub struct ClientAddress(pub IpAddr);
 ///
 /// # Guarantees
 /// Its requests share the memory, the queues and the threads of their user with those of the API.
-/// The handler gets the request's body as it arrives, and must return the head of its response
-/// within 60 s of the request's start. Past a limit, or after a panic, the client gets a `Status`.
+/// The handler gets the request's body as it arrives. Unless the server knows the caller, the body
+/// is limited to 3 MiB, and the handler must return the head of its response within 60 s of the
+/// request's start. Past a limit, or after a panic, the client gets a `Status`.
 /// From that head on, the response and a request without `Content-Length` may stream without end.
 ///
 /// # Caveats
+/// An authenticated caller has neither limit, unless [`with_timeout`](Self::with_timeout),
+/// [`with_max_body_bytes`](Self::with_max_body_bytes) or
+/// [`with_buffered_bodies`](Self::with_buffered_bodies) sets it.
+///
 /// The handler must authenticate and authorize its requests. The server's authenticators see the
 /// credentials only to choose whose limits apply: unknown ones count as none, and are passed on.
 /// The handler must also bound what it keeps of a request's body after it has responded. Trailers
@@ -44,7 +48,8 @@ pub struct Mount {
     /// Private, so that only `gate` can call it.
     handler: Arc<Handler>,
     find_user: Option<Arc<FindUser>>,
-    max_body_bytes: usize,
+    max_body_bytes: Option<usize>,
+    timeout: Option<Duration>,
     buffers_bodies: bool,
 }
 
@@ -62,21 +67,29 @@ impl Mount {
             prefix: prefix.trim_end_matches('/').into(),
             handler: Arc::new(handler),
             find_user: None,
-            max_body_bytes: MAX_BODY_BYTES,
+            max_body_bytes: None,
+            timeout: None,
             buffers_bodies: false,
         }
     }
 
-    /// Sets the largest request body, in place of 3 MiB. All bodies of one user together remain
+    /// Sets the largest request body of any caller. All bodies of one user together are then
     /// limited to 48 MiB.
     #[must_use]
     pub fn with_max_body_bytes(mut self, bytes: usize) -> Self {
-        self.max_body_bytes = bytes;
+        self.max_body_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets the time from the start of any caller's request to the head of its response.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
         self
     }
 
     /// Calls the handler only once the whole body has arrived, so that a slow client holds nothing
-    /// of the service's own.
+    /// of the service's own. The default limits of 3 MiB and 60 s then apply to every caller.
     #[must_use]
     pub fn with_buffered_bodies(mut self) -> Self {
         self.buffers_bodies = true;

@@ -46,12 +46,15 @@ async fn begin(server: &Arc<Router>, host: u8, path: &str, headers: &str) -> Dup
     let buffered = buffered.with_buffered_bodies();
     let mount = Mount::new("/m", |request, _| serve(request).boxed())
         .with_user(|head| head.headers.get("cookie").map(|_| Identity::new("ann")));
+    let limited = Mount::new("/limited", |request, _| serve(request).boxed())
+        .with_timeout(Duration::from_secs(90))
+        .with_max_body_bytes(2);
     let peer = Peer {
         address: Some([192, 0, 2, host].into()),
         ..peer(server)
     };
     let (mut near, far) = tokio::io::duplex(64 << 10);
-    let work = converse(peer, Box::new(far), [mount, buffered].into());
+    let work = converse(peer, Box::new(far), [limited, mount, buffered].into());
     server.cx.env.spawn("connection", work).detach();
 
     let head = format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n");
@@ -160,5 +163,28 @@ async fn body_without_a_length_is_limited_until_the_response() {
         let body = format!("{bytes:x}\r\n{}\r\n0\r\n\r\n", "x".repeat(bytes));
         stream.write_all(body.as_bytes()).await.unwrap();
         expect(&mut stream, part).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn authenticated_caller_has_only_the_limits_that_the_mount_sets() {
+    const USER: &str = "Authorization: Bearer a";
+    const LARGE_BYTES: usize = 50 << 20;
+    let (_api, server) = start().await;
+
+    let mut slow = post(&server, 1, "/m", USER, [LARGE_BYTES - 1, LARGE_BYTES]).await;
+    server.cx.env.sleep(Duration::from_secs(600)).await;
+    slow.write_all(&[0]).await.unwrap();
+    expect(&mut slow, &format!("{LARGE_BYTES} bytes from")).await;
+
+    for (path, bytes, part, seconds) in [
+        ("/limited", [0, 3], "1.1 413", 0),
+        ("/limited", [1, 2], "1.1 408", 90),
+        ("/buffered", [0, 4 << 20], "1.1 413", 0),
+        ("/buffered", [1, 2], "1.1 408", 60),
+    ] {
+        let start = server.cx.env.now();
+        expect(&mut post(&server, 1, path, USER, bytes).await, part).await;
+        assert_eq!((server.cx.env.now() - start).as_secs(), seconds, "{path}");
     }
 }

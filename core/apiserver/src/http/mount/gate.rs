@@ -25,8 +25,12 @@ use http::{HeaderMap, Response, request::Parts};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use luthier_env::Env;
-use luthier_object::status::Result;
-use std::{pin::pin, sync::Arc};
+use luthier_object::{limits::MAX_BODY_BYTES, status::Result};
+use std::{
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tokio::sync::Mutex;
 
 /// The body of a request on its way to the handler.
@@ -59,7 +63,18 @@ impl Mount {
         }
 
         let classified = deadline.run(env, pin!(self.classify(peer, &head))).await;
-        let (ticket, account) = classified.ok_or_else(|| deadline.exceeded())?;
+        let (ticket, account, is_anonymous) = classified.ok_or_else(|| deadline.exceeded())?;
+
+        let has_default_limits = is_anonymous || self.buffers_bodies;
+        let max_bytes = self
+            .max_body_bytes
+            .or(has_default_limits.then_some(MAX_BODY_BYTES));
+        let deadline = match self.timeout {
+            Some(limit) => deadline.with_limit(limit),
+            None if has_default_limits => deadline,
+            None => deadline.with_limit(Duration::MAX),
+        };
+
         let large_head = receive::charge_head(&account, &head)?;
         let slot = account.open_stream()?;
 
@@ -67,7 +82,9 @@ impl Mount {
             body,
             held,
             mut rest,
-        } = self.receive(env, &account, deadline, body).await?;
+        } = self
+            .receive(env, &account, deadline, max_bytes, body)
+            .await?;
         let request = http::Request::from_parts(head, body);
         let call = async {
             account.room_to_send().await;
@@ -112,10 +129,11 @@ impl Mount {
         env: &Env,
         account: &Arc<Account>,
         deadline: Deadline,
+        max_bytes: Option<usize>,
         mut body: Incoming,
     ) -> Result<Arrival> {
         let limits = Limits {
-            max_bytes: self.max_body_bytes,
+            max_bytes: max_bytes.unwrap_or(usize::MAX),
             is_lease: false,
         };
         let patience = deadline.patience();
@@ -130,7 +148,8 @@ impl Mount {
                 account: account.clone(),
                 limits,
                 patience,
-                held: Arc::downgrade(&held),
+                // A body of any size fits no budget, so only the relay's buffers are charged.
+                held: max_bytes.map_or_else(Weak::new, |_| Arc::downgrade(&held)),
             };
             let (body, rest) = relay.start(body).await?;
             let rest = rest.fuse();
@@ -153,8 +172,8 @@ impl Mount {
         })
     }
 
-    /// Returns the priority level and the account of a request's user.
-    async fn classify(&self, peer: &Peer, head: &Parts) -> (Ticket, Arc<Account>) {
+    /// Returns the priority level and the account of a request's user, and whether it is anonymous.
+    async fn classify(&self, peer: &Peer, head: &Parts) -> (Ticket, Arc<Account>, bool) {
         let router = &peer.router;
         let info = Info {
             verb: head.method.as_str().to_lowercase(),
@@ -168,12 +187,13 @@ impl Mount {
         // The service may accept credentials that the API does not know.
         let user = user.unwrap_or_else(|_| Identity::anonymous());
 
+        let is_anonymous = user.name == Identity::anonymous().name;
         let account = router.flow.account_at(&user, peer.address);
         let request = Request::new(user, info, Query::parse(""), HeaderMap::new());
         let ticket = router
             .settings
             .fairness
             .classify(&router.cx, &request, router.cx.env.now());
-        (ticket, account)
+        (ticket, account, is_anonymous)
     }
 }
