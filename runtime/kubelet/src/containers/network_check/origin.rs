@@ -2,9 +2,9 @@
 //!
 //! As in Kubernetes (pkg/kubelet/prober/prober.go), the node connects to the pod's address. Unlike
 //! there, a check that names another `host` connects from the pod's network namespace, so that it
-//! reaches nothing that the pod could not.
+//! reaches nothing that the pod could not. So does a check of a pod to which the node has no route.
 
-use super::{CheckError, Duplex, check_error};
+use super::{CheckError, Duplex, check_error, route};
 use crate::{
     agent::{directories::Directories, pod_network::PodNetwork},
     containers::checkpoint,
@@ -20,12 +20,17 @@ use luthier_runtime::{
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
+    pin::pin,
     time::Duration,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     net::{TcpStream, lookup_host},
 };
+
+/// The wait for a connection to a pod, after which the node's routes are examined. It leaves most
+/// of a probe's shortest timeout, 1 s.
+const ROUTE_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 /// The services that find a pod's address and connect to it.
 #[derive(Copy, Clone)]
@@ -49,6 +54,7 @@ pub(crate) struct Origin<'a> {
     pod_ip: IpAddr,
     /// All addresses of the pod.
     addresses: Vec<IpAddr>,
+    node_addresses: Vec<IpAddr>,
 }
 
 impl<'a> Origin<'a> {
@@ -85,6 +91,7 @@ impl<'a> Origin<'a> {
             sandbox,
             pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
             addresses,
+            node_addresses: dialer.addresses.get(),
         })
     }
 
@@ -132,15 +139,43 @@ impl<'a> Origin<'a> {
 
     async fn connect(&self, address: SocketAddr) -> Result<TcpStream, CheckError> {
         let is_agent_outside = self.runtime.capabilities().node_network;
-        if is_agent_outside || starts_in_pod(&self.sandbox.network, self.pod_ip, address.ip()) {
-            match self.runtime.dial(&self.sandbox.id, address).await {
-                Ok(stream) => return TcpStream::from_std(stream).map_err(check_error),
-                // The node cannot enter the network of a pod with its own kernel.
-                Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => {}
-                Err(e) => return Err(connect_error(e.kind)),
-            }
+        if (is_agent_outside || starts_in_pod(&self.sandbox.network, self.pod_ip, address.ip()))
+            && let Some(result) = self.connect_from_pod(address).await
+        {
+            return result;
         }
-        TcpStream::connect(address).await.map_err(connect_error)
+
+        let mut from_node = pin!(TcpStream::connect(address));
+        let early = self.env.timeout(ROUTE_CHECK_DELAY, &mut from_node).await;
+        if !matches!(early, Ok(Ok(_)))
+            && self.lacks_route(address.ip()).await
+            && let Some(result) = self.connect_from_pod(address).await
+        {
+            return result;
+        }
+        match early {
+            Ok(result) => result.map_err(connect_error),
+            Err(_) => from_node.await.map_err(connect_error),
+        }
+    }
+
+    /// Returns `None` if the node cannot enter the pod's network, as with a kernel of its own.
+    async fn connect_from_pod(&self, address: SocketAddr) -> Option<Result<TcpStream, CheckError>> {
+        match self.runtime.dial(&self.sandbox.id, address).await {
+            Ok(stream) => Some(TcpStream::from_std(stream).map_err(check_error)),
+            Err(e) if matches!(e.kind, ErrorKind::Unsupported(_)) => None,
+            Err(e) => Some(Err(connect_error(e.kind))),
+        }
+    }
+
+    /// Returns whether `target` is the pod, and the node is known to have no route to it.
+    async fn lacks_route(&self, target: IpAddr) -> bool {
+        if self.sandbox.network == SandboxNetwork::Host || target != self.pod_ip {
+            return false;
+        }
+        let own = self.node_addresses.clone();
+        let is_missing = self.env.blocking(move || route::is_missing(target, &own));
+        matches!(is_missing.await, Ok(Ok(true)))
     }
 
     async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
