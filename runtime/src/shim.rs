@@ -178,7 +178,18 @@ fn become_shim(
     keyring::renew_for_pod()?;
     let mut all = launchers();
     all.push(Box::new(host::Host));
+
+    // Root's run directory is not aged, and its containers must find no directory of the host open
+    let is_root = nix::unistd::geteuid().is_root();
+    let _exemption = (!is_root).then(|| exempt_from_aging(dir));
     supervisor::run(dir, listener, cgroups, all)
+}
+
+/// Locks the run directory around the pod's `dir`, so that systemd-tmpfiles leaves it in `/tmp`: see
+/// tmpfiles.d(5). A pod also runs on a file system without locks.
+fn exempt_from_aging(dir: &Path) -> Option<fs::File> {
+    let run_dir = fs::File::open(dir.parent()?).ok()?;
+    run_dir.lock_shared().ok().map(|()| run_dir)
 }
 
 /// The part of a shim that starts the processes of one type of container.

@@ -2,8 +2,12 @@
 
 #[cfg(feature = "rootless")]
 mod namespaces;
+mod place;
 #[cfg(feature = "worker")]
 mod run_dir;
+
+#[cfg(any(feature = "worker", feature = "etcd"))]
+pub(crate) use place::VolumeRoots;
 
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
@@ -45,6 +49,8 @@ const GATE_FILE: &str = "lock-gate";
 pub struct DataDir {
     path: PathBuf,
     id: String,
+    /// The path under which pods were started that must be purged before the next start.
+    moved_from: Option<PathBuf>,
     lock: Arc<Lock>,
 }
 
@@ -55,6 +61,9 @@ struct Lock {
     _file: Flock<File>,
     /// The roles that have a [`Claim`].
     roles: Mutex<Vec<&'static str>>,
+    /// The parent of the run directory, with a shared lock that exempts it from aging.
+    #[cfg(feature = "worker")]
+    run_files: std::sync::OnceLock<File>,
 }
 
 impl Lock {
@@ -142,6 +151,9 @@ pub(crate) fn recorded_cluster(file: &Path) -> Option<u64> {
 impl DataDir {
     /// Creates the directory if it is missing, and locks it.
     ///
+    /// A copy of another data directory gets a new ID and forgets the original's pods. It is refused
+    /// if it shares files with the original through a link.
+    ///
     /// # Errors
     /// Fails if the directory cannot be written, or is locked by this or another process.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
@@ -152,9 +164,17 @@ impl DataDir {
         let lock = Arc::new(Lock {
             _file: acquire(&path)?,
             roles: Mutex::default(),
+            #[cfg(feature = "worker")]
+            run_files: std::sync::OnceLock::new(),
         });
         let id = read_or_create_id(&path)?;
-        Ok(Self { path, id, lock })
+        let data = Self {
+            path,
+            id,
+            moved_from: None,
+            lock,
+        };
+        data.settle()
     }
 
     /// Claims the directory for `role`, such as `worker`. Fails if another part has that role.
@@ -292,12 +312,7 @@ fn read_or_create_id(path: &Path) -> Result<String, Error> {
             );
             return Err(Error::message(Kind, text));
         }
-        None => {
-            let mut random = [0; 4];
-            let read = File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut random));
-            read.map_err(|e| explain(path, &e))?;
-            format!("{:08x}", u32::from_ne_bytes(random))
-        }
+        None => random_id(path)?,
     };
 
     write_atomically(&file, &id)?;
@@ -306,6 +321,13 @@ fn read_or_create_id(path: &Path) -> Result<String, Error> {
         warn!("cannot keep a copy of the data directory's ID: {error}");
     }
     Ok(id)
+}
+
+fn random_id(path: &Path) -> Result<String, Error> {
+    let mut random = [0; 4];
+    let read = File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut random));
+    read.map_err(|e| explain(path, &e))?;
+    Ok(format!("{:08x}", u32::from_ne_bytes(random)))
 }
 
 /// Returns `None` if the file is missing or damaged.

@@ -265,12 +265,13 @@ impl Worker {
         let following = Loops::spawn(env, "addresses", runner);
 
         let mut runner = Runner::new(env.clone());
-        storage::add(&cx, &mut runner)?;
+        let volumes = storage::add(&cx, &mut runner)?;
         let has_certificate = Cancel::new();
         let (cx, network) = network::start(cx, attachment).await?;
         let kubelet = async {
             let runtime = runtime::open(&cx, &network).await?;
             let builder = kubelet_builder(&cx, runtime.clone()).await?;
+            let builder = storage::configure(builder, volumes);
             let metrics = builder.metrics().clone();
             let csi = plugins::open_csi(&cx, &*runtime, metrics).await?;
             let (builder, plugins) = plugins::start(&cx, builder, csi.clone(), &mut runner)?;

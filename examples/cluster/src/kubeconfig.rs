@@ -1,5 +1,7 @@
 //! Loads the kubeconfig for client commands.
 
+mod own_server;
+
 use crate::{Context, Outcome, discovery, wording};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
@@ -109,7 +111,23 @@ impl Kubeconfig {
         discovery::data_dir_holding(&[self.paths().into_iter().find(sets_context)?])
     }
 
+    /// Fails if the kubeconfig is a data directory's, and leads to the server of another.
+    pub(crate) fn require_own_server(&self) -> Outcome {
+        match self.local_data_dir() {
+            Some(dir) => own_server::check(&dir, &self.unchecked_config()?),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn config(&self) -> Outcome<Config> {
+        let config = self.unchecked_config()?;
+        if let Some(dir) = self.local_data_dir() {
+            own_server::check(&dir, &config)?;
+        }
+        Ok(config)
+    }
+
+    fn unchecked_config(&self) -> Outcome<Config> {
         let mut file = self.read()?;
 
         // A command on a server must work while no server holds their shared address.
@@ -147,10 +165,11 @@ impl Kubeconfig {
 /// Returns whether the server is at an IP address, and nothing listens there. The lock of a data
 /// directory alone does not show that, because another user cannot test it.
 fn refuses_connections(config: &Config) -> bool {
-    let authority = config.cluster_url.authority();
-    let Some(address) = authority.and_then(|own| own.as_str().parse().ok()) else {
-        return false;
-    };
-    let connected = TcpStream::connect_timeout(&address, PROBE_TIMEOUT);
-    connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    matches!(probe(config), Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Connects to the server, if it is at an IP address.
+fn probe(config: &Config) -> Option<io::Result<TcpStream>> {
+    let address = config.cluster_url.authority()?.as_str().parse().ok()?;
+    Some(TcpStream::connect_timeout(&address, PROBE_TIMEOUT))
 }

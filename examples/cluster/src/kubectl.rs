@@ -39,6 +39,7 @@ pub(crate) fn run(args: &Args) -> Outcome {
     // For a kubeconfig that does not exist, kubectl would report that localhost:8080 is down.
     if needs_our_cluster(&args.words) {
         args.api.require_files()?;
+        args.api.require_own_server()?;
     }
 
     let kubeconfigs = env::join_paths(args.api.paths()).context("the path of the kubeconfig")?;

@@ -56,9 +56,18 @@ pub fn run_if_asked() {
     if hold().is_err() {
         std::process::exit(1);
     }
+    let _exemption = exempt_from_aging();
     loop {
         pause();
     }
+}
+
+/// Locks the parent of the run directory, which may not exist yet, so that systemd-tmpfiles leaves
+/// it in `/tmp`: see tmpfiles.d(5). A node also runs on a file system without locks.
+fn exempt_from_aging() -> Option<fs::File> {
+    let run_dir = std::env::args_os().nth(1)?;
+    let parent = fs::File::open(Path::new(&run_dir).parent()?).ok()?;
+    parent.lock_shared().ok().map(|()| parent)
 }
 
 /// Returns once the parent has asked this process to stay.

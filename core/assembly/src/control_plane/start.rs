@@ -313,6 +313,7 @@ impl Starting {
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
         let has_members = data.has_store() && peers::address(data.path()).is_some();
+        data.check_start(has_members || matches!(choice, Choice::Etcd(_)))?;
         let is_shared = matches!(choice, Choice::Etcd(_) | Choice::Custom);
         request.has_peers = has_members || !join.is_empty() || is_shared;
         let keeps_keys = !options.changes.contains(&Setting::Keys);

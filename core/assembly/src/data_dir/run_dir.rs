@@ -26,7 +26,18 @@ impl DataDir {
             None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
         };
         create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
+        if !user.is_root() {
+            self.exempt_from_aging(&dir)
+                .map_err(|e| run_dir_error(&dir, user, &e))?;
+        }
         Ok(dir)
+    }
+
+    /// Locks the parent of `run_dir`, which outlasts a purge, so that systemd-tmpfiles skips all
+    /// below it: see tmpfiles.d(5). Shims and the holder of the namespaces have locks of their own.
+    fn exempt_from_aging(&self, run_dir: &Path) -> std::io::Result<()> {
+        let parent = fs::File::open(run_dir.parent().unwrap_or(run_dir))?;
+        self.lock.run_files.get_or_init(|| parent).lock_shared()
     }
 }
 

@@ -182,7 +182,7 @@ impl Snapshotter {
 pub(crate) fn recorded_dir(data: &Path) -> Result<PathBuf, Error> {
     let file = data.join(DIR_FILE);
     match fs::read(&file) {
-        Ok(path) => Ok(OsString::from_vec(path).into()),
+        Ok(path) => Ok(data.join(OsString::from_vec(path))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(data.join(DEFAULT_DIR)),
         Err(e) => Err(explain(&file, &e)),
     }
@@ -191,7 +191,17 @@ pub(crate) fn recorded_dir(data: &Path) -> Result<PathBuf, Error> {
 fn record_dir(data: &Path, dir: Option<&Path>) -> io::Result<()> {
     let file = data.join(DIR_FILE);
     match dir {
-        Some(dir) => replace_file(&file, std::path::absolute(dir)?.as_os_str().as_bytes()),
+        Some(dir) => {
+            // One inside the data directory moves with it.
+            let dir = std::path::absolute(dir)?;
+            replace_file(
+                &file,
+                dir.strip_prefix(data)
+                    .unwrap_or(&dir)
+                    .as_os_str()
+                    .as_bytes(),
+            )
+        }
         None if file.exists() => fs::remove_file(file),
         None => Ok(()),
     }

@@ -571,6 +571,7 @@ impl Builder {
         network::check(&settings, attachment)?;
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
+        data.check_start(matches!(cluster, Cluster::Remote(_)))?;
         runtime::check_record(&settings, &data)?;
         let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
         node_name::prepare(data.path(), &name)?;

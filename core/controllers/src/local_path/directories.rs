@@ -3,19 +3,21 @@
 use super::{
     confirmation, disk,
     task::{self, Outcome, Task, Work},
+    volume::location,
 };
 use crate::{
     error::{Error, Result},
     writer::Writer,
 };
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
 use luthier_kube::{Informers, ObjectKey, Objects};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
+    fmt,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -65,12 +67,37 @@ pub struct LocalDirectories {
     node: ObjectKey,
     nodes: Objects<Node>,
     root: Arc<PathBuf>,
+    root_of: RootOf,
     simulated: bool,
     writer: Writer,
     /// Finished tasks that are not yet written to the Node, by volume name.
     finished: Arc<Mutex<BTreeMap<String, Task>>>,
     /// Keeps the watch running.
     _informers: Informers,
+}
+
+type FindRoot = dyn Fn(&Path) -> Option<PathBuf> + Send + Sync;
+
+/// The function of [`LocalDirectories::with_root_of`].
+#[derive(Clone)]
+struct RootOf(Arc<FindRoot>);
+
+impl RootOf {
+    /// Returns the root and the work that delete a volume where it is now.
+    fn redirect(&self, work: &Work) -> Option<(PathBuf, Work)> {
+        let Work::Delete(written) = work else {
+            return None;
+        };
+        let written = Path::new(written);
+        let name = written.file_name()?.to_str()?;
+        Some((self.0(written)?, Work::Delete(name.to_owned())))
+    }
+}
+
+impl fmt::Debug for RootOf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RootOf").finish_non_exhaustive()
+    }
 }
 
 impl LocalDirectories {
@@ -81,11 +108,29 @@ impl LocalDirectories {
             node: ObjectKey::new("", node),
             nodes: informers.fields(&format!("metadata.name={node}")),
             root: Arc::new(root.into()),
+            root_of: RootOf(Arc::new(|_| None)),
             simulated: false,
             writer: Writer::new(informers.client().clone()),
             finished: Arc::default(),
             _informers: informers.clone(),
         }
+    }
+
+    /// Lets the node delete volumes that have moved. `find` gets the path in a PersistentVolume, and
+    /// returns the root that now has the directory of that name. It may block. With `None`, the
+    /// default, the path must be in the root for new volumes.
+    #[must_use]
+    pub fn with_root_of(
+        mut self,
+        find: impl Fn(&Path) -> Option<PathBuf> + Send + Sync + 'static,
+    ) -> Self {
+        self.root_of = RootOf(Arc::new(find));
+        self
+    }
+
+    /// Returns the path at which a volume was created, if it is one of this provisioner's.
+    pub fn provisioned_path(volume: &PersistentVolume) -> Option<&Path> {
+        location(volume).map(|(_, path)| Path::new(path))
     }
 
     /// Creates the controller for a simulated node. It completes every task without using a disk.
@@ -149,12 +194,16 @@ impl ControlLoop for LocalDirectories {
         // Use a child task, because removing a large volume can exceed the reconcile timeout.
         let env = cx.env.clone();
         let root = self.root.clone();
+        let root_of = self.root_of.clone();
         let name = volume.clone();
         let (finished, volume) = (self.finished.clone(), volume.clone());
         cx.child("disk", async move {
             let work = task.work.clone();
             let result = env
-                .blocking(move || disk::perform(&root, &name, &work))
+                .blocking(move || match root_of.redirect(&work) {
+                    Some((root, work)) => disk::perform(&root, &name, &work),
+                    None => disk::perform(&root, &name, &work),
+                })
                 .await;
             let outcome = Some(match result.unwrap_or_else(|gone| Err(gone.to_string())) {
                 Ok(path) => Outcome::Done(path),

@@ -11,6 +11,13 @@ use std::{
 
 /// Does the work for a volume and returns the directory's path. Each kind of work is idempotent.
 pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, String> {
+    if matches!(work, Work::Delete(_)) && !root.exists() {
+        return Err(format!(
+            "{} is missing: mount its disk, or create it if its volumes are gone for good",
+            root.display()
+        ));
+    }
+
     // Only the owner may enter the root, because the volumes in it are world-writable.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(root);
     let resolved = made.and_then(|()| root.canonicalize());
@@ -106,6 +113,17 @@ mod tests {
             }
         }
         assert!(outside.exists() && Path::new(&other).exists());
+    }
+
+    #[test]
+    fn volume_in_a_missing_root_is_not_reported_as_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("storage");
+
+        let error = perform(&root, "v", &Work::Delete("v_a_b".into())).unwrap_err();
+
+        assert!(error.contains("mount its disk"), "{error}");
+        assert!(!root.exists());
     }
 
     #[test]

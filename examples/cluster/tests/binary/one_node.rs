@@ -76,6 +76,13 @@ async fn up_runs_host_programs_and_leaves_only_its_data_after_ctrl_c() {
     let run_dirs = cluster.dir.path().join("run/luthier");
     assert_eq!(names_in(&run_dirs), [cluster.dir.read("data/id")]);
 
+    // systemd-tmpfiles skips a directory that it cannot lock.
+    let run_dir = File::open(run_dirs.join(cluster.dir.read("data/id"))).unwrap();
+    assert!(run_dir.try_lock().is_err());
+
+    cluster.assert_copy_cannot_reach_it();
+    assert!(processes().await.iter().any(|line| line.contains(&follow)));
+
     up.signal("INT");
     until("no process is left", processes, Vec::is_empty).await;
     assert!(up.wait(), "`luthier up` should exit with 0");
@@ -128,11 +135,34 @@ impl Cluster {
             .collect()
     }
 
+    /// Runs `status` and `down` on a copy of the files that lead to the running cluster.
+    fn assert_copy_cannot_reach_it(&self) {
+        let copy = self.dir.path().join("copy");
+        fs::create_dir(&copy).unwrap();
+        chown(&copy, self.user, self.user).unwrap();
+        for name in ["id", "kubeconfig", "lock", "place.json", "runtimes"] {
+            fs::copy(self.dir.path().join("data").join(name), copy.join(name)).unwrap();
+            chown(copy.join(name), self.user, self.user).unwrap();
+        }
+
+        let status = self.luthier_in("copy", "status").output().unwrap();
+        let error = String::from_utf8_lossy(&status.stderr);
+        assert!(error.contains("belongs to another"), "{error}");
+        output(&mut self.luthier_in("copy", "down")).unwrap();
+        luthier_fstree::remove(&copy).unwrap();
+    }
+
     fn luthier(&self, subcommand: &str) -> Command {
+        self.luthier_in("data", subcommand)
+    }
+
+    fn luthier_in(&self, data_dir: &str, subcommand: &str) -> Command {
         let program = format!("/proc/self/fd/{}", self.program.as_raw_fd());
         let mut command = self.dir.command(Path::new(&program), subcommand);
         command.arg0("luthier");
-        command.arg("--data-dir").arg(self.dir.path().join("data"));
+        command
+            .arg("--data-dir")
+            .arg(self.dir.path().join(data_dir));
         if let Some(id) = self.user {
             command.uid(id).gid(id);
         }

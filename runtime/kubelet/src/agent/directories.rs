@@ -1,7 +1,7 @@
 //! The layout of the root directory, and the locks of the directories in it.
 
-use crate::spec::environment::namespace;
-use k8s_openapi::api::core::v1::Pod;
+use crate::spec::{api_objects::Fetched, environment::namespace};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use luthier_env::Env;
 use luthier_runtime::{ContainerRuntime, KeyedLocks};
 use std::{
@@ -10,6 +10,9 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::OwnedMutexGuard;
+
+/// A function that returns the path of a `local` volume, if that is not the one in its spec.
+pub(crate) type VolumeLocator = Arc<dyn Fn(&PersistentVolume) -> Option<PathBuf> + Send + Sync>;
 
 /// The directories of the node's pods and their logs.
 #[derive(Clone)]
@@ -20,6 +23,7 @@ pub(crate) struct Directories {
     /// The path under which drivers see `root`, if that is another.
     visible_root: Option<PathBuf>,
     pub(crate) log_links: Option<Arc<LogLinks>>,
+    volume_locator: Option<VolumeLocator>,
     locks: Arc<KeyedLocks>,
 }
 
@@ -37,6 +41,7 @@ impl Directories {
             root,
             visible_root: None,
             log_links: None,
+            volume_locator: None,
             locks: Arc::default(),
         }
     }
@@ -44,6 +49,33 @@ impl Directories {
     pub(crate) fn with_visible_root(mut self, path: Option<PathBuf>) -> Self {
         self.visible_root = path;
         self
+    }
+
+    pub(crate) fn with_volume_locator(mut self, locator: Option<VolumeLocator>) -> Self {
+        self.volume_locator = locator;
+        self
+    }
+
+    /// Replaces the path of each `local` volume with the one that it has on this node.
+    pub(crate) async fn locate_volumes(&self, mut fetched: Fetched) -> Result<Fetched, String> {
+        let locator = self.volume_locator.clone();
+        let Some(locator) = locator.filter(|_| !fetched.claims.is_empty()) else {
+            return Ok(fetched);
+        };
+
+        let located = self.env.blocking(move || {
+            for volume in fetched.claims.values_mut() {
+                if let Some(path) = locator(volume)
+                    && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
+                {
+                    local.path = path.to_string_lossy().into_owned();
+                }
+            }
+            fetched
+        });
+        located
+            .await
+            .map_err(|e| format!("locating the local volumes: {e}"))
     }
 
     pub(crate) fn with_log_links(mut self, links: Option<LogLinks>) -> Self {

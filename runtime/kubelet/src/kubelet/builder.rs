@@ -5,7 +5,7 @@ use crate::{
     agent::{
         config::{ClusterDns, PodConfig, ResolvConf},
         device_manager::DeviceManager,
-        directories::LogLinks,
+        directories::{LogLinks, VolumeLocator},
         pages::Pages,
         volume_plugin::VolumePlugin,
         watches::VolumeWatches,
@@ -18,7 +18,7 @@ use crate::{
         options::{KubeletOptions, policies::SwapBehavior},
     },
 };
-use k8s_openapi::api::core::v1::{Namespace, Taint};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Taint};
 use kube::Client;
 use luthier_core::MetricRecorder;
 use luthier_env::Env;
@@ -74,6 +74,7 @@ pub struct Builder {
     pub(super) name: String,
     pub(super) root: Option<PathBuf>,
     pub(super) visible_root: Option<PathBuf>,
+    pub(super) volume_locator: Option<VolumeLocator>,
     pub(super) log_links: Option<LogLinks>,
     pub(super) addresses: NodeAddresses,
     pub(super) labels: BTreeMap<String, String>,
@@ -143,6 +144,7 @@ impl Builder {
             name: "localhost".to_owned(),
             root: None,
             visible_root: None,
+            volume_locator: None,
             log_links: None,
             addresses: NodeAddresses::new([[127, 0, 0, 1].into()]),
             labels: BTreeMap::new(),
@@ -198,6 +200,16 @@ impl Builder {
     /// appears below the other.
     pub fn visible_root_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.visible_root = Some(path.into());
+        self
+    }
+
+    /// Sets a function that returns the present path of a `local` PersistentVolume whose files have
+    /// moved. It may block. With `None`, the default, pods get the volume's `spec.local.path`.
+    pub fn locate_local_volumes(
+        mut self,
+        locate: impl Fn(&PersistentVolume) -> Option<PathBuf> + Send + Sync + 'static,
+    ) -> Self {
+        self.volume_locator = Some(Arc::new(locate));
         self
     }
 

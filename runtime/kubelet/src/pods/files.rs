@@ -279,6 +279,7 @@ async fn refresh(
     }
     let fetched =
         fetch::for_volumes(pod_files.api, &pod_files.node.get(), pod, &before, all).await?;
+    let fetched = pod_files.directories.locate_volumes(fetched).await?;
     let stale = volumes::prepare(
         pod_files.storage,
         pod,

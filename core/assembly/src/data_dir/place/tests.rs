@@ -1,0 +1,176 @@
+//! Data directories that are moved, copied and restored.
+
+use super::*;
+use std::{fs::File, os::unix::fs::symlink};
+use tempfile::TempDir;
+
+/// A folder with the data directory `a`, whose node has stopped without a purge.
+struct Disk {
+    temp: TempDir,
+    id: String,
+}
+
+impl Disk {
+    fn new() -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let id = DataDir::open(temp.path().join("a")).unwrap().id;
+        let disk = Self { temp, id };
+        for file in ["namespaces", "agent/agent-id", "storage/pvc-1/file"] {
+            disk.create(&format!("a/{file}"));
+        }
+        disk
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.temp.path().canonicalize().unwrap().join(name)
+    }
+
+    fn create(&self, name: &str) -> File {
+        fs::create_dir_all(self.at(name).parent().unwrap()).unwrap();
+        File::create(self.at(name)).unwrap()
+    }
+
+    fn open(&self, name: &str) -> DataDir {
+        DataDir::open(self.at(name)).unwrap()
+    }
+
+    fn copy(&self, from: &str, to: &str) {
+        luthier_fstree::copy(&self.at(from), &self.at(to)).unwrap();
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "moves a directory")]
+    fn rename(&self, from: &str, to: &str) {
+        fs::rename(self.at(from), self.at(to)).unwrap();
+    }
+}
+
+#[test]
+fn copy_gets_its_own_id_once_and_forgets_the_pods_of_the_original() {
+    let disk = Disk::new();
+    disk.create("a/docker/containers/foreign/config.json");
+    disk.copy("a", "b");
+
+    let id = disk.open("b").id;
+
+    assert_ne!(id, disk.id);
+    assert_eq!(disk.open("b").id, id);
+    assert_eq!(disk.open("a").id, disk.id);
+    assert!(!disk.at("b/namespaces").exists());
+    assert!(disk.at("b/docker/containers/foreign/config.json").exists());
+    disk.open("b").check_start(false).unwrap();
+}
+
+#[test]
+fn id_stays_with_the_directory_whose_pods_run_wherever_it_is_moved() {
+    for has_record in [true, false] {
+        let disk = Disk::new();
+        let _log = disk.create("a/agent/logs/pod/main/0.log");
+        if !has_record {
+            fs::remove_file(disk.at("a").join(record::FILE)).unwrap();
+        }
+        disk.rename("a", "moved");
+        disk.copy("moved", "a");
+
+        assert_ne!(disk.open("a").id, disk.id);
+        assert_eq!(disk.open("moved").id, disk.id);
+    }
+}
+
+#[test]
+fn moved_directory_starts_only_after_a_purge_under_its_old_id() {
+    let disk = Disk::new();
+    disk.rename("a", "b");
+
+    let moved = disk.open("b");
+    let error = moved.check_start(false).unwrap_err().to_string();
+    assert!(error.contains("`Worker::purge`"), "{error}");
+    assert_eq!(moved.id, disk.id);
+
+    fs::remove_file(disk.at("b/namespaces")).unwrap();
+    moved.check_start(true).unwrap();
+}
+
+#[test]
+fn moved_directory_starts_after_a_reboot() {
+    let disk = Disk::new();
+    let file = disk.at("a").join(record::FILE);
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(file, text.replace(&record::boot_id(), "earlier")).unwrap();
+    disk.rename("a", "b");
+
+    disk.open("b").check_start(true).unwrap();
+}
+
+#[test]
+fn directory_on_another_disk_behind_a_link_at_its_old_path_keeps_its_id() {
+    let disk = Disk::new();
+    disk.copy("a", "b");
+    luthier_fstree::remove(disk.at("a")).unwrap();
+    symlink("b", disk.at("a")).unwrap();
+
+    disk.open("a").check_start(true).unwrap();
+    assert_eq!(disk.open("b").id, disk.id);
+}
+
+#[test]
+fn copy_of_a_member_starts_only_once_the_original_is_put_away() {
+    let disk = Disk::new();
+    disk.copy("a", "b");
+
+    let error = disk.open("b").check_start(true).unwrap_err().to_string();
+    assert!(error.contains("one member"), "{error}");
+
+    disk.rename("a", "retired");
+    disk.open("b").check_start(true).unwrap();
+}
+
+#[test]
+fn copy_whose_storage_is_a_link_to_that_of_the_original_is_refused() {
+    let disk = Disk::new();
+    disk.rename("a/storage", "large");
+    symlink(disk.at("large"), disk.at("a/storage")).unwrap();
+    disk.copy("a", "b");
+
+    let error = DataDir::open(disk.at("b")).unwrap_err().to_string();
+
+    assert!(
+        error.contains("b/storage leads to the original's"),
+        "{error}"
+    );
+}
+
+#[cfg(feature = "worker")]
+#[test]
+fn volume_is_located_in_the_own_directory_even_if_only_the_original_has_it() {
+    let disk = Disk::new();
+    disk.copy("a", "copy");
+    disk.create("restored/node-takeover");
+    disk.create("without-record/storage/pvc-1/file");
+    let written = disk.at("a/storage/pvc-1");
+
+    for name in ["a", "copy", "restored", "without-record"] {
+        let roots = VolumeRoots::of(&disk.at(name)).unwrap();
+        assert_eq!(roots.locate(&written), disk.at(name).join("storage/pvc-1"));
+    }
+}
+
+#[cfg(feature = "worker")]
+#[test]
+fn outside_storage_path_is_shared_with_another_node_but_not_with_a_copy() {
+    let disk = Disk::new();
+    disk.create("a/pki/authority.pem");
+    disk.create("outside/pvc-2/file");
+    let outside = disk.at("outside");
+    let node = crate::machine::name_in(disk.at("a"));
+    let claim = |dir: &str, node: &str| VolumeRoots::claim(&disk.open(dir), node, Some(&outside));
+    assert_eq!(claim("a", &node).unwrap(), outside);
+    disk.copy("a", "b");
+
+    assert_eq!(claim("b", &node).unwrap(), disk.at("b/storage"));
+    let roots = VolumeRoots::of(&disk.at("b")).unwrap();
+    assert_eq!(
+        roots.locate(&outside.join("pvc-2")),
+        disk.at("b/storage/pvc-2")
+    );
+    assert_eq!(claim("b", "another").unwrap(), outside);
+}

@@ -1,0 +1,145 @@
+//! The data directories that are in use on this machine.
+//!
+//! The kernel is asked, because its paths of mounts and open files follow a rename, and because it
+//! also knows the processes of releases that recorded no path.
+
+use super::{has_id, is_same_file, record::Record};
+use crate::data_dir::LOCK_FILE;
+use luthier_fstree::MountTable;
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+const NODE_DIR: &str = "agent";
+pub(super) const PODS_DIR: &str = "agent/pods";
+const LOGS_DIR: &str = "agent/logs";
+/// The bit in the mode of a link in `/proc/PID/fd` that marks a descriptor for writing.
+const WRITE_BIT: u32 = 0o200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Use {
+    /// Pods have mounts or open logs in the directory.
+    Pods,
+    /// Pods write to logs that were deleted from this path.
+    DeletedFiles,
+    /// A process has the directory's lock file open.
+    Lock,
+}
+
+/// Paths that may be data directories, with their uses.
+#[derive(Debug, Default)]
+pub(super) struct Users(BTreeSet<(Use, PathBuf)>);
+
+impl Users {
+    /// Skips the survey for a directory without a node, whose ID names nothing on the machine.
+    pub(super) fn survey_for(dir: &Path) -> Self {
+        if dir.join(NODE_DIR).exists() {
+            Self::survey()
+        } else {
+            Self::default()
+        }
+    }
+
+    /// Leaves out the processes that this one may not inspect, and so cannot harm.
+    pub(super) fn survey() -> Self {
+        let table = MountTable::read();
+        let mounts = table.iter().flat_map(MountTable::mounts);
+        let mounted = mounts.filter_map(|mount| Some((Use::Pods, above(&mount.point, PODS_DIR)?)));
+
+        let descriptors = processes().flat_map(|process| entries(&process.join("fd")));
+        let opened = descriptors.filter_map(|descriptor| use_of(&descriptor));
+        Self(mounted.chain(opened).collect())
+    }
+
+    pub(super) fn has(&self, wanted: Use, dir: &Path) -> bool {
+        let mut all = self.0.iter();
+        all.any(|(found, path)| *found == wanted && is_same_file(path, dir))
+    }
+
+    /// Returns the directories other than `own` that a server, an agent or pods are using.
+    pub(super) fn others(&self, own: &Path) -> Vec<PathBuf> {
+        let own_user = fs::metadata(own).map_or(0, |found| found.uid());
+        let counts = |(found, dir): &&(Use, PathBuf)| {
+            // Any user can make a directory with another's ID.
+            let is_trusted = fs::metadata(dir).is_ok_and(|it| [0, own_user].contains(&it.uid()));
+            is_trusted
+                && !is_same_file(dir, own)
+                && match found {
+                    Use::Pods => true,
+                    Use::DeletedFiles => false,
+                    Use::Lock => !is_unsettled_copy(dir),
+                }
+        };
+        self.0
+            .iter()
+            .filter(counts)
+            .map(|(_, dir)| dir.clone())
+            .collect()
+    }
+
+    pub(super) fn other_with_id(&self, own: &Path, id: &str) -> Option<PathBuf> {
+        self.others(own).into_iter().find(|dir| has_id(dir, id))
+    }
+}
+
+/// Returns whether `dir` is a copy that is about to give up its original's ID.
+fn is_unsettled_copy(dir: &Path) -> bool {
+    let Ok(Some(record)) = Record::read(dir) else {
+        return false;
+    };
+    !record.has_inode_of(dir) || record.copy_of.is_some_and(|of| has_id(dir, &of.id))
+}
+
+/// Returns the path that the data directory had when the pods under `id` were started, if any run.
+pub(super) fn path_known_to_pods(dir: &Path, id: &str) -> Option<PathBuf> {
+    let own_user = fs::metadata(dir.join(NODE_DIR)).ok()?.uid();
+    processes().find_map(|process| {
+        let line = fs::read_to_string(process.join("cmdline")).ok()?;
+        let sandbox = Path::new(line.strip_prefix("luthier-shim\0")?.split('\0').next()?);
+        if !sandbox.parent()?.ends_with(id) || fs::metadata(sandbox).ok()?.uid() != own_user {
+            return None;
+        }
+
+        let record = fs::read(sandbox.join("sandbox.json")).ok()?;
+        let record: Value = serde_json::from_slice(&record).ok()?;
+        above(Path::new(record["log_directory"].as_str()?), LOGS_DIR)
+    })
+}
+
+fn use_of(descriptor: &Path) -> Option<(Use, PathBuf)> {
+    let file = fs::read_link(descriptor).ok()?;
+    let found = if file.ends_with(LOCK_FILE) {
+        (Use::Lock, file.parent()?.to_owned())
+    } else if file.to_string_lossy().ends_with(" (deleted)") {
+        (Use::DeletedFiles, above(&file, LOGS_DIR)?)
+    } else {
+        (Use::Pods, above(&file, LOGS_DIR)?)
+    };
+
+    // A reader is a log collector, or the `cp` that makes a copy.
+    let mode = fs::symlink_metadata(descriptor).ok()?.mode();
+    (mode & WRITE_BIT != 0).then_some(found)
+}
+
+/// Returns the data directory in whose subdirectory `inner`, of two components, `file` lies.
+fn above(file: &Path, inner: &str) -> Option<PathBuf> {
+    let inner = file.ancestors().skip(1).find(|dir| dir.ends_with(inner))?;
+    Some(inner.parent()?.parent()?.to_owned())
+}
+
+fn processes() -> impl Iterator<Item = PathBuf> {
+    entries(Path::new("/proc")).filter(|path| {
+        let name = path.file_name().unwrap_or_default();
+        name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
+    })
+}
+
+/// Lists a directory. One that is missing or cannot be read has no entries.
+pub(super) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let listed = fs::read_dir(dir).into_iter().flatten();
+    listed.flatten().map(|entry| entry.path())
+}
