@@ -67,6 +67,9 @@ options! {
         /// Whether to reject `host:` programs, which can read the node's files. Those already
         /// running are unaffected.
         deny_host_programs / with_deny_host_programs: bool,
+        /// Whether new pods inherit the resource limits and the CPU affinity of this process, in
+        /// place of fixed limits and all CPUs.
+        inherit_limits / with_inherit_limits: bool,
         /// The path of the node's network namespace, if that is not this process's. Sandboxes with
         /// `host_network` join it, unless they have
         /// [`machine_network`](crate::SandboxConfig::machine_network).
@@ -183,7 +186,7 @@ impl ProcessRuntime {
         }
         let mut limitations = options.limitations.clone();
         let may_isolate = crate::shim::may_isolate().is_ok();
-        let program = ShimProgram::new(&options.shim, may_isolate);
+        let program = ShimProgram::new(&options.shim, may_isolate, options.inherit_limits);
         let placed = env.blocking(move || Placement::open(program, &dir)).await;
         let (placement, limits) = placed.map_err(|e| Error::failed("open", &subject, e))?;
         let mapped_ids = MappedIds::of_namespace_root();

@@ -249,6 +249,14 @@ pub struct LaunchContext<'a> {
     pub pid_namespace: Option<BorrowedFd<'a>>,
 }
 
+impl LaunchContext<'_> {
+    /// Returns whether the pod was created with
+    /// [`inherit_limits`](crate::ProcessOptions::inherit_limits).
+    pub fn inherits_limits(&self) -> bool {
+        rlimits::are_inherited()
+    }
+}
+
 /// The standard streams of a new process.
 #[derive(Debug)]
 pub enum Io {

@@ -364,3 +364,20 @@ async fn shim_that_is_too_old_rejects_a_new_container_and_is_stopped_for_a_resta
         assert_eq!(runtime.view("p").await.unwrap().sandboxes[0].ready, stays);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn program_has_the_limits_of_the_agent_if_it_inherits_them() {
+    let node = TestNode::new();
+    let options = node.options().with_inherit_limits(true);
+    let runtime = ProcessRuntime::open(node.env.clone(), options)
+        .await
+        .unwrap();
+    let own = fs::read_to_string("/proc/self/limits").unwrap();
+    let own = Vec::from_iter(own.lines());
+
+    run(&node, &runtime, "cat /proc/self/limits", |c| c)
+        .await
+        .unwrap();
+
+    assert_eq!(lines(&node, own.len()).await, own);
+}

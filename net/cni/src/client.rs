@@ -126,6 +126,22 @@ impl Cni {
         })))
     }
 
+    /// Returns the number of attachments whose network namespace still exists, for a node that is
+    /// not running. A damaged record counts as one.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn live_attachments(env: &Env, options: &CniOptions) -> Result<usize> {
+        if !options.state_dir.exists() {
+            return Ok(0);
+        }
+
+        let runtime = Self::load(env, options.clone())?.0;
+        let mut gone = runtime.cache.records();
+        gone.retain(|record| !record.netns.exists(&runtime.boot));
+        Ok(runtime.cache.keys().len() - gone.len())
+    }
+
     /// Detaches every attachment of a node that is not running. What the plugins share between
     /// attachments, such as a bridge, stays: CNI has no operation to remove it. Options
     /// that have their default take the value of the last [`open`](Self::open).

@@ -409,10 +409,13 @@ impl Services {
         served.node_ports.extend(&shared);
         *lock(&self.sync_times) = None;
         match self.dataplane.set_node_addresses(&served).await {
-            // The default restricts nothing, so a dataplane may keep the addresses that it has.
+            // These two are defaults, under which a dataplane may keep the addresses that it has.
             Err(error)
                 if matches!(error.kind, ErrorKind::Unsupported(_))
-                    && follower.choice == NodePortAddresses::All => {}
+                    && matches!(
+                        follower.choice,
+                        NodePortAddresses::All | NodePortAddresses::PrimaryAndLocalhost
+                    ) => {}
             result => result?,
         }
 

@@ -95,7 +95,9 @@ impl Launcher for Oci {
             Some(created) => created,
             none => {
                 enter_pod(context, &bundle).context("enter the pod's namespaces")?;
-                if let Err(e) = allow_all_cpus() {
+                if !context.inherits_limits()
+                    && let Err(e) = allow_all_cpus()
+                {
                     eprintln!("containers keep the agent's CPU affinity: {e}");
                 }
                 none.insert(SharedMemory::create(&bundle).context("create /dev/shm")?)

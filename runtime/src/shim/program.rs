@@ -33,12 +33,13 @@ pub(crate) struct ShimProgram {
     /// Whether to protect the file. False without the privilege to isolate, because programs then
     /// have access to the node's files anyway.
     seal: bool,
+    inherits_limits: bool,
     /// Opened for the first shim and shared by all, so it outlasts a replacement of the file.
     sealed: Mutex<Option<File>>,
 }
 
 impl ShimProgram {
-    pub(crate) fn new(shim: &Shim, seal: bool) -> Self {
+    pub(crate) fn new(shim: &Shim, seal: bool, inherits_limits: bool) -> Self {
         let path = match shim {
             Shim::Reexec => "/proc/self/exe".into(),
             Shim::Path(path) => path.clone(),
@@ -48,6 +49,7 @@ impl ShimProgram {
             shim: shim.clone(),
             path,
             seal,
+            inherits_limits,
             sealed,
         }
     }
@@ -78,6 +80,9 @@ impl ShimProgram {
             program.map_err(|e| io::Error::other(format!("seal the shim {name}: {e}")))?;
         let mut command = Command::new(program);
         command.arg0(NAME).env_clear().current_dir("/");
+        if self.inherits_limits {
+            command.env(super::rlimits::INHERIT_VARIABLE, "1");
+        }
         command.stdout(Stdio::null()).stderr(Stdio::null());
         Ok(command)
     }

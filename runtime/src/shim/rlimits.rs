@@ -9,6 +9,9 @@ use nix::{
 };
 use std::io;
 
+/// Set in the environment of a shim that keeps the agent's limits.
+pub(super) const INHERIT_VARIABLE: &str = "LUTHIER_SHIM_INHERITS_LIMITS";
+
 /// The limit of open files under k3s, and the kernel's default for `fs.nr_open`.
 const MAX_OPEN_FILES: rlim_t = 1 << 20;
 const STACK_BYTES: rlim_t = 8 << 20;
@@ -25,8 +28,16 @@ const LIMITS: [(Resource, rlim_t, rlim_t); 8] = [
     (Resource::RLIMIT_FSIZE, RLIM_INFINITY, RLIM_INFINITY),
 ];
 
+pub(super) fn are_inherited() -> bool {
+    std::env::var_os(INHERIT_VARIABLE).is_some()
+}
+
 /// Sets the limits of this process. A hard limit that it may not raise caps both values.
 pub(super) fn set() -> io::Result<()> {
+    if are_inherited() {
+        return Ok(());
+    }
+
     for (resource, soft, hard) in LIMITS {
         match setrlimit(resource, soft, hard) {
             Err(Errno::EPERM) => {}

@@ -44,6 +44,8 @@ pub enum NodePortAddresses {
     Primary,
     /// Those in these ranges. An IP family without a range is as under [`All`](Self::All).
     Ranges(Vec<IpNet>),
+    /// The node's own addresses and 127.0.0.1. A dataplane with fixed addresses keeps those.
+    PrimaryAndLocalhost,
 }
 
 impl FromStr for NodePortAddresses {
@@ -71,6 +73,7 @@ impl NodePortAddresses {
         let is_of_family = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
         match self {
             Self::Primary => is_primary,
+            Self::PrimaryAndLocalhost => is_primary || address == LOCALHOST,
             Self::Ranges(ranges) if ranges.iter().any(is_of_family) => {
                 ranges.iter().any(|range| range.contains(&address))
             }
@@ -248,6 +251,16 @@ mod tests {
 
             assert_eq!(chosen.node_ports, addresses(expected), "{choice:?}");
         }
+    }
+
+    #[test]
+    fn primary_and_localhost_leaves_a_public_address_closed() {
+        let machine = addresses("127.0.0.1 192.0.2.1 203.0.113.1");
+        let choice = NodePortAddresses::PrimaryAndLocalhost;
+
+        let chosen = state("192.0.2.1").update(&choice, &machine, None, &[]);
+
+        assert_eq!(chosen.node_ports, addresses("127.0.0.1 192.0.2.1"));
     }
 
     #[test]
