@@ -1,5 +1,6 @@
 //! The data directory: its lock, its ID and its run directory for sockets.
 
+mod defaults;
 #[cfg(feature = "rootless")]
 mod namespaces;
 mod place;
@@ -8,6 +9,8 @@ mod run_dir;
 
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use place::VolumeRoots;
+
+pub use defaults::Defaults;
 
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
@@ -315,8 +318,15 @@ fn read_or_create_id(path: &Path) -> Result<String, Error> {
         None => random_id(path)?,
     };
 
+    // Until the defaults are recorded, the lack of the copy marks a directory of 0.1.0.
+    let recorded = defaults::record(path);
+    if !file.exists()
+        && let Err(error) = recorded
+    {
+        return Err(error);
+    }
     write_atomically(&file, &id)?;
-    if let Err(error) = write_atomically(&copy, &id) {
+    if let Err(error) = recorded.and_then(|()| write_atomically(&copy, &id)) {
         // Not fatal: on a full disk, only a running server can free space.
         warn!("cannot keep a copy of the data directory's ID: {error}");
     }

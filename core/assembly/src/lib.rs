@@ -81,7 +81,7 @@ pub use component::{ComponentRunner, ControlPlaneComponent};
 #[cfg(feature = "api")]
 pub use control_plane::{Builder, ControlPlane};
 #[cfg(any(feature = "server", feature = "worker"))]
-pub use data_dir::{DataDir, DataDirSource};
+pub use data_dir::{DataDir, DataDirSource, Defaults};
 pub use error::{Error, ErrorKind};
 #[cfg(feature = "client")]
 pub use join::{Join, Joined};

@@ -113,7 +113,7 @@ pub use luthier_assembly::{ClusterNetwork, OverlayKind};
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 pub use luthier_assembly::{ComponentRunner, ControlPlaneComponent};
 #[cfg(any(feature = "server", feature = "worker"))]
-pub use luthier_assembly::{DataDir, DataDirSource};
+pub use luthier_assembly::{DataDir, DataDirSource, Defaults};
 pub use luthier_assembly::{Error, ErrorKind, compact_periodically, run_if_asked};
 #[cfg(feature = "client")]
 pub use luthier_assembly::{Join, Joined};

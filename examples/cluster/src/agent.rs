@@ -28,6 +28,9 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         None => recorded_servers(&args.data.data_dir)?,
     };
     let data = DataDir::open(&args.data.data_dir)?;
+    if let Some(defaults) = args.node.defaults {
+        data.set_defaults(defaults)?;
+    }
     if args.server.is_some()
         && let Err(error) = replace_file(&data.join(SERVERS_FILE), servers.as_bytes())
     {
@@ -56,6 +59,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         () = shutdown.cancelled() => return Ok(()),
         worker = builder.start() => worker?,
     };
+    args.node.flags.save(data.path());
     progress.done("pods can run here; they keep running when the agent exits");
     drop(progress);
     crate::systemd::notify_ready();

@@ -131,6 +131,10 @@ pub(crate) struct Server {
     /// Time before pods are evicted from a NotReady node, unless they set their own toleration
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) default_not_ready_toleration_seconds: i64,
+    /// Call webhooks, token issuers and scheduler extenders through HTTPS_PROXY [default: true, or
+    /// false under --defaults 0.1.0]
+    #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) proxy_webhooks: Option<bool>,
     /// Seats that the priority levels of API requests share
     #[arg(long, value_name = "N")]
     pub(crate) max_requests_inflight: Option<std::num::NonZeroUsize>,
@@ -254,6 +258,20 @@ pub(crate) struct Node {
     /// containers as root and those paths are free
     #[arg(long, value_name = "BOOL", env = "LUTHIER_STANDARD_PATHS", action = clap::ArgAction::Set, default_value_t = true, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) standard_paths: bool,
+    /// Give new pods the resource limits and the CPU affinity of this process [default: false, or
+    /// true under --defaults 0.1.0]
+    #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) inherit_limits: Option<bool>,
+    /// Release whose defaults apply: 0.1.0 or 0.1.1. Saved in the data directory [default for a new
+    /// directory: 0.1.1]
+    #[arg(long, value_name = "RELEASE")]
+    pub(crate) defaults: Option<luthier::Defaults>,
+    /// Node flags that are no longer kept from the last start, comma-separated, or `all`
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = crate::node_flags::kept_name)]
+    pub(crate) forget_flags: Vec<String>,
+    /// The flags to record once the node has started.
+    #[arg(skip)]
+    pub(crate) flags: crate::node_flags::NodeFlags,
     #[command(flatten)]
     pub(crate) network: node::NetworkArgs,
     #[command(flatten)]

@@ -64,13 +64,21 @@ pub(crate) fn proxies() -> luthier::outbound::Proxies {
 
 /// Loads a KubeSchedulerConfiguration file, or returns the defaults if `path` is `None`.
 pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, Profiles)> {
+    scheduler_config_with(path, proxies())
+}
+
+/// As [`scheduler_config`], with the proxies through which extenders are called.
+pub(crate) fn scheduler_config_with(
+    path: Option<&Path>,
+    proxies: luthier::outbound::Proxies,
+) -> Outcome<(Configuration, Profiles)> {
     let Some(path) = path else {
         return Ok(Default::default());
     };
     let text = std::fs::read(path).and_then(|bytes| luthier::env::decode_text(&bytes));
     let text = text.context(path.display())?;
     let read = Configuration::parse(&text)
-        .map(|file| file.with_proxies(proxies()))
+        .map(|file| file.with_proxies(proxies))
         .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
     read.map_err(|errors| {
         let (path, errors) = (path.display(), Vec::from_iter(errors.iter()).join("\n  "));

@@ -1,5 +1,7 @@
 //! The parsing of a command line, together with its configuration file.
 
+mod recorded;
+
 use crate::{cli::Cli, config::Config, discovery, failure::Failure, help};
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
 use std::ffi::OsString;
@@ -13,6 +15,8 @@ pub(crate) struct Invocation {
     /// Its flags, without those from `config`.
     pub(crate) given: ArgMatches,
     pub(crate) config: Config,
+    /// The differences between the command line and what a start does.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Invocation {
@@ -45,13 +49,20 @@ impl Invocation {
         }
 
         let all = all.map_err(|e| with_origins(with_help(e, &words), &config))?;
-        let cli = Cli::from_arg_matches(&all)?;
-        cli.command.check().map_err(invalid)?;
+        let mut cli = Cli::from_arg_matches(&all)?;
+        let mut notes = Vec::new();
+        let completed = recorded::complete(&mut cli, command, words, all, &mut notes);
+        if let Err(why) = completed.and_then(|()| cli.command.check()) {
+            // The cause may be a flag that the user did not type.
+            notes.insert(0, why.to_string());
+            return Err(invalid(notes.join("\n").into()));
+        }
         Ok(Self {
             cli,
             command: command.clone(),
             given: given.clone(),
             config,
+            notes,
         })
     }
 }

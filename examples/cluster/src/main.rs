@@ -33,6 +33,7 @@ mod machine;
 mod member;
 mod mesh;
 mod node;
+mod node_flags;
 mod node_problems;
 mod open_files;
 mod output;
@@ -94,8 +95,7 @@ fn main() -> ExitCode {
         allocator::switch(small_page_heap_kib);
     }
     invocation.cli.logging.install();
-    // kubectl passes its limit on to editors and plugins.
-    if !matches!(invocation.cli.command, Command::Kubectl(_)) {
+    if !open_files::is_passed_on(&invocation.cli.command) {
         open_files::raise_limit();
     }
     // Fails only if a provider is already installed.
@@ -108,7 +108,15 @@ fn main() -> ExitCode {
         _ => 2,
     };
     // Before the runtime, because only a process of one thread can enter a user namespace.
-    if let Err(why) = enter_namespaces(&invocation.cli.command) {
+    let entered = enter_namespaces(&invocation.cli.command);
+    // Only now, because that call may execute this program again.
+    if !matches!(invocation.cli.command, Command::Doctor(_)) {
+        invocation
+            .notes
+            .iter()
+            .for_each(|text| rootless::note(text));
+    }
+    if let Err(why) = entered {
         return fail(&why);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -58,6 +58,7 @@ pub(crate) async fn start_local(
         () = shutdown.cancelled() => return Ok(None),
         worker = builder.start() => worker?,
     };
+    args.flags.save(data.path());
     luthier::env::select! {
         () = shutdown.cancelled() => {}
         ready = env.timeout(Duration::from_secs(60), worker.ready()) => match ready {
@@ -121,6 +122,7 @@ pub(crate) fn configure(
     for (name, runtime) in &args.runtimes.runtime_handler {
         b = b.with_built_in_handler(name, runtime.clone());
     }
+    b = with(b, args.inherit_limits, Builder::with_inherit_limits);
     b = with(b, args.kubelet_port, Builder::with_kubelet_port);
     b = with(b, network, Builder::with_network_kind);
     let (primary, secondary) = addresses(args)?;

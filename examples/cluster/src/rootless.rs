@@ -148,6 +148,7 @@ fn is_held(data_dir: &Path) -> bool {
     Namespaces::is_held(&DataDir::namespaces_record(data_dir))
 }
 
-fn note(text: &str) {
+/// Prints a note before the async runtime exists.
+pub(crate) fn note(text: &str) {
     Progress::new(&Env::real()).note(text);
 }

@@ -16,7 +16,17 @@ use std::{
 };
 
 pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Builder> {
-    let (_, profiles) = components::scheduler_config(args.scheduler_config.as_deref())?;
+    if let Some(defaults) = args.node.defaults {
+        data.set_defaults(defaults)?;
+    }
+    let proxies = if args.proxy_webhooks.unwrap_or(true) {
+        components::proxies()
+    } else {
+        luthier::outbound::Proxies::default()
+    };
+
+    let (_, profiles) =
+        components::scheduler_config_with(args.scheduler_config.as_deref(), proxies.clone())?;
     let local_storage = !args.disable.contains(&Component::LocalStorage);
     let not_ready = args.default_not_ready_toleration_seconds;
     let unreachable = args.default_unreachable_toleration_seconds;
@@ -29,7 +39,7 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
     let access = args.access.to_access();
-    b = b.with_api(|api| api.with_access(access).with_proxies(components::proxies()));
+    b = b.with_api(|api| api.with_access(access).with_proxies(proxies));
     if let Some(seats) = args.max_requests_inflight {
         b = b.with_api(move |api| api.with_max_requests_inflight(seats.get()));
     }

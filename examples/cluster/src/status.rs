@@ -51,6 +51,9 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     let (dir, now) = (data_dir.as_deref(), env.wall());
     sections.push(("Certificates", files::certificates(dir, now)));
     sections.push(("Snapshots", files::snapshots(dir, now)));
+    if args.verbose {
+        sections.extend(dir.map(|dir| ("Defaults", files::defaults(dir))));
+    }
 
     if args.verbose {
         print(&screen::render_in_full(sections))?;

@@ -171,6 +171,7 @@ const NAMES: &[(&str, &str)] = &[
     ("`with_local_storage_path`", "--default-local-storage-path"),
     ("`with_node_port_addresses`", "--nodeport-addresses"),
     ("`without_service_proxy`", "--disable-kube-proxy"),
+    ("`DataDir::set_defaults`", "--defaults"),
     ("`without_firewall_rules`", "--disable-firewall-rules"),
     ("`NetworkKind::Ptp`", "--network ptp"),
     ("`NetworkKind::Host`", "--network none"),

@@ -341,6 +341,14 @@ impl Builder {
         self
     }
 
+    /// Sets whether new pods of Luthier's own runtimes inherit the resource limits and the CPU
+    /// affinity of this process. The default depends on [`Defaults`](crate::Defaults).
+    pub fn with_inherit_limits(mut self, inherit: bool) -> Self {
+        let slot = &mut self.settings.inherits_limits;
+        self.mistake.set(slot, inherit, "`with_inherit_limits`");
+        self
+    }
+
     /// Sets the mirrors, credentials and proxies with which [`RuntimeKind::Oci`] pulls images. The
     /// default is `registries.yaml` in the data directory, if it exists. Image archives in its
     /// folder `images` are used before any registry.
@@ -399,7 +407,8 @@ impl Builder {
     }
 
     /// Selects the addresses of the machine on which node ports answer, and the ports of load
-    /// balancers beside the node's own address. The default is all of them.
+    /// balancers beside the node's own address. The default is all of them, unless the data
+    /// directory has older [`Defaults`](crate::Defaults).
     pub fn with_node_port_addresses(mut self, choice: luthier_net_kube::NodePortAddresses) -> Self {
         let what = "`with_node_port_addresses`";
         (self.mistake).set(&mut self.settings.node_port_addresses, choice, what);
@@ -572,6 +581,7 @@ impl Builder {
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
         data.check_start(matches!(cluster, Cluster::Remote(_)))?;
+        let settings = settings.under(crate::Defaults::of(data.path())?);
         runtime::check_record(&settings, &data)?;
         let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
         node_name::prepare(data.path(), &name)?;

@@ -442,6 +442,9 @@ async fn start_pods(
     runner: &mut Runner,
 ) -> Result<Option<PodNetwork>, Error> {
     let settings = &cx.settings;
+    #[cfg(feature = "net-cni")]
+    cni::check_not_abandoned(cx)?;
+
     let mut missing = None;
     let mut has_failed = false;
     if let Some(kind) = built_in_kind(settings) {

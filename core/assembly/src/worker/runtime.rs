@@ -146,6 +146,11 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
     }
     let mut options =
         DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR)).with_endpoint(endpoint);
+    if cx.settings.has_docker_rules {
+        options = options
+            .with_pod_interfaces(format!("l{}", cx.data.id()))
+            .with_pod_interfaces(format!("luthier{}", cx.data.id()));
+    }
     if let Some(image) = &cx.settings.pause_image {
         options = options.with_pause_image(image);
     }
@@ -177,6 +182,7 @@ async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
     let process = ProcessOptions::new(cx.data.run_dir()?)
         .with_shim(settings.shim.clone().unwrap_or_default())
         .with_pod_network(attached)
+        .with_inherit_limits(settings.inherits_limits.unwrap_or(false))
         .with_deny_host_programs(settings.deny_host_programs);
     #[cfg(feature = "rootless")]
     let process = in_namespaces(process)?;

@@ -1,7 +1,7 @@
 //! The settings of a worker, and the checks that need no cluster.
 
 use super::{BuiltInRuntime, parts::Parts};
-use crate::{ClusterNetwork, Error, ErrorKind, machine::external, wording::Wording};
+use crate::{ClusterNetwork, Defaults, Error, ErrorKind, machine::external, wording::Wording};
 use k8s_openapi::api::core::v1::Taint;
 use luthier_net::ServiceDataplane;
 use luthier_runtime::{ContainerRuntime, Shim};
@@ -90,6 +90,10 @@ pub(super) struct Settings {
     pub(super) pause_image: Option<String>,
     pub(super) shim: Option<Shim>,
     pub(super) deny_host_programs: bool,
+    pub(super) inherits_limits: Option<bool>,
+    /// Whether the Docker runtime lets pods through Docker's rules, because the network does not.
+    #[cfg(feature = "docker")]
+    pub(super) has_docker_rules: bool,
     #[cfg(feature = "oci")]
     pub(super) registries: Option<luthier_runtime_oci::Registries>,
     pub(super) network: Option<NetworkKind>,
@@ -119,6 +123,21 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    /// Fills in the settings whose defaults differ from the latest.
+    pub(super) fn under(mut self, defaults: Defaults) -> Self {
+        if defaults < Defaults::V0_1_1 {
+            #[cfg(feature = "docker")]
+            {
+                self.has_docker_rules = !self.no_firewall_rules;
+            }
+            self.no_firewall_rules = true;
+            self.inherits_limits.get_or_insert(true);
+            self.node_port_addresses
+                .get_or_insert(luthier_net_kube::NodePortAddresses::PrimaryAndLocalhost);
+        }
+        self
+    }
+
     pub(super) fn report(&self, event: Event) {
         match &event {
             Event::Note(note) if self.listeners.is_empty() => warn!("{note}"),
@@ -207,4 +226,26 @@ impl Settings {
 
 pub(super) fn invalid(message: impl Into<String>) -> Error {
     Error::message(ErrorKind::Config, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_net_kube::NodePortAddresses;
+
+    #[test]
+    fn worker_without_settings_opens_nothing_new_under_the_defaults_of_0_1_0() {
+        let old = Settings::default().under(Defaults::V0_1_0);
+        assert!(old.no_firewall_rules);
+        assert_eq!(old.inherits_limits, Some(true));
+        assert_eq!(
+            old.node_port_addresses,
+            Some(NodePortAddresses::PrimaryAndLocalhost)
+        );
+
+        let new = Settings::default().under(Defaults::V0_1_1);
+        assert!(!new.no_firewall_rules);
+        assert_eq!(new.inherits_limits, None);
+        assert_eq!(new.node_port_addresses, None);
+    }
 }

@@ -34,15 +34,11 @@ fn check_server(args: &Server) -> Outcome {
         clustering, node, ..
     } = args;
     let in_memory = args.store == Some(StoreKind::Memory);
-    let has_peers = clustering.cluster_init || clustering.server.is_some();
+    let has_peers = !in_memory && (clustering.cluster_init || clustering.server.is_some());
     let is_same = |a: u16, b: Option<u16>| a != 0 && Some(a) == b;
     let kubelet_port = node.kubelet_port.filter(|_| !args.disable_agent);
     let peer_port = has_peers.then_some(clustering.peer_port);
     refuse(&[
-        (
-            in_memory && has_peers,
-            "--store memory cannot be replicated: remove it, or --cluster-init and --server",
-        ),
         (
             is_same(args.https_listen_port, peer_port),
             "--https-listen-port and --peer-port name the same port",
@@ -111,7 +107,6 @@ mod tests {
     #[test]
     fn contradicting_flags_are_refused_by_name() {
         for (flags, expected) in [
-            ("--store=memory --cluster-init", "cannot be replicated"),
             ("--kubelet-port=6443", "the same port"),
             ("--cluster-init --peer-port=6443", "the same port"),
             ("--docker --container-runtime-endpoint=/a", "--docker"),

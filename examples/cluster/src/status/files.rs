@@ -1,4 +1,4 @@
-//! The sections on the certificates and snapshots in a server's data directory.
+//! The sections on the certificates, snapshots and defaults in a server's data directory.
 
 use super::screen::Section;
 use crate::{
@@ -59,6 +59,12 @@ pub(super) fn snapshots(data_dir: Option<&Path>, now: WallTime) -> Outcome<Secti
             size(newest.bytes)
         ),
     }))
+}
+
+pub(super) fn defaults(data_dir: &Path) -> Outcome<Section> {
+    let mut section = Section::new(format!("those of {}", luthier::Defaults::of(data_dir)?));
+    section.details = crate::node_flags::NodeFlags::read(data_dir, &[])?.words();
+    Ok(section)
 }
 
 fn age(seconds: u64) -> String {

@@ -1,7 +1,7 @@
 //! Attaches pods with CNI plugins, alongside the built-in node-level network.
 
-use super::{CNI_DIRECTORY, Context};
-use crate::DataDir;
+use super::{CNI_DIRECTORY, Context, NetworkKind};
+use crate::{DataDir, Error, ErrorKind};
 use luthier_env::Env;
 use luthier_net::{NetworkPlugin, Result};
 use luthier_net_cni::{Cni, CniOptions};
@@ -21,6 +21,24 @@ pub(super) async fn open(cx: &Context) -> Result<Arc<dyn NetworkPlugin>> {
         options = options.with_timeout(limit);
     }
     Ok(Arc::new(Cni::open(&cx.env, options).await?))
+}
+
+/// Rejects another network while pods run on CNI plugins, because it would detach them.
+pub(super) fn check_not_abandoned(cx: &Context) -> std::result::Result<(), Error> {
+    if cx.settings.network == Some(NetworkKind::Cni) {
+        return Ok(());
+    }
+
+    let live = Cni::live_attachments(&cx.env, &CniOptions::new(cx.data.join(CNI_DIRECTORY)));
+    let live = live.map_err(|e| Error::caused(ErrorKind::Network, &e))?;
+    if live == 0 {
+        return Ok(());
+    }
+    let message = format!(
+        "CNI plugins have attached {live} of this node's pods, which another network would cut \
+         off: start with `NetworkKind::Cni`, or first stop the pods with `Worker::purge`"
+    );
+    Err(Error::message(ErrorKind::Network, message))
 }
 
 /// Deletes every attachment that CNI plugins have made for this data directory.

@@ -106,7 +106,10 @@ fn remedy(has_no_rules: bool, wording: Wording) -> (&'static str, String) {
     if has_no_rules {
         (
             "RulesDisabled",
-            wording.apply(format!("Start the node without {option}, or {by_hand}")),
+            wording.apply(format!(
+                "Start the node without {option}, which its data directory can keep \
+                 (docs/operate/defaults.md), or {by_hand}"
+            )),
         )
     } else {
         (

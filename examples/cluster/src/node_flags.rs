@@ -1,0 +1,212 @@
+//! The record of the flags with which a node last started.
+//!
+//! A flag whose omission would cut off, stop or expose pods is kept: it is added to the next command
+//! line that lacks it, as the entries of `config.yaml` are. The omission of others is reported.
+
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    Context, Outcome,
+    config::{has_value_name, is_given},
+};
+use clap::{ArgMatches, Command};
+use luthier::kubelet::KubeletOptions;
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{self, Path},
+};
+
+/// The file in the data directory. Without it, no flag is recorded.
+const FILE: &str = "node-flags.json";
+const VERSION: u64 = 1;
+const ALL: &str = "all";
+const STORAGE_PATH: &str = "default-local-storage-path";
+
+/// The kept flags, besides [`OF_NETWORK`] and the kubelet's.
+const KEPT: &[&str] = &[
+    STORAGE_PATH,
+    "disable-default-registry-endpoint",
+    "disable-firewall-rules",
+    "host-programs",
+    "inherit-limits",
+    "max-pods",
+    "network",
+    "nodeport-addresses",
+    "private-registry",
+    "resolv-conf",
+    "rootless",
+    "standard-paths",
+];
+/// The flags that are kept until `--network` changes.
+const OF_NETWORK: &[&str] = &["cni-bin-dir", "cni-conf-dir", "cni-timeout", "mtu"];
+/// The flags that end when they are omitted: they grant something, or describe the machine's place.
+const REPORTED: &[&str] = &[
+    "allowed-unsafe-sysctls",
+    "disable-tunnels",
+    "node-external-ip",
+    "node-ip",
+    "pause-image",
+    "runtime-handler",
+];
+/// The flags with which an agent departs from its cluster. A server saves its own in the cluster.
+const REPORTED_OF_AGENT: &[&str] = &[
+    "cluster-dns",
+    "cluster-domain",
+    "disable-kube-proxy",
+    "disable-network-policy",
+    "flannel-backend",
+];
+
+/// The values of flags, by name. A switch has none, and paths are absolute.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeFlags(BTreeMap<String, Vec<String>>);
+
+impl NodeFlags {
+    /// Collects the flags to record from a command line.
+    pub(crate) fn given(command: &Command, matches: &ArgMatches) -> Outcome<Self> {
+        let generic = matches.get_many::<(String, String)>("kubelet-arg");
+        let generic = Vec::from_iter(generic.into_iter().flatten());
+
+        let mut flags = BTreeMap::new();
+        for arg in command.get_arguments() {
+            let name = arg.get_long().unwrap_or_default();
+            let is_of_agent = command.get_name() == "agent" && REPORTED_OF_AGENT.contains(&name);
+            if !is_kept(name) && !REPORTED.contains(&name) && !is_of_agent {
+                continue;
+            }
+
+            let mut values = Vec::new();
+            if let Some((_, value)) = generic.iter().find(|(other, _)| other == name) {
+                values.push(value.clone());
+            } else if !is_given(matches, arg) {
+                continue;
+            } else if arg.get_action().takes_values() {
+                let raw = matches.get_raw(arg.get_id().as_str()).into_iter().flatten();
+                values.extend(raw.map(|value| value.to_string_lossy().into_owned()));
+            }
+
+            if has_value_name(arg, &["FILE", "DIR", "DIRS", "PATH"]) {
+                for value in values.iter_mut().filter(|value| !value.is_empty()) {
+                    *value = path::absolute(value.as_str())?.display().to_string();
+                }
+            }
+            flags.insert(name.to_owned(), values);
+        }
+        Ok(Self(flags))
+    }
+
+    /// Reads the record in `data_dir`, without the flags that `forgotten` names.
+    pub(crate) fn read(data_dir: &Path, forgotten: &[String]) -> Outcome<Self> {
+        let file = data_dir.join(FILE);
+        if forgotten.iter().any(|name| name == ALL) || !file.exists() {
+            return Ok(Self::default());
+        }
+
+        let bytes = fs::read(&file).context(file.display())?;
+        let record: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let origin = record["directory"]
+            .as_str()
+            .filter(|_| record["version"] == VERSION);
+        let flags = serde_json::from_value(record["flags"].clone()).map(Self);
+        let (Some(origin), Ok(mut flags)) = (origin, flags) else {
+            return Err(format!(
+                "{} is damaged, or a later release wrote it: start once with all of the node's \
+                 flags and --forget-flags all",
+                file.display()
+            )
+            .into());
+        };
+
+        flags.0.retain(|name, _| !forgotten.contains(name));
+        let here = data_dir.canonicalize().context(data_dir.display())?;
+        flags.relocate(Path::new(origin), &here);
+        Ok(flags)
+    }
+
+    /// Records the flags of a node that has started. `data_dir` is canonical.
+    pub(crate) fn save(&self, data_dir: &Path) {
+        let file = data_dir.join(FILE);
+        let directory = data_dir.to_string_lossy();
+        let record = json!({ "version": VERSION, "directory": directory, "flags": self.0 });
+        let text = format!("{record:#}\n");
+        if fs::read_to_string(&file).is_ok_and(|old| old == text) {
+            return;
+        }
+
+        // Not fatal: on a full disk, only a running node can free space.
+        if let Err(error) = luthier::env::replace_file(&file, text.as_bytes()) {
+            tracing::warn!(
+                "cannot record the node's flags in {}: {error}",
+                file.display()
+            );
+        }
+    }
+
+    /// Splits the recorded flags that `given` lacks into those that are kept and those that end.
+    pub(crate) fn omitted(self, given: &Self, serves_node_ports: bool) -> (Self, Self) {
+        let network = given.0.get("network");
+        let is_other_network = network.is_some() && network != self.0.get("network");
+        let applies = |name: &str| match name {
+            "nodeport-addresses" => serves_node_ports,
+            _ if OF_NETWORK.contains(&name) => !is_other_network,
+            _ => is_kept(name),
+        };
+
+        let omitted = self
+            .0
+            .into_iter()
+            .filter(|(name, _)| !given.0.contains_key(name));
+        let (kept, ended) = omitted.partition(|(name, _)| applies(name));
+        (Self(kept), Self(ended))
+    }
+
+    /// Returns the flags as words of a command line.
+    pub(crate) fn words(&self) -> Vec<String> {
+        let mut words = Vec::new();
+        for (name, values) in &self.0 {
+            if values.is_empty() {
+                words.push(format!("--{name}"));
+            }
+            words.extend(values.iter().map(|value| format!("--{name}={value}")));
+        }
+        words
+    }
+
+    /// Adapts the paths to a directory that was moved or copied from `origin`.
+    fn relocate(&mut self, origin: &Path, here: &Path) {
+        if origin.canonicalize().is_ok_and(|origin| origin == here) {
+            return;
+        }
+        for value in self.0.values_mut().flatten() {
+            if let Ok(inner) = Path::new(value.as_str()).strip_prefix(origin) {
+                *value = here.join(inner).display().to_string();
+            }
+        }
+
+        // A copy must not manage the volumes of its original.
+        let mut storage = self.0.get(STORAGE_PATH).into_iter().flatten();
+        let is_outside = storage.any(|path| !Path::new(path).starts_with(here));
+        if is_outside && origin.join("id").try_exists().unwrap_or(true) {
+            self.0.remove(STORAGE_PATH);
+        }
+    }
+}
+
+/// Parses a value of `--forget-flags`.
+pub(crate) fn kept_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim_start_matches('-');
+    if name == ALL || is_kept(name) {
+        Ok(name.to_owned())
+    } else {
+        Err("expected `all`, or a flag that the data directory keeps, such as `network`")
+    }
+}
+
+fn is_kept(name: &str) -> bool {
+    KEPT.contains(&name)
+        || OF_NETWORK.contains(&name)
+        || KubeletOptions::FLAGS.iter().any(|flag| flag.name == name)
+}

@@ -1,0 +1,110 @@
+//! Restarts and upgrades, from the command line to the settings of the start.
+
+use super::*;
+use crate::{
+    args::{NetworkKind, Server},
+    cli,
+    invocation::Invocation,
+};
+
+/// Parses the flags of `luthier up` and records them, as a start does. Also returns the notes.
+fn start(dir: &Path, flags: &str) -> (Server, String) {
+    let line = format!("luthier up -d {} {flags}", dir.display());
+    let parsed = Invocation::parse(line.split_whitespace().map(Into::into).collect()).unwrap();
+    let cli::Command::Up(up) = parsed.cli.command else {
+        panic!("{line}");
+    };
+    up.server.node.flags.save(&dir.canonicalize().unwrap());
+    (up.server, parsed.notes.join("\n"))
+}
+
+#[test]
+fn omitted_flags_are_kept_until_they_are_replaced_or_forgotten() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    start(
+        dir,
+        "--network cni --cni-bin-dir a,b --disable-firewall-rules",
+    );
+    start(dir, "--host-programs=false --kubelet-arg eviction-hard=");
+
+    let (Server { node, .. }, notes) = start(dir, "");
+    assert_eq!(node.network.network, Some(NetworkKind::Cni));
+    assert_eq!(
+        node.network.cni_bin_dir,
+        ["a", "b"].map(|name| path::absolute(name).unwrap())
+    );
+    assert!(node.network.disable_firewall_rules && !node.host_programs);
+    assert_eq!(node.kubelet.value("eviction-hard"), Some(""));
+    assert!(notes.contains("--network=cni"), "{notes}");
+
+    start(
+        dir,
+        "--network ptp --forget-flags host-programs,eviction-hard",
+    );
+    assert_eq!(
+        start(dir, "").0.node.flags.words(),
+        ["--disable-firewall-rules", "--network=ptp"]
+    );
+}
+
+#[test]
+fn omitted_permission_ends_with_a_note() {
+    let temp = tempfile::tempdir().unwrap();
+    start(temp.path(), "--allowed-unsafe-sysctls net.*");
+
+    let (server, notes) = start(temp.path(), "");
+
+    assert!(server.node.allowed_unsafe_sysctls.is_empty());
+    assert!(notes.contains("--allowed-unsafe-sysctls=net.*"), "{notes}");
+}
+
+#[test]
+fn copy_does_not_keep_the_storage_path_of_its_original() {
+    let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    start(original.path(), "--default-local-storage-path /volumes");
+    fs::write(original.path().join("id"), "0123abcd").unwrap();
+    fs::copy(original.path().join(FILE), copy.path().join(FILE)).unwrap();
+
+    let storage = |dir| start(dir, "").0.node.storage.default_local_storage_path;
+    assert_eq!(storage(original.path()), Some("/volumes".into()));
+    assert_eq!(storage(copy.path()), None);
+}
+
+#[test]
+fn damaged_record_is_refused_until_all_flags_are_forgotten() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::write(temp.path().join(FILE), "{").unwrap();
+    assert!(NodeFlags::read(temp.path(), &[]).is_err());
+
+    start(temp.path(), "--forget-flags all --max-pods 7");
+    assert_eq!(start(temp.path(), "").0.node.max_pods, 7);
+}
+
+#[test]
+fn directory_of_0_1_0_gets_no_user_namespace_proxy_or_fixed_limits() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::write(temp.path().join("id"), "0123abcd").unwrap();
+
+    let (old, _) = start(temp.path(), "");
+    assert_eq!(old.node.rootless, Some(false));
+    assert_eq!(old.node.inherit_limits, Some(true));
+    assert_eq!(old.proxy_webhooks, Some(false));
+    assert!(!old.node.standard_paths);
+
+    let (new, _) = start(temp.path(), "--defaults 0.1.1");
+    assert_eq!(new.node.rootless, None);
+    assert_eq!(new.node.inherit_limits, None);
+    assert_eq!(new.proxy_webhooks, None);
+    assert!(new.node.standard_paths);
+}
+
+#[test]
+fn store_in_memory_ignores_cluster_init_with_a_note() {
+    let temp = tempfile::tempdir().unwrap();
+
+    let (server, notes) = start(temp.path(), "--store memory --cluster-init");
+
+    assert!(!server.clustering.cluster_init);
+    assert!(notes.contains("cannot be replicated"), "{notes}");
+}
