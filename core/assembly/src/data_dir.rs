@@ -1,8 +1,10 @@
 //! The data directory: its lock, its ID and its run directory for sockets.
 
 mod defaults;
+mod layout;
 #[cfg(feature = "rootless")]
 mod namespaces;
+mod ownership;
 mod place;
 #[cfg(feature = "worker")]
 mod run_dir;
@@ -11,6 +13,8 @@ mod run_dir;
 pub(crate) use place::VolumeRoots;
 
 pub use defaults::Defaults;
+
+pub(crate) use layout::Part;
 
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
@@ -59,6 +63,8 @@ pub struct DataDir {
 
 #[derive(Debug)]
 struct Lock {
+    /// First, because it is saved when it is dropped, which must be under the lock.
+    ownership: Mutex<ownership::Ownership>,
     /// The locked file. It keeps the PID of this process afterwards: emptying it first would leave
     /// a moment in which the directory is locked and its holder is unknown.
     _file: Flock<File>,
@@ -159,13 +165,16 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the directory cannot be written, or is locked by this or another process.
+    /// It also fails if a file that Luthier did not create has the name of its lock or its ID.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let describe = |e: std::io::Error| explain(path, &e);
         create_private_dir(path).map_err(describe)?;
         let path = path.canonicalize().map_err(describe)?;
+        let ownership = ownership::Ownership::read(&path)?;
         let lock = Arc::new(Lock {
             _file: acquire(&path)?,
+            ownership: Mutex::new(ownership.locked()),
             roles: Mutex::default(),
             #[cfg(feature = "worker")]
             run_files: std::sync::OnceLock::new(),

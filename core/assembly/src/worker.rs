@@ -6,6 +6,7 @@ mod certificate_metrics;
 #[cfg(feature = "testing")]
 pub(crate) mod given;
 mod join;
+mod leftovers;
 #[cfg(feature = "server")]
 mod local;
 mod mesh_status;
@@ -208,6 +209,33 @@ impl Worker {
         purged.and(network).map_err(|e| e.with_op("shut down"))
     }
 
+    /// Stops the worker, and [ends its pods and their volumes](Kubelet::terminate_pods) in order.
+    /// Each pod has its own grace period, up to `limit`. [`purge`](Self::purge) removes the rest.
+    #[compiled_once]
+    pub async fn terminate_pods(self, limit: Duration) {
+        self.kubelet.terminate_pods(limit).await;
+        self.network.stop().await;
+        self.following.stop().await;
+        self.plugins.stop().await;
+        self.loops.stop().await;
+    }
+
+    /// Does as [`terminate_pods`](Self::terminate_pods) for the pods that a stopped or killed worker
+    /// has left. It needs no API, and knows only the built-in runtimes and CSI volumes.
+    ///
+    /// # Errors
+    /// Fails if a worker is using the directory, or its records cannot be read. A pod or a volume
+    /// that does not end is logged.
+    #[compiled_once(Self)]
+    pub async fn terminate_leftover_pods(
+        env: &Env,
+        data: &DataDir,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        let _claim = data.claim(ROLE)?;
+        Box::pin(leftovers::terminate(env, data, limit)).await
+    }
+
     /// Kills the containers that stopped workers have left for a data directory, and removes their
     /// mounts and network, as `luthier down` does. It gives back the
     /// [standard paths](Builder::with_standard_paths). The directory's data and images are kept.
@@ -301,6 +329,7 @@ impl Worker {
         if let Err(error) = remove_file(&cx.data.join(node_name::TAKEOVER_FILE)) {
             warn!("the next start may take over the Node again: {error}");
         }
+        cx.data.settle_reservations();
         tunnels::add(&cx, &kubelet, &mut runner);
 
         let (env, addresses) = (cx.env.clone(), cx.latest_addresses.clone());

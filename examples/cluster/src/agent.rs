@@ -28,6 +28,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         None => recorded_servers(&args.data.data_dir)?,
     };
     let data = DataDir::open(&args.data.data_dir)?;
+    data.reserve_for_worker()?;
     if let Some(defaults) = args.node.defaults {
         data.set_defaults(defaults)?;
     }
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     drop(progress);
     crate::systemd::notify_ready();
     shutdown.cancelled().await;
-    worker.stop().await;
+    crate::down_request::stop(worker, &data).await;
     Ok(())
 }
 

@@ -50,6 +50,26 @@ pub(crate) struct Up {
 pub(crate) struct Down {
     #[command(flatten)]
     pub(crate) data: DataDir,
+    #[command(flatten)]
+    pub(crate) grace: Grace,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Grace {
+    /// Longest time that a pod gets to exit, if its own grace period is not shorter
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 30,
+        env = "LUTHIER_MAX_GRACE_PERIOD"
+    )]
+    max_grace_period: u32,
+}
+
+impl Grace {
+    pub(crate) fn limit(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(self.max_grace_period.into())
+    }
 }
 
 #[derive(Args, Debug)]

@@ -1,7 +1,12 @@
 //! `luthier down`: stops a cluster and removes its containers, mounts and network from this
 //! machine.
 
-use crate::{Outcome, output::announce, rootless};
+use crate::{
+    Outcome,
+    down_request::Request,
+    output::{announce, remark},
+    rootless,
+};
 use luthier::{DataDir, Worker, env::Env};
 use nix::{
     errno::Errno,
@@ -10,12 +15,12 @@ use nix::{
 };
 use std::{fs::File, io, path::Path, time::Duration};
 
-/// Time that a running server or agent gets to exit after SIGTERM.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that a running server or agent gets to exit after SIGTERM, besides its pods' grace periods.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) async fn run(path: &Path) -> Outcome {
-    stop_and_purge(path).await?;
+pub(crate) async fn run(path: &Path, grace_limit: Duration) -> Outcome {
+    stop_and_purge(path, grace_limit).await?;
     announce(&format!(
         "the cluster is stopped on this machine; its data is kept in {}",
         path.display()
@@ -25,7 +30,7 @@ pub(crate) async fn run(path: &Path) -> Outcome {
 
 /// Stops the process in the data directory at `path` and removes its pods. Returns the directory,
 /// locked.
-pub(crate) async fn stop_and_purge(path: &Path) -> Outcome<DataDir> {
+pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcome<DataDir> {
     if let Err(error) = File::open(path.join("id")) {
         let path = path.display();
         return Err(match error.kind() {
@@ -38,6 +43,7 @@ pub(crate) async fn stop_and_purge(path: &Path) -> Outcome<DataDir> {
     rootless::check_user(path)?;
 
     let env = Env::real();
+    let request = request(path, grace_limit);
     let mut holder = "the process".to_owned();
     if let Some(pid) = DataDir::lock_holder(path) {
         holder = format!("process {pid}");
@@ -50,17 +56,36 @@ pub(crate) async fn stop_and_purge(path: &Path) -> Outcome<DataDir> {
             env.sleep(POLL_INTERVAL).await;
         }
     };
-    env.timeout(SHUTDOWN_TIMEOUT, unlocked).await.map_err(|_| {
+    // Drivers get their period after the pods that use them.
+    let timeout = SHUTDOWN_TIMEOUT + 2 * grace_limit;
+    env.timeout(timeout, unlocked).await.map_err(|_| {
         format!(
-            "{holder} still uses {} after {SHUTDOWN_TIMEOUT:?}: kill it, and run this command again",
+            "{holder} still uses {} after {timeout:?}: kill it, and run this command again",
             path.display()
         )
     })?;
+    drop(request);
 
-    rootless::purge::run(path)?;
+    rootless::purge::run(path, grace_limit)?;
     let data = DataDir::open(path)?;
-    Worker::purge(&env, &data).await?;
+    end_pods(&env, &data, grace_limit).await?;
     Ok(data)
+}
+
+/// Asks the directory's process, if one runs, to end its pods when it is stopped.
+pub(crate) fn request(path: &Path, grace_limit: Duration) -> Option<Request> {
+    // After a failure, `end_pods` does the work.
+    DataDir::is_locked(path)
+        .then(|| Request::new(path, grace_limit))?
+        .ok()
+}
+
+/// Ends the pods and volumes that no process has ended, and removes what remains.
+pub(crate) async fn end_pods(env: &Env, data: &DataDir, grace_limit: Duration) -> Outcome {
+    if let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await {
+        remark(&format!("pods that still run are killed, because {error}"));
+    }
+    Ok(Worker::purge(env, data).await?)
 }
 
 fn terminate(pid: i32) -> nix::Result<()> {

@@ -50,7 +50,13 @@ pub(crate) fn run(args: &Install, invocation: &Invocation) -> Outcome {
     let unit = path::absolute(unit_dir.join(unit::NAME))?;
     let variables = unit::environment_file(&unit);
     // Fails for a unit of the administrator's, which must not be replaced.
-    Unit::read(&unit_dir)?;
+    let is_installed = Unit::read(&unit_dir)?.is_some();
+    if !is_installed
+        && fs::read(&variables).is_ok_and(|old| old != service.environment_file().as_bytes())
+    {
+        return Err("it belongs to no installed service: move it away first")
+            .context(variables.display());
+    }
     fs::create_dir_all(&unit_dir).context(unit_dir.display())?;
     replace_file(&variables, service.environment_file().as_bytes()).context(variables.display())?;
     replace_file(

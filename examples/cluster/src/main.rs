@@ -16,6 +16,7 @@ mod console;
 mod discovery;
 mod doctor;
 mod down;
+mod down_request;
 mod envtest;
 mod etcd;
 mod explain;
@@ -191,6 +192,6 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Image(command) => image::run(command).await,
         Command::Cni => unreachable!("`main` runs it, outside the async runtime"),
         Command::Check(args) => member::check(&args.data_dir.unwrap_or(args.dir)).await,
-        Command::Down(args) => down::run(&args.data.data_dir).await,
+        Command::Down(args) => down::run(&args.data.data_dir, args.grace.limit()).await,
     }
 }

@@ -8,25 +8,9 @@ use crate::{
     unit::{self, Manager, Unit},
 };
 use luthier::DataDir;
-use luthier_fstree::MountTable;
-use std::{
-    fs,
-    io::ErrorKind::{DirectoryNotEmpty, ResourceBusy},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-/// The entries that a server or an agent creates in its data directory. The ID is last, so that the
-/// directory is still recognized after a failure to delete another.
-#[rustfmt::skip]
-const OWN_ENTRIES: &[&str] = &[
-    "admin", "agent", "cluster", "cluster-domain", "cluster-settings.json", "cni", "containers",
-    "cri", "cri.json", "datastore", "docker", "given-servers", "kubeconfig", "kubeconfig.servers",
-    "network", "node-address", "node-name", "peer-address", "pki", "pull-flags", "runtimes",
-    "snapshot-dir", "snapshots", "storage", "store", "store.restoring", "node-takeover", "position",
-    "restored", "namespaces", "owners", "id-copy", "lock", "lock-gate", "id",
-];
-/// The entries that a user puts there for Luthier. Among other files, they may have further uses.
-const INPUT_ENTRIES: &[&str] = &["images", "manifests", "registries.yaml"];
+const MAX_LISTED_FILES: usize = 20;
 
 pub(crate) async fn run(args: &Uninstall) -> Outcome {
     let manager = Manager::of_flag(args.user);
@@ -39,16 +23,17 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
     let uses_systemctl = unit.is_some() && unit::has_systemd() && !args.no_systemctl;
 
     if uses_systemctl {
+        let _request = down::request(&path, args.grace.limit());
         manager.systemctl(&["disable", "--now", unit::NAME])?;
     }
 
     // A service that never started has no data directory.
     let has_data = path.join("id").try_exists().context(path.display())?;
     if has_data || unit.is_none() {
-        let data = down::stop_and_purge(&path).await?;
+        let data = down::stop_and_purge(&path, args.grace.limit()).await?;
         announce("removed the pods and their network");
         if args.remove_data {
-            remove_data(&data)?;
+            remove_data(data)?;
         } else {
             announce_kept_data(&path);
         }
@@ -114,47 +99,31 @@ fn data_dir(args: &Uninstall, unit_dir: &Path, unit: Option<&Unit>) -> Outcome<P
 }
 
 /// Deletes a data directory. One that is a mount point, or has files of the user's, stays.
-fn remove_data(data: &DataDir) -> Outcome {
-    let path = data.path();
-    let mounts = MountTable::read().context("cannot read the table of mounts")?;
-    if let Some(mount) = mounts.within(path).find(|mount| mount.point != path) {
-        let mount = mount.point.display();
-        return Err(format!(
-            "{mount} is a mount point, and may hold files from elsewhere: unmount it, and run this \
-             command again"
-        )
-        .into());
-    }
+fn remove_data(data: DataDir) -> Outcome {
+    let path = data.path().to_owned();
+    let kept = data.remove()?;
 
-    let mut foreign = Vec::new();
-    for entry in fs::read_dir(path).context(path.display())? {
-        let name = entry.context(path.display())?.file_name();
-        let name = name.to_string_lossy();
-        let stem = name.strip_suffix(".new").unwrap_or(&name);
-        if !OWN_ENTRIES.contains(&stem) && !INPUT_ENTRIES.contains(&stem) && name != "lost+found" {
-            foreign.push(name.into_owned());
-        }
-    }
-
-    let inputs = INPUT_ENTRIES.iter().filter(|_| foreign.is_empty());
-    for name in inputs.chain(OWN_ENTRIES) {
-        // The first is what an interrupted replacement of the file leaves.
-        remove(&path.join(format!("{name}.new")))?;
-        remove(&path.join(name))?;
-    }
-
-    let shown = path.display();
-    match fs::remove_dir(path) {
-        Ok(()) => announce(&format!("removed {shown}")),
-        Err(e) if matches!(e.kind(), ResourceBusy | DirectoryNotEmpty) => {
-            announce(&format!("removed the cluster's data from {shown}"));
-        }
-        Err(e) => return Err(e).context(shown),
-    }
-    if let Some(example) = foreign.iter().min() {
+    if path.exists() {
         announce(&format!(
-            "kept the files that Luthier did not create, such as {example}"
+            "removed Luthier's own files from {}",
+            path.display()
         ));
+    } else {
+        announce(&format!("removed {}", path.display()));
+    }
+    if !kept.is_empty() {
+        announce("kept the files that Luthier did not create, or cannot prove that it did:");
+    }
+    for name in kept.iter().take(MAX_LISTED_FILES) {
+        let note = if path.join(name).is_symlink() {
+            " (a link, with all data behind it)"
+        } else {
+            ""
+        };
+        announce(&format!("  {}{note}", name.display()));
+    }
+    if kept.len() > MAX_LISTED_FILES {
+        announce(&format!("  and {} more", kept.len() - MAX_LISTED_FILES));
     }
     Ok(())
 }

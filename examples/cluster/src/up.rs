@@ -3,7 +3,7 @@
 use crate::{
     Outcome,
     args::{Server, Up},
-    console, kubectl,
+    console, down, down_request, kubectl,
     machine::shutdown_signal,
     node,
     output::announce,
@@ -17,7 +17,10 @@ use luthier::{
     manifests::apply_continuously,
     rootless::Namespaces,
 };
-use std::path::Path;
+use std::{path::Path, time::Duration};
+
+/// The time that `Worker::shutdown` gives pods, for those of an earlier run.
+const EXIT_GRACE_LIMIT: Duration = Duration::from_secs(10);
 
 const SERVICE_EXAMPLE: &str = "  kubectl create deployment web --image=nginx
   kubectl expose deployment web --port 80
@@ -66,15 +69,16 @@ pub(crate) async fn run(args: Up) -> Outcome {
     }
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
     announce("\nstopping ...");
-    if args.keep {
-        stop(cluster, worker).await;
+    // `luthier down` removes the rest itself.
+    if args.keep || down_request::pending(data.path()).is_some() {
+        stop(cluster, worker, &data).await;
         return ended;
     }
     let purged = match worker {
-        Some(worker) => worker.shutdown().await,
-        None => Worker::purge(&env, &data).await,
+        Some(worker) => worker.shutdown().await.map_err(Into::into),
+        None => down::end_pods(&env, &data, EXIT_GRACE_LIMIT).await,
     };
-    stop(cluster, None).await;
+    stop(cluster, None, &data).await;
     purged?;
     data.destroy_namespaces()?;
     ended
@@ -89,7 +93,7 @@ pub(crate) async fn serve(args: Server) -> Outcome {
         .await
         .inspect_err(|_| rootless::abandon(&data))?;
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
-    stop(cluster, worker).await;
+    stop(cluster, worker, &data).await;
     ended
 }
 
@@ -118,6 +122,9 @@ async fn start(
     data: &DataDir,
     shutdown: &Cancel,
 ) -> Outcome<(ControlPlane, Option<Worker>)> {
+    if !args.disable_agent {
+        data.reserve_for_worker()?;
+    }
     let progress = Progress::new(env);
     progress.begin("starting the API server");
     let builder = server::builder(env, args, data)?;
@@ -148,15 +155,15 @@ async fn start(
     match node::start_local(env, &cluster, &args.node, data, &progress, shutdown).await {
         Ok(worker) => Ok((cluster, worker)),
         Err(why) => {
-            stop(cluster, None).await;
+            stop(cluster, None, data).await;
             Err(why)
         }
     }
 }
 
-async fn stop(cluster: ControlPlane, worker: Option<Worker>) {
+async fn stop(cluster: ControlPlane, worker: Option<Worker>, data: &DataDir) {
     if let Some(worker) = worker {
-        worker.stop().await;
+        down_request::stop(worker, data).await;
     }
     let late = cluster.stop().await.stragglers;
     if !late.is_empty() {

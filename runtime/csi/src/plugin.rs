@@ -103,6 +103,12 @@ impl Csi {
         })
     }
 
+    /// Returns a handler that registers drivers without the API, for a kubelet that only
+    /// [ends pods](luthier_kubelet::Builder::terminate_pods).
+    pub fn teardown_handler(&self) -> Arc<dyn PluginHandler> {
+        Arc::new(TeardownHandler(self.host.clone()))
+    }
+
     pub(crate) fn spec(&self, source: VolumeSource<'_>, path: &Path) -> Result<Spec> {
         let path = path
             .strip_prefix(&self.host.root)
@@ -216,6 +222,10 @@ impl VolumePlugin for Csi {
         );
     }
 
+    async fn release_unused(&self) {
+        unmount::unstage_unused(&self.host).await;
+    }
+
     async fn refresh(&self, pod: &Pod, source: VolumeSource<'_>, path: &Path) -> io::Result<()> {
         let host = &self.host;
         let spec = self.spec(source, path)?;
@@ -242,6 +252,20 @@ impl VolumePlugin for Csi {
     async fn stats(&self, source: VolumeSource<'_>, path: &Path) -> io::Result<VolumeStats> {
         let stats = stats::get(&self.host, &self.spec(source, path)?).await;
         stats.ok_or_else(|| io::Error::other("its driver has reported no statistics"))
+    }
+}
+
+struct TeardownHandler(Arc<Host>);
+
+#[async_trait]
+impl PluginHandler for TeardownHandler {
+    async fn register(&self, plugin: &Plugin) -> std::result::Result<(), HandlerError> {
+        registration::register_locally(&self.0, plugin);
+        Ok(())
+    }
+
+    async fn deregister(&self, plugin: &Plugin) {
+        registration::deregister(&self.0, plugin);
     }
 }
 

@@ -48,6 +48,13 @@ pub(crate) async fn register(host: &Host, plugin: &Plugin) -> Result<()> {
     described
 }
 
+/// Makes a driver available for calls, and writes nothing to the API.
+pub(crate) fn register_locally(host: &Host, plugin: &Plugin) {
+    let driver = Driver::new(&host.env, plugin, &host.metrics);
+    lock(&host.shared.registry).instances.insert(plugin, driver);
+    host.shared.registry_changed.notify_waiters();
+}
+
 pub(crate) fn deregister(host: &Host, plugin: &Plugin) {
     let mut registry = lock(&host.shared.registry);
     let was_registered = registry.instances.remove(plugin).is_some();

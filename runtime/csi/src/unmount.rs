@@ -72,6 +72,19 @@ pub(crate) async fn unstage_idle_volumes(host: &Arc<Host>) {
     }
 }
 
+/// Tries once to unstage each volume without users, and waits for a slow driver.
+pub(crate) async fn unstage_unused(host: &Arc<Host>) {
+    let attempts = host.volumes.idle().into_iter().map(|id| async move {
+        if let Err(e) = host
+            .exclusively(&id, unstage(host.clone(), id.clone()))
+            .await
+        {
+            tracing::warn!("cannot unstage {id}: {e}");
+        }
+    });
+    join_all(attempts).await;
+}
+
 /// Runs an operation under the volume's lock. A slow one is reported as an error, and goes on.
 async fn patiently(
     host: &Host,

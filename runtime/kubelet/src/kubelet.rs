@@ -2,6 +2,7 @@
 
 mod builder;
 mod device_host;
+mod drain;
 mod local_pods;
 mod parts;
 mod start;
@@ -11,17 +12,13 @@ pub use local_pods::LocalPods;
 
 use crate::{
     agent::Agent,
-    containers::termination::stop_in_turn,
-    network,
     node::shutdown,
     server::{KubeletServer, Peer},
-    spec, volumes,
 };
-use futures::future::{join, join_all};
-use k8s_openapi::api::core::v1::Pod;
+use drain::{Grace, Sandboxes};
 use kube::Client;
 use luthier_core::ShutdownReport;
-use luthier_env::{Cancel, Env, MonotonicTime, Task};
+use luthier_env::{Cancel, Env, Task};
 use luthier_macros::compiled_once;
 use luthier_runtime::ContainerRuntime;
 use std::{path::Path, sync::Arc, time::Duration};
@@ -145,32 +142,18 @@ impl Kubelet {
     #[compiled_once]
     pub async fn drain(mut self, grace: Duration) -> ShutdownReport {
         let report = self.halt().await;
-        let agent = &self.agent;
-        let deadline = agent.env.now() + grace;
-        let here = agent.pods.all();
-        let views = agent.runtime.views().await.unwrap_or_default();
+        let grace = Grace::Until(self.agent.env.now() + grace);
+        drain::run(&self.agent, grace, Sandboxes::Stop).await;
+        report
+    }
 
-        // A pod that waits for others may lose its grace period, so only possible drivers do.
-        let mut users = Vec::new();
-        let mut drivers = Vec::new();
-        let mut others = Vec::new();
-        for view in &views {
-            let uid = &view.pod_uid;
-            let pod = here.iter().find(|p| p.metadata.uid.as_ref() == Some(uid));
-            let end = stop_pod(agent, pod.map(|p| &**p), uid, deadline);
-            if volumes::in_use::uses_plugins(&agent.env, &agent.directories, uid).await {
-                users.push(end);
-            } else if pod.is_none_or(|pod| has_host_path(pod)) {
-                drivers.push(end);
-            } else {
-                others.push(end);
-            }
-        }
-        let in_order = async {
-            join_all(users).await;
-            join_all(drivers).await;
-        };
-        join(in_order, join_all(others)).await;
+    /// Does as [`drain`](Self::drain), but gives each pod its own grace period, up to `limit`. That
+    /// of a possible driver begins with its turn. Returns within twice `limit` and 100 s of the
+    /// agent's stop.
+    #[compiled_once]
+    pub async fn terminate_pods(mut self, limit: Duration) -> ShutdownReport {
+        let report = self.halt().await;
+        drain::run(&self.agent, Grace::OwnUpTo(limit), Sandboxes::Stop).await;
         report
     }
 }
@@ -178,42 +161,5 @@ impl Kubelet {
 impl Drop for Kubelet {
     fn drop(&mut self) {
         self.stop.cancel();
-    }
-}
-
-fn has_host_path(pod: &Pod) -> bool {
-    spec::volumes(pod).any(|volume| volume.host_path.is_some())
-}
-
-async fn stop_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: MonotonicTime) {
-    // A container that the runtime fails to stop is killed with the sandbox.
-    if let Ok(view) = agent.runtime.view(uid).await {
-        let live = view.containers.iter().filter(|c| c.state.exit().is_none());
-        let stops = Vec::from_iter(live.map(|c| {
-            stop_in_turn(
-                &agent.env,
-                &*agent.runtime,
-                agent.hook_runner(),
-                pod,
-                uid,
-                c,
-                deadline,
-            )
-        }));
-        join_all(stops).await;
-    }
-
-    if let Ok(view) = agent.runtime.view(uid).await {
-        for ready in view.sandboxes.iter().filter(|s| s.ready) {
-            if let Err(e) = network::detach(&agent.env, &agent.network, ready).await {
-                tracing::warn!(sandbox = %ready.id, "cannot detach the sandbox: {e}");
-            }
-            if let Err(e) = agent.runtime.stop_sandbox(&ready.id).await {
-                tracing::warn!(sandbox = %ready.id, "cannot stop the sandbox: {e}");
-            }
-        }
-    }
-    if let Err(e) = volumes::unmount(&agent.directories, &agent.pods, uid).await {
-        tracing::warn!(pod = uid, "cannot unmount the volumes: {e}");
     }
 }

@@ -494,7 +494,14 @@ fn corrupt(what: String) -> Error {
 
 /// Removes the temporary files that a crash left behind.
 pub(crate) fn remove_temp_files(disk: &dyn Disk) -> io::Result<()> {
-    for temp_name in disk.list()?.iter().filter(|n| n.ends_with(TEMP_SUFFIX)) {
+    let is_own = |name: &&String| {
+        let kinds = ["log-", "state-", "arriving-", "identity"];
+        let rest = kinds
+            .iter()
+            .find_map(|kind| name.strip_prefix(kind)?.strip_suffix(TEMP_SUFFIX));
+        rest.is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-'))
+    };
+    for temp_name in disk.list()?.iter().filter(is_own) {
         disk.remove(temp_name)?;
     }
     Ok(())

@@ -163,8 +163,9 @@ impl Snapshot {
     }
 }
 
-/// Rejects a data directory that has a store.
+/// Rejects a data directory that has a store, or a foreign file at the path of a server's.
 pub(super) fn check_vacant(data: &DataDir) -> Result<(), Error> {
+    data.reserve(crate::data_dir::Part::Server)?;
     let store = data.join("store");
     if store.try_exists().map_err(|e| explain(&store, &e))? {
         let store = store.display();
@@ -188,7 +189,7 @@ async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Err
     let status = state.status();
 
     // Restore under another name first: a server would treat a partial store as a new one.
-    let staging = data.join("store.restoring");
+    let staging = data.join("store.luthier.new");
     luthier_fstree::remove(&staging).map_err(|e| explain(&staging, &e))?;
     let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
     restored.map_err(failed(ErrorKind::Store, "restore"))?;

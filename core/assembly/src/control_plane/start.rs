@@ -68,6 +68,9 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     let requested = Choice::requested(&options, builder.store.is_some())?;
     let data = options.data.take().map(DataDirSource::open).transpose()?;
     let claim = data.as_ref().map(|data| data.claim("control plane"));
+    if let Some(data) = &data {
+        data.reserve(crate::data_dir::Part::Server)?;
+    }
     let name = options.node_name.clone().unwrap_or_else(|| match &data {
         Some(data) => node_name::default_in(data.path()),
         None => machine::name(),
@@ -87,6 +90,9 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
             return Err(error);
         }
     };
+    if let Some(data) = &starting.data {
+        data.settle_reservations();
+    }
     starting.resources.is_started = true;
     cluster.served = Some(Box::new(Served {
         pki: access.pki,

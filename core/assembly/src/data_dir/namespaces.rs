@@ -1,6 +1,6 @@
 //! The namespaces in which a data directory's node runs without root.
 
-use super::{DataDir, explain};
+use super::{DataDir, Part};
 use crate::{Error, ErrorKind};
 use luthier_rootless::{Namespaces, Owners};
 use std::path::{Path, PathBuf};
@@ -35,6 +35,7 @@ impl DataDir {
     /// [`ErrorKind::Forbidden`] with a remedy, after which a worker still runs host programs.
     /// Otherwise the process has several threads, or a file cannot be used.
     pub fn enter_namespaces(&self) -> Result<&'static Namespaces, Error> {
+        self.reserve(Part::Namespaces)?;
         let record = Self::namespaces_record(self.path());
         let run_dir = self.run_dir()?;
         let entered = Namespaces::enter(&record, &run_dir);
@@ -61,10 +62,10 @@ impl DataDir {
         };
         // No pod may move a file while the owners change.
         namespaces.kill_others().map_err(failed)?;
+        self.reserve(Part::Namespaces)?;
         self.owners().hand_back().map_err(failed)?;
 
-        let network = self.join(NETWORK_DIRECTORY);
-        luthier_fstree::remove(&network).map_err(|error| explain(&network, &error))?;
+        self.remove_own_files(NETWORK_DIRECTORY)?;
         namespaces.destroy().map_err(failed)
     }
 

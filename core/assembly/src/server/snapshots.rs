@@ -215,11 +215,17 @@ fn remove_partial(dir: &Path, prefix: &str) -> io::Result<()> {
     };
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_str().and_then(time).is_some() {
+        if entry.file_name().to_str().and_then(time).is_some() && is_snapshot(&entry.path()) {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Returns whether `path` is a regular file in Luthier's format. k3s uses the same names.
+fn is_snapshot(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_file())
+        && fs::File::open(path).is_ok_and(luthier_store_etcd::snapshot::has_magic)
 }
 
 /// Removes the oldest snapshots beyond `retention`. `newest` stays, whatever time is in its name.
@@ -239,7 +245,7 @@ fn prune(dir: &Path, prefix: &str, newest: &Path, retention: usize) -> io::Resul
         let path = entry?.path();
         older.extend(
             time(&path)
-                .filter(|_| path != newest)
+                .filter(|_| path != newest && is_snapshot(&path))
                 .map(|time| (time, path)),
         );
     }
@@ -259,7 +265,9 @@ mod tests {
     fn only_this_servers_interrupted_snapshots_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let files = [".a-1.x", ".a-2-1.x", "a-1"].map(|name| dir.path().join(name));
-        files.iter().for_each(|file| fs::write(file, "").unwrap());
+        files
+            .iter()
+            .for_each(|file| fs::write(file, "LUTHSNAP").unwrap());
         remove_partial(dir.path(), "a-").unwrap();
         assert_eq!(files.map(|file| file.exists()), [false, true, true]);
     }
@@ -267,11 +275,12 @@ mod tests {
     #[test]
     fn pruning_keeps_the_snapshot_just_saved_and_all_foreign_files() {
         let dir = tempfile::tempdir().unwrap();
-        let names = ["a-1", "a-9", "a-10", "a-2-5", "a-3.saved", "b-1"];
+        let names = ["a-1", "a-4", "a-9", "a-10", "a-2-5", "a-3.saved", "b-1"];
         let path = |name: &str| dir.path().join(name);
         names
             .iter()
-            .for_each(|name| fs::write(path(name), "").unwrap());
+            .for_each(|name| fs::write(path(name), "LUTHSNAP").unwrap());
+        fs::write(path("a-4"), "of k3s").unwrap();
         for (retention, expected) in [(0, &[][..]), (2, &["a-9"])] {
             prune(dir.path(), "a-", &path("a-1"), retention).unwrap();
             let removed = Vec::from_iter(names.into_iter().filter(|name| !path(name).exists()));

@@ -580,6 +580,7 @@ impl Builder {
         network::check(&settings, attachment)?;
         let data = data.open()?;
         let claim = data.claim(ROLE)?;
+        data.reserve_for_worker()?;
         data.check_start(matches!(cluster, Cluster::Remote(_)))?;
         let settings = settings.under(crate::Defaults::of(data.path())?);
         runtime::check_record(&settings, &data)?;

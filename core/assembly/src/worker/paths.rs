@@ -20,6 +20,18 @@ use std::path::{Path, PathBuf};
 const UNAVAILABLE: &str = "StandardPathsUnavailable";
 const VAR: &str = "/var";
 
+/// Returns the path under which the drivers of a stopped node see the kubelet's root directory.
+pub(super) fn current_root(data: &DataDir) -> PathBuf {
+    use std::os::unix::fs::MetadataExt;
+
+    let own = data.join(KUBELET_DIR);
+    let standard = Path::new(VAR).join(ROOT.path);
+    match (own.metadata(), standard.metadata()) {
+        (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()) => standard,
+        _ => own,
+    }
+}
+
 /// A node's claim to the paths.
 #[derive(Debug)]
 pub(super) enum StandardPaths {

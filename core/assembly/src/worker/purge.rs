@@ -38,7 +38,11 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
     for own in &runtimes.own {
         containers = containers.and(remove_sandboxes(&**own).await.map_err(containers_error));
     }
-    let volumes = luthier_kubelet::unmount_volumes(&data.join(KUBELET_DIR));
+    let volumes = if data.is_foreign(KUBELET_DIR) {
+        Ok(())
+    } else {
+        luthier_kubelet::unmount_volumes(&data.join(KUBELET_DIR))
+    };
     let volumes = match volumes {
         Ok(()) => paths::release(env, data).await,
         Err(e) => Err(failed("unmount all volumes", &e)),
@@ -64,7 +68,9 @@ async fn purge_built_in(env: &Env, data: &DataDir, run_dir: &Path) -> Result<(),
     }
     let process = ProcessOptions::new(run_dir);
     #[cfg(feature = "oci")]
-    let result = {
+    let result = if data.is_foreign("containers/containers") {
+        luthier_runtime::ProcessRuntime::purge(env, &process).await
+    } else {
         let options =
             luthier_runtime_oci::Options::new(data.join(runtime::CONTAINERS_DIR), process);
         luthier_runtime_oci::purge(env, &options).await
@@ -72,7 +78,9 @@ async fn purge_built_in(env: &Env, data: &DataDir, run_dir: &Path) -> Result<(),
     #[cfg(not(feature = "oci"))]
     let result = luthier_runtime::ProcessRuntime::purge(env, &process).await;
     #[cfg(feature = "docker")]
-    let result = {
+    let result = if data.is_foreign("docker/runtime.json") {
+        result
+    } else {
         let directory = data.join(runtime::DOCKER_DIR);
         result.and(luthier_runtime_docker::DockerRuntime::purge(env.clone(), &directory).await)
     };

@@ -3,6 +3,7 @@
 mod checks;
 mod choice;
 pub(super) mod record;
+pub(super) mod recorded;
 
 pub(super) use checks::check;
 pub use choice::{BuiltInRuntime, RuntimeKind};
@@ -144,6 +145,7 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
             ),
         ));
     }
+    cx.data.reserve(crate::data_dir::Part::Docker)?;
     let mut options =
         DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR)).with_endpoint(endpoint);
     if cx.settings.has_docker_rules {

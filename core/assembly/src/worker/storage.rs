@@ -25,6 +25,7 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
         let root = own.locate(written).parent()?.to_owned();
         own.contains(&root).then_some(root)
     });
+    let directories = directories.on_created(cx.data.recorder());
     runner.add(directories, Options::default());
     Ok(roots)
 }

@@ -69,6 +69,7 @@ pub struct LocalDirectories {
     root: Arc<PathBuf>,
     root_of: RootOf,
     simulated: bool,
+    on_created: Observer,
     writer: Writer,
     /// Finished tasks that are not yet written to the Node, by volume name.
     finished: Arc<Mutex<BTreeMap<String, Task>>>,
@@ -100,6 +101,15 @@ impl fmt::Debug for RootOf {
     }
 }
 
+#[derive(Clone)]
+struct Observer(Arc<dyn Fn(&Path) + Send + Sync>);
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Observer")
+    }
+}
+
 impl LocalDirectories {
     /// Creates the controller for the node named `node`. Volumes are stored under `root`, which is
     /// created with the first volume.
@@ -110,6 +120,7 @@ impl LocalDirectories {
             root: Arc::new(root.into()),
             root_of: RootOf(Arc::new(|_| None)),
             simulated: false,
+            on_created: Observer(Arc::new(|_| {})),
             writer: Writer::new(informers.client().clone()),
             finished: Arc::default(),
             _informers: informers.clone(),
@@ -131,6 +142,13 @@ impl LocalDirectories {
     /// Returns the path at which a volume was created, if it is one of this provisioner's.
     pub fn provisioned_path(volume: &PersistentVolume) -> Option<&Path> {
         location(volume).map(|(_, path)| Path::new(path))
+    }
+
+    /// Calls `observer` with the directory of each new volume, before a pod can use it. It may block.
+    #[must_use]
+    pub fn on_created(mut self, observer: impl Fn(&Path) + Send + Sync + 'static) -> Self {
+        self.on_created = Observer(Arc::new(observer));
+        self
     }
 
     /// Creates the controller for a simulated node. It completes every task without using a disk.
@@ -197,11 +215,16 @@ impl ControlLoop for LocalDirectories {
         let root_of = self.root_of.clone();
         let name = volume.clone();
         let (finished, volume) = (self.finished.clone(), volume.clone());
+        let Observer(on_created) = self.on_created.clone();
         cx.child("disk", async move {
             let work = task.work.clone();
             let result = env
                 .blocking(move || match root_of.redirect(&work) {
-                    Some((root, work)) => disk::perform(&root, &name, &work),
+                    Some((root, work)) => disk::perform(&root, &name, &work).inspect(|path| {
+                        if matches!(work, Work::Create(_)) {
+                            on_created(Path::new(path));
+                        }
+                    }),
                     None => disk::perform(&root, &name, &work),
                 })
                 .await;

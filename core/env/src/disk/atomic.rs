@@ -15,7 +15,7 @@ use std::{
 /// the new content.
 ///
 /// # Assumptions
-/// There is no concurrent writer of the file or of its temporary sibling, `<path>.new`.
+/// There is no concurrent writer of the file or of its temporary sibling, `<path>.luthier.new`.
 ///
 /// # Errors
 /// Returns any file system error.
@@ -75,13 +75,13 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Starts to replace `path`, in `<path>.new`. There must be no concurrent writer of either.
+    /// Starts to replace `path`, in `<path>.luthier.new`. Neither may have a concurrent writer.
     ///
     /// # Errors
     /// Returns any file system error.
     pub fn create(path: &Path) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
-        let temporary = path.with_added_extension("new");
+        let temporary = path.with_added_extension("luthier.new");
 
         // A file that an interrupted write has left may have another mode.
         match fs::remove_file(&temporary) {
@@ -181,7 +181,7 @@ mod tests {
     fn replace_file_sets_mode_0600_despite_stale_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
-        for left in [path.clone(), path.with_added_extension("new")] {
+        for left in [path.clone(), path.with_added_extension("luthier.new")] {
             fs::write(left, "a longer text").unwrap();
         }
         replace_file(&path, b"short").unwrap();

@@ -1,6 +1,6 @@
 //! The arguments of `luthier install` and `luthier uninstall`.
 
-use crate::args::{Agent, Server};
+use crate::args::{Agent, Grace, Server};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -33,9 +33,11 @@ pub(crate) enum Role {
 
 #[derive(Args, Debug)]
 pub(crate) struct Uninstall {
-    /// Also delete the data directory, with the store, keys, images, volumes and snapshots in it
+    /// Also delete the store, keys, images, volumes and snapshots in the data directory
     #[arg(long)]
     pub(crate) remove_data: bool,
+    #[command(flatten)]
+    pub(crate) grace: Grace,
     /// Data directory of a cluster that has no service [default: that of the service]
     #[arg(short, long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,

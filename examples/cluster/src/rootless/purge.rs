@@ -3,9 +3,9 @@
 //! It is a process of its own. Its parent has threads, and must outlive the server, whose last act
 //! is to kill everything in the namespaces.
 
-use crate::{Context, Outcome, output::remark};
+use crate::{Context, Outcome, down, output::remark};
 use luthier::{
-    DataDir, ErrorKind, Worker,
+    DataDir, ErrorKind,
     env::Env,
     rootless::{in_user_scope, is_machine_root},
 };
@@ -13,14 +13,15 @@ use std::{
     env,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
+    time::Duration,
 };
 
-/// The first argument of that process. The second is the data directory.
+/// The first argument of that process. The data directory and the grace limit in seconds follow.
 const ARGUMENT: &str = "--purge-namespaces";
 
 /// Removes the pods and the namespaces of the unlocked directory, if it has had any, and gives the
 /// user all of its files. Blocks.
-pub(crate) fn run(data_dir: &Path) -> Outcome {
+pub(crate) fn run(data_dir: &Path, grace_limit: Duration) -> Outcome {
     // `luthier image` leaves files of subordinate IDs without any namespaces.
     let traces = [
         DataDir::namespaces_record(data_dir),
@@ -36,6 +37,7 @@ pub(crate) fn run(data_dir: &Path) -> Outcome {
     let output = command
         .arg(ARGUMENT)
         .arg(data_dir)
+        .arg(grace_limit.as_secs().to_string())
         .stdin(Stdio::null())
         .output();
     let output = output.context(program.display())?;
@@ -56,8 +58,16 @@ pub(crate) fn run_if_asked() -> Option<ExitCode> {
     let mut arguments = env::args_os().skip(1);
     arguments.next().filter(|first| first == ARGUMENT)?;
     let data_dir = PathBuf::from(arguments.next()?);
+    let grace_limit = Duration::from_secs(arguments.next()?.to_str()?.parse().ok()?);
 
-    Some(match purge(&data_dir) {
+    // The parent shows the warnings about pods and volumes that did not end.
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .init();
+
+    Some(match purge(&data_dir, grace_limit) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             remark(&why.to_string());
@@ -66,7 +76,7 @@ pub(crate) fn run_if_asked() -> Option<ExitCode> {
     })
 }
 
-fn purge(data_dir: &Path) -> Outcome {
+fn purge(data_dir: &Path, grace_limit: Duration) -> Outcome {
     let data = DataDir::open(data_dir)?;
     match data.enter_namespaces() {
         // No holder runs then, and so no container.
@@ -82,6 +92,8 @@ fn purge(data_dir: &Path) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(Worker::purge(&Env::real(), &data))?;
+    runtime.block_on(down::end_pods(&Env::real(), &data, grace_limit))?;
+    // A thread may be stuck on a dead mount.
+    runtime.shutdown_background();
     Ok(data.destroy_namespaces()?)
 }

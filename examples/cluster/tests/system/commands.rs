@@ -213,6 +213,31 @@ fn status_counts_more_pods_than_a_page_holds_and_fits_one_screen() {
 }
 
 #[test]
+fn down_runs_the_hook_and_then_signals_the_pod_of_a_running_or_killed_server() {
+    for before in ["true", "kill -9 $(cat data/lock)"] {
+        let sandbox = Sandbox::new();
+        let _server = sandbox.up(&["--keep"]);
+        sandbox.sh(r#"kubectl create -f - <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: p}
+spec:
+  containers:
+  - name: main
+    image: host:/bin/sh
+    command: [/bin/sh, -c, "trap 'echo term >>$PWD/seen; exit' TERM; : >$PWD/seen; sleep 600 & wait"]
+    lifecycle: {preStop: {exec: {command: [/bin/sh, -c, "echo hook >>$PWD/seen"]}}}
+END
+            timeout 60 sh -c 'until [ -e seen ]; do sleep 0.05; done'"#);
+
+        sandbox.sh(&format!(
+            "{before}; luthier down -d data --max-grace-period 30"
+        ));
+        assert_eq!(sandbox.sh("cat seen"), "hook\nterm\n", "{before}");
+    }
+}
+
+#[test]
 fn uninstall_removes_the_service_and_its_pods_and_the_data_only_when_asked() {
     let sandbox = Sandbox::new();
     let uninstall = "luthier uninstall --unit-dir units --no-systemctl";
@@ -250,14 +275,14 @@ fn uninstall_removes_the_service_and_its_pods_and_the_data_only_when_asked() {
     sandbox.sh(&format!(
         "ln -s ../other data/manifests; {uninstall} --remove-data -d data; ls other/file"
     ));
-    assert!(!sandbox.data().exists());
+    assert_eq!(sandbox.sh("find data -mindepth 1"), "data/manifests\n");
 
     for name in ["id", "pki/key", "manifests/app.yaml", "photos/a"] {
         sandbox.file(&format!("shared/{name}"), "0123abcd");
     }
     let output = sandbox.sh(&format!("{uninstall} --remove-data -d shared"));
-    assert_has(&output, &["did not create, such as photos"]);
-    assert_eq!(sandbox.sh("ls shared"), "manifests\nphotos\n");
+    assert_has(&output, &["did not create", "photos", "pki/key"]);
+    assert_eq!(sandbox.sh("ls shared"), "manifests\nphotos\npki\n");
 
     for name in ["id", "pki/node-a"] {
         sandbox.file(&format!("joined/{name}"), "0123abcd");
@@ -280,7 +305,7 @@ fn uninstall_stops_the_unit_first_and_deletes_nothing_below_a_mount() {
         "#!/bin/sh\necho \"$* with $(ls units | wc -l) files\" >>calls",
     );
     sandbox.file("the data/id", "0123abcd");
-    sandbox.file("the data/storage/.keep", "");
+    sandbox.sh("mkdir 'the data/storage'");
     sandbox.file("disk/precious", "");
     sandbox.file(
         "machine.sh",

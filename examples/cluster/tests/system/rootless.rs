@@ -107,7 +107,7 @@ impl Drop for Workstation {
     /// Removes the clusters in the user's home, which a test that has failed leaves behind.
     fn drop(&mut self) {
         let down = "for dir in luthier-data .local/share/luthier; do
-            [ ! -e $dir/namespaces ] || luthier down --data-dir $dir
+            [ ! -e $dir/namespaces ] || luthier down --max-grace-period 0 --data-dir $dir
         done";
         if let Err(why) = output(self.cluster.user_command().args(["sh", "-c", down])) {
             eprintln!("{why}");

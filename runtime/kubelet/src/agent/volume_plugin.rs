@@ -91,6 +91,10 @@ pub trait VolumePlugin: Debug + Send + Sync + 'static {
         let _ = nodes;
     }
 
+    /// Releases what the plugin holds on the node for volumes that no pod uses. A kubelet that ends
+    /// all its pods calls it after their teardown, and before it stops those that may be drivers.
+    async fn release_unused(&self) {}
+
     /// Updates the volume of a running pod: every 30 s, after a change of the pod, and after a
     /// restart of the agent. It may overlap with `set_up`, and is cancelled when the pod terminates.
     ///

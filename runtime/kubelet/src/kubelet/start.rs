@@ -1,6 +1,11 @@
 //! The startup of a kubelet: its shared state, the Node's registration and its loops.
 
-use super::{Builder, Kubelet, builder::Server, device_host};
+use super::{
+    Builder, Kubelet,
+    builder::Server,
+    device_host,
+    drain::{self, Grace, Sandboxes},
+};
 use crate::{
     agent::{
         Agent, config::Policy, directories::Directories, events::Events, id_ranges::IdRanges,
@@ -25,12 +30,21 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use luthier_core::{Options, Runner};
 use luthier_env::{Cancel, Env, lock};
-use luthier_kube::{Informers, Recorder};
+use luthier_kube::{Informers, Objects, Recorder};
 use luthier_macros::compiled_once;
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 /// The interval between checks for log rotation.
 const LOG_ROTATION_PERIOD: Duration = Duration::from_secs(10);
+
+/// An agent whose loops have not started.
+struct Assembled {
+    agent: Arc<Agent>,
+    node_manager: NodeManager,
+    pods: Objects<Pod>,
+    informers: Informers,
+    server: Option<Server>,
+}
 
 impl Builder {
     /// Registers the Node and starts the agent.
@@ -43,7 +57,86 @@ impl Builder {
     /// [`ErrorKind::NameTaken`], [`ErrorKind::Refused`], [`ErrorKind::Disk`],
     /// [`ErrorKind::Server`], [`ErrorKind::InvalidConfig`].
     #[compiled_once]
-    pub async fn start(mut self) -> Result<Kubelet> {
+    pub async fn start(self) -> Result<Kubelet> {
+        let takes_over = self.takes_over && self.identity.is_none();
+        let access = self.access.clone();
+        let Assembled {
+            agent,
+            node_manager,
+            pods,
+            informers,
+            server,
+        } = self.assemble()?;
+        let simulated = agent.is_simulated;
+
+        // Static pods are admitted by the Node's labels before the API is reachable.
+        agent
+            .node
+            .set_last_read(Arc::new(node_manager.initial_node()));
+        let static_pods = StaticPods::start(&agent);
+        let connect = async {
+            runtime_health::refresh(&agent.runtime_monitor()).await;
+            let eviction = if !simulated || *agent.options != KubeletOptions::default() {
+                Some(EvictionManager::new(Arc::new(agent.eviction_context())).await)
+            } else {
+                None
+            };
+            let registered = node_manager.register(takes_over).await?;
+            agent.services.ready().await; // needed for Service variables
+            Ok((registered, eviction))
+        };
+        let ((node, status), eviction) = luthier_env::select! {
+            registered = connect => registered?,
+            never = offline::restart_containers(&agent) => match never {},
+        };
+
+        let mut runner = Runner::new(agent.env.clone());
+        let options = Options::default()
+            .with_workers(16)
+            .with_limit(Duration::from_secs(10));
+        runner.add(PodWorkers::new(agent.clone(), pods), options);
+        let uid = node.metadata.uid.unwrap_or_default();
+        runner.service("node", |_, cancel| node_manager.run(uid, status, cancel));
+        runner.service("static pods", |_, cancel| static_pods.run(cancel));
+        if let Some(Server { listener, tls }) = server {
+            let api = KubeletServer::new(Arc::new(agent.server_context()));
+            runner.service("kubelet server", |_, cancel| {
+                api.listen(listener, tls, access, cancel)
+            });
+        }
+        add_loop(&mut runner, "addresses", follow_addresses(agent.clone()));
+        add_maintenance(&mut runner, &agent, eviction);
+        let stop = Cancel::new();
+        let work = runner.run(stop.clone());
+        // The informers live as long as the loops that read them.
+        let runner = agent
+            .env
+            .spawn(format!("kubelet {}", agent.node.name), async move {
+                let report = work.await;
+                drop(informers);
+                report
+            });
+        Ok(Kubelet {
+            agent,
+            port,
+            stop,
+            runner,
+        })
+    }
+
+    /// Ends the pods that an earlier agent has left, as [`Kubelet::terminate_pods`] does. It starts
+    /// nothing and does not wait for the API. The sandboxes stay, for the caller to remove.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Disk`], [`ErrorKind::InvalidConfig`].
+    #[compiled_once]
+    pub async fn terminate_pods(self, limit: Duration) -> Result<()> {
+        let assembled = self.assemble()?;
+        drain::run(&assembled.agent, Grace::OwnUpTo(limit), Sandboxes::Keep).await;
+        Ok(())
+    }
+
+    fn assemble(mut self) -> Result<Assembled> {
         self.options.validate()?;
         self.client = luthier_kube::measured(&self.env, self.client, &self.metrics, "kubelet");
         self.runtime = timed(&self.env, self.runtime, &self.metrics);
@@ -59,7 +152,6 @@ impl Builder {
                 Error::new(ErrorKind::Disk, "use", root.display().to_string()).with_source(e)
             })?;
         }
-        let takes_over = self.takes_over && self.identity.is_none();
         let identity = match (self.identity, &self.root) {
             (Some(identity), _) => identity,
             (None, Some(root)) => load_or_create_identity(&self.env, root).map_err(|e| {
@@ -179,59 +271,12 @@ impl Builder {
             identity,
             port,
         };
-        // Static pods are admitted by the Node's labels before the API is reachable.
-        agent
-            .node
-            .set_last_read(Arc::new(node_manager.initial_node()));
-        let static_pods = StaticPods::start(&agent);
-        let connect = async {
-            runtime_health::refresh(&agent.runtime_monitor()).await;
-            let eviction = if !simulated || *agent.options != KubeletOptions::default() {
-                Some(EvictionManager::new(Arc::new(agent.eviction_context())).await)
-            } else {
-                None
-            };
-            let registered = node_manager.register(takes_over).await?;
-            agent.services.ready().await; // needed for Service variables
-            Ok((registered, eviction))
-        };
-        let ((node, status), eviction) = luthier_env::select! {
-            registered = connect => registered?,
-            never = offline::restart_containers(&agent) => match never {},
-        };
-
-        let mut runner = Runner::new(agent.env.clone());
-        let options = Options::default()
-            .with_workers(16)
-            .with_limit(Duration::from_secs(10));
-        runner.add(PodWorkers::new(agent.clone(), pods), options);
-        let uid = node.metadata.uid.unwrap_or_default();
-        runner.service("node", |_, cancel| node_manager.run(uid, status, cancel));
-        runner.service("static pods", |_, cancel| static_pods.run(cancel));
-        if let Some(Server { listener, tls }) = self.server {
-            let api = KubeletServer::new(Arc::new(agent.server_context()));
-            let access = self.access;
-            runner.service("kubelet server", |_, cancel| {
-                api.listen(listener, tls, access, cancel)
-            });
-        }
-        add_loop(&mut runner, "addresses", follow_addresses(agent.clone()));
-        add_maintenance(&mut runner, &agent, eviction);
-        let stop = Cancel::new();
-        let work = runner.run(stop.clone());
-        // The informers live as long as the loops that read them.
-        let runner = agent
-            .env
-            .spawn(format!("kubelet {}", agent.node.name), async move {
-                let report = work.await;
-                drop(informers);
-                report
-            });
-        Ok(Kubelet {
+        Ok(Assembled {
             agent,
-            port,
-            stop,
-            runner,
+            node_manager,
+            pods,
+            informers,
+            server: self.server,
         })
     }
 }

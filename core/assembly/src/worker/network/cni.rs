@@ -43,5 +43,8 @@ pub(super) fn check_not_abandoned(cx: &Context) -> std::result::Result<(), Error
 
 /// Deletes every attachment that CNI plugins have made for this data directory.
 pub(super) async fn purge(env: &Env, data: &DataDir) -> Result<()> {
+    if data.is_foreign(CNI_DIRECTORY) {
+        return Ok(());
+    }
     Cni::purge(env, &CniOptions::new(data.join(CNI_DIRECTORY))).await
 }

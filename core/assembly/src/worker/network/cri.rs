@@ -150,6 +150,9 @@ async fn install(cx: &Context, plugin: &Plugin, runtime: &CriRuntime) -> Result<
 pub(in crate::worker) async fn purge_cri(env: &Env, data: &DataDir) -> Result<(), Error> {
     let (record, socket) = (data.join(RECORD_FILE), socket(data)?);
     remove_file(&socket).map_err(|e| explain(&socket, &e))?;
+    if data.is_foreign(RECORD_FILE) {
+        return Ok(());
+    }
     let Some((endpoint, plugin)) = recorded(data)? else {
         return Ok(());
     };

@@ -354,9 +354,10 @@ fn node_id(data: &DataDir) -> Result<NodeId, Error> {
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
     let mut result = cni::purge(env, data).await;
-    if directory
-        .try_exists()
-        .map_err(|e| explain(&directory, &e))?
+    if !data.is_foreign(DIRECTORY)
+        && directory
+            .try_exists()
+            .map_err(|e| explain(&directory, &e))?
     {
         let id = node_id(data)?;
         result = result.and(dns::purge(env, data).await);

@@ -35,10 +35,13 @@ pub(super) fn write(data: &DataDir, chosen: &[BuiltInRuntime]) -> Result<(), Err
 }
 
 pub(in crate::worker) fn remove(data: &DataDir) -> Result<(), Error> {
+    if data.is_foreign(FILE) {
+        return Ok(());
+    }
     remove_file(&data.join(FILE))
 }
 
-fn read(data: &DataDir) -> Result<Vec<String>, Error> {
+pub(super) fn read(data: &DataDir) -> Result<Vec<String>, Error> {
     let path = data.join(FILE);
     match fs::read_to_string(&path) {
         Ok(text) => match text.strip_prefix(HEADER).filter(|_| text.ends_with('\n')) {
@@ -61,7 +64,7 @@ fn read(data: &DataDir) -> Result<Vec<String>, Error> {
     }
 }
 
-fn has_local_state(data: &DataDir) -> bool {
+pub(super) fn has_local_state(data: &DataDir) -> bool {
     let layers = data.join(super::CONTAINERS_DIR).join("containers");
     fs::read_dir(layers).is_ok_and(|mut entries| entries.next().is_some())
 }

@@ -1,0 +1,161 @@
+//! The deletion of the files that a data directory owns.
+
+use super::{FILE, Ownership, candidates, matching};
+use crate::{
+    DataDir, Error, ErrorKind,
+    data_dir::{
+        explain,
+        layout::{INPUTS, LAYOUT, Part, Proof, TEMPORARY},
+    },
+};
+use luthier_env::lock;
+use luthier_fstree::MountTable;
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+const CHUNK_BYTES: u64 = 1 << 20;
+const MAX_NAME_BYTES: usize = 255;
+
+impl DataDir {
+    /// Deletes the files that Luthier has created here, volumes included, and then the directory if
+    /// it is empty. Returns the relative paths of what stays. Blocks.
+    ///
+    /// Remove a node's pods first. Symbolic links stay, and so does all that is behind them.
+    ///
+    /// # Errors
+    /// Fails without a change if a clone of this value exists, or something is mounted inside. After
+    /// any other failure the call can be repeated.
+    pub fn remove(self) -> Result<Vec<PathBuf>, Error> {
+        let root = self.path();
+        if Arc::strong_count(&self.lock) > 1 {
+            let message = format!("{} is in use: stop its users first", root.display());
+            return Err(Error::message(ErrorKind::DataDir, message));
+        }
+        check_mounts(root)?;
+
+        let mut ownership = lock(&self.lock.ownership);
+        ownership.adopt_stored().map_err(|e| explain(root, &e))?;
+        // A second attempt would find the proofs gone.
+        ownership.settle();
+        ownership.remove_below("")?;
+        ownership.may_write = false;
+
+        let parents = LAYOUT
+            .iter()
+            .filter_map(|(path, ..)| Some(path.split_once('/')?.0));
+        let directories = BTreeSet::from_iter(parents.chain(INPUTS));
+        let temporary = directories
+            .iter()
+            .flat_map(|name| TEMPORARY.map(|last| format!("{name}/{last}")));
+        for pattern in temporary.chain(TEMPORARY.map(String::from)) {
+            matching(root, &pattern)
+                .iter()
+                .try_for_each(|path| remove(root, path))?;
+        }
+        remove(root, FILE)?;
+
+        let mut kept = Vec::new();
+        for name in names(root)? {
+            let path = root.join(&name);
+            let is_shared = name.to_str().is_some_and(|name| directories.contains(name));
+            if !is_shared || path.is_symlink() || !path.is_dir() {
+                kept.push(name);
+            } else if fs::remove_dir(&path).is_err() {
+                match names(&path) {
+                    Ok(inner) => kept.extend(inner.iter().map(|child| name.join(child))),
+                    Err(_) => kept.push(name),
+                }
+            }
+        }
+        // It stays if it has files, is a mount point, or is in another user's directory.
+        let _ = fs::remove_dir(root);
+        Ok(kept)
+    }
+
+    /// Deletes Luthier's files in a subdirectory, and then the subdirectory if it is empty.
+    #[cfg(feature = "rootless")]
+    pub(crate) fn remove_own_files(&self, directory: &str) -> Result<(), Error> {
+        let mut ownership = lock(&self.lock.ownership);
+        ownership.adopt();
+        ownership.remove_below(directory)?;
+        let _ = fs::remove_dir(self.join(directory));
+        Ok(())
+    }
+}
+
+impl Ownership {
+    fn remove_below(&self, directory: &str) -> Result<(), Error> {
+        // Only paths of the layout, so that no record can point outside the directory.
+        let mut own = candidates(&self.root);
+        own.retain(|c| {
+            self.record.owned.contains(&c.path) && Path::new(&c.path).starts_with(directory)
+        });
+
+        // The ID is last, so that the directory is still recognized after a failure.
+        own.sort_by_key(|c| (c.part == Part::Directory, c.path == "id"));
+        own.iter().try_for_each(|c| remove(&self.root, &c.path))
+    }
+
+    /// Adds the volumes that the store names: restored ones, and those of an earlier release.
+    fn adopt_stored(&mut self) -> io::Result<()> {
+        let record = &mut self.record;
+        let mut unknown = candidates(&self.root);
+        unknown.retain(|c| {
+            matches!(c.proof, Proof::Stored)
+                && !record.owned.contains(&c.path)
+                && !record.foreign.contains(&c.path)
+        });
+
+        let files = ["store/state-#", "store/log-#"].map(|files| matching(&self.root, files));
+        for path in files.concat() {
+            let file = File::open(self.root.join(path))?;
+            let mut chunk = Vec::new();
+            while !unknown.is_empty() && (&file).take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
+                let text = String::from_utf8_lossy(&chunk);
+                // The name has a UID, and ends a quoted path.
+                let named = unknown.extract_if(.., |c| text.contains(&format!("{}\"", c.path)));
+                record.owned.extend(named.map(|c| c.path));
+                chunk.drain(..chunk.len().saturating_sub(2 * MAX_NAME_BYTES));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_mounts(root: &Path) -> Result<(), Error> {
+    let mounts = match MountTable::read() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(|e| explain(root, &e))?,
+    };
+    let Some(mount) = mounts.within(root).find(|mount| mount.point != root) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} is a mount point, and may hold files from elsewhere: unmount it, and try again",
+        mount.point.display()
+    );
+    Err(Error::message(ErrorKind::DataDir, message))
+}
+
+/// Removes a file or a tree, unless it is a link or behind one.
+fn remove(root: &Path, path: &str) -> Result<(), Error> {
+    let path = root.join(path);
+    if path.ancestors().take(2).any(Path::is_symlink) {
+        return Ok(());
+    }
+    luthier_fstree::remove(&path).map_err(|e| explain(&path, &e))
+}
+
+fn names(directory: &Path) -> Result<BTreeSet<PathBuf>, Error> {
+    let listed: io::Result<_> = fs::read_dir(directory).and_then(|entries| {
+        entries
+            .map(|entry| Ok(PathBuf::from(entry?.file_name())))
+            .collect()
+    });
+    listed.map_err(|e| explain(directory, &e))
+}

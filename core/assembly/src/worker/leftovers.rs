@@ -1,0 +1,51 @@
+//! The orderly end of the pods that a stopped worker has left, from what the disk records.
+
+use super::{KUBELET_DIR, Loops, paths, runtime};
+use crate::{DataDir, Error, ErrorKind};
+use kube::{Client, client::Body};
+use luthier_core::Runner;
+use luthier_csi::Csi;
+use luthier_env::Env;
+use luthier_kubelet::Kubelet;
+use luthier_plugins::{CSI_PLUGIN, Watcher};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+
+pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Result<(), Error> {
+    let root = data.join(KUBELET_DIR);
+    if !root.join("pods").is_dir() || data.is_foreign("agent/pods") {
+        return Ok(());
+    }
+    let Some(runtime) = runtime::recorded::open(env, data).await? else {
+        return Ok(());
+    };
+
+    let name = crate::machine::node_name::default_in(data.path());
+    let visible_root = paths::current_root(data);
+    let client = unconnected_client();
+    let options = luthier_csi::Options::new(&name, &root).with_visible_root_dir(&visible_root);
+    let csi = Csi::open(env.clone(), client.clone(), options).await;
+    let csi = csi.map_err(|e| Error::caused(ErrorKind::DataDir, &e))?;
+
+    let watcher = Watcher::new(env.clone(), visible_root.join("plugins_registry"))
+        .with_handler(CSI_PLUGIN, csi.teardown_handler());
+    let mut runner = Runner::new(env.clone());
+    runner.service("plugin registration", |_, stop| watcher.run(stop));
+    let plugins = Loops::spawn(env, "plugins", runner);
+
+    // The address is for the HTTP hooks of pods on the host's network.
+    let kubelet = Kubelet::builder(env.clone(), client, runtime)
+        .node_name(name)
+        .addresses([std::net::IpAddr::from([127, 0, 0, 1])])
+        .root_dir(root)
+        .visible_root_dir(visible_root)
+        .volume_plugin(Arc::new(csi));
+    let terminated = kubelet.terminate_pods(limit).await;
+    plugins.stop().await;
+    terminated.map_err(|e| Error::caused(ErrorKind::Node, &e))
+}
+
+/// Returns a client whose requests stay pending, so that unused watches log no failures.
+fn unconnected_client() -> Client {
+    let respond = |_: http::Request<Body>| pending::<Result<http::Response<Body>, Infallible>>();
+    Client::new(tower::service_fn(respond), "default")
+}
