@@ -120,7 +120,7 @@ fn forget_machine(dir: &Path) -> Result<(), Error> {
     }
     if dir.join("cni/options").is_file() {
         let files = entries(&dir.join("cni"));
-        for attachment in files.filter(|path| path.extension().is_some_and(|it| it == "json")) {
+        for attachment in files.filter(|path| is_attachment(path)) {
             remove_file(&attachment)?;
         }
     }
@@ -129,4 +129,11 @@ fn forget_machine(dir: &Path) -> Result<(), Error> {
     records
         .filter(|file| file.is_file())
         .try_for_each(|file| remove_file(&file))
+}
+
+/// Returns whether a file is named `<network>:<sandbox>:<interface>.json`.
+fn is_attachment(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let stem = name.strip_suffix(".json");
+    stem.is_some_and(|stem| stem.split(':').count() == 3)
 }
