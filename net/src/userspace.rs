@@ -4,6 +4,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use balancer::Balancer;
+use budget::Budgets;
 use ipnet::IpNet;
 use luthier_env::{Env, Task};
 use std::{
@@ -14,6 +15,8 @@ use std::{
 };
 
 mod balancer;
+mod budget;
+mod copy;
 mod forwarder;
 mod sockets;
 mod tcp;
@@ -21,8 +24,6 @@ mod udp;
 
 pub use forwarder::PortForwarder;
 pub use sockets::{EndpointSockets, LocalSockets};
-
-const MAX_CONNECTIONS: usize = 16_384;
 
 /// A [`ServiceDataplane`] that listens on the frontends and proxies their traffic in this process.
 ///
@@ -48,14 +49,18 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// The ports on [secondary](NodeAddresses::is_secondary) addresses yield in the same way.
 ///
 /// # Bounds
-/// - 16,384 TCP connections. Further ones wait in the kernel's accept queue.
-/// - 4,096 UDP flows per port. A new flow evicts the one that has been idle longest.
+/// - 32,768 TCP connections, or a sixth of the process's limit on open files if that is less. One
+///   source address gets at most two thirds of them. Further connections are reset.
+/// - A half-closed connection ends after 30 seconds of silence if the endpoint has closed its
+///   side, and after 10 minutes if the client has.
+/// - 4,096 UDP flows per port, and in all a sixteenth of the limit on open files. A further flow
+///   evicts the idlest one of the source that has the most on that port.
 #[derive(Debug)]
 pub struct UserspaceProxy {
     env: Env,
     /// Serializes changes. New connections do not take this lock.
     inner: tokio::sync::Mutex<Inner>,
-    connections: Arc<tokio::sync::Semaphore>,
+    budgets: Budgets,
     sockets: Arc<dyn EndpointSockets>,
 }
 
@@ -100,20 +105,26 @@ impl Port {
         protocol: Protocol,
         address: SocketAddr,
         balancer: Balancer,
-        connections: &Arc<tokio::sync::Semaphore>,
+        budgets: &Budgets,
     ) -> std::io::Result<Self> {
         let name = format!("{protocol:?} {address}");
         let balancer = Arc::new(balancer);
         let task = match protocol {
             Protocol::Tcp => {
                 let listener = tcp::listen(address)?;
-                let serve =
-                    tcp::serve(env.clone(), listener, balancer.clone(), connections.clone());
+                let serve = tcp::serve(
+                    env.clone(),
+                    listener,
+                    balancer.clone(),
+                    budgets.connections.clone(),
+                );
                 env.spawn(name, serve)
             }
             Protocol::Udp => {
                 let socket = udp::bind(address)?;
-                env.spawn(name, udp::serve(env.clone(), socket, balancer.clone()))
+                let serve =
+                    udp::serve(env.clone(), socket, balancer.clone(), budgets.flows.clone());
+                env.spawn(name, serve)
             }
             Protocol::Sctp => return Err(std::io::ErrorKind::Unsupported.into()),
         };
@@ -149,7 +160,7 @@ impl UserspaceProxy {
                 addresses: NodeAddresses::new(addresses),
                 ..Inner::default()
             }),
-            connections: Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS)),
+            budgets: Budgets::of_process(),
             sockets: Arc::new(LocalSockets),
         }
     }
@@ -265,7 +276,7 @@ impl UserspaceProxy {
                 Balancer::new(&self.env, &service, &internal_clients, self.sockets.clone());
             let is_optional = service.kind == FrontendKind::LoadBalancer
                 || inner.addresses.is_secondary(address.ip());
-            match Port::open(&self.env, protocol, address, balancer, &self.connections) {
+            match Port::open(&self.env, protocol, address, balancer, &self.budgets) {
                 Ok(port) => {
                     inner.ports.insert((protocol, address), port);
                 }

@@ -1,10 +1,9 @@
 //! [`PortForwarder`], which passes single ports on to another network.
 
-use super::{Balancer, EndpointSockets, MAX_CONNECTIONS, Port};
+use super::{Balancer, Budgets, EndpointSockets, Port};
 use crate::{Protocol, Service};
 use luthier_env::Env;
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
-use tokio::sync::Semaphore;
 
 /// A set of listening ports, each of which leads to one address on another network.
 ///
@@ -14,7 +13,7 @@ use tokio::sync::Semaphore;
 pub struct PortForwarder {
     env: Env,
     sockets: Arc<dyn EndpointSockets>,
-    connections: Arc<Semaphore>,
+    budgets: Budgets,
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
 }
 
@@ -24,7 +23,7 @@ impl PortForwarder {
         Self {
             env: env.clone(),
             sockets,
-            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            budgets: Budgets::of_process(),
             ports: BTreeMap::new(),
         }
     }
@@ -51,7 +50,7 @@ impl PortForwarder {
                 continue;
             }
             let balancer = Balancer::new(&self.env, &service, &no_clients, self.sockets.clone());
-            match Port::open(&self.env, protocol, address, balancer, &self.connections) {
+            match Port::open(&self.env, protocol, address, balancer, &self.budgets) {
                 Ok(port) => drop(self.ports.insert((protocol, address), port)),
                 Err(error) => failures.push((address, error)),
             }

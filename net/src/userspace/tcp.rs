@@ -1,14 +1,8 @@
-use super::Balancer;
+use super::{Balancer, budget::Budget, copy};
 use luthier_env::Env;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{
-    io::copy_bidirectional_with_sizes,
-    net::{TcpListener, TcpSocket, TcpStream},
-    sync::Semaphore,
-};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Size of the copy buffer in each direction. Eight times tokio's default doubles the throughput.
-const COPY_BUFFER_BYTES: usize = 64 << 10;
 /// An endpoint that does not accept a connection within this time is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -19,6 +13,8 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     };
     // Allows binding while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
+    // Accepted connections inherit it. A peer that has vanished must not keep its slot.
+    socket.set_keepalive(true)?;
     socket.bind(address)?;
     socket.listen(1024)
 }
@@ -27,18 +23,20 @@ pub(super) async fn serve(
     env: Env,
     listener: TcpListener,
     balancer: Arc<Balancer>,
-    connection_limit: Arc<Semaphore>,
+    budget: Arc<Budget>,
 ) {
     loop {
-        let Ok(permit) = connection_limit.clone().acquire_owned().await else {
-            return;
-        };
         match listener.accept().await {
+            Ok((client, from)) if !budget.has_room(from.ip()) => {
+                budget.warn(from.ip(), env.now());
+                let _ = client.set_zero_linger();
+            }
             Ok((client, from)) => {
+                let slot = budget.take(from.ip());
                 let (task_env, balancer) = (env.clone(), balancer.clone());
                 let name = format!("connection of {from}");
                 let connection = async move {
-                    let _permit = permit;
+                    let _slot = slot;
                     proxy_connection(&task_env, client, from, &balancer).await;
                 };
                 env.spawn(name, connection).detach();
@@ -52,14 +50,15 @@ pub(super) async fn serve(
     }
 }
 
-async fn proxy_connection(env: &Env, mut client: TcpStream, from: SocketAddr, balancer: &Balancer) {
+async fn proxy_connection(env: &Env, client: TcpStream, from: SocketAddr, balancer: &Balancer) {
     for endpoint in balancer.choose(from.ip(), env.now()) {
         let connect = async {
             let socket = balancer.sockets.tcp(from.ip(), endpoint).await?;
+            socket.set_keepalive(true)?;
             socket.connect(endpoint).await
         };
         let connected = env.timeout(CONNECT_TIMEOUT, connect).await;
-        let Ok(Ok(mut server)) = connected else {
+        let Ok(Ok(server)) = connected else {
             tracing::debug!(%endpoint, "cannot connect to the endpoint");
             continue;
         };
@@ -67,13 +66,7 @@ async fn proxy_connection(env: &Env, mut client: TcpStream, from: SocketAddr, ba
         let _ = client.set_nodelay(true);
         let _ = server.set_nodelay(true);
         // An error needs no report: closing the other connection signals it to the peer.
-        let _ = copy_bidirectional_with_sizes(
-            &mut client,
-            &mut server,
-            COPY_BUFFER_BYTES,
-            COPY_BUFFER_BYTES,
-        )
-        .await;
+        let _ = copy::both_ways(env, client, server).await;
         return;
     }
     // No endpoint was reached. Reset the connection, because a FIN would look like a normal close.

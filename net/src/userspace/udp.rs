@@ -1,6 +1,10 @@
-use super::Balancer;
+use super::{
+    Balancer,
+    budget::{Budget, Slot},
+};
 use luthier_env::{Env, MonotonicTime, Task, lock};
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     io,
     net::SocketAddr,
@@ -16,6 +20,8 @@ use tokio::net::UdpSocket;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of flows per port.
 const MAX_FLOWS: usize = 4096;
+/// The flows that a port may have while other ports use up the budget.
+const MIN_FLOWS: usize = 8;
 /// Maximum size of a UDP datagram.
 const MAX_DATAGRAM_BYTES: usize = 65_535;
 
@@ -31,6 +37,7 @@ struct Flow {
     server: Arc<UdpSocket>,
     last: Arc<AtomicU64>,
     replies: Task<()>,
+    _slot: Slot,
 }
 
 impl Drop for Flow {
@@ -41,12 +48,16 @@ impl Drop for Flow {
 
 type Flows = Arc<Mutex<BTreeMap<SocketAddr, Flow>>>;
 
-pub(super) async fn serve(env: Env, socket: UdpSocket, balancer: Arc<Balancer>) {
+pub(super) async fn serve(
+    env: Env,
+    socket: UdpSocket,
+    balancer: Arc<Balancer>,
+    budget: Arc<Budget>,
+) {
     let socket = Arc::new(socket);
     let flows = Flows::default();
-    let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
-        let (len, client) = match socket.recv_from(&mut datagram).await {
+        let (datagram, client) = match receive(&socket).await {
             Ok(got) => got,
             Err(e) => {
                 // The kernel reports an unreachable client here. Other flows are unaffected.
@@ -70,7 +81,7 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, balancer: Arc<Balancer>) 
                 last.store(millis(env.now()), Relaxed);
                 server
             }
-            None => match open_flow(&env, &socket, client, &balancer, &flows).await {
+            None => match open_flow(&env, &socket, client, &balancer, &flows, &budget).await {
                 Ok(server) => server,
                 Err(e) => {
                     tracing::debug!(%client, "cannot open a flow to an endpoint: {e}");
@@ -78,7 +89,7 @@ pub(super) async fn serve(env: Env, socket: UdpSocket, balancer: Arc<Balancer>) 
                 }
             },
         };
-        let _ = server.send(&datagram[..len]).await; // UDP permits loss.
+        let _ = server.send(&datagram).await; // UDP permits loss.
     }
 }
 
@@ -88,6 +99,7 @@ async fn open_flow(
     client: SocketAddr,
     balancer: &Balancer,
     flows: &Flows,
+    budget: &Arc<Budget>,
 ) -> io::Result<Arc<UdpSocket>> {
     let now = env.now();
     let first = balancer.choose(client.ip(), now).first().copied();
@@ -110,10 +122,13 @@ async fn open_flow(
         ),
     );
     let mut all = lock(flows);
-    if all.len() >= MAX_FLOWS {
-        let idlest = all.iter().min_by_key(|(_, x)| x.last.load(Relaxed));
-        if let Some(longest) = idlest.map(|(client, _)| *client) {
-            all.remove(&longest);
+    let is_over_budget = all.len() >= MIN_FLOWS && !budget.has_room(client.ip());
+    if is_over_budget || all.len() >= MAX_FLOWS {
+        let used = all
+            .iter()
+            .map(|(client, flow)| (*client, flow.last.load(Relaxed)));
+        if let Some(evicted) = flow_to_evict(&Vec::from_iter(used)) {
+            all.remove(&evicted);
         }
     }
     let flow = Flow {
@@ -121,9 +136,29 @@ async fn open_flow(
         server: server.clone(),
         last,
         replies,
+        _slot: budget.take(client.ip()),
     };
     all.insert(client, flow);
     Ok(server)
+}
+
+/// Returns the idlest flow of the source that has the most. `flows` has the time of each one's last
+/// use, and is ordered by client.
+fn flow_to_evict(flows: &[(SocketAddr, u64)]) -> Option<SocketAddr> {
+    let sources = flows.chunk_by(|a, b| a.0.ip() == b.0.ip());
+    let ranked = sources.flat_map(|own| {
+        own.iter()
+            .map(move |(client, last)| (Reverse(own.len()), *last, *client))
+    });
+    ranked.min().map(|(.., client)| client)
+}
+
+/// Receives a datagram, and allocates its buffer only once it has arrived.
+async fn receive(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
+    socket.peek_from(&mut [0]).await?;
+    let mut datagram = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+    let (_, sender) = socket.recv_buf_from(&mut datagram).await?;
+    Ok((datagram, sender))
 }
 
 /// Forwards replies to the client until the flow is idle or fails, and then removes the flow.
@@ -135,12 +170,11 @@ async fn reply(
     last: Arc<AtomicU64>,
     flows: Flows,
 ) {
-    let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
-        match env.timeout(IDLE_TIMEOUT, server.recv(&mut datagram)).await {
-            Ok(Ok(len)) => {
+        match env.timeout(IDLE_TIMEOUT, receive(&server)).await {
+            Ok(Ok((datagram, _))) => {
                 last.store(millis(env.now()), Relaxed);
-                let _ = socket.send_to(&datagram[..len], client).await;
+                let _ = socket.send_to(&datagram, client).await;
             }
             Ok(Err(e)) => {
                 tracing::debug!(%client, "cannot receive from the endpoint: {e}");
@@ -161,4 +195,18 @@ async fn reply(
 
 fn millis(at: MonotonicTime) -> u64 {
     at.0.as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_with_most_flows_loses_one_before_an_idler_source() {
+        let flow = |host, port, last| (SocketAddr::from(([192, 0, 2, host], port)), last);
+        let flows = [flow(1, 1, 0), flow(2, 1, 9), flow(2, 2, 5)];
+
+        assert_eq!(flow_to_evict(&flows), Some(flows[2].0));
+        assert_eq!(flow_to_evict(&flows[..2]), Some(flows[0].0));
+    }
 }
