@@ -11,7 +11,7 @@ use std::{
     collections::VecDeque,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 /// The size of a handshake initiation, the largest message without a packet.
@@ -21,6 +21,31 @@ const DATA_OVERHEAD_BYTES: usize = 32;
 /// boringtun's own queue would take 256 packets for each dead peer.
 const MAX_STAGED_PACKETS: usize = 16;
 const MAX_STAGED_TICKS: u32 = 10;
+const MAX_CLOCK_LAG: Duration = Duration::from_secs(1);
+
+/// A reading of the system's clocks.
+#[derive(Copy, Clone)]
+struct Clocks {
+    wall: SystemTime,
+    monotonic: Instant,
+}
+
+impl Clocks {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "boringtun reads these, and not those of Env"
+    )]
+    fn read() -> Self {
+        Self {
+            wall: SystemTime::now(),
+            monotonic: Instant::now(),
+        }
+    }
+
+    fn is_set_forward_since(self, earlier: Self) -> bool {
+        self.wall > earlier.wall + (self.monotonic - earlier.monotonic) + MAX_CLOCK_LAG
+    }
+}
 
 /// This node's key.
 pub(super) struct Identity {
@@ -44,6 +69,7 @@ pub(super) struct Session {
     index: u32,
     /// Made for the first packet, because it has 10 KB and most peers never need a relay.
     tunn: Option<Box<Tunn>>,
+    tunn_made_at: Clocks,
     endpoint: Option<Endpoint>,
     pub(super) keepalive_seconds: u16,
     ticks_since_keepalive: u16,
@@ -59,6 +85,7 @@ impl Session {
             key,
             index,
             tunn: None,
+            tunn_made_at: Clocks::read(),
             endpoint: None,
             keepalive_seconds: 0,
             // The first one is sent at once.
@@ -159,6 +186,13 @@ impl Session {
         // Before the timers end the session, and with it the record of its handshake.
         self.last_handshake(env);
 
+        // A `Tunn` dates its handshakes from one reading of the wall clock, and the peer drops those
+        // that are older than the last it has seen. For that reason one that is ahead is kept.
+        if self.tunn.is_some() && Clocks::read().is_set_forward_since(self.tunn_made_at) {
+            self.tunn = None;
+            self.initiate(identity, socket, true);
+        }
+
         // An error means that the handshakes have ceased, until there is a packet to send.
         let mut room = [0; MAX_CONTROL_BYTES];
         if let Some(tunn) = &mut self.tunn
@@ -207,10 +241,28 @@ impl Session {
 
     fn tunn(&mut self, identity: &Identity) -> &mut Tunn {
         self.tunn.get_or_insert_with(|| {
+            self.tunn_made_at = Clocks::read();
             let private = identity.key.private.clone();
             let peer = x25519::PublicKey::from(self.key.0);
             let limiter = Some(identity.unlimited.clone());
             Box::new(Tunn::new(private, peer, None, None, self.index, limiter))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_step_forward_of_the_wall_clock_outdates_a_session() {
+        let start = Clocks::read();
+        for (wall_seconds, expected) in [(0, false), (60, false), (3660, true)] {
+            let later = Clocks {
+                wall: start.wall + Duration::from_secs(wall_seconds),
+                monotonic: start.monotonic + Duration::from_secs(60),
+            };
+            assert_eq!(later.is_set_forward_since(start), expected);
+        }
     }
 }
