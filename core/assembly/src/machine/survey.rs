@@ -3,11 +3,13 @@
 use ipnet::IpNet;
 use luthier_env::Env;
 use nix::{
+    errno::Errno,
     ifaddrs::{InterfaceAddress, getifaddrs},
     net::if_::InterfaceFlags,
     sys::socket::SockaddrStorage,
 };
 use std::{
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     time::Duration,
 };
@@ -48,11 +50,35 @@ pub(super) struct LinkAddress {
 impl Survey {
     /// Reads the addresses, and the routes to the Internet and to `destinations`. Blocks briefly.
     pub(crate) fn take(destinations: &[IpAddr]) -> Self {
-        let destinations = BEYOND_THE_GATEWAY.iter().chain(destinations);
-        let mut sources = Vec::from_iter(destinations.filter_map(|to| source_towards(*to)));
+        Self::read(destinations).0
+    }
+
+    /// As [`take`](Self::take), but returns this survey again if the process lacks the descriptors
+    /// or the memory for a new one.
+    pub(crate) fn retake(&self, destinations: &[IpAddr]) -> Self {
+        let (survey, is_complete) = Self::read(destinations);
+        if is_complete { survey } else { self.clone() }
+    }
+
+    /// Returns what can be read, and whether no shortage has hidden a part.
+    fn read(destinations: &[IpAddr]) -> (Self, bool) {
+        let mut is_complete = true;
+        let mut sources = Vec::new();
+        for destination in BEYOND_THE_GATEWAY.iter().chain(destinations) {
+            match source_towards(*destination) {
+                Ok(source) => sources.push(source),
+                Err(error) => {
+                    is_complete &= !error
+                        .raw_os_error()
+                        .map(Errno::from_raw)
+                        .is_some_and(is_shortage)
+                }
+            }
+        }
         sources.retain(|ip| is_routable(*ip));
 
-        let addresses = match getifaddrs() {
+        let listed = getifaddrs().inspect_err(|errno| is_complete &= !is_shortage(*errno));
+        let addresses = match listed {
             Ok(all) => all.filter_map(LinkAddress::of).collect(),
             // A sandbox may deny netlink. The routes still name the addresses that matter.
             Err(_) => Vec::from_iter(sources.iter().map(|ip| LinkAddress {
@@ -63,7 +89,7 @@ impl Survey {
                 has_subnet: false,
             })),
         };
-        Self { addresses, sources }
+        (Self { addresses, sources }, is_complete)
     }
 
     /// Waits, and returns the next survey after this one.
@@ -72,7 +98,8 @@ impl Survey {
         env.sleep(SURVEY_INTERVAL).await;
         for _ in 0..MAX_SETTLE_ROUNDS {
             let destinations = destinations.to_vec();
-            match env.blocking(move || Self::take(&destinations)).await {
+            let known = last.clone();
+            match env.blocking(move || known.retake(&destinations)).await {
                 Ok(survey) if survey != last => last = survey,
                 _ => break,
             }
@@ -130,12 +157,25 @@ fn is_routable(ip: IpAddr) -> bool {
     !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
-fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+/// Returns whether an error is a lack of descriptors, memory or ports, and so no fact about routes.
+fn is_shortage(errno: Errno) -> bool {
+    matches!(
+        errno,
+        Errno::EMFILE
+            | Errno::ENFILE
+            | Errno::ENOMEM
+            | Errno::ENOBUFS
+            | Errno::EADDRINUSE
+            | Errno::EAGAIN
+    )
+}
+
+fn source_towards(destination: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr = match destination {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((destination, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((destination, 9))?;
+    Ok(socket.local_addr()?.ip())
 }

@@ -218,7 +218,7 @@ impl Addresses {
             let old = self.current.get();
             self.survey = luthier_env::select! {
                 survey = self.survey.next(&env, &self.destinations) => survey,
-                () = self.primary.moves_from(old[0]) => Survey::take(&self.destinations),
+                () = self.primary.moves_from(old[0]) => self.survey.retake(&self.destinations),
             };
             let new = self.choose();
             self.note_presence(&new);

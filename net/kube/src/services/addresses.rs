@@ -94,6 +94,8 @@ pub(super) struct Follower {
 #[derive(Debug, Default)]
 struct State {
     primary: BTreeSet<IpAddr>,
+    /// All addresses of the machine, as last listed.
+    machine: BTreeSet<IpAddr>,
     polled_at: Option<MonotonicTime>,
     is_truncated: bool,
 }
@@ -119,6 +121,11 @@ impl Follower {
         }
     }
 
+    /// Returns all addresses of the machine, as last listed.
+    pub(super) fn machine(&self) -> BTreeSet<IpAddr> {
+        lock(&self.state).machine.clone()
+    }
+
     /// Makes the next poll read the addresses.
     pub(super) fn expire(&self) {
         lock(&self.state).polled_at = None;
@@ -138,9 +145,10 @@ impl Follower {
             Ok(machine) => machine,
             Err(error) => {
                 tracing::warn!("cannot list the machine's addresses for node ports: {error}");
-                BTreeSet::new()
+                self.machine()
             }
         };
+        lock(&self.state).machine.clone_from(&machine);
         let (own, peers) = split(&self.nodes, &self.node);
         Some(lock(&self.state).update(&self.choice, &machine, own.as_ref(), &peers))
     }
