@@ -81,7 +81,7 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("peer-address", Server, Content(has_address)),
     ("position", Server, HEADER),
     ("restored", Server, BLANK),
-    ("snapshot-dir", Server, Content(|text| text.starts_with('/') && !text.contains('\n'))),
+    ("snapshot-dir", Server, Content(|text| text.starts_with(['/', '.']) && !text.contains('\n'))),
     ("snapshots/etcd-snapshot-*-#", Shared, MAGIC),
     ("snapshots/.etcd-snapshot-*-#.*", Shared, MAGIC),
     // The store refuses files that it cannot read, and knows the remedy.

@@ -194,13 +194,8 @@ fn record_dir(data: &Path, dir: Option<&Path>) -> io::Result<()> {
         Some(dir) => {
             // One inside the data directory moves with it.
             let dir = std::path::absolute(dir)?;
-            replace_file(
-                &file,
-                dir.strip_prefix(data)
-                    .unwrap_or(&dir)
-                    .as_os_str()
-                    .as_bytes(),
-            )
+            let inside = dir.strip_prefix(data).map(|rest| Path::new(".").join(rest));
+            replace_file(&file, inside.unwrap_or(dir).as_os_str().as_bytes())
         }
         None if file.exists() => fs::remove_file(file),
         None => Ok(()),
