@@ -38,7 +38,7 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         .with_controllers(args.loops.options().with_local_storage(local_storage))
         .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
-    let access = args.access.to_access();
+    let access = args.access.to_access(&args.enable_admission_plugins);
     b = b.with_api(|api| api.with_access(access).with_proxies(proxies));
     if let Some(seats) = args.max_requests_inflight {
         b = b.with_api(move |api| api.with_max_requests_inflight(seats.get()));

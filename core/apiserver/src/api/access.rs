@@ -48,6 +48,7 @@ pub struct Access {
     oidc: Option<Oidc>,
     proxy: Option<AuthenticatingProxy>,
     pub(super) ignores_nodes: bool,
+    pub(super) denies_external_ips: bool,
     pub(super) disabled_admission: BTreeSet<String>,
     authentication_config: Option<PathBuf>,
     anonymous: Option<bool>,
@@ -110,6 +111,13 @@ impl Access {
     /// role binding.
     pub fn without_node_authorizer(mut self) -> Self {
         self.ignores_nodes = true;
+        self
+    }
+
+    /// Enables the admission plugin `DenyServiceExternalIPs`, which rejects each write that adds an
+    /// address to a Service's `externalIPs`. Give it to every server of a cluster.
+    pub fn without_service_external_ips(mut self) -> Self {
+        self.denies_external_ips = true;
         self
     }
 

@@ -288,6 +288,7 @@ impl Builder {
         let settings = admission::Settings {
             tolerations: self.tolerations,
             optional_accounts: self.optional_accounts,
+            denies_external_ips: self.access.denies_external_ips,
             hooks: take(&mut self.admission),
             authorizer: authorizer.clone(),
             dialer: dialer.clone(),

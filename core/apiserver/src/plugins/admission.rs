@@ -10,6 +10,7 @@ mod claim_status;
 mod device;
 pub(crate) mod dynamic;
 mod encryption;
+mod external_ips;
 mod hook;
 mod host_programs;
 mod limits;
@@ -17,6 +18,7 @@ mod namespace;
 mod node;
 mod plugin;
 mod pod;
+mod pod_ranges;
 mod priority;
 mod quota;
 mod reserved;
@@ -50,6 +52,7 @@ pub(crate) struct Settings {
     pub(crate) tolerations: DefaultTolerations,
     /// Whether a pod is accepted although its ServiceAccount does not exist.
     pub(crate) optional_accounts: bool,
+    pub(crate) denies_external_ips: bool,
     pub(crate) hooks: Vec<AdmissionHook>,
     pub(crate) authorizer: Authorizer,
     pub(crate) dialer: Arc<Dialer>,
@@ -87,8 +90,12 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         Arc::new(reserved::ReservedMetadata),
         Arc::new(encryption::ENCRYPTED_NETWORK),
         Arc::new(revocation::NodeRevocation),
+        Arc::new(pod_ranges::NODE_POD_RANGES),
         Arc::new(host_programs::HOST_PROGRAMS),
     ];
+    if settings.denies_external_ips {
+        plugins.push(Arc::new(external_ips::DENY));
+    }
     plugins.extend(dynamic::mutating(settings.dialer.clone()));
     plugins.push(mutating_hooks);
     plugins.push(Arc::new(Escalation(settings.authorizer)));

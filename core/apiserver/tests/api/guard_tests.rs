@@ -1,5 +1,6 @@
 //! Tests of authorization and admission through whole requests.
 
+mod address_tests;
 mod admission_tests;
 mod encryption_tests;
 mod escalation_tests;

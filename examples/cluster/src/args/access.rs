@@ -4,6 +4,8 @@ use crate::args::duration;
 use luthier::apiserver::{Access, AuditLog, AuthenticatingProxy, Oidc, ReviewWebhook};
 use std::{path::PathBuf, time::Duration};
 
+pub(crate) const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
+
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Authentication, authorization and audit")]
 pub(crate) struct AccessArgs {
@@ -137,8 +139,12 @@ pub(crate) struct AccessArgs {
 }
 
 impl AccessArgs {
-    pub(crate) fn to_access(&self) -> Access {
+    /// Returns the settings, with the `plugins` of `--enable-admission-plugins`.
+    pub(crate) fn to_access(&self, plugins: &[String]) -> Access {
         let mut access = Access::default();
+        if plugins.iter().any(|name| name == DENY_EXTERNAL_IPS) {
+            access = access.without_service_external_ips();
+        }
         if let Some(enabled) = self.anonymous_auth {
             access = access.with_anonymous_auth(enabled);
         }

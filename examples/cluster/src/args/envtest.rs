@@ -68,8 +68,8 @@ pub(crate) struct KubeApiserver {
     /// Ignored: only tokens of the signing key are accepted
     #[arg(long, value_name = "FILE")]
     service_account_key_file: Option<PathBuf>,
-    /// Admission plugins to add to the default ones, comma-separated. Only NodeRestriction is
-    /// available
+    /// Admission plugins to add to the default ones, comma-separated: NodeRestriction and
+    /// DenyServiceExternalIPs
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) enable_admission_plugins: Vec<String>,
     /// Default admission plugins to leave out, comma-separated

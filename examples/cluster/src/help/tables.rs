@@ -85,6 +85,7 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
             "virtual-ip",
             "write-kubeconfig-",
             "max-requests-inflight",
+            "enable-admission-plugins",
         ],
     },
     FlagGroup {

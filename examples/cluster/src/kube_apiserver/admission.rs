@@ -1,6 +1,9 @@
 //! The flags that select admission plugins. Source: `pkg/kubeapiserver/options/plugins.go`.
 
-use crate::{Outcome, args::envtest::KubeApiserver};
+use crate::{
+    Outcome,
+    args::{access::DENY_EXTERNAL_IPS, envtest::KubeApiserver},
+};
 
 /// The plugins that run unless they are disabled.
 const DEFAULT: [&str; 23] = [
@@ -42,10 +45,9 @@ const IDLE: [&str; 5] = [
 ];
 
 /// The plugins that are off by default, and that Luthier lacks.
-const ABSENT: [&str; 12] = [
+const ABSENT: [&str; 11] = [
     "AlwaysDeny",
     "AlwaysPullImages",
-    "DenyServiceExternalIPs",
     "EventRateLimit",
     "ExtendedResourceToleration",
     "ImagePolicyWebhook",
@@ -82,7 +84,7 @@ pub(super) fn disabled(args: &KubeApiserver) -> Outcome<Vec<&'static str>> {
 
 /// Returns the names in a flag's list, if Kubernetes has all of them.
 fn names<'a>(given: &'a [String], flag: &str) -> Outcome<Vec<&'a str>> {
-    let known = [&DEFAULT[..], &[OPTIONAL], &IDLE, &ABSENT].concat();
+    let known = [&DEFAULT[..], &[OPTIONAL, DENY_EXTERNAL_IPS], &IDLE, &ABSENT].concat();
     let names = Vec::from_iter(
         given
             .iter()

@@ -93,7 +93,7 @@ pub(super) fn access(args: &KubeApiserver) -> Outcome<Access> {
         return Err(why).context("--authorization-mode");
     }
 
-    let mut access = args.access.to_access();
+    let mut access = args.access.to_access(&args.enable_admission_plugins);
     if allows_all(args) {
         // Otherwise a request without credentials could do everything.
         access = access.with_anonymous_auth(false);
