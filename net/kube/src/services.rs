@@ -10,6 +10,7 @@ use crate::{
     mesh::MeshView,
     objects::route,
     occupied::Occupied,
+    reserved::{Reservations, Reserved},
     routed::{RoutedRanges, Unrouted},
     tracker::ChangeTracker,
 };
@@ -22,9 +23,9 @@ use k8s_openapi::api::{
 };
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Retry, Sources};
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{Informers, Objects};
+use luthier_kube::{Informers, Objects, Recorder};
 use luthier_macros::async_impl;
-use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane};
+use luthier_net::{Error, ErrorKind, NodeAddresses, ServiceDataplane, ServiceDelta};
 use std::{
     collections::BTreeSet,
     net::IpAddr,
@@ -83,6 +84,8 @@ pub struct Services {
     nodes: Option<Objects<Node>>,
     /// The Nodes whose addresses and pod ranges are not served as ClusterIPs.
     occupants: Option<Objects<Node>>,
+    /// The Nodes whose ports are reserved, and the recorder for the Services that name one.
+    reserving: Option<(Objects<Node>, Recorder)>,
     routed: Option<RoutedRanges>,
     follower: Option<Arc<Follower>>,
     mesh: Option<MeshView>,
@@ -134,6 +137,7 @@ impl Services {
             sync_times: Mutex::default(),
             nodes: None,
             occupants: None,
+            reserving: None,
             routed: None,
             follower: None,
             mesh: None,
@@ -181,6 +185,24 @@ impl Services {
     pub fn with_overlap_guard(mut self, nodes: Objects<Node>, own_ranges: Vec<IpNet>) -> Self {
         lock(&self.tracker).occupied = Some(Occupied::new(own_ranges));
         self.occupants = Some(nodes);
+        self
+    }
+
+    /// Keeps Services off the addresses and ports of the API servers, the kubelets, SSH, the nodes'
+    /// gateways, the Services of the API and DNS, and `reservations`. `name` is this node's.
+    ///
+    /// No external IP, load balancer address, node port or health check takes one. Nor does it lead
+    /// to one, unless its Service is in `kube-system` or is `default/kubernetes`. The rest of the
+    /// Service is served, and it gets the warning event `ReservedAddress`.
+    pub fn with_reservations(
+        mut self,
+        nodes: Objects<Node>,
+        name: impl Into<String>,
+        reservations: Reservations,
+        recorder: Recorder,
+    ) -> Self {
+        lock(&self.tracker).reserved = Some(Reserved::new(name.into(), reservations));
+        self.reserving = Some((nodes, recorder));
         self
     }
 
@@ -278,6 +300,11 @@ impl ControlLoop for Services {
             let changed = move |delta| lock(&tracker).occupant(delta).then_some(SyncKey);
             sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
         }
+        if let Some((nodes, _)) = &self.reserving {
+            let tracker = self.tracker.clone();
+            let changed = move |delta| lock(&tracker).reserve_node(delta).then_some(SyncKey);
+            sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
+        }
         if let Some(routed) = &self.routed {
             let tracker = self.tracker.clone();
             sources.stream(routed.service_cidrs.subscribe().map(move |delta| {
@@ -358,7 +385,7 @@ impl Services {
             followed.inspect_err(|_| follower.expire())?;
         }
 
-        let delta = lock(&self.tracker).take_delta();
+        let delta = self.take_delta();
         // Taken, because the dataplane's state is unknown if this call is dropped.
         let mut sync_times = lock(&self.sync_times).take();
         if let (Some(delta), Some(_)) = (delta, sync_times)
@@ -387,6 +414,25 @@ impl Services {
         };
         *lock(&self.sync_times) = Some(times);
         Ok(Next::After(times.verify_at - now))
+    }
+
+    /// Returns the pending changes, and records an event for each new refusal among them.
+    fn take_delta(&self) -> Option<ServiceDelta> {
+        let machine = self.follower.as_ref().map(|follower| follower.machine());
+        let mut tracker = lock(&self.tracker);
+        let machine = machine.unwrap_or_else(|| tracker.local_node.addresses.clone());
+        if let Some(reserved) = &mut tracker.reserved {
+            reserved.refresh(machine);
+        }
+
+        let delta = tracker.take_delta();
+        let refusals = std::mem::take(&mut tracker.unreported);
+        if let Some((_, recorder)) = &self.reserving {
+            for (service, note) in refusals {
+                recorder.warning(&*service, "ReservedAddress", note);
+            }
+        }
+        delta
     }
 
     /// Gives the dataplane the node's addresses if they have changed, and requests a resync.

@@ -5,6 +5,7 @@ use crate::{
     health::HealthCheck,
     mesh::Detours,
     occupied::{self, Occupant, Occupied},
+    reserved::Reserved,
     routed::Unrouted,
     service_fields::slice_key,
 };
@@ -41,6 +42,14 @@ pub(crate) struct ChangeTracker {
     nodes_synced: bool,
     /// Further addresses that are not served as ClusterIPs. If set, the ServiceCIDRs must sync too.
     pub(crate) unrouted: Option<Unrouted>,
+    /// The cluster's own addresses and ports. If set, the Nodes must sync too.
+    pub(crate) reserved: Option<Reserved>,
+    /// The Services with more than ClusterIPs, which a change of `reserved` can affect.
+    exposed: BTreeSet<ObjectKey>,
+    /// The first part of each Service that is not served, with the reason.
+    refusals: BTreeMap<ObjectKey, String>,
+    /// The refusals that are new since the caller last took them.
+    pub(crate) unreported: Vec<(Arc<Service>, String)>,
     pub(crate) detours: Detours,
     services: BTreeMap<ObjectKey, Arc<Service>>,
     /// Keyed by Service, then by slice name.
@@ -68,12 +77,16 @@ impl ChangeTracker {
         match delta {
             Delta::Upsert { new, .. } => {
                 let key = key_of(&*new);
+                if let Some(reserved) = &mut self.reserved {
+                    reserved.observe_service(&new);
+                }
                 self.services.insert(key.clone(), new);
                 self.changed.insert(key);
             }
             Delta::Delete(old) => {
                 let key = key_of(&*old);
                 self.services.remove(&key);
+                self.refusals.remove(&key);
                 self.changed.insert(key);
             }
             Delta::Synced => self.services_synced = true,
@@ -88,6 +101,9 @@ impl ChangeTracker {
             Delta::Synced => return self.slices_synced = true,
             _ => return,
         };
+        if let (Some(reserved), Some(new)) = (&mut self.reserved, &new) {
+            reserved.observe_slice(new);
+        }
         if let Some(servers) = new.as_deref().and_then(occupied::of_api_servers) {
             self.occupy(Occupant::ApiServers, servers);
         }
@@ -133,6 +149,20 @@ impl ChangeTracker {
             Delta::Synced => !std::mem::replace(&mut self.nodes_synced, true),
             _ => false,
         }
+    }
+
+    /// Follows the reserved addresses and ports of all Nodes. Returns whether a sync is due.
+    pub(crate) fn reserve_node(&mut self, delta: Delta<Node>) -> bool {
+        let Some(reserved) = &mut self.reserved else {
+            return false;
+        };
+        match delta {
+            Delta::Upsert { new, .. } => reserved.set_node(key_of(&*new).name, Some(&*new)),
+            Delta::Delete(old) => reserved.set_node(key_of(&*old).name, None),
+            Delta::Synced => return !std::mem::replace(&mut reserved.has_all_nodes, true),
+            _ => {}
+        }
+        reserved.has_changed
     }
 
     pub(crate) fn service_cidr(&mut self, delta: Delta<ServiceCIDR>) {
@@ -186,10 +216,19 @@ impl ChangeTracker {
         if !(self.services_synced && self.slices_synced) || awaits_nodes || awaits_ranges {
             return None;
         }
+        if let Some(reserved) = &mut self.reserved {
+            if !reserved.has_all_nodes {
+                return None;
+            }
+            if std::mem::take(&mut reserved.has_changed) {
+                self.changed.extend(self.exposed.iter().cloned());
+            }
+        }
+
         let mut touched = BTreeSet::new();
         for key in std::mem::take(&mut self.changed) {
-            let slices = self.slices.get(&key).into_iter().flat_map(|s| s.values());
-            let slices = Vec::from_iter(slices.map(|slice| self.detours.apply(slice)));
+            let mut refusal = None;
+            let slices = self.slices_of(&key, &mut refusal);
             let service = self.services.get(&key);
             match service.and_then(|s| health_check(s, slices.iter(), &self.local_node)) {
                 Some(check) => self.health_checks.insert(key.clone(), check),
@@ -198,7 +237,10 @@ impl ChangeTracker {
             let mut current = service
                 .map(|s| frontends(s, slices.iter(), &self.local_node))
                 .unwrap_or_default();
-            current.retain(|frontend, target| self.may_claim(&key, frontend, target));
+            current.retain(|frontend, target| self.may_claim(&key, frontend, target, &mut refusal));
+            self.remove_reserved(&key, &mut current, &mut refusal);
+            self.set_refusal(&key, refusal);
+
             let before = self.claimed.remove(&key).unwrap_or_default();
             for frontend in before.into_iter().filter(|f| !current.contains_key(f)) {
                 if let Some(claims) = self.claims.get_mut(&frontend) {
@@ -230,6 +272,83 @@ impl ChangeTracker {
             .apply(&delta)
             .expect("the delta starts at the current generation");
         Some(delta)
+    }
+
+    /// Returns the slices of a Service. That of the API has only the one which the servers write.
+    fn slices_of(&self, key: &ObjectKey, refusal: &mut Option<String>) -> Vec<Arc<EndpointSlice>> {
+        let Some(slices) = self.slices.get(key) else {
+            return Vec::new();
+        };
+        if self.reserved.is_some()
+            && slices.len() > 1
+            && *key == occupied::api_servers_key()
+            && let Some(own) = slices.get(&key.name)
+        {
+            *refusal = Some("only the servers' EndpointSlice is served: delete the others".into());
+            return vec![self.detours.apply(own)];
+        }
+        slices
+            .values()
+            .map(|slice| self.detours.apply(slice))
+            .collect()
+    }
+
+    /// Removes the frontends, endpoints and health check of a Service that are the cluster's own.
+    fn remove_reserved(
+        &mut self,
+        key: &ObjectKey,
+        frontends: &mut BTreeMap<Frontend, Target>,
+        refusal: &mut Option<String>,
+    ) {
+        let Some(reserved) = &self.reserved else {
+            return;
+        };
+        let check = self.health_checks.get(key).map(|check| check.port);
+        if check.is_some()
+            || frontends
+                .values()
+                .any(|target| target.kind != FrontendKind::ClusterIp)
+        {
+            self.exposed.insert(key.clone());
+        } else {
+            self.exposed.remove(key);
+        }
+
+        let mut refuse = |part: String| {
+            let why = "is not served, because the cluster uses it: choose another address or port";
+            refusal.get_or_insert_with(|| format!("{part} {why}"));
+        };
+        frontends.retain(|frontend, target| {
+            // The node's firewall admits whatever is translated from an address of its DNS.
+            let is_at_dns = target.kind == FrontendKind::ExternalIp
+                && frontend
+                    .address
+                    .is_some_and(|ip| self.cluster_dns.contains(&ip));
+            if is_at_dns || reserved.has_frontend(key, frontend, target.kind) {
+                refuse(frontend.to_string());
+                return false;
+            }
+            if let Some(endpoint) = reserved.remove_endpoints(key, frontend.protocol, target) {
+                refuse(format!("the endpoint {endpoint} of {frontend}"));
+            }
+            true
+        });
+        if let Some(port) = check.filter(|port| reserved.has_local_port((Protocol::Tcp, *port))) {
+            refuse(format!("the health check node port {port}"));
+            self.health_checks.remove(key);
+        }
+    }
+
+    fn set_refusal(&mut self, key: &ObjectKey, refusal: Option<String>) {
+        let before = self.refusals.remove(key);
+        let Some((service, refusal)) = self.services.get(key).zip(refusal) else {
+            return;
+        };
+        if before.as_ref() != Some(&refusal) {
+            tracing::warn!("Service {key}: {refusal}");
+            self.unreported.push((service.clone(), refusal.clone()));
+        }
+        self.refusals.insert(key.clone(), refusal);
     }
 
     /// Returns the claim to a frontend that is served.
@@ -270,7 +389,13 @@ impl ChangeTracker {
     ///
     /// The API rejects such a Service, but not one that was stored earlier, and it does not know
     /// an address that only this node uses.
-    fn may_claim(&self, service: &ObjectKey, frontend: &Frontend, target: &Target) -> bool {
+    fn may_claim(
+        &self,
+        service: &ObjectKey,
+        frontend: &Frontend,
+        target: &Target,
+        refusal: &mut Option<String>,
+    ) -> bool {
         let is_dns = |ip: &IpAddr| frontend.port == DNS_PORT && self.cluster_dns.contains(ip);
         let Some(address) = frontend.address.filter(is_dns) else {
             return true;
@@ -278,10 +403,10 @@ impl ChangeTracker {
         if service.namespace == DNS_NAMESPACE && target.kind == FrontendKind::ClusterIp {
             return !target.endpoints.is_empty();
         }
-        tracing::warn!(
-            "Service {service} is not served on port {DNS_PORT} of {address}, which belongs to the \
-             cluster DNS: give it another address"
-        );
+        *refusal = Some(format!(
+            "it is not served on port {DNS_PORT} of {address}, which belongs to the cluster DNS: \
+             give it another address"
+        ));
         false
     }
 

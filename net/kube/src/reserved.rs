@@ -1,0 +1,306 @@
+//! The addresses and ports that the cluster itself uses, which no Service takes or publishes.
+//!
+//! kube-proxy has no such rule (CVE-2020-8554). Each node applies it, and not the API, because a
+//! machine can get an address after a Service has named it.
+
+use crate::{
+    health::PROXY_HEALTH_PORT,
+    objects::route,
+    occupied::{api_servers_key, of_api_servers},
+    service_fields::port_number,
+};
+use ipnet::IpNet;
+use k8s_openapi::api::{
+    core::v1::{Node, Service},
+    discovery::v1::EndpointSlice,
+};
+use luthier_kube::{ObjectKey, key_of};
+use luthier_net::{Endpoint, Frontend, FrontendKind, Protocol, Service as Target};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+type Port = (Protocol, u16);
+
+const SSH: Port = (Protocol::Tcp, 22);
+const SYSTEM_NAMESPACE: &str = "kube-system";
+
+/// The cluster's addresses and ports that its objects do not show, for
+/// [`Services::with_reservations`](crate::Services::with_reservations).
+#[derive(Clone, Default)]
+#[must_use]
+pub struct Reservations {
+    ports: BTreeSet<Port>,
+    addresses: BTreeSet<IpAddr>,
+    sockets: Option<Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>>,
+}
+
+impl Reservations {
+    /// Reserves ports on all machines of the cluster.
+    pub fn with_ports(mut self, ports: impl IntoIterator<Item = (Protocol, u16)>) -> Self {
+        self.ports.extend(ports);
+        self
+    }
+
+    /// Adds addresses of the servers, such as a virtual IP.
+    pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+        self.addresses.extend(addresses);
+        self
+    }
+
+    /// Reserves single TCP ports, such as those of a store's members. Each sync calls `sockets`,
+    /// which must not block.
+    pub fn with_sockets(
+        mut self,
+        sockets: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
+    ) -> Self {
+        self.sockets = Some(Arc::new(sockets));
+        self
+    }
+}
+
+impl fmt::Debug for Reservations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reservations")
+            .field("ports", &self.ports)
+            .field("addresses", &self.addresses)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The addresses and the port of one Node.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Host {
+    published: Vec<IpAddr>,
+    /// The first two addresses of each pod range, which have the node's tunnels and its DNS.
+    gateways: Vec<IpAddr>,
+    kubelet: Option<Port>,
+}
+
+impl Host {
+    fn of(node: &Node) -> Self {
+        let status = node.status.as_ref();
+        let published = status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten());
+        let kubelet =
+            status.and_then(|status| status.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref());
+
+        let mut gateways = Vec::new();
+        for range in route(node).pods {
+            gateways.push(range.network());
+            gateways.extend(range.hosts().find(|address| *address != range.network()));
+        }
+        Self {
+            published: published
+                .filter_map(|entry| entry.address.parse().ok())
+                .collect(),
+            gateways,
+            kubelet: kubelet.and_then(|kubelet| Some((Protocol::Tcp, port_number(kubelet.port)?))),
+        }
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.published.iter().chain(&self.gateways).copied()
+    }
+}
+
+/// An index of all that is reserved, as one node sees it.
+#[derive(Debug, Default)]
+pub(crate) struct Reserved {
+    node: String,
+    given: Reservations,
+    sockets: Vec<SocketAddr>,
+    /// All addresses of this machine, also those that its Node does not publish.
+    machine: BTreeSet<IpAddr>,
+    hosts: BTreeMap<String, Host>,
+    hosts_by_address: BTreeSet<(IpAddr, String)>,
+    api_addresses: Vec<IpAddr>,
+    api_ports: Vec<Port>,
+    /// The ClusterIPs of the Services of the API and of DNS.
+    cluster_ips: BTreeMap<ObjectKey, Vec<IpAddr>>,
+    pub(crate) has_all_nodes: bool,
+    /// Whether the Services must be checked again.
+    pub(crate) has_changed: bool,
+}
+
+impl Reserved {
+    pub(crate) fn new(node: String, given: Reservations) -> Self {
+        Self {
+            node,
+            given,
+            ..Self::default()
+        }
+    }
+
+    /// Replaces or removes the Node called `name`.
+    pub(crate) fn set_node(&mut self, name: String, node: Option<&Node>) {
+        let new = node.map(Host::of);
+        if self.hosts.get(&name) == new.as_ref() {
+            return;
+        }
+        self.has_changed = true;
+
+        let old = self.hosts.remove(&name).unwrap_or_default();
+        for address in old.addresses() {
+            self.hosts_by_address.remove(&(address, name.clone()));
+        }
+        if let Some(new) = new {
+            self.hosts_by_address
+                .extend(new.addresses().map(|address| (address, name.clone())));
+            self.hosts.insert(name, new);
+        }
+    }
+
+    /// Follows the slice of the API servers. They stay reserved while it is empty or deleted.
+    pub(crate) fn observe_slice(&mut self, slice: &EndpointSlice) {
+        let Some(servers) = of_api_servers(slice).filter(|servers| !servers.is_empty()) else {
+            return;
+        };
+        let ports = slice.ports.iter().flatten();
+        let ports = ports.filter_map(|port| Some((Protocol::Tcp, port_number(port.port?)?)));
+        self.api_ports = ports.collect();
+        self.api_addresses = servers.iter().map(IpNet::addr).collect();
+        self.has_changed = true;
+    }
+
+    pub(crate) fn observe_service(&mut self, service: &Service) {
+        let key = key_of(service);
+        if key == api_servers_key() || key == ObjectKey::new(SYSTEM_NAMESPACE, "kube-dns") {
+            let texts = service
+                .spec
+                .iter()
+                .flat_map(|spec| spec.cluster_ips.iter().flatten());
+            self.cluster_ips
+                .insert(key, texts.filter_map(|text| text.parse().ok()).collect());
+            self.has_changed = true;
+        }
+    }
+
+    /// Replaces the machine's addresses, and reads the given sockets again.
+    pub(crate) fn refresh(&mut self, machine: BTreeSet<IpAddr>) {
+        let sockets = self
+            .given
+            .sockets
+            .as_ref()
+            .map(|read| read())
+            .unwrap_or_default();
+        self.has_changed |= sockets != self.sockets || machine != self.machine;
+        self.sockets = sockets;
+        self.machine = machine;
+    }
+
+    /// Returns whether the cluster uses `port` on this machine.
+    pub(crate) fn has_local_port(&self, port: Port) -> bool {
+        let is_local = |socket: &SocketAddr| {
+            port == (Protocol::Tcp, socket.port()) && self.is_local(socket.ip())
+        };
+        self.is_cluster_port(port)
+            || self
+                .hosts
+                .get(&self.node)
+                .is_some_and(|own| own.kubelet == Some(port))
+            || self.sockets.iter().any(is_local)
+    }
+
+    /// Returns whether a frontend of `service` would divert the cluster's own traffic.
+    pub(crate) fn has_frontend(
+        &self,
+        service: &ObjectKey,
+        frontend: &Frontend,
+        kind: FrontendKind,
+    ) -> bool {
+        let port = (frontend.protocol, frontend.port);
+        let address = match frontend.address {
+            None => return self.has_local_port(port),
+            // `Occupied` keeps ClusterIPs off the machines' addresses.
+            Some(_) if kind == FrontendKind::ClusterIp => return false,
+            Some(address) => address.to_canonical(),
+        };
+
+        let is_internal = self.cluster_ips.values().any(|all| all.contains(&address))
+            || self
+                .hosts_at(address)
+                .any(|host| host.gateways.contains(&address));
+        // An administrator's Service may be the load balancer through which nodes reach the API.
+        let is_dialed = !is_administrators(service) && self.has_socket(address, port);
+        if is_internal || is_dialed || self.has_published(address, port) {
+            return true;
+        }
+
+        // A load balancer such as kube-vip puts a Service's own address on the machine.
+        let is_health_check = port == (Protocol::Tcp, PROXY_HEALTH_PORT);
+        kind == FrontendKind::ExternalIp
+            && self.is_local(address)
+            && (is_health_check || self.has_local_port(port))
+    }
+
+    /// Removes the endpoints at which `target` would open a port of the cluster to outside clients,
+    /// and returns one of them. The clients of a ClusterIP can reach those ports anyway.
+    pub(crate) fn remove_endpoints(
+        &self,
+        service: &ObjectKey,
+        protocol: Protocol,
+        target: &mut Target,
+    ) -> Option<SocketAddr> {
+        if target.kind == FrontendKind::ClusterIp || is_administrators(service) {
+            return None;
+        }
+        let is_reserved = |endpoint: &Endpoint| {
+            let address = endpoint.address.ip().to_canonical();
+            let port = (protocol, endpoint.address.port());
+            self.has_published(address, port)
+                || self.has_socket(address, port)
+                || (self.is_local(address) && self.has_local_port(port))
+                // A userspace proxy would follow one ClusterIP to the next.
+                || self.cluster_ips.values().any(|all| all.contains(&address))
+        };
+        let first = target.serving_endpoints().copied().find(is_reserved)?;
+
+        let lists = [&mut target.endpoints, &mut target.draining_endpoints];
+        for list in lists.into_iter().chain(&mut target.internal_endpoints) {
+            list.retain(|endpoint| !is_reserved(endpoint));
+        }
+        Some(first.address)
+    }
+
+    /// Returns whether `address` is known to be a node's or a server's, and `port` is in use there.
+    fn has_published(&self, address: IpAddr, port: Port) -> bool {
+        let is_everywhere = port == SSH || self.is_cluster_port(port);
+        let is_server =
+            self.api_addresses.contains(&address) || self.given.addresses.contains(&address);
+        // A node reports its kubelet's port itself, so that counts only at its own addresses.
+        (is_server && is_everywhere)
+            || self
+                .hosts_at(address)
+                .any(|host| is_everywhere || host.kubelet == Some(port))
+    }
+
+    fn has_socket(&self, address: IpAddr, (protocol, number): Port) -> bool {
+        protocol == Protocol::Tcp && self.sockets.contains(&SocketAddr::new(address, number))
+    }
+
+    fn is_cluster_port(&self, port: Port) -> bool {
+        self.api_ports.contains(&port) || self.given.ports.contains(&port)
+    }
+
+    fn is_local(&self, address: IpAddr) -> bool {
+        address.is_loopback() || address.is_unspecified() || self.machine.contains(&address)
+    }
+
+    fn hosts_at(&self, address: IpAddr) -> impl Iterator<Item = &Host> {
+        let from = self.hosts_by_address.range((address, String::new())..);
+        from.take_while(move |(other, _)| *other == address)
+            .filter_map(|(_, name)| self.hosts.get(name))
+    }
+}
+
+fn is_administrators(service: &ObjectKey) -> bool {
+    service.namespace == SYSTEM_NAMESPACE || *service == api_servers_key()
+}
+
+#[cfg(test)]
+mod tests;
