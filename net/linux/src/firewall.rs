@@ -6,6 +6,7 @@
 mod edits;
 mod firewalld;
 mod found;
+mod guard;
 mod iptables;
 mod nftables;
 mod rules;
@@ -47,7 +48,7 @@ const FIREWALLD_RECORD: &str = "firewalld";
 ///   start with `luthier-ID-`, and a jump to them just before that default, so every rule about an
 ///   address, port or interface still comes first.
 /// - firewalld is changed through `firewall-cmd`, in its runtime configuration. The cluster's
-///   members join the zone `trusted`, and so reach all ports of the node.
+///   members join the zone `trusted`. A table of the node keeps pods from its closed ports.
 /// - While nothing changes, a sync is one netlink request. If iptables-legacy has a filter table,
 ///   that is also listed, at most every 4 seconds.
 ///
@@ -78,6 +79,8 @@ pub struct HostFirewall {
     id: NodeId,
     directory: PathBuf,
     adds_rules: bool,
+    /// Whether the table that goes with firewalld may exist.
+    may_have_guard: bool,
     /// `None` if the kernel has no netfilter.
     socket: Option<Socket>,
     /// The nftables generation at which the tables of `seen` were listed.
@@ -111,6 +114,7 @@ impl HostFirewall {
             id,
             directory: directory.into(),
             adds_rules: true,
+            may_have_guard: true,
             socket: Socket::open().ok(),
             generation: None,
             list_legacy_at: env.now(),
@@ -136,8 +140,13 @@ impl HostFirewall {
         self.observe().await?;
         if self.seen == Seen::default() {
             self.last = None;
+            if self.may_have_guard {
+                remove_guard(&self.env, self.id, &self.directory).await?;
+                self.may_have_guard = false;
+            }
             return Ok(());
         }
+        self.may_have_guard = true;
 
         let traffic = traffic();
         if let Some(last) = &self.last
@@ -175,6 +184,7 @@ impl HostFirewall {
     #[compiled_once(Self)]
     pub async fn purge(env: &Env, id: NodeId, directory: &Path) -> Result<()> {
         let found = read(env).await?;
+        remove_guard(env, id, directory).await?;
         close(&found, id, directory).await
     }
 
@@ -245,7 +255,11 @@ impl HostFirewall {
         }
         if let Some(firewalld) = &found.firewalld {
             let record = self.directory.join(FIREWALLD_RECORD);
-            results.push(("firewalld", firewalld.open(self.id, traffic, &record).await));
+            let opened = firewalld.open(&self.env, self.id, traffic, &record).await;
+            results.push((FIREWALLD, opened));
+        } else if found.unreadable.iter().all(|(name, _)| name != FIREWALLD) {
+            let removed = remove_guard(&self.env, self.id, &self.directory).await;
+            results.push((FIREWALLD, removed));
         }
 
         let fault = |(name, result): (&str, Result<()>)| {
@@ -273,6 +287,14 @@ impl HostFirewall {
             names.map(|name| format!("{name} denies by default and has no rule for pods")),
         )
     }
+}
+
+/// Removes the table that goes with firewalld, if this node has ever opened that.
+async fn remove_guard(env: &Env, id: NodeId, directory: &Path) -> Result<()> {
+    if directory.join(FIREWALLD_RECORD).exists() {
+        guard::remove(env, id).await?;
+    }
+    Ok(())
 }
 
 async fn close(found: &Found, id: NodeId, directory: &Path) -> Result<()> {

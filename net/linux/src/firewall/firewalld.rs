@@ -2,9 +2,13 @@
 //!
 //! firewalld can own its table, and replaces it at each reload. Zones and policies cannot be
 //! created at run time, and the only built-in zone that forwards packets to others is `trusted`.
-//! The members of the cluster are therefore bound to that zone.
+//! The members of the cluster are therefore bound to that zone, and [`guard`] keeps its pods from
+//! the ports of the node.
 
-use super::traffic::{ClusterTraffic, protocol_name};
+use super::{
+    guard::{self, Allowed},
+    traffic::{ClusterTraffic, protocol_name},
+};
 use crate::{NodeId, program::Program};
 use ipnet::IpNet;
 use luthier_env::Env;
@@ -35,6 +39,10 @@ struct Zones {
     /// The zones whose target is `ACCEPT`.
     accepting: BTreeSet<String>,
     settings: BTreeSet<Setting>,
+    /// The names of the services that each zone allows.
+    services: BTreeMap<String, Vec<String>>,
+    /// The ports to which any zone forwards others, such as `8080/tcp`.
+    forwarded: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -105,19 +113,28 @@ impl Firewalld {
 
     pub(super) async fn open(
         &self,
+        env: &Env,
         id: NodeId,
         traffic: &ClusterTraffic,
         record: &Path,
     ) -> Result<()> {
         let mut wanted = bindings(id, traffic);
-        if traffic.open_ports().next().is_some() {
-            let default = self.program.run(&["--get-default-zone"], "").await?;
-            wanted.extend(self.zones.ports(default.trim(), traffic));
-        }
+        let default = self.program.run(&["--get-default-zone"], "").await?;
+        let default = default.trim();
+        wanted.extend(self.zones.ports(default, traffic));
         let obstacle = self.zones.obstacle(&wanted);
         wanted.retain(|setting| !self.zones.binds_elsewhere(setting));
 
+        let added_before = read_record(record)?;
         self.converge(&wanted, record).await?;
+        // Only a node with a record removes the table later.
+        if record.exists() && !self.zones.accepting.contains(default) {
+            let allowed = self.allowed(default, &added_before).await?;
+            guard::load(env, id, traffic, &allowed).await?;
+        } else {
+            guard::remove(env, id).await?;
+        }
+
         obstacle.map_or(Ok(()), |why| {
             Err(Error::new(
                 ErrorKind::Failed(why),
@@ -125,6 +142,43 @@ impl Firewalld {
                 "the cluster to a zone",
             ))
         })
+    }
+
+    /// Returns what the zones of the machine's interfaces and `trusted` allow, without the settings
+    /// that this node has `added`.
+    async fn allowed(&self, default: &str, added: &BTreeSet<Setting>) -> Result<Allowed> {
+        let mut zones = BTreeSet::from([default, TRUSTED]);
+        zones.extend(
+            self.zones
+                .of_kind(Kind::Interface)
+                .map(|setting| setting.zone.as_str()),
+        );
+
+        let mut allowed = Allowed {
+            ports: self.zones.forwarded.clone(),
+            sources: Vec::new(),
+        };
+        for Setting { zone, kind, value } in self.zones.settings.difference(added) {
+            if *kind == Kind::Port && zones.contains(zone.as_str()) {
+                allowed.ports.insert(value.clone());
+            } else if *kind == Kind::Source && self.zones.accepting.contains(zone) {
+                allowed.sources.extend(parse_source(value));
+            }
+        }
+
+        let mut services = BTreeSet::new();
+        for zone in zones {
+            services.extend(self.zones.services.get(zone).cloned().unwrap_or_default());
+        }
+        for service in services {
+            // A service is listed in the form of a zone.
+            let argument = format!("--info-service={service}");
+            let listed = Zones::parse(&self.program.run(&[argument.as_str()], "").await?);
+            allowed
+                .ports
+                .extend(listed.of_kind(Kind::Port).map(|port| port.value.clone()));
+        }
+        Ok(allowed)
     }
 
     pub(super) async fn close(&self, record: &Path) -> Result<()> {
@@ -203,7 +257,16 @@ impl Zones {
                 Some("interfaces:") => Kind::Interface,
                 Some("sources:") => Kind::Source,
                 Some("ports:") => Kind::Port,
-                _ => continue,
+                Some("services:") => {
+                    zones
+                        .services
+                        .insert(zone.to_owned(), words.map(str::to_owned).collect());
+                    continue;
+                }
+                _ => {
+                    zones.forwarded.extend(forwarded_port(line));
+                    continue;
+                }
             };
             zones.settings.extend(words.map(|value| Setting {
                 zone: zone.to_owned(),
@@ -250,10 +313,7 @@ impl Zones {
                 "the zone {TRUSTED} denies by default; set its target to ACCEPT"
             ));
         }
-        let range = |setting: &Setting| {
-            let address = setting.value.parse::<IpAddr>().map(IpNet::from);
-            address.or_else(|_| setting.value.parse::<IpNet>()).ok()
-        };
+        let range = |setting: &Setting| parse_source(&setting.value);
         let members = Vec::from_iter(wanted.iter().filter_map(range));
         for other in self.of_kind(Kind::Source) {
             let Some(bound) = range(other).filter(|_| !self.accepting.contains(&other.zone)) else {
@@ -275,6 +335,21 @@ impl Zones {
         }
         None
     }
+}
+
+fn parse_source(text: &str) -> Option<IpNet> {
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    address.or_else(|_| text.parse::<IpNet>()).ok()
+}
+
+/// Returns the target of a line such as `port=80:proto=tcp:toport=8080:toaddr=`, if it is local.
+fn forwarded_port(line: &str) -> Option<String> {
+    let (_, rest) = line
+        .trim_end()
+        .strip_suffix(":toaddr=")?
+        .split_once(":proto=")?;
+    let (protocol, port) = rest.split_once(":toport=")?;
+    Some(format!("{port}/{protocol}"))
 }
 
 fn read_record(path: &Path) -> Result<BTreeSet<Setting>> {

@@ -12,7 +12,7 @@ use luthier_net::Protocol;
 use std::collections::BTreeMap;
 
 /// Bounds the rules for each list that the users of a cluster can extend.
-const MAX_RULES_PER_LIST: usize = 4096;
+pub(super) const MAX_RULES_PER_LIST: usize = 4096;
 
 /// The rules of each chain, by its name.
 pub(super) type Chains = BTreeMap<String, Vec<Rule>>;
@@ -133,8 +133,8 @@ impl Builder<'_> {
             .take(MAX_RULES_PER_LIST)
             .map(port);
 
-        // Cluster DNS, and the API through its ClusterIP, are translated.
-        let mut of_members = vec![Match::Established, Match::Translated];
+        let mut of_members = vec![Match::Established];
+        of_members.extend(traffic.dns.is_empty().then_some(Match::Translated));
         of_members.extend(Family::ALL.map(Match::Icmp));
         of_members.push(Match::Port(Protocol::Udp, vxlan::PORT));
         of_members.extend(traffic.member_ports.iter().map(port));
@@ -144,6 +144,12 @@ impl Builder<'_> {
             of_members.extend(services.copied().map(Match::Destination));
         }
         let mut rules = Vec::from_iter(of_members.into_iter().map(|m| self.accept_members(m)));
+
+        // Not every translated connection: an EndpointSlice can name any port of the node.
+        rules.extend(traffic.dns.iter().map(|address| Rule {
+            matches: vec![Match::Frontend(IpNet::from(*address)), Match::Translated],
+            verdict: Verdict::Jump(self.members_chain.clone()),
+        }));
 
         if !traffic.mesh_ports.is_empty() {
             rules.extend(traffic.ranges.pods.iter().map(|own| Rule {

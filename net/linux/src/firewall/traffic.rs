@@ -30,6 +30,12 @@ pub struct ClusterTraffic {
     /// because the address of a peer behind NAT is not known. With any such port, the nodes may also
     /// exchange UDP between the first addresses of their pod ranges, for probes and relays.
     pub mesh_ports: BTreeSet<u16>,
+    /// The addresses of the cluster DNS, which are translated to a port of the node. Without any,
+    /// members reach every port of the node to which a connection is translated.
+    pub dns: BTreeSet<IpAddr>,
+    /// The node ports, and the ports of load balancers and external IPs. firewalld accepts all
+    /// translated connections, so those to these ports are kept from the node's closed ones.
+    pub frontend_ports: BTreeSet<(Protocol, u16)>,
     /// Whether a proxy on the node listens on the addresses of the service ranges.
     pub has_userspace_proxy: bool,
 }
@@ -61,6 +67,8 @@ impl ClusterTraffic {
             endpoint_ports: BTreeSet::new(),
             public_ports: BTreeSet::new(),
             mesh_ports: BTreeSet::new(),
+            dns: BTreeSet::new(),
+            frontend_ports: BTreeSet::new(),
             has_userspace_proxy: false,
         }
     }

@@ -23,6 +23,8 @@ pub(super) struct Dataplanes {
     pub(super) without_nft: Option<String>,
     pub(super) services: Option<Arc<NftServices>>,
     pub(super) policies: Option<Arc<NftPolicies>>,
+    /// The addresses at which the node serves DNS.
+    pub(super) dns: Vec<std::net::IpAddr>,
 }
 
 impl Dataplanes {
@@ -84,7 +86,13 @@ pub(super) fn add(
     }
     let services = dataplanes.services.clone();
     let monitor = Monitor {
-        source: TrafficSource::new(cx, mode, overlay, dataplanes.without_nft.is_some()),
+        source: TrafficSource::new(
+            cx,
+            mode,
+            overlay,
+            dataplanes.without_nft.is_some(),
+            &dataplanes.dns,
+        ),
         remedy: remedy(cx.settings.no_firewall_rules, cx.settings.wording),
         conditions: conditions.clone(),
         firewall,

@@ -123,6 +123,7 @@ async fn add_loops(
     let routed = ranges.routed();
 
     let mut dataplanes = Dataplanes {
+        dns: opened.dns.served.clone(),
         without_nft: opened.without_nft.clone(),
         ..Dataplanes::default()
     };

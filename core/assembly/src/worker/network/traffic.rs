@@ -46,9 +46,11 @@ impl TrafficSource {
         mode: Mode,
         overlay: NodeOverlay,
         has_userspace_proxy: bool,
+        dns: &[IpAddr],
     ) -> Self {
         let mut base = ClusterTraffic::new(mode, NodeRanges::default());
         base.has_userspace_proxy = has_userspace_proxy;
+        base.dns.extend(dns);
         let is_in_server = cx.access.certificates.connection().is_none();
         if is_in_server && let Some(api) = cx.access.api {
             base.member_ports.insert((Protocol::Tcp, api.port()));
@@ -129,6 +131,9 @@ impl TrafficSource {
         if let Some(raft) = crate::server::peers::port(self.data.path()) {
             traffic.member_ports.insert((Protocol::Tcp, raft));
         }
+
+        // The range of node ports may include the cluster's own.
+        traffic.public_ports = &traffic.public_ports - &traffic.member_ports;
         traffic
     }
 
@@ -150,11 +155,20 @@ impl TrafficSource {
     }
 }
 
-/// Adds the ports on which the node itself listens for a Service. All others are translated.
+/// Adds the ports of a Service. Only those on which the node itself listens are opened.
 fn add_service(traffic: &mut ClusterTraffic, service: &Service) {
     let Some(spec) = &service.spec else {
         return;
     };
+    let is_external = spec.type_.as_deref() == Some("LoadBalancer") || spec.external_ips.is_some();
+    for served in spec.ports.iter().flatten() {
+        for number in [served.node_port, is_external.then_some(served.port)] {
+            traffic
+                .frontend_ports
+                .extend(port(served.protocol.as_deref(), number));
+        }
+    }
+
     traffic
         .public_ports
         .extend(port(None, spec.health_check_node_port));

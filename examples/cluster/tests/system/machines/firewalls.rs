@@ -240,6 +240,16 @@ END"
         check(rules(), |rules| rules.contains("dport 19100"))
     });
     assert!(!rules().contains("dport 19022"));
+
+    // Of all translated connections, members get only those to the cluster DNS.
+    let rules = rules();
+    let mut translated = rules
+        .lines()
+        .filter(|rule| rule.contains("dnat") && rule.contains("-members"));
+    assert!(
+        translated.all(|rule| rule.contains("ct original")),
+        "{rules}"
+    );
 }
 
 #[test]
