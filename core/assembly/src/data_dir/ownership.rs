@@ -121,6 +121,10 @@ impl Ownership {
         Ok(ownership)
     }
 
+    pub(super) fn owns(&self, path: &str) -> bool {
+        self.record.owned.contains(path)
+    }
+
     /// Saves the record. Call it once the directory is locked.
     pub(super) fn locked(mut self) -> Self {
         self.may_write = true;

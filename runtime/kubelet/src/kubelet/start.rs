@@ -18,7 +18,7 @@ use crate::{
     network,
     node::{NodeManager, eviction::EvictionManager, image_gc, runtime_health, shutdown::logind},
     pods::{PodWorkers, StaticPods, maintain_qos_groups, offline},
-    server::KubeletServer,
+    server::{AccessPolicy, KubeletServer},
     settings::{
         credentials::ImageCredentials, machine::Machine, options::KubeletOptions,
         thresholds::Signal,
@@ -43,7 +43,7 @@ struct Assembled {
     node_manager: NodeManager,
     pods: Objects<Pod>,
     informers: Informers,
-    server: Option<Server>,
+    server: Option<(Server, AccessPolicy)>,
 }
 
 impl Builder {
@@ -59,7 +59,6 @@ impl Builder {
     #[compiled_once]
     pub async fn start(self) -> Result<Kubelet> {
         let takes_over = self.takes_over && self.identity.is_none();
-        let access = self.access.clone();
         let Assembled {
             agent,
             node_manager,
@@ -98,7 +97,7 @@ impl Builder {
         let uid = node.metadata.uid.unwrap_or_default();
         runner.service("node", |_, cancel| node_manager.run(uid, status, cancel));
         runner.service("static pods", |_, cancel| static_pods.run(cancel));
-        if let Some(Server { listener, tls }) = server {
+        if let Some((Server { listener, tls }, access)) = server {
             let api = KubeletServer::new(Arc::new(agent.server_context()));
             runner.service("kubelet server", |_, cancel| {
                 api.listen(listener, tls, access, cancel)
@@ -276,7 +275,7 @@ impl Builder {
             node_manager,
             pods,
             informers,
-            server: self.server,
+            server: self.server.map(|server| (server, self.access)),
         })
     }
 }

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     Error,
     ErrorKind::DataDir as Kind,
-    data_dir::{explain, random_id, remove_file, write_atomically},
+    data_dir::{explain, ownership::Ownership, random_id, remove_file, write_atomically},
 };
 use std::path::{Path, PathBuf};
 
@@ -111,21 +111,26 @@ fn replacement_remedy(original: &Path) -> String {
 }
 
 fn forget_machine(dir: &Path) -> Result<(), Error> {
+    let ownership = Ownership::read(dir)?;
+
     // Without the first file of each pair, the folder is not Luthier's.
-    if dir.join("docker/runtime.json").is_file() {
+    if ownership.owns("docker/runtime.json") {
         let containers = entries(&dir.join("docker/containers"));
         for container in containers.filter(|path| path.join("record.json").is_file()) {
             luthier_fstree::remove(&container).map_err(|e| explain(&container, &e))?;
         }
     }
-    if dir.join("cni/options").is_file() {
+    if ownership.owns("cni/options") {
         let files = entries(&dir.join("cni"));
         for attachment in files.filter(|path| is_attachment(path)) {
             remove_file(&attachment)?;
         }
     }
 
-    let records = MACHINE_RECORDS.iter().map(|name| dir.join(name));
+    let records = MACHINE_RECORDS
+        .iter()
+        .filter(|name| ownership.owns(name))
+        .map(|name| dir.join(name));
     records
         .filter(|file| file.is_file())
         .try_for_each(|file| remove_file(&file))
