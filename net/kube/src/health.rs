@@ -67,11 +67,13 @@ impl HealthServer {
     }
 
     /// Serves exactly `checks` on `addresses`. A port that is in use is tried again by each call.
+    /// The proxy's health port is closed while a load balancer has taken it.
     pub(crate) fn sync(
         &mut self,
         env: &Env,
         addresses: &BTreeSet<IpAddr>,
         checks: &BTreeMap<ObjectKey, HealthCheck>,
+        is_health_port_taken: bool,
     ) {
         let by_port = checks.iter().map(|(key, c)| (c.port, (key.clone(), *c)));
         let mut state = lock(&self.state);
@@ -80,9 +82,12 @@ impl HealthServer {
         let mut ports = Vec::from_iter(state.services.keys().copied());
         let mut wanted = Vec::new();
         if state.proxy.is_some() {
-            ports.push(PROXY_HEALTH_PORT);
             let on_loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            wanted.extend([PROXY_HEALTH_PORT, PROXY_STATUS_PORT].map(on_loopback));
+            wanted.push(on_loopback(PROXY_STATUS_PORT));
+            if !is_health_port_taken {
+                ports.push(PROXY_HEALTH_PORT);
+                wanted.push(on_loopback(PROXY_HEALTH_PORT));
+            }
         }
         for port in ports {
             wanted.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));

@@ -367,7 +367,8 @@ impl ControlLoop for Services {
                 None if self.follower.is_some() => return synced,
                 None => &tracker.local_node.addresses,
             };
-            lock(health).sync(&cx.env, addresses, &tracker.health_checks);
+            let is_port_taken = tracker.serves_on_node(crate::health::PROXY_HEALTH_PORT);
+            lock(health).sync(&cx.env, addresses, &tracker.health_checks, is_port_taken);
         }
         synced
     }

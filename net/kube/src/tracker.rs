@@ -73,6 +73,14 @@ impl ChangeTracker {
         }
     }
 
+    /// Returns whether a Service is served at this TCP port of one of the node's own addresses.
+    pub(crate) fn serves_on_node(&self, port: u16) -> bool {
+        self.local_node.addresses.iter().any(|address| {
+            let frontend = Frontend::address(*address, luthier_net::Protocol::Tcp, port);
+            self.claims.contains_key(&frontend)
+        })
+    }
+
     pub(crate) fn service(&mut self, delta: Delta<Service>) {
         match delta {
             Delta::Upsert { new, .. } => {

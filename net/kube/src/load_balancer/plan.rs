@@ -5,7 +5,6 @@ use super::{
     cluster::{self, Cluster, Host, Port, Slices},
     status::{self, Origin},
 };
-use crate::health::PROXY_HEALTH_PORT;
 use crate::service_fields::family_name;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_kube::{ObjectKey, Objects, key_of};
@@ -19,14 +18,10 @@ use std::{
 /// Limits the nodes in a status, because each listed address is a frontend on every node.
 const MAX_LISTED_NODES: usize = 64;
 /// Capturing these on every node would lock out the administrator, or cut the nodes apart.
-const ALWAYS_RESERVED: [(Port, &str); 5] = [
+const ALWAYS_RESERVED: [(Port, &str); 4] = [
     ((Protocol::Tcp, 2379), "etcd"),
     ((Protocol::Tcp, 2380), "etcd"),
     ((Protocol::Tcp, 22), "SSH"),
-    (
-        (Protocol::Tcp, PROXY_HEALTH_PORT),
-        "the health check of the Service proxy",
-    ),
     ((Protocol::Udp, 8472), "VXLAN"),
 ];
 

@@ -190,7 +190,7 @@ async fn ports_of_the_nodes_are_refused_and_not_served_before_the_refusal() {
     let harness = Harness::new("");
     let ports = json!([{ "port": 80, "nodePort": 30080 }]);
     harness.service("other", json!({ "type": "NodePort", "ports": ports }));
-    for port in [22, 2379, 6444, 6443, 10250, 10256, 30080] {
+    for port in [22, 2379, 6444, 6443, 10250, 30080] {
         harness.service("web", json!({}));
         assert_eq!(harness.outcome("web"), ALL_NODES);
         let ports = json!([{ "port": 80 }, { "port": port }]);
@@ -370,4 +370,11 @@ fn only_pods_with_host_ports_are_kept_and_only_a_change_of_ports_is_planned() {
     assert_eq!(holders.list().len(), 1);
     assert!(is_planned("Succeeded", Some(80)));
     assert!(holders.list().is_empty());
+}
+
+#[tokio::test]
+async fn load_balancer_on_the_health_port_of_the_proxy_gets_the_nodes_addresses() {
+    let harness = Harness::new("");
+    harness.service("web", json!({ "ports": [{ "port": 10256 }] }));
+    assert_eq!(harness.outcome("web"), ALL_NODES);
 }
