@@ -23,11 +23,10 @@ use std::{
 const FILE: &str = "node-flags.json";
 const VERSION: u64 = 1;
 const ALL: &str = "all";
-const STORAGE_PATH: &str = "default-local-storage-path";
 
 /// The kept flags, besides [`OF_NETWORK`] and the kubelet's.
 const KEPT: &[&str] = &[
-    STORAGE_PATH,
+    "default-local-storage-path",
     "disable-default-registry-endpoint",
     "disable-firewall-rules",
     "host-programs",
@@ -184,13 +183,6 @@ impl NodeFlags {
             if let Ok(inner) = Path::new(value.as_str()).strip_prefix(origin) {
                 *value = here.join(inner).display().to_string();
             }
-        }
-
-        // A copy must not manage the volumes of its original.
-        let mut storage = self.0.get(STORAGE_PATH).into_iter().flatten();
-        let is_outside = storage.any(|path| !Path::new(path).starts_with(here));
-        if is_outside && origin.join("id").try_exists().unwrap_or(true) {
-            self.0.remove(STORAGE_PATH);
         }
     }
 }

@@ -60,15 +60,26 @@ fn omitted_permission_ends_with_a_note() {
 }
 
 #[test]
-fn copy_does_not_keep_the_storage_path_of_its_original() {
-    let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    start(original.path(), "--default-local-storage-path /volumes");
-    fs::write(original.path().join("id"), "0123abcd").unwrap();
-    fs::copy(original.path().join(FILE), copy.path().join(FILE)).unwrap();
+fn path_inside_the_directory_follows_a_copy() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [original, copy] = dirs
+        .each_ref()
+        .map(|dir| dir.path().canonicalize().unwrap());
+    start(
+        &original,
+        &format!(
+            "--default-local-storage-path {}/volumes",
+            original.display()
+        ),
+    );
+    fs::copy(original.join(FILE), copy.join(FILE)).unwrap();
 
-    let storage = |dir| start(dir, "").0.node.storage.default_local_storage_path;
-    assert_eq!(storage(original.path()), Some("/volumes".into()));
-    assert_eq!(storage(copy.path()), None);
+    let storage = start(&copy, "").0.node.storage;
+
+    assert_eq!(
+        storage.default_local_storage_path,
+        Some(copy.join("volumes"))
+    );
 }
 
 #[test]

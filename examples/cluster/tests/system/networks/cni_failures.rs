@@ -73,4 +73,13 @@ fn failing_plugin_is_named_in_events_and_leaks_no_address() {
     });
     let veths = testbed.on_host(0, "ip -o link show type veth | grep -vw eth0");
     assert_eq!(veths.lines().count(), pods.len(), "{veths}");
+
+    // Neither another network nor forgotten flags take the pods off their plugins.
+    testbed.cluster.kill(0);
+    let refused = testbed.cluster.start(0, &["--network=ptp"]).unwrap_err();
+    assert!(refused.to_string().contains("--network cni"), "{refused}");
+    testbed.cluster.start(0, &[]).unwrap();
+    for pod in &pods {
+        assert_eq!(Client::node(&testbed, 0).ask(pod.http()).pod, pod.name);
+    }
 }

@@ -119,7 +119,7 @@ fn host_program_of_a_run_without_namespaces_is_adopted() {
     machine.run_program("old", "echo $$$$ >>$HOME/starts; exec sleep 1000");
 
     machine.cluster.kill(0);
-    machine.start(&[]);
+    machine.start(&["--forget-flags=rootless"]);
     machine.run_pod("new", "", "");
 
     machine.await_in_pod("old", "id -u", &User::ID.to_string());
