@@ -18,6 +18,7 @@ impl Disk {
         for file in ["namespaces", "agent/agent-id", "storage/pvc-1/file"] {
             disk.create(&format!("a/{file}"));
         }
+        fs::write(disk.at("a/namespaces"), "luthier-namespaces 1\n").unwrap();
         disk
     }
 
