@@ -69,6 +69,7 @@ pub(crate) mod snapshot_file;
 pub(crate) mod snapshots;
 pub(crate) mod socket;
 pub(crate) mod store;
+pub(crate) mod store_sockets;
 pub(crate) mod upkeep;
 #[cfg_attr(not(feature = "net-linux"), path = "server/virtual_ip/unavailable.rs")]
 pub(crate) mod virtual_ip;

@@ -399,6 +399,8 @@ struct Access {
     api: Option<SocketAddr>,
     /// The same for pods on another network without ClusterIPs.
     advertised_api: Option<SocketAddr>,
+    /// The addresses of the store's members, if the control plane is in this process.
+    store_sockets: Option<Latest<Vec<SocketAddr>>>,
     ranges: KnownRanges,
     /// The cluster DNS domain.
     domain: String,

@@ -33,15 +33,18 @@ const SYSTEM_NAMESPACE: &str = "kube-system";
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Reservations {
-    ports: BTreeSet<Port>,
+    ports: Option<Arc<dyn Fn() -> Vec<Port> + Send + Sync>>,
     addresses: BTreeSet<IpAddr>,
     sockets: Option<Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>>,
 }
 
 impl Reservations {
-    /// Reserves ports on all machines of the cluster.
-    pub fn with_ports(mut self, ports: impl IntoIterator<Item = (Protocol, u16)>) -> Self {
-        self.ports.extend(ports);
+    /// Reserves ports on all machines of the cluster. Each sync calls `ports`, which must not block.
+    pub fn with_ports(
+        mut self,
+        ports: impl Fn() -> Vec<(Protocol, u16)> + Send + Sync + 'static,
+    ) -> Self {
+        self.ports = Some(Arc::new(ports));
         self
     }
 
@@ -65,7 +68,6 @@ impl Reservations {
 impl fmt::Debug for Reservations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reservations")
-            .field("ports", &self.ports)
             .field("addresses", &self.addresses)
             .finish_non_exhaustive()
     }
@@ -113,6 +115,7 @@ impl Host {
 pub(crate) struct Reserved {
     node: String,
     given: Reservations,
+    ports: Vec<Port>,
     sockets: Vec<SocketAddr>,
     /// All addresses of this machine, also those that its Node does not publish.
     machine: BTreeSet<IpAddr>,
@@ -180,15 +183,13 @@ impl Reserved {
         }
     }
 
-    /// Replaces the machine's addresses, and reads the given sockets again.
+    /// Replaces the machine's addresses, and reads the given ports and sockets again.
     pub(crate) fn refresh(&mut self, machine: BTreeSet<IpAddr>) {
-        let sockets = self
-            .given
-            .sockets
-            .as_ref()
-            .map(|read| read())
-            .unwrap_or_default();
-        self.has_changed |= sockets != self.sockets || machine != self.machine;
+        let ports = Vec::from_iter(self.given.ports.iter().flat_map(|read| read()));
+        let sockets = Vec::from_iter(self.given.sockets.iter().flat_map(|read| read()));
+        self.has_changed |=
+            ports != self.ports || sockets != self.sockets || machine != self.machine;
+        self.ports = ports;
         self.sockets = sockets;
         self.machine = machine;
     }
@@ -284,7 +285,7 @@ impl Reserved {
     }
 
     fn is_cluster_port(&self, port: Port) -> bool {
-        self.api_ports.contains(&port) || self.given.ports.contains(&port)
+        self.api_ports.contains(&port) || self.ports.contains(&port)
     }
 
     fn is_local(&self, address: IpAddr) -> bool {

@@ -208,6 +208,10 @@ impl Starting {
             None => None,
         };
         self.configure_components(&mut builder, &state);
+        match &state.choice {
+            Choice::Etcd(etcd) => self.resources.store_sockets.set(etcd.sockets()),
+            _ => crate::server::store_sockets::follow(&self.env, &self.resources),
+        }
         self.add_load_balancers(&mut builder, &state, address)?;
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;

@@ -1,7 +1,7 @@
 //! The connection to an external etcd.
 
 use serde::{Deserialize, Serialize};
-use std::{fmt, path::PathBuf};
+use std::{fmt, net::SocketAddr, path::PathBuf};
 
 #[cfg(feature = "etcd")]
 pub(crate) mod connection;
@@ -46,6 +46,12 @@ impl ExternalEtcd {
     ) -> Self {
         (self.certfile, self.keyfile) = (Some(certificate.into()), Some(key.into()));
         self
+    }
+
+    /// Returns the endpoints that are given by IP address and port.
+    pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
+        let socket = |url: &String| url.trim_end_matches('/').rsplit('/').next()?.parse().ok();
+        self.endpoints.iter().filter_map(socket).collect()
     }
 
     /// Returns the TCP port of each endpoint.

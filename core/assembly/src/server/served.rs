@@ -79,6 +79,8 @@ pub(crate) struct Resources {
     pub(crate) draining: Vec<Task<()>>,
     pub(crate) raft: Arc<OnceLock<Arc<RaftStore>>>,
     pub(crate) transport: TransportSlot,
+    /// The addresses of the store's members.
+    pub(crate) store_sockets: Latest<Vec<SocketAddr>>,
     closing: Cancel,
     owner: Option<Task<()>>,
     /// Whether the server has started, and so keeps running if this is dropped.
@@ -106,6 +108,7 @@ impl Resources {
             draining: Vec::new(),
             raft,
             transport,
+            store_sockets: Latest::new(Vec::new()),
             closing,
             owner: Some(env.spawn("server", owner)),
             is_started: false,

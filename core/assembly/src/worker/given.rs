@@ -50,6 +50,7 @@ impl GivenCluster {
             certificates: Certificates::None,
             api: Some(self.api),
             advertised_api: Some(self.api),
+            store_sockets: None,
             ranges,
             domain: DEFAULT_DOMAIN.to_owned(),
             #[cfg(feature = "net-linux")]

@@ -103,6 +103,7 @@ pub(super) async fn access(
         serving: ServerIdentity::pending(),
         api,
         advertised_api: api,
+        store_sockets: None,
         #[cfg(feature = "net-linux")]
         cluster_dns: crate::cluster_network::dns_addresses(&network.dns, &ranges.services),
         ranges,

@@ -23,6 +23,7 @@ mod mesh;
 #[cfg(feature = "net-linux")]
 mod overlay;
 mod own;
+mod reserved;
 #[cfg(feature = "rootless")]
 mod rootless;
 #[cfg(feature = "net-linux")]
@@ -329,7 +330,7 @@ impl Network {
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
             let mode = proxy_mode(settings, pods.as_ref());
             let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
-            runner.add(services, Options::default());
+            runner.add(reserved::guard(cx, services), Options::default());
         }
         add_announcements(cx, is_built_in, &mut runner);
         let on_host = Some("its pods share the machine's network");

@@ -39,7 +39,7 @@ fn slice(name: &str, service: &str, address: &str, port: u16) -> Delta<EndpointS
 /// Returns the tracker of the node 192.0.2.2, whose server is 192.0.2.1.
 fn cluster() -> ChangeTracker {
     let given = Reservations::default()
-        .with_ports([(Protocol::Tcp, 2380)])
+        .with_ports(|| vec![(Protocol::Tcp, 2380)])
         .with_addresses([IpAddr::from([192, 0, 2, 100])])
         .with_sockets(|| vec!["192.0.2.50:4001".parse().unwrap()]);
     let mut reserved = Reserved::new("own".into(), given);

@@ -72,7 +72,8 @@ pub(super) async fn start(
     let keep = keep_gateway(cx.env.clone(), gateway, conditions.clone());
     add_service(&mut runner, "gateway", keep);
     if !cx.settings.no_published_ports && !cx.network.no_proxy {
-        runner.add(published_services(&cx), Options::default());
+        let services = super::reserved::guard(&cx, published_services(&cx));
+        runner.add(services, Options::default());
     }
     runner.add(conditions, Options::default());
     network.relays = Some(Loops::spawn(&cx.env, "relays", runner));
