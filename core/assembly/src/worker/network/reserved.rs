@@ -1,10 +1,10 @@
 //! The addresses and ports that this node keeps from Services, beyond those in the API's objects.
 
 use super::Context;
-use crate::{cluster_network::MESH_PORT, machine::latest::Latest, published};
+use crate::{cluster_network::MESH_PORT, machine::latest::Latest};
 use luthier_kube::Recorder;
 use luthier_net::Protocol;
-use luthier_net_kube::{Reservations, Services};
+use luthier_net_kube::{MeshView, Reservations, Services};
 
 /// The default ports of etcd's clients, of Raft, and of VXLAN.
 const PORTS: [(Protocol, u16); 3] = [
@@ -14,7 +14,7 @@ const PORTS: [(Protocol, u16); 3] = [
 ];
 
 /// Keeps `services` off the cluster's own addresses and ports.
-pub(super) fn guard(cx: &Context, services: Services) -> Services {
+pub(super) fn guard(cx: &Context, services: Services, mesh: Option<MeshView>) -> Services {
     let api = [cx.access.api, cx.access.advertised_api];
     let store = cx.access.store_sockets.clone();
     let sockets = move || {
@@ -23,12 +23,11 @@ pub(super) fn guard(cx: &Context, services: Services) -> Services {
     };
 
     // A running node follows the cluster into the mesh.
-    let settings = published::watch(&cx.informers);
     let starts_encrypted = cx.network.is_encrypted();
     let ports = move || {
-        let has_mesh = starts_encrypted || published::is_encrypted(&published::cached(&settings));
-        let mesh = has_mesh.then_some((Protocol::Udp, MESH_PORT));
-        Vec::from_iter(PORTS.into_iter().chain(mesh))
+        let has_mesh = starts_encrypted || mesh.iter().any(|view| view.plan().own.is_some());
+        let of_mesh = has_mesh.then_some((Protocol::Udp, MESH_PORT));
+        Vec::from_iter(PORTS.into_iter().chain(of_mesh))
     };
     let reservations = Reservations::default()
         .with_ports(ports)

@@ -72,7 +72,7 @@ pub(super) async fn start(
     let keep = keep_gateway(cx.env.clone(), gateway, conditions.clone());
     add_service(&mut runner, "gateway", keep);
     if !cx.settings.no_published_ports && !cx.network.no_proxy {
-        let services = super::reserved::guard(&cx, published_services(&cx));
+        let services = super::reserved::guard(&cx, published_services(&cx), None);
         runner.add(services, Options::default());
     }
     runner.add(conditions, Options::default());
