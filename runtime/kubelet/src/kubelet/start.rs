@@ -67,6 +67,7 @@ impl Builder {
             server,
         } = self.assemble()?;
         let simulated = agent.is_simulated;
+        let port = node_manager.port;
 
         // Static pods are admitted by the Node's labels before the API is reachable.
         agent
