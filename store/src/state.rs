@@ -1,6 +1,7 @@
 mod budget;
 pub(crate) mod compaction;
 mod read;
+mod unused_revision;
 
 use crate::{
     Compare, CompareTarget, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Op, OpResponse,

@@ -9,7 +9,7 @@ use crate::{
     metadata::SnapshotMetadata,
     overlay_disk::OverlayDisk,
 };
-use luthier_env::{Cancel, Disk, RealDisk, Rng};
+use luthier_env::{Cancel, Disk, Env, RealDisk, Rng};
 use luthier_store::{Command, Error, ErrorKind, Result, Revision, State, StateMachine};
 use prost::Message;
 use std::{io, path::Path, sync::Arc};
@@ -189,9 +189,6 @@ pub struct DataDirReport {
     pub state: State,
 }
 
-/// Number of revisions that a recovery skips. It exceeds what the lost members can have written
-/// since this member last had contact.
-const RECOVERY_REVISION_BUMP: u64 = 1_000_000_000;
 /// Number of terms that a recovery skips, so that a returning former member has a stale term.
 const RECOVERY_TERM_BUMP: u64 = 1_000_000;
 
@@ -201,10 +198,10 @@ impl DataDirReport {
         Ok(Self::find(disk)?.0)
     }
 
-    pub(crate) fn recover(dir: &Path) -> Result<Self> {
+    pub(crate) fn recover(env: &Env, dir: &Path) -> Result<Self> {
         let (disk, _lock) = existing(dir, |dir| RealDisk::new(dir))?;
         let (mut this, mut metadata, newest) = Self::find(disk.clone())?;
-        this.state.skip(RECOVERY_REVISION_BUMP);
+        this.state.skip_to_unused_revision(env, Revision(0));
         metadata.term += RECOVERY_TERM_BUMP;
         let others = this.members.iter().filter(|m| m.id != this.member);
         others.for_each(|other| metadata.remove_member(other.id));

@@ -288,8 +288,8 @@ impl RaftStore {
     /// # Guarantees
     ///
     /// - Every entry in this member's log is applied, whether or not it was committed.
-    /// - The revision advances by one billion and all earlier history is compacted, so clients that
-    ///   saw lost writes list again.
+    /// - The revision advances to one that no member has used, and all earlier history is
+    ///   compacted, so clients that saw lost writes list again.
     /// - A former member that returns is notified that it was removed.
     ///
     /// # Caveats
@@ -303,7 +303,10 @@ impl RaftStore {
     #[compiled_once(Self)]
     pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {
         let dir = dir.as_ref().to_owned();
-        let recovered = env.blocking(move || DataDirReport::recover(&dir)).await;
+        let clock = env.clone();
+        let recovered = env
+            .blocking(move || DataDirReport::recover(&clock, &dir))
+            .await;
         recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
     }
 
