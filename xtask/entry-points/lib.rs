@@ -40,6 +40,7 @@ pub fn embed(dir: &Path) {
 /// Administers a cluster.
 pub fn administer(dir: &Path) {
     poll(admin::Backup::save(any(), any(), dir));
+    poll(admin::Backup::verify(any(), any()));
     poll(admin::Backup::restore(any(), any(), dir));
     poll(admin::Snapshot::save(any(), dir, dir));
     poll(admin::Snapshot::restore(any(), any(), dir));

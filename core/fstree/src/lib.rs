@@ -17,7 +17,8 @@
 //!
 //! # Guarantees
 //! - Each step is relative to an open directory, so paths may exceed `PATH_MAX`.
-//! - No symbolic link is followed, no mount is entered, and no FIFO or device is opened.
+//! - No symbolic link is followed, and no FIFO or device is opened.
+//! - No mount is entered, except by [`walk_across_mounts`].
 //! - A directory that is renamed during a walk does not lead the walk into its new parent.
 //!
 //! # Assumptions
@@ -38,6 +39,8 @@
 //! | paths of such files that [`copy()`] remembers | 64 MiB | each name gets a copy |
 
 mod amount;
+#[cfg(target_os = "linux")]
+pub mod attributes;
 #[cfg(target_os = "linux")]
 mod copy;
 #[cfg(target_os = "linux")]
@@ -63,7 +66,8 @@ pub use event::{Entry, Event, Next};
 pub use mounts::{Mount, MountTable};
 #[cfg(not(target_os = "linux"))]
 pub use without_linux::{
-    copy, is_mount_point, is_shared_with_group, remove, share_with_group, usage, walk,
+    attributes, copy, copy_data, is_mount_point, is_shared_with_group, remove, share_with_group,
+    usage, walk, walk_across_mounts,
 };
 #[cfg(target_os = "linux")]
 pub use {
@@ -72,5 +76,5 @@ pub use {
     group::{is_shared_with_group, share_with_group},
     remove::remove,
     usage::usage,
-    walk::walk,
+    walk::{walk, walk_across_mounts},
 };

@@ -37,7 +37,31 @@ pub fn walk(root: &Path, visit: impl FnMut(Event<'_>) -> io::Result<Next>) -> io
     Walk::new(Resume::AfterEntry, MAX_DEPTH).run(root, visit)
 }
 
+/// Walks like [`walk`], and also through the file systems that are mounted below `root`.
+///
+/// # Errors
+/// As [`walk`].
+pub fn walk_across_mounts(
+    root: &Path,
+    visit: impl FnMut(Event<'_>) -> io::Result<Next>,
+) -> io::Result<()> {
+    let mut walk = Walk::new(Resume::AfterEntry, MAX_DEPTH);
+    walk.enters_mounts = true;
+    walk.run(root, visit)
+}
+
 impl Entry<'_> {
+    /// Opens it as a directory. Returns `None` if it is none any more, or is not to be entered.
+    fn open(&self, enters_mounts: bool) -> nix::Result<Option<OwnedFd>> {
+        if !enters_mounts {
+            return open_entry(self.parent, self.name(), DIRECTORY);
+        }
+        match openat(self.parent, self.name(), DIRECTORY, Mode::empty()) {
+            Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
     /// Returns its own metadata, or `None` if it is gone.
     pub(crate) fn stat(&self) -> nix::Result<Option<FileStat>> {
         match fstatat(self.parent, self.name(), AtFlags::AT_SYMLINK_NOFOLLOW) {
@@ -58,6 +82,7 @@ pub(crate) enum Resume {
 pub(crate) struct Walk {
     resume: Resume,
     max_depth: usize,
+    enters_mounts: bool,
     /// The directories from the root to the current one.
     levels: Vec<Level>,
     /// The path of the current directory, or of its entry during a visit.
@@ -78,6 +103,7 @@ impl Walk {
         Self {
             resume,
             max_depth,
+            enters_mounts: false,
             levels: Vec::new(),
             path: PathBuf::new(),
         }
@@ -128,7 +154,7 @@ impl Walk {
         if next == Next::Continue && entry.is_dir {
             if depth > self.max_depth {
                 next = visit(Event::TooDeep(entry))?;
-            } else if let Some(child) = open_entry(entry.parent, entry.name(), DIRECTORY)? {
+            } else if let Some(child) = entry.open(self.enters_mounts)? {
                 self.enter(child)?;
                 return Ok(next);
             }

@@ -52,6 +52,43 @@ pub fn is_shared_with_group(root: &Path, _group: u32) -> io::Result<bool> {
     needs_linux("checking the group of", root)
 }
 
+/// Fails, because it needs Linux.
+pub fn walk_across_mounts(
+    root: &Path,
+    _: impl FnMut(Event<'_>) -> io::Result<Next>,
+) -> io::Result<()> {
+    needs_linux("walking", root)
+}
+
+/// Fails, because it needs Linux.
+pub fn copy_data(
+    _from: fs::File,
+    _size: u64,
+    _to: fs::File,
+    _: impl FnMut(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Extended attributes.
+pub mod attributes {
+    use std::{
+        ffi::{CStr, CString},
+        io,
+        path::Path,
+    };
+
+    /// Fails, because it needs Linux.
+    pub fn list(path: &Path, _: impl Fn(&[u8]) -> bool) -> io::Result<Vec<(CString, Vec<u8>)>> {
+        super::needs_linux("reading the attributes of", path)
+    }
+
+    /// Fails, because it needs Linux.
+    pub fn set(path: &Path, _name: &CStr, _value: &[u8]) -> io::Result<()> {
+        super::needs_linux("setting an attribute of", path)
+    }
+}
+
 fn needs_linux<T>(action: &str, path: &Path) -> io::Result<T> {
     let why = format!("{action} {} needs Linux", path.display());
     Err(io::Error::new(io::ErrorKind::Unsupported, why))

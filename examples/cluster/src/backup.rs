@@ -1,13 +1,73 @@
-//! `luthier backup`: saves and restores all that a server needs.
+//! `luthier backup`: saves, verifies and restores all that a server needs.
 
 use crate::{
     Outcome, args,
-    output::{outln, remark},
+    output::{outln, remark, size},
+    progress::Progress,
 };
 use luthier::{
+    DataDir,
     admin::{Backup, BackupReport},
     env::Env,
+    rootless::{ErrorKind, Namespaces, is_machine_root},
 };
+use std::{
+    io::{self, IsTerminal},
+    os::unix::fs::MetadataExt,
+    path::{self, Path},
+    sync::OnceLock,
+};
+
+/// Takes the IDs of a node without root, to see and set owners as its pods do.
+pub(crate) fn enter_namespaces(command: &args::Backup) -> Outcome {
+    match command {
+        args::Backup::Save { backup, data, .. } => enter_to_save(backup, &data.data_dir),
+        args::Backup::Restore { data, .. } if !is_machine_root() => enter_new(&data.data_dir),
+        args::Backup::Restore { .. } | args::Backup::Verify { .. } => Ok(()),
+    }
+}
+
+fn enter_to_save(backup: &Path, dir: &Path) -> Outcome {
+    let record = DataDir::namespaces_record(dir);
+    if is_machine_root() {
+        if record.exists() {
+            remark(
+                "this node runs without root: run this as its user, or the backup has the machine's IDs and not those that pods see",
+            );
+        }
+        return Ok(());
+    }
+
+    let backup = path::absolute(backup)?;
+    let device = || {
+        backup
+            .ancestors()
+            .find_map(|path| path.metadata().ok())
+            .map(|found| found.dev())
+    };
+    let outside = device();
+    // Only in the node's own namespaces can its containers be paused.
+    if !Namespaces::is_held(&record) || Namespaces::enter_if_held(&record)?.is_none() {
+        return enter_new(dir);
+    }
+    if device() != outside {
+        return Err(format!(
+            "the disk of {} was mounted after the node's start, and its namespaces lack it: save \
+             to another directory, and move the backup",
+            backup.display()
+        )
+        .into());
+    }
+    Ok(())
+}
+
+fn enter_new(dir: &Path) -> Outcome {
+    match Namespaces::create(dir) {
+        // Such a machine runs only host programs, whose files are the user's.
+        Err(error) if error.kind() == ErrorKind::Forbidden => Ok(()),
+        entered => Ok(entered.map(drop)?),
+    }
+}
 
 pub(crate) async fn run(command: args::Backup) -> Outcome {
     let env = Env::real();
@@ -16,25 +76,45 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
             backup,
             data,
             skip_volumes,
+            no_pause,
         } => {
-            let mut target = Backup::at(&backup);
+            let mut target = with_progress(&env, &backup);
+            if no_pause {
+                target = target.without_pause();
+            }
             if skip_volumes {
                 target = target.without_volumes();
             }
             let report = target.save(&env, &data.data_dir).await?;
+            drop(target); // clears the spinner
 
             outln!("saved to {}: {}", backup.display(), content(&report))?;
             outln!("Keep it on another machine, and secret: it has the cluster's keys.")?;
             remark_on_gaps(&report);
         }
+        args::Backup::Verify { backup } => {
+            let report = with_progress(&env, &backup).verify(&env).await?;
+
+            outln!(
+                "{} matches its index: {}",
+                backup.display(),
+                content(&report)
+            )?;
+            remark_on_gaps(&report);
+        }
         args::Backup::Restore { backup, data } => {
-            let report = Backup::at(backup).restore(&env, &data.data_dir).await?;
+            let report = with_progress(&env, &backup)
+                .restore(&env, &data.data_dir)
+                .await?;
 
             outln!(
                 "restored to {}: {}",
                 data.data_dir.display(),
                 content(&report)
             )?;
+            for (volume, path) in &report.relocated {
+                outln!("the volume {volume} is now at {}", path.display())?;
+            }
             if !report.kept.is_empty() {
                 outln!("kept as found: {}", report.kept.join(", "))?;
             }
@@ -42,6 +122,20 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// Returns a backup that shows its progress beside a spinner, or in lines without a terminal.
+fn with_progress(env: &Env, path: &Path) -> Backup {
+    let env = env.clone();
+    let spinner = OnceLock::new();
+    Backup::at(path).with_progress(move |now| {
+        let text = format!("{}: {} files, {}", now.step, now.files, size(now.bytes));
+        if io::stderr().is_terminal() {
+            spinner.get_or_init(|| Progress::new(&env)).begin(text);
+        } else {
+            remark(&text);
+        }
+    })
 }
 
 fn content(report: &BackupReport) -> String {
@@ -53,6 +147,15 @@ fn content(report: &BackupReport) -> String {
 fn remark_on_gaps(report: &BackupReport) {
     if !report.has_store {
         remark("the datastore is external, and not in the backup: use `etcdctl snapshot` for it");
+    }
+    for what in &report.omitted {
+        remark(&format!("not in the backup: {what}"));
+    }
+    for path in &report.changing {
+        remark(&format!(
+            "{path} kept changing while it was saved, so a database in it may be unusable: stop \
+             its writers, and save again"
+        ));
     }
     if report.left_out > 0 {
         remark(&format!(

@@ -147,6 +147,7 @@ fn enter_namespaces(command: &Command) -> Outcome {
         Command::Up(up) => rootless::for_server(&up.server),
         Command::Server(server) => rootless::for_server(server),
         Command::Agent(agent) => rootless::for_agent(agent),
+        Command::Backup(command) => backup::enter_namespaces(command),
         Command::Image(image) => rootless::for_images(image.data_dir()),
         _ => Ok(()),
     }

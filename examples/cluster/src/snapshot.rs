@@ -36,7 +36,9 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
         }
         args::Snapshot::Restore(args) => {
             let mut snapshot = Snapshot::read(&args.file)?;
-            snapshot.bump_revision(args.bump_revision)?;
+            if let Some(count) = args.bump_revision {
+                snapshot.bump_revision(count)?;
+            }
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
             outln!("{dir} is the only member of a new cluster: {summary}")?;

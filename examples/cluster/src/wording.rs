@@ -193,6 +193,8 @@ const NAMES: &[(&str, &str)] = &[
     ("`with_advertised_url`", "--initial-advertise-peer-urls"),
     ("`with_member`", "--initial-cluster"),
     // Commands.
+    ("`Backup::without_pause`", "--no-pause"),
+    ("`Backup::without_volumes`", "--skip-volumes"),
     ("`Backup::save`", "`luthier backup save`"),
     ("`ControlPlane::join_token`", "`luthier token create`"),
     ("`Images::list`", "`luthier image list`"),

@@ -12,12 +12,14 @@
 //! Removal uses the reverse order. So after a crash all layers of each record are complete. Every
 //! function here may block.
 
+mod imported;
 mod lease;
 mod link;
 mod outdated;
 mod record;
 mod volume;
 
+pub use imported::ImportedFiles;
 pub(crate) use lease::Lease;
 pub(crate) use record::{Label, Record};
 

@@ -132,6 +132,7 @@ mod staged;
 mod store;
 mod tar_reader;
 
+pub use content::ImportedFiles;
 pub use images::{Images, reference};
 pub use kernel::{KernelTooOld, MIN_KERNEL, check_kernel};
 pub use registry::Registries;

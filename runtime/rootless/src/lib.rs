@@ -57,5 +57,5 @@ pub use holder::run_if_asked;
 pub use ids::IdMap;
 pub use listeners::listening_ports;
 pub use namespaces::{Namespaces, Transport, is_machine_root};
-pub use owners::Owners;
+pub use owners::{Owners, Ownership, RecordedOwners};
 pub use pod_sockets::PodSockets;

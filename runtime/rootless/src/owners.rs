@@ -1,5 +1,9 @@
 //! [`Owners`], which gives the files of subordinate IDs to the user, and back.
 
+mod recorded;
+
+pub use recorded::RecordedOwners;
+
 use crate::{Error, error::during, os};
 use luthier_env::{hex, replace_file};
 use luthier_fstree::{Entry, Event, MountTable, Next, walk};
@@ -43,14 +47,18 @@ pub struct Owners {
     directories: Vec<PathBuf>,
 }
 
-/// What a change of the owner loses.
+/// The metadata that a file loses when its owner changes.
 #[derive(Clone, Debug, PartialEq)]
-struct Ownership {
-    user: u32,
-    group: u32,
+#[non_exhaustive]
+pub struct Ownership {
+    /// The user ID in the namespaces.
+    pub user: u32,
+    /// The group ID in the namespaces.
+    pub group: u32,
     /// The type and the permissions.
-    mode: u32,
-    capabilities: Vec<u8>,
+    pub mode: u32,
+    /// The attribute `security.capability`, which is empty if the file has none.
+    pub capabilities: Vec<u8>,
 }
 
 impl Owners {

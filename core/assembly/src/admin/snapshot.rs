@@ -4,7 +4,7 @@ use crate::{
     DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, remove_file, write_atomically},
     machine::node_name::TAKEOVER_FILE,
-    remote::guard::POSITION_FILE,
+    remote::guard::{ClusterGuard, POSITION_FILE},
     server::{
         datastore::Choice,
         identity::RESTORED_FILE,
@@ -15,7 +15,7 @@ use crate::{
 };
 use luthier_env::Env;
 use luthier_macros::compiled_once;
-use luthier_store::{KeyRange, RangeRequest, State, StoreStatus};
+use luthier_store::{KeyRange, RangeRequest, Revision, State, StoreStatus};
 use luthier_store_etcd::snapshot;
 use luthier_store_raft::{Options, RaftStore};
 use std::{
@@ -27,6 +27,8 @@ use std::{
 
 /// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
 const MAX_BUMPED_REVISION: u64 = 1 << 62;
+/// The bump that etcd's manual suggests, to get past all that any client has seen.
+const CUSTOMARY_BUMP_REVISIONS: u64 = 1_000_000_000;
 
 /// A verified snapshot of a store, in memory.
 ///
@@ -51,7 +53,9 @@ const MAX_BUMPED_REVISION: u64 = 1 << 62;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Snapshot {
-    state: State,
+    pub(super) state: State,
+    /// Whether a restore skips to a revision that no client has seen.
+    needs_unused_revision: bool,
 }
 
 /// The outcome of [`Snapshot::restore`].
@@ -100,7 +104,15 @@ impl Snapshot {
         let opened = File::open(file).map_err(|e| file_error(file, &e).with_op("read"))?;
         let state = State::load(snapshot::read(BufReader::new(opened)));
         let state = state.map_err(|e| corrupt(file, &e).with_op("read"))?;
-        Ok(Self { state })
+        Ok(Self::new(state))
+    }
+
+    pub(super) fn new(state: State) -> Self {
+        let objects = RangeRequest::new(KeyRange::prefix("/registry/")).with_limit(1);
+        Self {
+            needs_unused_revision: state.range(&objects).is_ok_and(|found| found.count > 0),
+            state,
+        }
     }
 
     /// Returns the directory for the scheduled snapshots of the server in the data directory `dir`.
@@ -128,6 +140,9 @@ impl Snapshot {
     /// Advances the revision by `count` and compacts all earlier ones, so that clients of the old
     /// cluster relist. A count of 0 keeps the revision and the history.
     ///
+    /// A count below one billion is exact, so two restores with it use the same revisions. After a
+    /// larger one, [`restore`](Self::restore) advances further, to a revision that no client has seen.
+    ///
     /// # Errors
     /// Fails if the revision would exceed 2<sup>62</sup>.
     pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
@@ -138,6 +153,7 @@ impl Snapshot {
             let error = Error::message(ErrorKind::Config, message);
             return Err(error.with_op("restore"));
         }
+        self.needs_unused_revision = count >= CUSTOMARY_BUMP_REVISIONS;
         if count > 0 {
             self.state.skip(count);
         }
@@ -149,6 +165,9 @@ impl Snapshot {
     /// The server that starts there takes over the Node of its name, with its local volumes. Agents
     /// accept its older state, and stop the pods that it lacks.
     ///
+    /// Without a [`bump_revision`](Self::bump_revision), a store of Kubernetes objects continues at
+    /// a revision that no client has seen. Any other keeps its revision and history, as in etcd.
+    ///
     /// # Errors
     /// Fails if the directory is in use, has a store already, or cannot be written.
     #[compiled_once]
@@ -158,7 +177,7 @@ impl Snapshot {
         data_dir: impl Into<DataDirSource>,
     ) -> Result<Restored, Error> {
         let data = data_dir.into().open();
-        let restored = async { restore(env, self.state, data?).await };
+        let restored = async { restore(env, self, data?).await };
         restored.await.map_err(|e| e.with_op("restore"))
     }
 }
@@ -181,8 +200,20 @@ pub(super) fn mark_restored(data: &DataDir) -> Result<(), Error> {
     write_atomically(&data.join(TAKEOVER_FILE), "")
 }
 
-async fn restore(env: &Env, state: State, data: DataDir) -> Result<Restored, Error> {
+/// Returns the newest revision that an earlier server in `data` has recorded, or 0.
+fn seen_revision(env: &Env, data: &DataDir) -> Revision {
+    let position = ClusterGuard::saved_in(env, data.path()).position();
+    let revision = position.and_then(|text| text.split(';').nth(2)?.parse().ok());
+    Revision(revision.unwrap_or(0))
+}
+
+async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, Error> {
     check_vacant(&data)?;
+    let mut state = saved.state;
+    if saved.needs_unused_revision {
+        state.skip_to_unused_revision(env, seen_revision(env, &data));
+    }
+
     let [store, keys] = ["store", "pki"].map(|name| data.join(name));
     let objects = RangeRequest::new(KeyRange::prefix("/registry/core/")).with_limit(1);
     let has_api_objects = state.range(&objects).is_ok_and(|found| found.count > 0);

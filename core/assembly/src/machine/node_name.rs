@@ -52,7 +52,7 @@ pub(crate) fn default_in(dir: &Path) -> String {
 }
 
 /// Returns the name under which the directory's node last registered.
-pub(super) fn remembered(dir: &Path) -> Option<String> {
+pub(crate) fn remembered(dir: &Path) -> Option<String> {
     let Ok(text) = fs::read_to_string(dir.join(RECORD_FILE)) else {
         return from_certificates(dir);
     };

@@ -148,6 +148,14 @@ pub(crate) enum Backup {
         /// Leave out the local volumes
         #[arg(long)]
         skip_volumes: bool,
+        /// Do not pause the containers of a volume that changes. A database's copy may be unusable
+        #[arg(long)]
+        no_pause: bool,
+    },
+    /// Compare every file of a backup with the size and digest in its index
+    Verify {
+        /// Directory written by `luthier backup save`
+        backup: PathBuf,
     },
     /// Restore a backup into a data directory without a store. The server keeps its Node
     Restore {
@@ -192,9 +200,10 @@ pub(crate) struct Restore {
     #[command(flatten)]
     pub(crate) data: DataDir,
     /// Advance the revision by N and compact all earlier ones, so that clients of the old cluster
-    /// relist; 0 keeps the revision and history
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub(crate) bump_revision: u64,
+    /// relist; 0 keeps the revision and history, and a billion or more is a minimum [default: to an
+    /// unused revision for Kubernetes objects, otherwise 0]
+    #[arg(long, value_name = "N")]
+    pub(crate) bump_revision: Option<u64>,
 }
 
 #[derive(clap::Args, Debug)]

@@ -128,8 +128,18 @@ impl Lab {
         const NODE_UID: &str = "kubectl get node h0 -o jsonpath={.metadata.uid}";
         let node = self.sandbox.sh(NODE_UID);
         self.sandbox
-            .sh("kubectl exec own-0 -- sh -c 'echo precious >/volume/file'
-            luthier backup save backup -d h0");
+            .sh("kubectl exec own-0 -- sh -c 'echo precious >/volume/file'");
+
+        // A writer that never rests leaves a consistent copy only if it is paused.
+        let saved = self.sandbox.sh("kubectl exec own-0 -- sh -c \
+                'until [ -e /volume/end ]; do echo >>/volume/log; done' >/dev/null 2>&1 &
+            kubectl exec own-0 -- sh -c 'until [ -e /volume/log ]; do :; done'
+            luthier backup save backup -d h0 2>&1
+            kubectl exec own-0 -- sh -c 'echo >/volume/end'
+            wait $!
+            luthier backup verify backup");
+        assert!(!saved.contains("kept changing"), "{saved}");
+
         self.kill(SERVER);
         self.on_host(
             SERVER,

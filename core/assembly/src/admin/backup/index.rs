@@ -1,0 +1,279 @@
+//! The index of a backup, which is written and read one line at a time.
+//!
+//! Version 2 is the header, one JSON [`Line`] in each line, and `end` with the SHA-256 of all that
+//! precedes it. The index appears last, so a directory without one is no backup.
+
+use luthier_env::{AtomicFile, hex};
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use std::{
+    ffi::OsString,
+    fs::File,
+    io::{self, BufRead, BufReader, BufWriter, Read, Write},
+    os::unix::ffi::{OsStrExt, OsStringExt},
+    path::{Component, Path, PathBuf},
+};
+
+pub(super) const FILE: &str = "index";
+const HEADER: &[u8] = b"luthier-backup 2\n";
+const MAX_LINE_BYTES: u64 = 16 << 20;
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Line {
+    Item(Item),
+    /// A part of the last item. Its root comes first, and a directory before its content.
+    Entry(Entry),
+    Summary(Summary),
+}
+
+/// A file or a tree that is restored whole or not at all.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Item {
+    /// Its path in the backup, and in a data directory.
+    pub(super) path: Bytes,
+    pub(super) role: Role,
+    /// The path under which the cluster knows it, if it is a volume.
+    pub(super) origin: Option<Origin>,
+    /// The names of the volumes with a fixed path in it, each with its path below the item.
+    pub(super) volumes: Vec<(String, Bytes)>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Origin {
+    /// The node has created it, and finds it by its last component.
+    Provisioned(Bytes),
+    /// An administrator has chosen the path.
+    Fixed(Bytes),
+}
+
+impl Item {
+    pub(super) fn new(path: impl AsRef<Path>, role: Role) -> Self {
+        Self {
+            path: path.as_ref().into(),
+            role,
+            origin: None,
+            volumes: Vec::new(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Role {
+    Store,
+    /// Files of the server itself, which belong to the user who restores them.
+    Server,
+    Image,
+    Volume,
+}
+
+/// The facts about a whole backup.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(super) struct Summary {
+    pub(super) data_dir: Bytes,
+    pub(super) left_out: u64,
+    pub(super) omitted: Vec<String>,
+    pub(super) changing: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Entry {
+    /// The path below the item, which is empty for its root.
+    pub(super) path: Bytes,
+    pub(super) content: Content,
+    pub(super) user: u32,
+    pub(super) group: u32,
+    /// The type and the permissions, as in `st_mode`.
+    pub(super) mode: u32,
+    /// Seconds since 1970, and nanoseconds.
+    pub(super) modified: (i64, i64),
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) attributes: Vec<(Bytes, Bytes)>,
+}
+
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Content {
+    Directory,
+    File {
+        size: u64,
+        digest: String,
+    },
+    /// Another name of an earlier file of the item.
+    HardLink(Bytes),
+    Symlink(Bytes),
+    /// A FIFO, or a device with this number.
+    Special(u64),
+}
+
+/// A name or a value of any bytes, which is stored percent-encoded.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(try_from = "String")]
+pub(super) struct Bytes(OsString);
+
+impl Bytes {
+    pub(super) fn as_path(&self) -> &Path {
+        Path::new(&self.0)
+    }
+
+    pub(super) fn as_slice(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Appends this path to `root`. Unlike `join`, it adds no slash for an empty one.
+    pub(super) fn below(&self, root: &Path) -> PathBuf {
+        root.components()
+            .chain(self.as_path().components())
+            .collect()
+    }
+
+    fn stays_below(&self) -> bool {
+        self.as_path()
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)))
+    }
+}
+
+impl From<&Path> for Bytes {
+    fn from(path: &Path) -> Self {
+        Self(path.into())
+    }
+}
+
+impl From<Vec<u8>> for Bytes {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(OsString::from_vec(bytes))
+    }
+}
+
+impl Serialize for Bytes {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut text = String::new();
+        for &byte in self.as_slice() {
+            if byte.is_ascii_graphic() && byte != b'%' {
+                text.push(char::from(byte));
+            } else {
+                text.push('%');
+                text.push_str(&hex([byte]));
+            }
+        }
+        serializer.serialize_str(&text)
+    }
+}
+
+impl TryFrom<String> for Bytes {
+    type Error = io::Error;
+
+    fn try_from(text: String) -> io::Result<Self> {
+        let mut parts = text.split('%');
+        let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+        for part in parts {
+            let (digits, rest) = part.split_at_checked(2).ok_or_else(damaged)?;
+            bytes.push(u8::from_str_radix(digits, 16).map_err(|_| damaged())?);
+            bytes.extend_from_slice(rest.as_bytes());
+        }
+        Ok(bytes.into())
+    }
+}
+
+pub(super) struct Writer {
+    file: BufWriter<AtomicFile>,
+    digest: Context,
+}
+
+impl Writer {
+    pub(super) fn create(backup: &Path) -> io::Result<Self> {
+        let path = backup.join(FILE);
+        let mut file = BufWriter::new(AtomicFile::create_unique(path.as_path())?);
+        let mut digest = Context::new(&SHA256);
+        file.write_all(HEADER)?;
+        digest.update(HEADER);
+        Ok(Self { file, digest })
+    }
+
+    pub(super) fn add(&mut self, line: &Line) -> io::Result<()> {
+        let mut bytes = serde_json::to_vec(line)?;
+        bytes.push(b'\n');
+        if bytes.len() as u64 > MAX_LINE_BYTES {
+            return Err(io::Error::other(
+                "a file's extended attributes exceed 16 MiB as text",
+            ));
+        }
+        self.digest.update(&bytes);
+        self.file.write_all(&bytes)
+    }
+
+    pub(super) fn commit(mut self) -> io::Result<()> {
+        self.file.write_all(last_line(self.digest).as_bytes())?;
+        self.file
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)?
+            .commit()
+    }
+}
+
+/// Calls `visit` for each line. Damage may show only at the end, so read an index once before
+/// acting on it.
+pub(super) fn read(backup: &Path, mut visit: impl FnMut(Line) -> io::Result<()>) -> io::Result<()> {
+    let mut file = BufReader::new(File::open(backup.join(FILE))?);
+    if read_line(&mut file)? != HEADER {
+        return Err(damaged());
+    }
+    let mut digest = Context::new(&SHA256);
+    digest.update(HEADER);
+
+    loop {
+        let bytes = read_line(&mut file)?;
+        if file.fill_buf()?.is_empty() {
+            let is_whole = bytes == last_line(digest).as_bytes();
+            return if is_whole { Ok(()) } else { Err(damaged()) };
+        }
+        digest.update(&bytes);
+
+        let line: Line = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
+        let is_valid = match &line {
+            Line::Item(item) => item.path.stays_below() && !item.path.is_empty(),
+            Line::Entry(entry) => entry.path.stays_below(),
+            Line::Summary(_) => true,
+        };
+        if !is_valid {
+            return Err(damaged());
+        }
+        visit(line)?;
+    }
+}
+
+fn read_line(file: &mut BufReader<File>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes)?;
+    Ok(bytes)
+}
+
+fn last_line(digest: Context) -> String {
+    format!("end {}\n", hex(digest.finish()))
+}
+
+pub(super) fn damaged() -> io::Error {
+    io::Error::other(format!("{FILE} is damaged or of a newer version"))
+}
+
+/// Returns a function that adds `path` to an error. A pod may have chosen it, so it is escaped.
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+    move |error| {
+        let path = path.to_string_lossy();
+        let path = path.escape_debug();
+        let text = match error.kind() {
+            io::ErrorKind::NotFound if error.raw_os_error().is_some() => {
+                format!("{path} is missing")
+            }
+            _ => format!("{path}: {error}"),
+        };
+        io::Error::new(error.kind(), text)
+    }
+}

@@ -1,0 +1,185 @@
+//! The steps of [`Backup::save`].
+
+use super::{
+    Backup, BackupReport, SNAPSHOT_FILE, VOLUMES,
+    index::{Bytes, Entry, Item, Line, Role, Summary, Writer},
+    invalid,
+    owners::PodOwners,
+    progress::Meter,
+    sources::{Source, Sources},
+    tree::{self, capture::capture, system},
+    volumes,
+};
+use crate::{
+    Error,
+    admin::Snapshot,
+    data_dir::create_private_dir,
+    machine::node_name,
+    server::{datastore::Choice, keys, snapshot_file::file_error},
+};
+use luthier_env::Env;
+use std::{
+    fs, io,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
+    path::Path,
+};
+
+pub(super) async fn run(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Error> {
+    check_keys(dir)?;
+    create(&backup.path)?;
+
+    let saved = fill(backup, env, dir).await;
+    if saved.is_err()
+        && let Err(error) = luthier_fstree::remove(&backup.path)
+    {
+        warn!(
+            "cannot remove the partial backup {}: {error}",
+            backup.path.display()
+        );
+    }
+    saved
+}
+
+fn check_keys(dir: &Path) -> Result<(), Error> {
+    for key in keys::SHARED_FILES {
+        let path = dir.join("pki").join(key);
+        if !path.try_exists().map_err(|e| file_error(&path, &e))? {
+            let dir = dir.display();
+            return Err(invalid(format!(
+                "{dir} has no pki/{key}: expected the data directory of a server"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn create(path: &Path) -> Result<(), Error> {
+    let parent = path.parent().map_or(Ok(()), create_private_dir);
+    match parent.and_then(|()| fs::DirBuilder::new().mode(0o700).create(path)) {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Err(invalid(format!(
+            "{} exists: name a new directory",
+            path.display()
+        ))),
+        created => created.map_err(|e| file_error(path, &e)),
+    }
+}
+
+async fn fill(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Error> {
+    // The store comes first, so that every key and volume which it names is copied.
+    if !matches!(
+        Choice::recorded(dir)?,
+        Some(Choice::Etcd(_) | Choice::Custom)
+    ) {
+        Snapshot::save(env, dir, backup.path.join(SNAPSHOT_FILE)).await?;
+    }
+
+    let dir = dir.canonicalize().map_err(|e| file_error(dir, &e))?;
+    let clock = env.clone();
+    backup
+        .blocking(env, move |backup, meter| copy(backup, &clock, &dir, meter))
+        .await
+}
+
+fn find_sources(backup: &Backup, dir: &Path) -> Result<Sources, Error> {
+    let mut sources = Sources::default();
+    sources.add_server_files(dir)?;
+    sources.add_images(dir)?;
+    if !backup.has_volumes {
+        return Ok(sources);
+    }
+
+    sources
+        .add_storage(dir)
+        .map_err(|e| file_error(&dir.join(VOLUMES), &e))?;
+    let snapshot = backup.path.join(SNAPSHOT_FILE);
+    if snapshot.exists() {
+        let node = node_name::remembered(dir);
+        let volumes = volumes::list(&Snapshot::read(snapshot)?.state, node.as_deref())?;
+        sources.add_volumes(dir, volumes)?;
+    } else {
+        sources.omitted.push(format!(
+            "any volume outside {VOLUMES}: only the external datastore lists them"
+        ));
+    }
+    Ok(sources)
+}
+
+fn copy(backup: &Backup, env: &Env, dir: &Path, meter: &mut Meter) -> Result<BackupReport, Error> {
+    let unwritable = |e: io::Error| file_error(&backup.path, &e);
+    let sources = find_sources(backup, dir)?;
+    let owners = PodOwners::of(dir)?;
+    let mut index = Writer::create(&backup.path).map_err(unwritable)?;
+    let mut items =
+        Vec::from_iter(add_snapshot(&backup.path, &mut index, meter).map_err(unwritable)?);
+    let mut summary = Summary {
+        data_dir: dir.into(),
+        omitted: sources.omitted.clone(),
+        ..Summary::default()
+    };
+
+    for Source { item, path } in &sources.all {
+        let name = item.path.as_path().display();
+        if matches!(item.role, Role::Volume | Role::Image)
+            && fs::symlink_metadata(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
+        {
+            summary
+                .omitted
+                .push(format!("{name}: it was deleted during the backup"));
+            continue;
+        }
+
+        index.add(&Line::Item(item.clone())).map_err(unwritable)?;
+        let add = |mut entry: Entry| {
+            owners.correct(item.path.as_path(), &mut entry);
+            index.add(&Line::Entry(entry))
+        };
+        let captured = capture(env, path, item, &backup.path, backup.may_pause, meter, add);
+        let captured = captured.map_err(|e| {
+            invalid(format!(
+                "cannot copy {} to {}: {e}",
+                path.display(),
+                item.path.below(&backup.path).display()
+            ))
+        })?;
+
+        if !captured.is_consistent {
+            summary.changing.push(name.to_string());
+        }
+        if captured.left_out > 0 {
+            summary.left_out += captured.left_out;
+            summary.omitted.push(format!(
+                "a part of {name}: paths are too long, or were renamed"
+            ));
+        }
+        items.push(item.clone());
+    }
+
+    let report = BackupReport::new(&summary, &items);
+    index.add(&Line::Summary(summary)).map_err(unwritable)?;
+    system::sync(&backup.path).map_err(unwritable)?;
+    index.commit().map_err(unwritable)?;
+    Ok(report)
+}
+
+/// Lists the snapshot in the index, if the backup has one.
+fn add_snapshot(backup: &Path, index: &mut Writer, meter: &mut Meter) -> io::Result<Option<Item>> {
+    let file = backup.join(SNAPSHOT_FILE);
+    if !file.try_exists()? {
+        return Ok(None);
+    }
+    let found = fs::metadata(&file)?;
+    let item = Item::new(SNAPSHOT_FILE, Role::Store);
+    meter.begin("computing the digest of", item.path.as_path());
+
+    index.add(&Line::Item(item.clone()))?;
+    index.add(&Line::Entry(Entry {
+        path: Bytes::default(),
+        content: tree::describe(&file, meter)?,
+        user: 0,
+        group: 0,
+        mode: found.mode(),
+        modified: (found.mtime(), found.mtime_nsec()),
+        attributes: Vec::new(),
+    }))?;
+    Ok(Some(item))
+}

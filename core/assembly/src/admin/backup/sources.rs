@@ -1,0 +1,183 @@
+//! The list of what a backup copies, and of what it cannot hold.
+
+use super::{
+    IMAGES, SERVER_ENTRIES, VOLUMES,
+    index::{Item, Origin, Role},
+    invalid,
+    tree::extract::{STAGING, is_vacant},
+    volumes::{Place, Volume},
+};
+use crate::{Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+/// The directories whose content is the running machine's, and no data.
+const MACHINE_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+pub(super) struct Source {
+    pub(super) item: Item,
+    pub(super) path: PathBuf,
+}
+
+#[derive(Default)]
+pub(super) struct Sources {
+    pub(super) all: Vec<Source>,
+    pub(super) omitted: Vec<String>,
+    /// Keeps the layers while they are copied.
+    #[cfg(feature = "oci")]
+    images: Option<luthier_runtime_oci::ImportedFiles>,
+}
+
+impl Sources {
+    pub(super) fn add_server_files(&mut self, dir: &Path) -> Result<(), Error> {
+        for name in SERVER_ENTRIES {
+            let path = dir.join(name);
+            let unreadable = |e: io::Error| file_error(&path, &e);
+            if !is_vacant(&path).map_err(unreadable)? {
+                self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_images(&mut self, dir: &Path) -> Result<(), Error> {
+        let store = dir.join(IMAGES);
+        if is_vacant(&store.join("images")).map_err(|e| file_error(&store, &e))? {
+            return Ok(());
+        }
+
+        #[cfg(feature = "oci")]
+        if nix::unistd::geteuid().is_root() {
+            let found = luthier_runtime_oci::ImportedFiles::of(&store);
+            let found = found.map_err(|e| Error::caused(crate::ErrorKind::Runtime, &e))?;
+            for path in found.paths().to_vec() {
+                self.add(Path::new(IMAGES).join(&path), Role::Image, store.join(path));
+            }
+            for name in self.images.insert(found).incomplete() {
+                self.omitted.push(format!(
+                    "image {name}: its record or a layer is damaged, or outside the data directory"
+                ));
+            }
+            return Ok(());
+        }
+        self.omitted.push(
+            "imported images: they need the feature `oci`, and root or a user namespace".to_owned(),
+        );
+        Ok(())
+    }
+
+    /// Adds everything in `storage`, which may have files of volumes that were retained.
+    pub(super) fn add_storage(&mut self, dir: &Path) -> io::Result<()> {
+        let storage = dir.join(VOLUMES);
+        if !storage.try_exists()? && !storage.is_symlink() {
+            return Ok(());
+        }
+        for entry in fs::read_dir(storage.canonicalize()?)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let text = name.to_string_lossy();
+            if text == STAGING || text == "lost+found" || text.starts_with(".luthier-") {
+                continue;
+            }
+            // A volume may have been moved to another disk. Other links are saved as links.
+            let mut path = entry.path();
+            if text.starts_with("pvc-") && path.is_dir() {
+                path = path.canonicalize()?;
+            }
+            self.add(Path::new(VOLUMES).join(&name), Role::Volume, path);
+        }
+        Ok(())
+    }
+
+    /// Adds or names each of the cluster's volumes.
+    pub(super) fn add_volumes(
+        &mut self,
+        dir: &Path,
+        mut volumes: Vec<Volume>,
+    ) -> Result<(), Error> {
+        let roots = VolumeRoots::of(dir)?;
+        // A volume comes before those inside it.
+        volumes.sort_by(|a, b| a.place.cmp(&b.place));
+
+        for Volume {
+            name,
+            place,
+            is_required,
+        } in volumes
+        {
+            let path = match &place {
+                Place::Provisioned(written) => roots.locate(written),
+                Place::Fixed(path) => path.clone(),
+                Place::Elsewhere(why) => {
+                    self.omitted.push(format!("volume {name}: {why}"));
+                    continue;
+                }
+            };
+            let shown = path.display();
+            match (path.canonicalize(), place) {
+                (Err(e), _) if e.kind() == io::ErrorKind::NotFound && !is_required => {
+                    self.omitted
+                        .push(format!("volume {name}: {shown} does not exist"));
+                }
+                (Err(e), _) => {
+                    return Err(invalid(format!(
+                        "cannot save the volume {name}: {shown}: {e}. Mount its disk, or use \
+                         `Backup::without_volumes`"
+                    )));
+                }
+                (Ok(real), Place::Provisioned(written)) => self.add_provisioned(&written, real),
+                (Ok(real), _) if holds_data(&real, dir) => self.add_fixed(name, &path, real),
+                (Ok(_), _) => self.omitted.push(format!(
+                    "volume {name}: {shown} is a device, or a directory of the machine itself"
+                )),
+            }
+        }
+        Ok(())
+    }
+
+    fn add_provisioned(&mut self, written: &Path, real: PathBuf) {
+        let name = Path::new(VOLUMES).join(written.file_name().unwrap_or_default());
+        self.all.retain(|source| source.item.path.as_path() != name);
+        self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(written.into()));
+    }
+
+    fn add_fixed(&mut self, volume: String, written: &Path, real: PathBuf) {
+        for source in &mut self.all {
+            if let Ok(inside) = real.strip_prefix(&source.path) {
+                source.item.volumes.push((volume, inside.into()));
+                return;
+            }
+        }
+
+        let mut name = Path::new(VOLUMES).join(&volume);
+        while self
+            .all
+            .iter()
+            .any(|source| source.item.path.as_path() == name)
+        {
+            name.as_mut_os_string().push("_");
+        }
+        let item = self.add(name, Role::Volume, real);
+        item.origin = Some(Origin::Fixed(written.into()));
+        item.volumes.push((volume, Path::new("").into()));
+    }
+
+    fn add(&mut self, name: impl AsRef<Path>, role: Role, path: PathBuf) -> &mut Item {
+        let position = self.all.len();
+        self.all.push(Source {
+            item: Item::new(name, role),
+            path,
+        });
+        &mut self.all[position].item
+    }
+}
+
+fn holds_data(path: &Path, data_dir: &Path) -> bool {
+    (path.is_dir() || path.is_file())
+        && !data_dir.starts_with(path)
+        && !MACHINE_DIRECTORIES
+            .iter()
+            .any(|other| path.starts_with(other))
+}

@@ -1,0 +1,233 @@
+//! Backups of a stopped server whose store is written directly.
+
+use super::*;
+use crate::{
+    admin::{Snapshot, check},
+    server::keys,
+};
+use luthier_store::{Command, Put, State, Txn};
+use serde_json::{Value, json};
+use std::{
+    ffi::OsStr,
+    fs::{self, File, Permissions},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, symlink},
+    },
+};
+
+/// The index as the release with version 1 wrote it.
+const INDEX_1: &str = "luthier-backup 1\npki node-name storage snapshot.db\n";
+
+struct Lab {
+    env: Env,
+    temp: tempfile::TempDir,
+    backup: Backup,
+}
+
+impl Lab {
+    fn new() -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let backup = Backup::at(temp.path().join("saved"));
+        Self {
+            env: Env::real(),
+            temp,
+            backup,
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.temp.path().canonicalize().unwrap().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    /// Creates the server `data` with bound volumes of these names and specs.
+    async fn create_server(&self, volumes: &[(&str, Value)]) {
+        let mut txn = Txn::new().then(Put::new("/registry/core/namespaces/default", "{}"));
+        for (name, spec) in volumes {
+            let volume = json!({ "metadata": { "name": name }, "spec": spec, "status": { "phase": "Bound" } });
+            txn = txn.then(Put::new(
+                format!("/registry/core/persistentvolumes/{name}"),
+                volume.to_string(),
+            ));
+        }
+        let mut state = State::new();
+        state.apply(&Command::Txn(txn)).unwrap();
+        Snapshot::new(state)
+            .restore(&self.env, self.path("data"))
+            .await
+            .unwrap();
+
+        for key in keys::SHARED_FILES {
+            self.write(&format!("data/pki/{key}"), key);
+        }
+        self.write("data/node-name", "here\n");
+        self.write("data/storage/v/table", "row");
+    }
+
+    async fn save(&self) -> Result<BackupReport, Error> {
+        self.backup.save(&self.env, self.path("data")).await
+    }
+
+    async fn restore(&self, name: &str) -> Result<BackupReport, Error> {
+        self.backup.restore(&self.env, self.path(name)).await
+    }
+}
+
+fn local(path: &Path, node: &str) -> Value {
+    let on_node = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] });
+    let required = json!({ "nodeSelectorTerms": [{ "matchExpressions": [on_node] }] });
+    json!({ "local": { "path": path }, "nodeAffinity": { "required": required } })
+}
+
+#[tokio::test]
+async fn restore_keeps_names_modes_links_holes_and_attributes() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    let old = lab.path("data/storage/v");
+    let name = OsStr::from_bytes(b"a \n\"%41\xff");
+    let file = File::create(old.join(name)).unwrap();
+    file.write_all_at(b"end", 8 << 20).unwrap();
+    file.set_permissions(Permissions::from_mode(0o4750))
+        .unwrap();
+    fs::hard_link(old.join(name), old.join("same")).unwrap();
+    symlink("/nowhere", old.join("link")).unwrap();
+    nix::unistd::mkfifo(&old.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let has_attributes =
+        luthier_fstree::attributes::set(&old.join(name), c"user.a", b"\0b").is_ok();
+
+    assert!(lab.save().await.unwrap().changing.is_empty());
+    lab.restore("new").await.unwrap();
+
+    let new = lab.path("new/storage/v");
+    let found = fs::metadata(new.join(name)).unwrap();
+    assert_eq!((found.nlink(), found.mode() & 0o7777), (2, 0o4750));
+    assert!(found.blocks() * 512 < found.len());
+    assert!(fs::read(new.join("same")).unwrap().ends_with(b"\0end"));
+    assert_eq!(
+        fs::read_link(new.join("link")).unwrap(),
+        Path::new("/nowhere")
+    );
+    assert!(
+        fs::metadata(new.join("fifo"))
+            .unwrap()
+            .file_type()
+            .is_fifo()
+    );
+    let attribute = luthier_fstree::attributes::get(&new.join(name), c"user.a").ok();
+    assert_eq!(attribute, has_attributes.then(|| b"\0b".to_vec()));
+}
+
+#[tokio::test]
+async fn changed_or_missing_file_is_refused_before_the_target_is_created() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.save().await.unwrap();
+
+    for name in ["index", "snapshot.db", "node-name", "storage/v/table"] {
+        let path = lab.path("saved").join(name);
+        let intact = fs::read(&path).unwrap();
+        let mut changed = intact.clone();
+        changed[intact.len() / 2] ^= 1;
+        fs::write(&path, changed).unwrap();
+        let error = lab.restore("new").await.unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
+
+        fs::remove_file(&path).unwrap();
+        let error = lab.restore("new").await.unwrap_err().to_string();
+        assert!(error.contains(&format!("{name} is missing")), "{error}");
+        fs::write(&path, intact).unwrap();
+    }
+    assert!(!lab.path("new").exists());
+    lab.backup.verify(&lab.env).await.unwrap();
+}
+
+#[tokio::test]
+async fn each_volume_is_copied_or_named_and_another_path_gets_its_own() {
+    let lab = Lab::new();
+    let volumes = [
+        ("linked", local(&lab.path("link"), "here")),
+        ("far", local(&lab.path("link"), "there")),
+        (
+            "cloud",
+            json!({ "csi": { "driver": "d", "volumeHandle": "h" } }),
+        ),
+    ];
+    lab.create_server(&volumes).await;
+    symlink("disk", lab.path("link")).unwrap();
+    let error = lab.save().await.unwrap_err().to_string();
+    assert!(error.contains("the volume linked"), "{error}");
+
+    lab.write("disk/table", "saved");
+    lab.save().await.unwrap();
+    lab.write("disk/table", "live");
+    let report = lab.restore("new").await.unwrap();
+
+    assert_eq!(
+        report.omitted,
+        [
+            "volume cloud: it belongs to the CSI driver d",
+            "volume far: it is on another node"
+        ]
+    );
+    assert_eq!(
+        report.relocated,
+        [("linked".to_owned(), lab.path("new/storage/linked"))]
+    );
+    assert_eq!(lab.read("new/storage/linked/table"), "saved");
+    assert_eq!(lab.read("disk/table"), "live");
+
+    luthier_fstree::remove(lab.path("data")).unwrap();
+    fs::remove_file(lab.path("disk/table")).unwrap();
+    assert!(lab.restore("data").await.unwrap().relocated.is_empty());
+    assert_eq!(lab.read("disk/table"), "saved");
+}
+
+#[tokio::test]
+async fn backup_of_version_1_restores_at_a_later_revision_each_time() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.save().await.unwrap();
+    lab.write("saved/index", INDEX_1);
+
+    let mut last = 0;
+    for name in ["first", "second"] {
+        lab.restore(name).await.unwrap();
+        assert_eq!(lab.read(&format!("{name}/storage/v/table")), "row");
+        let revision = check(&lab.env, lab.path(name))
+            .await
+            .unwrap()
+            .state
+            .status()
+            .revision
+            .0;
+        assert!(
+            (last + 100..1 << 53).contains(&revision),
+            "{revision} after {last}"
+        );
+        last = revision;
+    }
+}
+
+#[tokio::test]
+async fn unreadable_key_is_not_taken_for_another_clusters() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.save().await.unwrap();
+    fs::create_dir_all(lab.path("new/pki").join(keys::SHARED_FILES[0])).unwrap();
+
+    let error = lab.restore("new").await.unwrap_err().to_string();
+
+    assert!(
+        error.contains("cannot read") && !error.contains("move"),
+        "{error}"
+    );
+}

@@ -1,0 +1,241 @@
+//! The restore of one item, which appears at its path only once it is complete and synced.
+
+use super::{copy_file, rename, system};
+use crate::{
+    admin::backup::{
+        index::{Content, Entry, Role, at, damaged},
+        progress::Meter,
+    },
+    data_dir::create_private_dir,
+};
+use luthier_fstree::attributes;
+use nix::{
+    fcntl::AT_FDCWD,
+    sys::{
+        stat::{UtimensatFlags, utimensat},
+        time::TimeSpec,
+    },
+    unistd::geteuid,
+};
+use std::{
+    ffi::{CStr, CString},
+    fs::{self, File, Permissions},
+    io::{self, ErrorKind},
+    os::unix::fs::{PermissionsExt, lchown, symlink},
+    path::{Path, PathBuf},
+};
+
+/// The name of an incomplete copy. A volume's own name may be too long for a suffix.
+pub(in crate::admin::backup) const STAGING: &str = "restoring.luthier.new";
+/// The marks of an opaque directory in a layer, for root and in a user namespace.
+const OPAQUE: [&CStr; 2] = [c"trusted.overlay.opaque", c"user.overlay.opaque"];
+
+/// Returns whether `path` is missing, an empty directory or disk, or one that a restore has begun
+/// to fill.
+pub(in crate::admin::backup) fn is_vacant(path: &Path) -> io::Result<bool> {
+    let entries = match fs::read_dir(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(!path.is_symlink()),
+        Err(e) if e.kind() == ErrorKind::NotADirectory => return Ok(false),
+        entries => entries?,
+    };
+    let mut is_empty = true;
+    for entry in entries {
+        let name = entry?.file_name();
+        if name == STAGING {
+            return Ok(true);
+        }
+        is_empty &= name == "lost+found";
+    }
+    Ok(is_empty)
+}
+
+pub(in crate::admin::backup) struct Extraction {
+    source: PathBuf,
+    target: PathBuf,
+    role: Role,
+    /// A private directory on the target's file system.
+    staging: PathBuf,
+    /// The copy, in `staging`.
+    root: PathBuf,
+    /// The directories from the root to the last entry. They get their metadata when they are full.
+    open: Vec<Entry>,
+}
+
+impl Extraction {
+    /// Begins a copy to the [vacant](is_vacant) `target`.
+    pub(in crate::admin::backup) fn begin(
+        source: PathBuf,
+        target: &Path,
+        role: Role,
+    ) -> io::Result<Self> {
+        // A directory that exists stays, since it may be a mount or a link.
+        let parent = target
+            .parent()
+            .filter(|_| !target.is_dir())
+            .unwrap_or(target);
+        create_private_dir(parent)?;
+        let staging = parent.canonicalize()?.join(STAGING);
+        create_private_dir(&staging)?;
+        let root = staging.join("item");
+        luthier_fstree::remove(&root)?;
+
+        Ok(Self {
+            source,
+            target: target.to_owned(),
+            role,
+            staging,
+            root,
+            open: Vec::new(),
+        })
+    }
+
+    pub(in crate::admin::backup) fn add(
+        &mut self,
+        entry: Entry,
+        meter: &mut Meter,
+    ) -> io::Result<()> {
+        // Each parent is a directory that was created here, so no link leads out of the copy.
+        let parent = entry.path.as_path().parent();
+        while let Some(full) = self.open.pop_if(|last| Some(last.path.as_path()) != parent) {
+            self.set_metadata(&full.path.below(&self.root), &full)
+                .map_err(at(&full.path.below(&self.target)))?;
+        }
+        if parent.is_some() && self.open.is_empty() {
+            return Err(damaged());
+        }
+
+        meter.add_file();
+        self.create(&entry, meter)
+            .map_err(at(&entry.path.below(&self.target)))?;
+        if entry.content == Content::Directory {
+            self.open.push(entry);
+        }
+        Ok(())
+    }
+
+    /// Copies the source with the metadata of its own files, for an index that lists none.
+    pub(in crate::admin::backup) fn add_unlisted(&self) -> io::Result<u64> {
+        if self.source.is_symlink() && self.role == Role::Volume {
+            symlink(fs::read_link(&self.source)?, &self.root).map(|()| 0)
+        } else if self.source.is_dir() {
+            luthier_fstree::copy(&self.source.canonicalize()?, &self.root)
+        } else {
+            fs::copy(&self.source, &self.root).map(|_| 0)
+        }
+    }
+
+    pub(in crate::admin::backup) fn finish(self) -> io::Result<()> {
+        self.move_into_place().map_err(at(&self.target))
+    }
+
+    fn move_into_place(&self) -> io::Result<()> {
+        for full in self.open.iter().rev() {
+            self.set_metadata(&full.path.below(&self.root), full)?;
+        }
+        system::sync(&self.staging)?;
+
+        if self.target.is_dir() && !self.root.is_symlink() {
+            self.fill_target()?;
+        } else {
+            rename(&self.root, &self.target)?;
+        }
+        luthier_fstree::remove(&self.staging)?;
+        File::open(self.staging.parent().unwrap_or(&self.target))?.sync_all()
+    }
+
+    fn fill_target(&self) -> io::Result<()> {
+        // Some file systems skip entries of a directory that shrinks while it is read.
+        let mut has_moved = true;
+        while std::mem::take(&mut has_moved) {
+            for child in fs::read_dir(&self.root)? {
+                let child = child?;
+                let target = self.target.join(child.file_name());
+                if fs::symlink_metadata(&target).is_err() {
+                    rename(&child.path(), &target)?;
+                    has_moved = true;
+                }
+            }
+        }
+
+        let Some(root) = self.open.first() else {
+            return Ok(());
+        };
+        match self.set_metadata(&self.target.canonicalize()?, root) {
+            // The root of a disk may belong to the administrator who has mounted it.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+            other => other,
+        }
+    }
+
+    fn create(&self, entry: &Entry, meter: &mut Meter) -> io::Result<()> {
+        let path = entry.path.below(&self.root);
+        match &entry.content {
+            Content::Directory => return fs::create_dir(path),
+            Content::HardLink(first) => {
+                let first = first.below(&self.root).canonicalize()?;
+                if !first.starts_with(&self.root) {
+                    return Err(damaged());
+                }
+                return fs::hard_link(first, path);
+            }
+            Content::File { size, .. } => {
+                copy_file(&entry.path.below(&self.source), *size, &path, meter)?
+            }
+            Content::Symlink(target) => symlink(target.as_path(), &path)?,
+            Content::Special(device) => system::create_special(&path, entry.mode, *device)?,
+        }
+        self.set_metadata(&path, entry)
+    }
+
+    fn set_metadata(&self, path: &Path, entry: &Entry) -> io::Result<()> {
+        // The owner comes first, because its change clears capabilities and the set-uid bit.
+        if self.role != Role::Server {
+            set_owner(path, entry)?;
+            for (name, value) in &entry.attributes {
+                self.set_attribute(path, &CString::new(name.as_slice())?, value.as_slice())?;
+            }
+        }
+        if !matches!(entry.content, Content::Symlink(_)) {
+            fs::set_permissions(path, Permissions::from_mode(entry.mode & 0o7777))?;
+        }
+
+        let time = TimeSpec::new(entry.modified.0, entry.modified.1);
+        Ok(utimensat(
+            AT_FDCWD,
+            path,
+            &time,
+            &time,
+            UtimensatFlags::NoFollowSymlink,
+        )?)
+    }
+
+    fn set_attribute(&self, path: &Path, name: &CStr, value: &[u8]) -> io::Result<()> {
+        let set = if self.role == Role::Image && OPAQUE.contains(&name) {
+            attributes::set(path, OPAQUE[0], value)
+                .or_else(|_| attributes::set(path, OPAQUE[1], value))
+        } else {
+            attributes::set(path, name, value)
+        };
+        set.map_err(|e| {
+            let text = format!(
+                "cannot set the attribute {name:?}: {e}. Restore as the user who saved it, to a \
+                 file system with extended attributes"
+            );
+            io::Error::new(e.kind(), text)
+        })
+    }
+}
+
+fn set_owner(path: &Path, entry: &Entry) -> io::Result<()> {
+    // ID 0 stands for the user of the node.
+    let is_root = geteuid().is_root();
+    let [user, group] = [entry.user, entry.group].map(|id| (is_root || id != 0).then_some(id));
+    lchown(path, user, group).map_err(|e| {
+        let text = format!(
+            "cannot give it to {}:{}: {e}. Restore as root, or as a user with newuidmap and \
+             ranges in /etc/subuid and /etc/subgid",
+            entry.user, entry.group
+        );
+        io::Error::new(e.kind(), text)
+    })
+}
