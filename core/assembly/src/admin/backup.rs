@@ -24,15 +24,13 @@ use progress::{Meter, Observer};
 use std::path::{Path, PathBuf};
 
 const SNAPSHOT_FILE: &str = "snapshot.db";
-const DEFAULTS_FILE: &str = "defaults.json";
 const VOLUMES: &str = "storage";
 const IMAGES: &str = "containers";
 /// The entries of a data directory that a server cannot make again, apart from pods' files.
-const SERVER_ENTRIES: [&str; 8] = [
+const SERVER_ENTRIES: [&str; 7] = [
     "pki",
     "datastore",
     "node-name",
-    DEFAULTS_FILE,
     "node-flags.json",
     "manifests",
     "registries.yaml",

@@ -33,7 +33,7 @@ pub(super) struct Item {
     /// Its path in the backup, and in a data directory.
     pub(super) path: Bytes,
     pub(super) role: Role,
-    /// The path under which the cluster knows it, if it is a volume.
+    /// The path under which the node knew it, if it is a volume.
     pub(super) origin: Option<Origin>,
     /// The names of the volumes with a fixed path in it, each with its path below the item.
     pub(super) volumes: Vec<(String, Bytes)>,
@@ -73,6 +73,8 @@ pub(super) enum Role {
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Summary {
     pub(super) data_dir: Bytes,
+    /// The release whose defaults apply. The directory may have had no record of it.
+    pub(super) defaults: Option<String>,
     pub(super) left_out: u64,
     pub(super) omitted: Vec<String>,
     pub(super) changing: Vec<String>,

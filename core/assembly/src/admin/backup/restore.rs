@@ -1,7 +1,7 @@
 //! The steps of [`Backup::restore`].
 
 use super::{
-    Backup, BackupReport, DEFAULTS_FILE, VOLUMES,
+    Backup, BackupReport, IMAGES, VOLUMES,
     contents::Contents,
     entry_names,
     index::{self, Item, Line, Origin, Role, at},
@@ -11,9 +11,9 @@ use super::{
     volumes,
 };
 use crate::{
-    DataDir, DataDirSource, Error,
+    DataDir, DataDirSource, Defaults, Error,
     admin::snapshot,
-    data_dir::VolumeRoots,
+    data_dir::{Part, VolumeRoots, create_private_dir},
     server::{keys, snapshot_file::file_error},
 };
 use luthier_env::Env;
@@ -36,8 +36,21 @@ pub(super) async fn run(
     let mut contents = backup.blocking(env, Contents::verify).await?;
     check_keys(&backup.path.join("pki"), &data.path().join("pki"))?;
 
+    let defaults = match &contents.summary.defaults {
+        Some(release) => release.parse::<Defaults>()?,
+        // No later release writes an index without them.
+        None => Defaults::of(data.path())?.min(Defaults::V0_1_1),
+    };
+
     let data = data.open()?;
     snapshot::check_vacant(&data)?;
+    if contents.items.iter().any(|item| item.role == Role::Image) {
+        data.reserve(Part::Worker)?;
+    }
+    data.set_defaults(defaults)?;
+    // From here on, the directory does not take another's volumes for its own.
+    snapshot::mark_restored(&data)?;
+
     let locked = data.clone();
     let copied = backup.blocking(env, move |backup, meter| {
         let report = restore_files(backup, &mut contents, &locked, meter)?;
@@ -46,11 +59,8 @@ pub(super) async fn run(
     let (report, saved) = copied.await?;
 
     // The store comes last, so that a restore which was interrupted can be repeated.
-    match saved {
-        Some(saved) => {
-            saved.restore(env, &data).await?;
-        }
-        None => snapshot::mark_restored(&data)?,
+    if let Some(saved) = saved {
+        saved.restore(env, &data).await?;
     }
     Ok(report)
 }
@@ -99,6 +109,10 @@ fn restore_files(
         }
         let target = match &item.origin {
             Some(Origin::Fixed(path)) if is_same_path => Some(path.as_path().to_owned()),
+            // A storage path may have outlived the data directory, with newer files.
+            Some(Origin::Provisioned(path)) if is_same_path && path.as_path().exists() => {
+                Some(path.as_path().to_owned())
+            }
             Some(Origin::Provisioned(path)) => {
                 Some(roots.locate(path.as_path())).filter(|found| found.exists())
             }
@@ -131,6 +145,12 @@ fn restore_files(
             .map_err(|e| file_error(&storage, &e))?;
     }
 
+    // Without root, `down` looks for files of subordinate IDs only if this directory exists.
+    if report.copied.contains(&VOLUMES) {
+        let images = data.join(IMAGES);
+        create_private_dir(&images).map_err(|e| file_error(&images, &e))?;
+    }
+
     let failed = |e: io::Error| invalid(format!("cannot restore {e}. The restore can be repeated"));
     if contents.has_entries {
         extract(&backup.path, &targets, meter).map_err(failed)?;
@@ -146,8 +166,7 @@ fn needs_copy(item: &Item, target: &Path) -> io::Result<bool> {
             "the link leads nowhere: mount its disk, or remove the link",
         ));
     }
-    // A directory that was just opened has today's defaults, not those of the cluster.
-    Ok(item.path.as_path() == Path::new(DEFAULTS_FILE) || is_vacant(target)?)
+    is_vacant(target)
 }
 
 fn extract(backup: &Path, targets: &Targets, meter: &mut Meter) -> io::Result<()> {

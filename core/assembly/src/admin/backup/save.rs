@@ -11,7 +11,7 @@ use super::{
     volumes,
 };
 use crate::{
-    Error,
+    Defaults, Error,
     admin::Snapshot,
     data_dir::create_private_dir,
     machine::node_name,
@@ -113,6 +113,7 @@ fn copy(backup: &Backup, env: &Env, dir: &Path, meter: &mut Meter) -> Result<Bac
         Vec::from_iter(add_snapshot(&backup.path, &mut index, meter).map_err(unwritable)?);
     let mut summary = Summary {
         data_dir: dir.into(),
+        defaults: Some(Defaults::of(dir)?.to_string()),
         omitted: sources.omitted.clone(),
         ..Summary::default()
     };

@@ -8,6 +8,7 @@ use super::{
     volumes::{Place, Volume},
 };
 use crate::{Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
+use luthier_fstree::MountTable;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -103,6 +104,7 @@ impl Sources {
 
         for Volume {
             name,
+            uid,
             place,
             is_required,
         } in volumes
@@ -116,7 +118,10 @@ impl Sources {
                 }
             };
             let shown = path.display();
-            match (path.canonicalize(), place) {
+            let found = path
+                .canonicalize()
+                .and_then(|real| check_disk(dir, &name, &uid, real));
+            match (found, place) {
                 (Err(e), _) if e.kind() == io::ErrorKind::NotFound && !is_required => {
                     self.omitted
                         .push(format!("volume {name}: {shown} does not exist"));
@@ -127,7 +132,7 @@ impl Sources {
                          `Backup::without_volumes`"
                     )));
                 }
-                (Ok(real), Place::Provisioned(written)) => self.add_provisioned(&written, real),
+                (Ok(real), Place::Provisioned(_)) => self.add_provisioned(&path, real),
                 (Ok(real), _) if holds_data(&real, dir) => self.add_fixed(name, &path, real),
                 (Ok(_), _) => self.omitted.push(format!(
                     "volume {name}: {shown} is a device, or a directory of the machine itself"
@@ -137,10 +142,10 @@ impl Sources {
         Ok(())
     }
 
-    fn add_provisioned(&mut self, written: &Path, real: PathBuf) {
-        let name = Path::new(VOLUMES).join(written.file_name().unwrap_or_default());
+    fn add_provisioned(&mut self, located: &Path, real: PathBuf) {
+        let name = Path::new(VOLUMES).join(located.file_name().unwrap_or_default());
         self.all.retain(|source| source.item.path.as_path() != name);
-        self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(written.into()));
+        self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(located.into()));
     }
 
     fn add_fixed(&mut self, volume: String, written: &Path, real: PathBuf) {
@@ -172,6 +177,18 @@ impl Sources {
         });
         &mut self.all[position].item
     }
+}
+
+/// Returns `path`, unless it is the empty mount point of a disk that the kubelet has recorded.
+fn check_disk(dir: &Path, volume: &str, uid: &str, path: PathBuf) -> io::Result<PathBuf> {
+    let had_disk = match fs::read_to_string(dir.join(format!("agent/disks/{volume:.250}"))) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        record => record?.contains(uid),
+    };
+    if had_disk && is_vacant(&path)? && MountTable::read()?.at(&path).is_none() {
+        return Err(io::Error::other("only its empty mount point is left"));
+    }
+    Ok(path)
 }
 
 fn holds_data(path: &Path, data_dir: &Path) -> bool {
