@@ -15,6 +15,7 @@ mod containers;
 mod crash;
 mod csi;
 mod damage;
+mod data_safety;
 mod devices;
 mod embedded;
 mod envtest;
