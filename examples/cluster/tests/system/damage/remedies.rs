@@ -32,6 +32,10 @@ pub(super) fn script(message: &str, dir: &str, has_other_servers: bool) -> Optio
         Some(format!(
             "kubectl delete node {dir} >&2; echo --token $(luthier token create)"
         ))
+    } else if has("--forget-flags all") {
+        Some("echo --forget-flags all".to_owned())
+    } else if has("apply with --defaults") {
+        Some("echo --defaults 0.1.1".to_owned())
     } else if has("give a token") {
         Some("echo --token $(luthier token create)".to_owned())
     } else {
