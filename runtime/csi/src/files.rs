@@ -59,8 +59,34 @@ impl VolumeData {
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) volumes: BTreeMap<VolumeId, Volume>,
-    /// The files of publications that cannot be read.
-    pub(crate) damaged: Vec<PathBuf>,
+    pub(crate) damaged: Damaged,
+}
+
+/// The files that cannot be read.
+#[derive(Clone, Default)]
+pub(crate) struct Damaged {
+    /// Each may be of any volume.
+    pub(crate) publications: Vec<PathBuf>,
+    stagings: Vec<PathBuf>,
+}
+
+impl Damaged {
+    /// Drops the files that have been written again or removed.
+    pub(crate) fn remaining(mut self) -> Self {
+        for files in [&mut self.publications, &mut self.stagings] {
+            files.retain(|file| VolumeData::read(file).is_err_and(|e| !is_missing(&e)));
+        }
+        self
+    }
+
+    /// Returns whether one of the files may record a mount of the volume with this unique name.
+    pub(crate) fn may_concern(&self, name: &str) -> bool {
+        let is_staged = VolumeId::parse(name).is_some_and(|id| {
+            let own = shared_directory(&id).join(DATA_FILE);
+            self.stagings.iter().any(|file| file.ends_with(&own))
+        });
+        is_staged || !self.publications.is_empty()
+    }
 }
 
 impl Found {
@@ -99,7 +125,7 @@ impl Found {
             Err(e) if is_missing(&e) => return,
             Err(e) => {
                 tracing::warn!(file = %file.display(), "cannot read a CSI volume's file: {e}");
-                return self.damaged.push(file.to_owned());
+                return self.damaged.publications.push(file.to_owned());
             }
         };
         let user = User {
@@ -125,20 +151,15 @@ impl Found {
                 });
             }
             Err(e) if is_missing(&e) => {}
-            Err(e) => tracing::warn!(
-                file = %file.display(),
-                "cannot read a CSI volume's file, so only its next pod will unstage it: {e}"
-            ),
+            Err(e) => {
+                tracing::warn!(
+                    file = %file.display(),
+                    "cannot read a CSI volume's file: {e}; the volume stays attached until its next \
+                     pod on this node has ended, or until you unmount it and remove the file"
+                );
+                self.damaged.stagings.push(file.to_owned());
+            }
         }
-    }
-}
-
-/// Fails if one of the `damaged` files has been neither written again nor removed.
-pub(crate) fn check_repaired(damaged: &[PathBuf]) -> Result<()> {
-    let is_damaged = |file: &&PathBuf| VolumeData::read(file).is_err_and(|e| !is_missing(&e));
-    match damaged.iter().find(is_damaged) {
-        Some(file) => Err(Error::UnknownUser(file.clone())),
-        None => Ok(()),
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::{
     driver::{Driver, Registry},
     error::{Error, Result},
+    files::Damaged,
     state::Volumes,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
@@ -34,8 +35,8 @@ pub(crate) struct Host {
     pub(crate) visible_root: PathBuf,
     pub(crate) metrics: MetricRecorder,
     pub(crate) volumes: Volumes,
-    /// The files of publications that could not be read at the start.
-    pub(crate) damaged: Vec<PathBuf>,
+    /// The files that could not be read at the start.
+    pub(crate) damaged: Damaged,
     pub(crate) shared: Shared,
 }
 
@@ -111,6 +112,12 @@ impl Host {
         };
         self.api("list the CSIDrivers", ready).await?;
         Ok(self.cached_settings(name))
+    }
+
+    /// Returns the files that still cannot be read.
+    pub(crate) async fn still_damaged(&self) -> Result<Damaged> {
+        let damaged = self.damaged.clone();
+        self.on_disk(move |_| Ok(damaged.remaining())).await
     }
 
     pub(crate) fn cached_settings(&self, name: &str) -> Option<CSIDriverSpec> {

@@ -5,7 +5,6 @@
 use crate::{
     api::{Map, NodeInfo},
     error::{Error, Result},
-    files,
     host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
 };
 use futures::StreamExt;
@@ -81,7 +80,7 @@ async fn reconcile(
     }
 
     let mut reported = Ok(());
-    if in_use_change(host, node, true).is_some() {
+    if in_use_change(host, node, |_| false).is_some() {
         reported = report_in_use(host).await.map(drop);
     }
 
@@ -105,15 +104,11 @@ pub(crate) fn attached_volumes(node: &Node) -> impl Iterator<Item = &String> {
 /// Brings `volumesInUse` up to date, and returns a Node that is no older than that write.
 pub(crate) async fn report_in_use(host: &Host) -> Result<Node> {
     await_settings(host).await?;
-    let damaged = host.damaged.clone();
-    let knows_all = damaged.is_empty()
-        || host
-            .on_disk(move |_| files::check_repaired(&damaged))
-            .await
-            .is_ok();
+    let damaged = host.still_damaged().await?;
+    let must_keep = |name: &str| damaged.may_concern(name);
 
     let _turn = host.shared.node_writes.lock().await;
-    update_node(host, &|node| in_use_change(host, node, knows_all)).await
+    update_node(host, &|node| in_use_change(host, node, must_keep)).await
 }
 
 /// Waits for the CSIDrivers that [`in_use_change`] reads from the cache.
@@ -124,8 +119,8 @@ async fn await_settings(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Returns the patch of `volumesInUse`, if it needs one. Without `may_remove` it only adds.
-fn in_use_change(host: &Host, node: &Node, may_remove: bool) -> Option<Value> {
+/// Returns the patch of `volumesInUse`, if it needs one. It removes no name that `must_keep` accepts.
+fn in_use_change(host: &Host, node: &Node, must_keep: impl Fn(&str) -> bool) -> Option<Value> {
     let reported = node
         .status
         .iter()
@@ -140,9 +135,7 @@ fn in_use_change(host: &Host, node: &Node, may_remove: bool) -> Option<Value> {
     });
 
     let mut in_use = host.volumes.in_use(&listed, &attaching);
-    if !may_remove {
-        in_use.extend(reported.clone().cloned());
-    }
+    in_use.extend(reported.clone().filter(|name| must_keep(name)).cloned());
     if reported.eq(&in_use) {
         return None;
     }
@@ -174,7 +167,7 @@ pub(crate) async fn describe_drivers(host: &Host) -> Result<()> {
 
     let is_new = |node: &Node| !node.annotations().contains_key(MANAGED_ANNOTATION);
     let next_change = |node: &Node| {
-        let first = in_use_change(host, node, false).filter(|_| is_new(node));
+        let first = in_use_change(host, node, |_| true).filter(|_| is_new(node));
         first.or_else(|| metadata_change(node, &infos))
     };
     let mut node = update_node(host, &next_change).await?;

@@ -71,7 +71,7 @@ impl Options {
 /// [`CSI_PLUGIN`](luthier_plugins::CSI_PLUGIN). Dropping it cancels its calls to drivers. Volumes
 /// stay mounted, and the next one adopts them.
 pub struct Csi {
-    host: Arc<Host>,
+    pub(crate) host: Arc<Host>,
 }
 
 impl Csi {

@@ -9,6 +9,7 @@ use crate::{
         StageRequest, UNPUBLISH, UNSTAGE,
     },
     expansion::Occasion,
+    node::report_in_use,
     spec::shared_directory,
 };
 use driver::{NAME, ZONE_LABEL};
@@ -515,4 +516,47 @@ async fn new_node_reports_the_volumes_on_disk_before_the_controller_relies_on_it
     })
     .await;
     assert_eq!(lab.volumes_in_use().await, [disk().to_string()]);
+}
+
+#[tokio::test]
+async fn volume_with_a_damaged_file_stays_in_use_until_it_is_unmounted() {
+    for is_staged in [false, true] {
+        let mut lab = Lab::start(json!({})).await;
+        if !is_staged {
+            lab.driver.make_minimal();
+        }
+        lab.add_volume("ReadWriteOnce", "Filesystem").await;
+        lab.attach(json!({"attached": true})).await;
+        let target = lab.add_pod("a").await.join(MOUNT);
+        lab.await_phase("a", "Running").await;
+
+        lab.stop_agent().await;
+        let file = if is_staged {
+            let directory = lab.root().join(shared_directory(&disk()));
+            directory.join("vol_data.json")
+        } else {
+            target.with_file_name("vol_data.json")
+        };
+        fs::write(file, "damaged").unwrap();
+        lab.start_agent().await;
+        lab.register().await;
+        if is_staged {
+            lab.delete_pod("a").await;
+            lab.await_removal("a").await;
+        }
+        report_in_use(&lab.csi().host).await.unwrap();
+        assert_eq!(lab.volumes_in_use().await, [disk().to_string()]);
+
+        // The next pod writes the staged volume's file again.
+        if is_staged {
+            lab.add_pod("a").await;
+            lab.await_phase("a", "Running").await;
+        }
+        lab.delete_pod("a").await;
+        lab.until("the release", async || {
+            lab.volumes_in_use().await.is_empty()
+        })
+        .await;
+        assert_eq!(lab.driver.calls().contains(&UNSTAGE), is_staged);
+    }
 }

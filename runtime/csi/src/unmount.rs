@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// Unpublishes a pod's volume, and tries to unstage it if that was its last user.
 pub(crate) async fn tear_down(host: &Arc<Host>, spec: &Spec) -> Result<()> {
     patiently(host, &spec.id, unpublish(host.clone(), spec.clone())).await?;
-    if !host.damaged.is_empty() {
+    if !host.damaged.publications.is_empty() {
         // Its file may be the one that has kept every volume in `volumesInUse`.
         host.shared.node_outdated.notify_one();
     }
@@ -132,9 +132,9 @@ async fn unstage(host: Arc<Host>, id: VolumeId) -> Result<()> {
     };
 
     if let Some(mut staging) = staging {
-        let damaged = host.damaged.clone();
-        host.on_disk(move |_| files::check_repaired(&damaged))
-            .await?;
+        if let Some(file) = host.still_damaged().await?.publications.pop() {
+            return Err(Error::UnknownUser(file));
+        }
         let driver = host.driver(&id.driver).await?;
         let can_stage = driver.capabilities().await?.has(api::CAN_STAGE);
 
