@@ -14,6 +14,7 @@ use luthier_runtime::{
     ContainerConfig, ErrorKind, Feature, ImageReference, Mount, NetworkOwner, PortMapping,
     Propagation, Resources, SandboxConfig, cgroup::page_size_name,
 };
+use std::path::Path;
 
 type Result<T> = std::result::Result<T, ErrorKind>;
 
@@ -264,7 +265,7 @@ impl Node {
             host_path: absolute(&mount.host_path)?,
             read_only: mount.read_only || mount.recursive_read_only,
             relabel: self.supports(Feature::SeLinux)
-                && (mount.relabel || self.belongs_to_pod(mount)),
+                && needs_label(mount, self.options.relabel_dir.as_deref()),
             propagation: match mount.propagation {
                 Propagation::Private => 0,
                 Propagation::HostToContainer => 1,
@@ -275,16 +276,17 @@ impl Node {
             recursive_read_only: mount.recursive_read_only,
         })
     }
+}
 
-    /// Returns whether a mount's files exist for the pod alone. A bind mount below the caller's
-    /// directory may show the host's files, whose labels must stay.
-    fn belongs_to_pod(&self, mount: &Mount) -> bool {
-        let path = &mount.host_path;
-        let directory = self.options.relabel_dir.as_ref();
-        let is_own =
-            || crate::mounts::find(path).is_ok_and(|found| found.is_none_or(|m| m.is_whole_tmpfs));
-        mount.generated || directory.is_some_and(|own| path.starts_with(own)) && is_own()
-    }
+/// Returns whether a mount gets its container's SELinux label: on request, or if its files exist for
+/// the pod alone. A bind mount below `pods_dir` may show the host's files, whose labels must stay.
+fn needs_label(mount: &Mount, pods_dir: Option<&Path>) -> bool {
+    let path = &mount.host_path;
+    let is_own =
+        || crate::mounts::find(path).is_ok_and(|found| found.is_none_or(|m| m.is_whole_tmpfs));
+    mount.relabel
+        || mount.generated
+        || pods_dir.is_some_and(|own| path.starts_with(own)) && is_own()
 }
 
 fn port(port: &PortMapping) -> Result<api::Port> {
@@ -339,7 +341,20 @@ fn repo_digest(name: &str, image: &api::Image) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::signal;
+    use super::*;
+
+    #[test]
+    fn path_outside_the_pods_directory_is_relabelled_only_on_request() {
+        let pods_dir = Some(Path::new("/nonexistent/pods"));
+        assert!(needs_label(
+            &Mount::new("/nonexistent/pods/uid/v", "/v"),
+            pods_dir
+        ));
+
+        let outside = Mount::new("/srv/data", "/v");
+        assert!(!needs_label(&outside, pods_dir));
+        assert!(needs_label(&outside.with_relabel(true), pods_dir));
+    }
 
     #[test]
     fn stop_signals_have_the_numbers_of_the_cri_enum() {

@@ -45,7 +45,7 @@
 //! | `pods/<uid>/checkpoint` | the pod, its environment and pull secrets; as root a tmpfs if it holds Secrets |
 //! | `pods/<uid>/plugins/<volume>` | the plugin and source of a volume, until its teardown |
 //! | `pods/<uid>/static-pod` | a static pod's last valid manifest |
-//! | `disks/<name>` | a `local` PersistentVolume whose path has been a mount point |
+//! | `disks/<uid>` | a mount point on which a pod has had a `local` volume |
 //! | `records/<uid>` | the stage of the pod's life, and the last two runs of each container |
 //! | `checkpoints/` | the archives that requests to `/checkpoint` have written |
 //! | `seccomp/` | the profiles that `localhostProfile` names, put there by the administrator |
@@ -217,4 +217,4 @@ pub use spec::containers::{
     BACK_OFF_ANNOTATION, ContainerRole, PodContainer, pod_container, pod_containers,
 };
 pub use spec::environment::{ConfigError, References, environment};
-pub use volumes::unmount_volumes;
+pub use volumes::{check_volume_disk, unmount_volumes};

@@ -5,7 +5,7 @@
 
 use super::{
     atomic, claim::ClaimedVolume, host_path, layout, local, ownership::FsGroup, payload,
-    propagation, sharing, tmpfs::Tmpfs,
+    propagation, responsiveness, sharing, tmpfs::Tmpfs,
 };
 use crate::{
     agent::{
@@ -72,22 +72,24 @@ impl VolumePlugin for BuiltIn {
             files.iter_mut().for_each(|file| file.owner = None);
         }
 
-        let claimed = match &plan {
-            Ok(Plan::Link { source: path, .. }) => ClaimedVolume::new(source, path),
-            _ => None,
-        };
         let mut fs_group = fs_group(pod);
+        let mut claimed = None;
         let mut volume_lock = None;
-        if let Some(claimed) = &claimed {
-            volume_lock = Some(sharing::lock_volume(directory.directories, claimed.path()).await);
-            check_claimed(context, claimed.clone()).await?;
-            if let Ok(Plan::Link {
-                apply_fs_group: true,
-                ..
-            }) = &plan
-                && let Some(group) = fs_group
-            {
-                fs_group = sharing::group_to_apply(context, claimed.path(), group).await?;
+        if let Ok(Plan::Link {
+            source: host,
+            apply_fs_group,
+        }) = &plan
+        {
+            let target = Path::new(&host.path);
+            responsiveness::check(directory.env, directory.directories, target).await?;
+
+            claimed = ClaimedVolume::new(source, host);
+            if let Some(claimed) = &claimed {
+                volume_lock = Some(sharing::lock_volume(directory.directories, target).await);
+                check_claimed(context, claimed.clone()).await?;
+            }
+            if *apply_fs_group && let Some(group) = fs_group {
+                fs_group = sharing::group_to_apply(context, target, group).await?;
             }
         }
 

@@ -68,7 +68,7 @@ impl ClaimedVolume {
         })
     }
 
-    pub(super) fn path(&self) -> &Path {
+    fn path(&self) -> &Path {
         Path::new(&self.source.path)
     }
 
@@ -80,7 +80,7 @@ impl ClaimedVolume {
 
         let kind = metadata(self.path())?.file_type();
         if kind.is_dir() {
-            return disks::check(root, &self.name, &self.uid, self.path());
+            return disks::check_and_record(root, &self.uid, self.path());
         }
         let fault = if kind.is_block_device() {
             "is a block device, which this node neither formats nor mounts; mount it and name the \
@@ -131,60 +131,65 @@ impl ClaimedVolume {
 /// # Errors
 /// It is missing, or is not the directory that the pod was given.
 pub(super) fn check_unchanged(pod_dir: &Path, name: &str, target: &Path) -> io::Result<bool> {
-    let recorded = match Record::read(pod_dir, name)? {
-        Some(Record {
-            directory: None,
-            source,
-            ..
-        }) => {
-            return host_path::prepare_for_container(&source).map(|()| false);
-        }
-        other => other.and_then(|record| record.directory),
+    let Some(record) = Record::read(pod_dir, name)? else {
+        return check_against_mounts(pod_dir, target);
+    };
+    let Some(recorded) = record.directory else {
+        return host_path::prepare_for_container(&record.source).map(|()| false);
     };
 
     let present = FileId::of(target)?;
-    let bound = bound_directories(pod_dir)?;
+    let is_same = match bound_directory(&layout::local_volumes(pod_dir).join(&record.name))? {
+        Some(bound) => bound == present,
+        // Some file systems renumber the inodes that no mount holds, so a new number is no proof.
+        None => {
+            recorded == present || (recorded.device == present.device && !disks::is_empty(target)?)
+        }
+    };
+    if is_same {
+        Ok(true)
+    } else {
+        Err(replaced(target))
+    }
+}
+
+/// Checks a volume without a record, of which it is unknown which bind mount is its own.
+fn check_against_mounts(pod_dir: &Path, target: &Path) -> io::Result<bool> {
+    let present = FileId::of(target)?;
+    let mut bound = Vec::new();
+    for entry in entries(&layout::local_volumes(pod_dir))? {
+        bound.extend(bound_directory(&entry)?);
+    }
     if bound.contains(&present) {
         return Ok(true);
     }
 
-    // Some file systems renumber the inodes that no mount holds, so a new number alone is no proof.
-    let differs = match recorded {
-        Some(earlier) if earlier != present => {
-            earlier.device != present.device || disks::is_empty(target)?
-        }
-        _ => false,
-    };
-    if differs || !are_all_linked(pod_dir, &bound)? {
-        return Err(io::Error::other(format!(
-            "{} is no longer the directory that the pod started with; mount its disk again, or \
-             recreate the pod to use what is there now",
-            target.display()
-        )));
-    }
-    Ok(recorded.is_some())
-}
-
-/// Returns the directories that the pod's bind mounts hold.
-fn bound_directories(pod_dir: &Path) -> io::Result<Vec<FileId>> {
-    let mut bound = Vec::new();
-    for entry in entries(&layout::local_volumes(pod_dir))? {
-        if !entry.is_symlink() && is_mount_point(&entry)? {
-            bound.push(FileId::of(&entry)?);
-        }
-    }
-    Ok(bound)
-}
-
-/// Returns whether one of the pod's links still leads to each of `directories`.
-fn are_all_linked(pod_dir: &Path, directories: &[FileId]) -> io::Result<bool> {
+    // It has no bind mount if each of them belongs to another link.
     let mut links = entries(&pod_dir.join(layout::LINKS))?;
     links.extend(entries(&pod_dir.join(layout::VOLUMES))?);
-    Ok(directories.iter().all(|directory| {
-        links
-            .iter()
-            .any(|link| FileId::of(link).is_ok_and(|found| found == *directory))
-    }))
+    let is_linked = |directory: &FileId| {
+        let mut linked = links.iter().flat_map(|link| FileId::of(link));
+        linked.any(|found| found == *directory)
+    };
+    if bound.iter().all(is_linked) {
+        Ok(false)
+    } else {
+        Err(replaced(target))
+    }
+}
+
+/// Returns the directory that a volume's entry holds, if that is a bind mount.
+fn bound_directory(entry: &Path) -> io::Result<Option<FileId>> {
+    let is_bound = !entry.is_symlink() && is_mount_point(entry)?;
+    is_bound.then(|| FileId::of(entry)).transpose()
+}
+
+fn replaced(target: &Path) -> io::Error {
+    io::Error::other(format!(
+        "{} is no longer the directory that the pod started with; mount its disk again, or \
+         recreate the pod to use what is there now",
+        target.display()
+    ))
 }
 
 impl Record {

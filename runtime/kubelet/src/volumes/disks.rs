@@ -1,52 +1,144 @@
-//! The `local` volumes that are a whole mounted disk.
+//! The mounted disks that hold `local` volumes.
 //!
-//! Without its disk such a volume's path still exists, as an empty directory in which a database
-//! would start anew. So `<root>/disks/<PersistentVolume>` records that the path was a mount point,
-//! for later pods and boots. A volume without that file is not known to have had a disk.
+//! Without its disk a volume's path may still exist, as an empty directory in which a database would
+//! start anew. So each such mount point has a file in `<root>/disks`, for later pods and boots. It is
+//! named after the UID of the first volume there. A path without one is not known to need a disk.
+//!
+//! Every function blocks.
 
-use super::record;
+use super::{record, sharing::entries};
 use luthier_fstree::MountTable;
-use serde_json::{Value, json};
-use std::{fs, io, path::Path};
+use serde::Deserialize;
+use serde_json::json;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 const DISKS: &str = "disks";
-/// Leaves room for the suffix of a temporary file.
-const MAX_NAME_CHARS: usize = 250;
 
-/// Records that the PersistentVolume with this name and UID has a disk at `path`, if it has. Blocks.
+#[derive(Deserialize)]
+struct Disk {
+    /// The canonical mount point.
+    point: PathBuf,
+    #[serde(skip)]
+    file: PathBuf,
+}
+
+/// Checks that the `local` volume at `path` is not the empty directory that an unmounted disk leaves.
+///
+/// A kubelet records in its [root directory](crate::Builder::root_dir) on which disks its pods have
+/// had volumes. Call this before copying a volume. It blocks, and changes nothing.
 ///
 /// # Errors
-/// It had one, and only the empty mount point is left.
-pub(super) fn check(root: &Path, name: &str, uid: &str, path: &Path) -> io::Result<()> {
-    let file = root
-        .join(DISKS)
-        .join(String::from_iter(name.chars().take(MAX_NAME_CHARS)));
-    let disk = json!({"uid": uid, "path": path});
-    let is_recorded =
-        record::read_optional::<Value>(&file).map(|found| found.as_ref() == Some(&disk));
+/// The disk is not mounted, or `path` cannot be read.
+pub fn check_volume_disk(root_dir: &Path, path: &Path) -> io::Result<()> {
+    let disks = Disk::read_all(root_dir)?;
+    // Before the table is read, because this triggers an automount.
+    if disks.is_empty() || !is_empty(path)? {
+        return Ok(());
+    }
 
-    // First, because reading the directory triggers an automount.
+    let path = fs::canonicalize(path)?;
+    let table = MountTable::read()?;
+    let Some(disk) = disks.iter().find(|disk| disk.is_missing_at(&path, &table)) else {
+        return Ok(());
+    };
+    let remedy = if path.starts_with(&disk.point) {
+        "is not mounted; mount it"
+    } else {
+        "is not mounted here; move that mount if the data directory was moved, or copy its files \
+         if it was copied"
+    };
+    Err(io::Error::other(format!(
+        "{} is empty, and its disk at {} {remedy}. To go on with an empty volume, remove {}",
+        path.display(),
+        disk.point.display(),
+        disk.file.display()
+    )))
+}
+
+/// Checks the disk of the PersistentVolume `uid`, which a pod is about to get, and records it.
+pub(super) fn check_and_record(root: &Path, uid: &str, path: &Path) -> io::Result<()> {
     let is_empty = is_empty(path)?;
-    if MountTable::read()?.at(&fs::canonicalize(path)?).is_some() {
-        return match is_recorded {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(_) => record::write(&file, &disk),
+    let path = fs::canonicalize(path)?;
+    let table = MountTable::read()?;
+    check_volume_disk(root, &path)?;
+
+    // The root directory's own disk is there whenever the agent runs.
+    let real_root = fs::canonicalize(root)?;
+    let point = table.enclosing(&path).map(|mount| &mount.point);
+    let point = point.filter(|point| !real_root.starts_with(point));
+
+    let own_file = root.join(DISKS).join(uid);
+    if let Err(damage) = record::read_optional::<Disk>(&own_file) {
+        if is_empty && point.is_none() {
+            let path = path.display();
+            let why = format!("{path} is empty; mount its disk. If it has none any more: {damage}");
+            return Err(io::Error::other(why));
+        }
+        luthier_fstree::remove(&own_file)?;
+    }
+
+    let disks = Disk::read_all(root)?;
+    let new_point = point.filter(|point| disks.iter().all(|disk| disk.point != **point));
+    for disk in &disks {
+        // Files in the place of a disk were copied or restored there.
+        let is_replaced = !is_empty && disk.is_missing_at(&path, &table);
+        if is_replaced || (new_point.is_some() && disk.is_deleted(&table)) {
+            luthier_fstree::remove(&disk.file)?;
+        }
+    }
+    match new_point.and_then(|point| point.to_str()) {
+        Some(point) => record::write(&own_file, &json!({"point": point})),
+        None => Ok(()),
+    }
+}
+
+impl Disk {
+    /// Skips a damaged file, which holds up only the volume that it is named after.
+    fn read_all(root: &Path) -> io::Result<Vec<Self>> {
+        let mut files = entries(&root.join(DISKS))?;
+        files.retain(|file| !record::is_temporary(file));
+
+        let mut disks = Vec::new();
+        for file in files {
+            match record::read_optional::<Self>(&file) {
+                Ok(found) => disks.extend(found.map(|disk| Self { file, ..disk })),
+                Err(e) => tracing::warn!("cannot read the record of a volume's disk: {e}"),
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Returns whether the volume at the canonical `path` belongs on this disk, and is not on it.
+    fn is_missing_at(&self, path: &Path, table: &MountTable) -> bool {
+        // A provisioned volume has a unique name, which it keeps in a moved or copied directory.
+        let name = path.file_name().unwrap_or_default();
+        if name.as_encoded_bytes().starts_with(b"pvc-") && self.point.ends_with(name) {
+            return table.at(path).is_none();
+        }
+        let is_on_disk = || {
+            let mount = table.enclosing(path);
+            mount.is_some_and(|mount| mount.point.starts_with(&self.point))
         };
+        path.starts_with(&self.point) && !is_on_disk()
     }
-    if is_empty && is_recorded? {
-        return Err(io::Error::other(format!(
-            "the disk at {} is not mounted; mount it, or remove {} to start with an empty volume",
-            path.display(),
-            file.display()
-        )));
+
+    /// Returns whether the mount point was removed. One that left with its parent may have moved.
+    fn is_deleted(&self, table: &MountTable) -> bool {
+        table.at(&self.point).is_none()
+            && fs::exists(&self.point).is_ok_and(|exists| !exists)
+            && self.point.parent().is_some_and(Path::exists)
     }
-    Ok(())
 }
 
 /// Returns whether a directory is known to be empty. An agent without root cannot list every one.
 pub(super) fn is_empty(directory: &Path) -> io::Result<bool> {
+    use io::ErrorKind::{NotADirectory, PermissionDenied};
+
     match fs::read_dir(directory) {
-        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(false),
+        Err(e) if matches!(e.kind(), NotADirectory | PermissionDenied) => Ok(false),
         other => Ok(other?.next().is_none()),
     }
 }
@@ -54,21 +146,61 @@ pub(super) fn is_empty(directory: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tempfile::TempDir;
+
+    /// Returns a root directory, and its record of a disk at the relative path `point`.
+    fn root_with_disk(point: &str) -> (TempDir, PathBuf) {
+        let root = TempDir::new().unwrap();
+        let file = root.path().join("disks/uid");
+        let point = root.path().canonicalize().unwrap().join(point);
+        record::write(&file, &json!({"point": point})).unwrap();
+        (root, file)
+    }
+
+    fn set_up(root: &TempDir, uid: &str, volume: &str) -> Result<(), String> {
+        let path = root.path().join(volume);
+        fs::create_dir_all(&path).unwrap();
+        check_and_record(root.path(), uid, &path).map_err(|e| e.to_string())
+    }
 
     #[test]
-    fn former_mount_point_is_refused_only_while_it_is_empty_and_of_the_same_volume() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
-        let point = root.join("point");
-        fs::create_dir(&point).unwrap();
-        check(root, "pv", "1", &point).unwrap();
+    fn empty_directory_in_the_place_of_a_disk_is_refused_until_it_has_files() {
+        for (point, volume, remedy) in [
+            ("disk", "disk", "mount it"),
+            ("disk", "disk/data", "mount it"),
+            ("old/pvc-1", "new/pvc-1", "copy its files"),
+        ] {
+            let (root, file) = root_with_disk(point);
+            set_up(&root, "other", "elsewhere/disk").unwrap();
+            let error = set_up(&root, "uid", volume).unwrap_err();
+            assert!(error.contains(remedy), "{error}");
+            assert!(error.ends_with(file.to_str().unwrap()), "{error}");
 
-        record::write(&root.join("disks/pv"), &json!({"uid": "1", "path": point})).unwrap();
-        let error = check(root, "pv", "1", &point).unwrap_err();
-        assert!(error.to_string().contains("is not mounted"), "{error}");
-        check(root, "pv", "2", &point).unwrap();
+            fs::write(root.path().join(volume).join("restored"), "").unwrap();
+            set_up(&root, "uid", volume).unwrap();
+            assert!(!file.exists());
+        }
+    }
 
-        fs::write(point.join("restored"), "").unwrap();
-        check(root, "pv", "1", &point).unwrap();
+    #[test]
+    fn damaged_record_holds_up_only_its_own_volume() {
+        let (root, file) = root_with_disk("disk");
+        fs::write(file, "damaged").unwrap();
+
+        set_up(&root, "other", "elsewhere").unwrap();
+        let error = set_up(&root, "uid", "disk").unwrap_err();
+        assert!(error.contains("mount its disk"), "{error}");
+    }
+
+    #[test]
+    fn new_disk_is_recorded_once_and_a_deleted_mount_point_is_forgotten() {
+        let (root, _) = root_with_disk("deleted");
+        for uid in ["first", "second"] {
+            check_and_record(root.path(), uid, Path::new("/proc")).unwrap();
+        }
+
+        let disks = Disk::read_all(root.path()).unwrap();
+        let points = Vec::from_iter(disks.into_iter().map(|disk| disk.point));
+        assert_eq!(points, [Path::new("/proc")]);
     }
 }

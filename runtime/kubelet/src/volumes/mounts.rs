@@ -71,7 +71,9 @@ pub(crate) async fn prepare_mounts(
     }
 
     for MountSpec { volume, .. } in &work.wanted {
-        let checked = responsiveness::check(storage.env, storage.directories, uid, volume).await;
+        let checked =
+            responsiveness::check_volume(storage.env, storage.directories, &work.directory, volume)
+                .await;
         checked.map_err(|e| ConfigError(format!("volume {:?}: {e}", volume.name)))?;
     }
 

@@ -1,6 +1,6 @@
 //! The setup and teardown of volumes by their [`VolumePlugin`], and the records of added plugins.
 
-use super::{built_in, layout, record, unmount};
+use super::{built_in, layout, record, responsiveness, unmount};
 use crate::{
     agent::{
         config::PodConfig,
@@ -42,9 +42,13 @@ impl VolumeContext<'_> {
     /// The owner or mode of a file cannot be changed.
     pub async fn apply_fs_group(&self) -> io::Result<()> {
         let group = built_in::fs_group(self.pod).filter(|_| !self.source.is_read_only());
+        let Some(group) = group else {
+            return Ok(());
+        };
+        responsiveness::check(self.directory.env, self.directory.directories, self.path).await?;
+
         let path = self.path.to_owned();
-        let apply =
-            move |_: &Path| group.map_or(Ok(()), |group| group.apply(&fs::canonicalize(path)?));
+        let apply = move |_: &Path| group.apply(&fs::canonicalize(path)?);
         self.directory.run(apply).await
     }
 

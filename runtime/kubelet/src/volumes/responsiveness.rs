@@ -1,44 +1,59 @@
-//! The check that a volume's file system responds, before a container is started on it.
+//! The check that a volume's file system responds, before its setup and each container's start.
 //!
 //! A call on a frozen FUSE or network mount cannot be cancelled. Under the lock of the pod's
 //! directory, or in the runtime, it would keep the pod from being torn down. So the first call is
-//! made here, where it holds up nothing but the next check of the same volume.
+//! made here, where it holds up nothing but the next check of the same path.
 
+#[cfg(not(target_os = "linux"))]
+use super::without_linux::clone_mount;
 use super::{host_path, layout, plugin};
 use crate::agent::directories::Directories;
 use k8s_openapi::api::core::v1::Volume;
 use luthier_env::Env;
-use std::{fs, io, time::Duration};
+use luthier_fstree::MountTable;
+#[cfg(target_os = "linux")]
+use luthier_runtime::clone_mount;
+use nix::sys::statvfs::{fstatvfs, statvfs};
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+    time::Duration,
+};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fails if a volume of the pod `uid` does not respond in time.
-pub(super) async fn check(
+/// Fails if a volume that is set up in `pod_dir` does not respond in time.
+pub(super) async fn check_volume(
     env: &Env,
     directories: &Directories,
-    uid: &str,
+    pod_dir: &Path,
     volume: &Volume,
 ) -> io::Result<()> {
-    let is_external = layout::own_plugin(volume).is_none() && !host_path::is_root(volume);
-    let Some(pod_dir) = directories.pod_dir(uid).filter(|_| is_external) else {
+    if layout::own_plugin(volume).is_some() || host_path::is_root(volume) {
         return Ok(());
-    };
+    }
 
-    let key = format!("response/{uid}/{}", volume.name);
+    let pod_dir = pod_dir.to_owned();
     let volume = volume.clone();
+    let place = env.blocking(move || plugin::locate(&pod_dir, &volume));
+    let place = place.await.map_err(io::Error::other)??;
+    check(env, directories, &place.path).await
+}
+
+/// Fails if the file system at `path` does not respond in time.
+pub(super) async fn check(env: &Env, directories: &Directories, path: &Path) -> io::Result<()> {
+    let key = format!("response/{}", path.display());
+    let path = path.to_owned();
     let response = async {
         // A frozen volume takes one thread, however often the start is retried.
         let turn = directories.lock(&key).await;
-        let touch = move || {
+        let work = move || {
             let _turn = turn;
-            // An error is a response too, which the next steps report. Attributes may be cached.
-            if let Ok(place) = plugin::locate(&pod_dir, &volume)
-                && place.path.is_dir()
-            {
-                drop(fs::read_dir(place.path));
-            }
+            // An error is a response too, which the next steps report.
+            drop(probe(&path));
         };
-        env.blocking(touch).await.map_err(io::Error::other)
+        env.blocking(work).await.map_err(io::Error::other)
     };
     env.timeout(RESPONSE_TIMEOUT, response).await.map_err(|_| {
         let why = format!(
@@ -46,4 +61,26 @@ pub(super) async fn check(
         );
         io::Error::new(io::ErrorKind::TimedOut, why)
     })?
+}
+
+/// Reads the attributes of `path`, and since those may be cached, also those of its file system.
+fn probe(path: &Path) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    let table = MountTable::read()?;
+    let kind = table
+        .at(&path)
+        .and_then(|m| m.file_system.split('.').next());
+
+    // A hanging call keeps its mount busy, so that the driver could not unmount the original. A file
+    // system on a device has to stay busy, or the device would be detached under it.
+    if kind == Some("fuse")
+        && let Ok(copy) = clone_mount(&path).map(File::from)
+    {
+        copy.metadata()?;
+        fstatvfs(&copy)?;
+    } else {
+        fs::metadata(&path)?;
+        statvfs(&path)?;
+    }
+    Ok(())
 }

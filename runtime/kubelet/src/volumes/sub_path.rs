@@ -6,7 +6,7 @@
 //!
 //! Source: `pkg/volume/util/subpath/subpath_linux.go`.
 
-use super::unmount;
+use super::{local::remove_former_mount_point, unmount};
 use nix::{
     errno::Errno,
     fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2},
@@ -107,10 +107,10 @@ fn remove_mount_point(mount_point: &Path) -> io::Result<()> {
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Err(e),
         _ => {}
     }
-    // Neither call removes a path that is still mounted, or a directory that is not empty.
+    // Neither call removes a path that is still mounted.
     match fs::symlink_metadata(mount_point) {
         Err(_) => Ok(()),
-        Ok(metadata) if metadata.is_dir() => fs::remove_dir(mount_point),
+        Ok(metadata) if metadata.is_dir() => remove_former_mount_point(mount_point),
         Ok(_) => fs::remove_file(mount_point),
     }
 }

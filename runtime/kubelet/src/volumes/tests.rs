@@ -371,11 +371,28 @@ async fn volume_whose_last_check_still_hangs_is_reported_as_not_responding() {
     let root = tempfile::tempdir().unwrap();
     let env = Env::simulated(1);
     let directories = Directories::new(env.clone(), Some(root.path().to_owned()));
-    let volume = from_value(json!({"name": "v", "csi": {"driver": "d"}})).unwrap();
-    let check = || responsiveness::check(&env, &directories, "uid", &volume);
+    let check = || responsiveness::check(&env, &directories, root.path());
 
-    let hanging = directories.lock("response/uid/v").await;
+    let key = format!("response/{}", root.path().display());
+    let hanging = directories.lock(&key).await;
     assert_eq!(check().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     drop(hanging);
     check().await.unwrap();
+}
+
+#[test]
+fn copied_content_of_a_former_mount_point_does_not_pass_for_the_volume() {
+    let node = Node::new(
+        json!([{"name": "v", "emptyDir": {}}]),
+        json!([{"name": "v", "mountPath": "/v", "subPath": "part"}]),
+    );
+    assert_eq!(node.set_up(false).errors, [""; 0]);
+
+    fs::create_dir_all(node.pod_dir().join("volume-subpaths/v/c/0/copied")).unwrap();
+    assert!(!node.mounts().unwrap()[0].host_path.join("copied").exists());
+
+    let entry = layout::local_volumes(&node.pod_dir()).join("pv");
+    fs::create_dir_all(entry.join("copied")).unwrap();
+    local::expose(&node.volume("v"), &entry, false).unwrap();
+    assert!(entry.join("part").exists() && !entry.join("copied").exists());
 }

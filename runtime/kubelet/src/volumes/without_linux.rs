@@ -4,6 +4,7 @@
 use crate::error::needs_linux;
 use std::{
     io,
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
 };
 
@@ -12,6 +13,10 @@ pub(super) fn bind(_: &Path, _: &Path, _: &Path, _: usize) -> io::Result<PathBuf
 }
 
 pub(super) fn bind_directory(_: &Path, _: &Path) -> io::Result<bool> {
+    Err(needs_linux("a bind mount"))
+}
+
+pub(super) fn clone_mount(_: &Path) -> io::Result<OwnedFd> {
     Err(needs_linux("a bind mount"))
 }
 
