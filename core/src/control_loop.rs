@@ -98,9 +98,10 @@ pub struct Ctx {
 }
 
 impl Ctx {
-    /// Returns a random stream determined by the loop, key and attempt, regardless of concurrent
-    /// work. A later reconcile of the key gets the same numbers, so draw identifiers from
-    /// [`Env::fresh_rng`] instead.
+    /// Returns a random stream, which in real time is new at every call.
+    ///
+    /// In a simulation it is determined by the loop, key and attempt, regardless of concurrent
+    /// work. A later reconcile then gets the same numbers, which [`Env::fresh_rng`] avoids.
     pub fn rng(&self) -> Rng {
         self.env.rng(&self.name)
     }

@@ -21,7 +21,8 @@
 //! which logs them and fails the node's health endpoints.
 //!
 //! # Invariants
-//! - Random streams are forked by name and never shared, so an added draw affects no other stream.
+//! - Random streams are never shared, so an added draw affects no other stream. A simulation forks
+//!   them by name, and in real time no two are equal.
 //! - [`Env::kill`] aborts exactly the tasks of one node, each at its current await point.
 //! - This crate depends on no other Luthier crate.
 //!

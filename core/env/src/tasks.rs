@@ -184,27 +184,37 @@ impl Env {
         Timeout::new(self, limit, work)
     }
 
-    /// Returns the random stream `name`. Every call restarts the same stream, so keep the generator
-    /// to draw more than once. Draw identifiers from [`fresh_rng`](Self::fresh_rng) instead.
+    /// Returns a random stream. Keep the generator to draw more than once.
+    ///
+    /// In real time every call returns a new stream, which the operating system seeds. In a
+    /// simulation every call restarts the stream `name`, so that no draw depends on other work.
+    /// Use [`fresh_rng`](Self::fresh_rng) for identifiers that must not repeat there either.
+    ///
+    /// # Panics
+    /// Panics if the operating system's random number generator fails.
     pub fn rng(&self, name: &str) -> Rng {
-        self.root_rng.fork(name)
+        if self.simulated {
+            self.root_rng.fork(name)
+        } else {
+            Rng::new(system_seed())
+        }
     }
 
-    /// Returns a random stream that no earlier call has returned, for UIDs and other identifiers
-    /// that must not repeat when a component starts again or runs twice.
+    /// Returns a random stream that no earlier call has returned, even in a simulation. It is for
+    /// UIDs and other identifiers of a component that may start again or run twice.
     ///
-    /// In real time the operating system seeds it. In a simulation it is determined by the seed,
-    /// the node's name, `name`, and the number of earlier calls with those. The first one equals
-    /// [`rng`](Self::rng). A simulation keeps a counter for each name, so use a fixed set of them.
+    /// In a simulation it is determined by the seed, the node's name, `name`, and the number of
+    /// earlier calls with those. The first one equals [`rng`](Self::rng). A simulation keeps a
+    /// counter for each name until it ends.
     ///
     /// # Panics
     /// Panics if the operating system's random number generator fails.
     pub fn fresh_rng(&self, name: &str) -> Rng {
+        let first = self.rng(name);
         if !self.simulated {
-            return Rng::new(system_seed());
+            return first;
         }
 
-        let first = self.rng(name);
         let mut all_uses = lock(&self.stream_uses);
         let uses = all_uses.entry(first.clone().next_u64()).or_default();
         *uses += 1;
@@ -216,7 +226,7 @@ impl Env {
     }
 
     /// Fills `out` with cryptographically secure random bytes. In a simulation, the bytes come from
-    /// the deterministic stream `name` instead.
+    /// the deterministic stream `name` instead, so equal names give equal bytes.
     ///
     /// # Panics
     /// Panics if the operating system's random number generator fails.
@@ -593,5 +603,13 @@ mod tests {
         let ids = run(Env::simulated(1));
         assert_eq!(ids, run(Env::simulated(1)));
         assert_eq!(ids[0], Env::simulated(1).rng("uid").uuid());
+    }
+
+    #[tokio::test]
+    async fn named_stream_restarts_only_in_a_simulation() {
+        let repeats = |env: Env| env.rng("uid").uuid() == env.rng("uid").uuid();
+        assert!(!repeats(Env::real()));
+        assert!(!repeats(Env::real().node("a", None)));
+        assert!(repeats(Env::simulated(1)));
     }
 }

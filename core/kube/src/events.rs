@@ -221,7 +221,7 @@ async fn write(
     let mut written: BTreeMap<Digest, Written> = BTreeMap::new();
     let mut terminating: BTreeMap<String, MonotonicTime> = BTreeMap::new();
     let host = source.host.as_deref().unwrap_or_default();
-    let mut rng = env.rng(&format!("events of {:?} {host}", source.component));
+    let mut rng = env.fresh_rng(&format!("events of {:?} {host}", source.component));
     let component = source.component.as_deref().unwrap_or_default();
     let check = env.check("events", format!("events of {component}"), Impact::Advisory);
 

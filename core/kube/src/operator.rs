@@ -290,10 +290,9 @@ impl Operator {
                 "the candidate {candidate:?} must be printable ASCII, without spaces or ';'"
             )));
         }
-        let mut suffix = [0; 8];
         let stream = format!("holder {candidate} {}", self.env.wall().0);
-        self.env.secret(&stream, &mut suffix);
-        let holder = format!("{candidate}_{:016x}", u64::from_le_bytes(suffix));
+        let suffix = self.env.fresh_rng(&stream).next_u64();
+        let holder = format!("{candidate}_{suffix:016x}");
         let (env, client) = (self.env.clone(), self.client.clone());
         let elector = LeaseElector::new(env, client, lease.clone(), holder);
         Ok(Some(match duration {

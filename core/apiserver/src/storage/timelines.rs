@@ -102,9 +102,8 @@ pub async fn verify(env: &Env, store: &dyn Store, position: &str) -> Result<Opti
 
 async fn append(env: &Env, store: &dyn Store, prepare: impl Fn(Record) -> Record) -> Result<()> {
     let key = store_key(RESOURCE, NAME);
-    let mut random = [0; 8];
-    env.secret(&format!("timeline {}", env.wall().0), &mut random);
-    let id = format!("{:016x}", u64::from_le_bytes(random));
+    let mut rng = env.fresh_rng(&format!("timeline {}", env.wall().0));
+    let id = format!("{:016x}", rng.next_u64());
 
     let mut repeats = 0;
     loop {

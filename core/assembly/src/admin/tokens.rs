@@ -74,8 +74,10 @@ impl JoinTokens {
         ttl: Option<Duration>,
         description: &str,
     ) -> Result<(JoinToken, Secret), Error> {
+        // In a simulation, one name would give every token the same ID.
+        let stream = self.env.fresh_rng("join token").uuid();
         let mut random = [0; 22];
-        self.env.secret("join token", &mut random);
+        self.env.secret(&stream, &mut random);
         let letter = |b: &u8| char::from(TOKEN_ALPHABET[usize::from(*b) % TOKEN_ALPHABET.len()]);
         let text: String = random.iter().map(letter).collect();
         let (id, secret) = text.split_at(6);
