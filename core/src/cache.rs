@@ -31,7 +31,7 @@ pub use packer::Packing;
 
 const WRONG_TYPE: &str = "a cache should hold objects of one type";
 
-/// A change to a cache, as delivered to a subscriber. Undelivered changes to one key are coalesced.
+/// A change to a cache, as delivered to a subscriber. Undelivered updates of a key are coalesced.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Delta<T> {
@@ -78,8 +78,8 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     ///
     /// # Guarantees
     /// An object that is added and deleted before delivery arrives as an upsert of its last state
-    /// and then a deletion, so a loop that has read it meanwhile is woken to undo its work. The
-    /// deletion of a delivered object and the addition of its successor may arrive as one upsert.
+    /// and then a deletion, so a loop that has read it meanwhile is woken to undo its work. A
+    /// deletion is never merged with the addition of a successor.
     ///
     /// # Caveats
     /// Once 1,024 deleted objects wait for one subscriber, [`MemoryCache`] and informers keep only

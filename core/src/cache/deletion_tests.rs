@@ -74,3 +74,40 @@ fn stalled_subscriber_frees_unread_objects_and_keeps_those_read_or_counted() {
     let deleted = drain(&mut deltas).into_iter().filter_map(|(old, _)| old);
     assert!(deleted.eq((0..1024).chain([5000, 6000])));
 }
+
+#[test]
+fn deletion_of_a_delivered_object_precedes_its_successor() {
+    let cache = MemoryCache::<u8, u32>::synced();
+    cache.put(1, 10);
+    let mut deltas = cache.subscribe();
+    drain(&mut deltas);
+
+    cache.remove(&1);
+    cache.put(1, 20);
+    cache.put(1, 21);
+    assert_eq!(drain(&mut deltas), [(Some(10), None), (None, Some(21))]);
+}
+
+#[test]
+fn object_that_passes_through_an_index_value_is_deleted_for_its_subscriber() {
+    let cache = MemoryCache::<u8, u32>::synced().with_index("value", |n| vec![n.to_string()]);
+    let mut deltas = cache.subscribe_index("value", "11");
+    for state in [10, 11, 12] {
+        cache.put(1, state);
+    }
+    assert_eq!(drain(&mut deltas), [(None, Some(11)), (Some(11), None)]);
+}
+
+#[test]
+fn backlog_of_one_key_is_bounded_and_regains_its_room_after_delivery() {
+    let cache = MemoryCache::<u8, u32>::synced();
+    let mut deltas = cache.subscribe();
+    for _ in 0..2 {
+        for state in 0..2000 {
+            cache.put(1, state);
+            cache.get(&1);
+            cache.remove(&1);
+        }
+        assert_eq!(drain(&mut deltas).len(), 2 * 1024);
+    }
+}

@@ -31,7 +31,7 @@ pub(super) enum Notification<K> {
     Synced,
 }
 
-/// The undelivered changes to one key. When it is delivered, `old` or `new` is present.
+/// Coalesced changes to one key. When it is delivered, `old` or `new` is present.
 pub(super) struct Merged {
     pub(super) old: Option<Object>,
     /// The states in between, if the subscriber keeps them. `None` stands for an absent object, and
@@ -44,6 +44,10 @@ impl Merged {
     fn new(old: Option<Object>, new: Option<Object>) -> Self {
         let steps = vec![];
         Self { old, steps, new }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.old.is_none() && self.new.is_none()
     }
 
     fn extend(&mut self, newer: Option<Object>, keeps_steps: bool) {
@@ -59,61 +63,68 @@ impl Merged {
     }
 }
 
-/// The queued changes to one key.
+/// The queued changes to one key. Each begins with the state in which the previous one ends.
 struct Backlog {
-    merged: Merged,
-    /// The last states of deleted objects, which `merged` does not show. The oldest is first.
-    deleted: Vec<Object>,
-    /// Whether the key was absent on the way, so that the subscriber does not know its object.
-    was_absent: bool,
+    /// The changes that a deletion separates from `latest`. The oldest is first.
+    earlier: Vec<Merged>,
+    latest: Merged,
 }
 
 impl Backlog {
     fn new(old: Option<Object>, new: Option<Object>) -> Self {
         Self {
-            was_absent: old.is_none() || new.is_none(),
-            merged: Merged::new(old, new),
-            deleted: vec![],
+            earlier: vec![],
+            latest: Merged::new(old, new),
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.merged.old.is_none() && self.merged.new.is_none() && self.deleted.is_empty()
+        self.earlier.is_empty() && self.latest.is_empty()
     }
 
-    /// Prepares for the deletion of the key's object, and returns whether its last state is kept.
-    fn keep_deleted(&mut self, exposure: Exposure, queue_has_room: bool) -> bool {
-        let is_kept = if self.was_absent {
-            let key_has_room = self.deleted.len() < MAX_DELETIONS_PER_KEY;
-            queue_has_room || (exposure != Exposure::Unread && key_has_room)
+    fn upsert(&mut self, object: &Object, keeps_steps: bool) {
+        let new = Some(object.clone());
+        if self.latest.old.is_some() && self.latest.new.is_none() {
+            self.begin_change(new);
         } else {
+            self.latest.extend(new, keeps_steps);
+        }
+    }
+
+    /// Adds the deletion of the key's object, and returns whether its last state is kept.
+    fn delete(&mut self, exposure: Exposure, queue_has_room: bool) -> bool {
+        let is_kept = if self.latest.old.is_some() {
             // The deletion is delivered anyway, but the last state may concern another reader.
             exposure == Exposure::LatestState
+        } else {
+            let key_has_room = self.earlier.len() / 2 < MAX_DELETIONS_PER_KEY;
+            queue_has_room || (exposure != Exposure::Unread && key_has_room)
         };
-        self.was_absent = true;
 
-        let Some(last) = self.merged.new.as_ref().filter(|_| is_kept) else {
-            return false;
-        };
-        self.deleted.push(last.clone());
-        true
+        if is_kept {
+            self.begin_change(None);
+        } else {
+            self.latest = Merged::new(self.latest.old.take(), None);
+        }
+        is_kept
     }
 
-    /// Passes on the changes in order. Each begins with the state in which the previous one ended.
-    fn deliver(self, mut send: impl FnMut(Merged)) {
-        let mut rest = self.merged;
-        for object in self.deleted {
-            // The unknown step makes it pass every filter.
-            send(Merged {
-                old: rest.old.take(),
-                steps: vec![None],
-                new: Some(object.clone()),
-            });
-            send(Merged::new(Some(object), None));
-        }
-        if rest.old.is_some() || rest.new.is_some() {
-            send(rest);
-        }
+    fn begin_change(&mut self, new: Option<Object>) {
+        let next = Merged::new(self.latest.new.clone(), new);
+        self.earlier.push(std::mem::replace(&mut self.latest, next));
+    }
+
+    /// Returns the number of last states that [`delete`](Self::delete) has kept.
+    fn kept_deletions(&self) -> usize {
+        self.earlier
+            .iter()
+            .filter(|change| change.new.is_some())
+            .count()
+    }
+
+    fn into_changes(self) -> impl Iterator<Item = Merged> {
+        let all = self.earlier.into_iter().chain([self.latest]);
+        all.filter(|change| !change.is_empty())
     }
 }
 
@@ -233,11 +244,11 @@ impl<K: Key> Subscriber<K> {
             Entry::Occupied(change) => {
                 let backlog = change.into_mut();
                 let has_room = pending.deletions < MAX_UNREAD_DELETIONS;
-                if new.is_none() && backlog.keep_deleted(exposure, has_room) {
+                if let Some(object) = new {
+                    backlog.upsert(object, self.keeps_steps);
+                } else if backlog.latest.new.is_some() && backlog.delete(exposure, has_room) {
                     pending.deletions += 1;
-                }
-                backlog.merged.extend(new.cloned(), self.keeps_steps);
-                if backlog.is_empty() {
+                } else if backlog.is_empty() {
                     pending.emptied += 1;
                     pending.sweep_if_due();
                 }
@@ -269,13 +280,13 @@ impl<K: Key> Subscriber<K> {
             let Some(key) = next else {
                 return Poll::Ready(Notification::Synced);
             };
-            let change = pending.changes.remove(&key);
-            let change = change.expect("a queued key should have a pending change");
-            pending.deletions -= change.deleted.len();
-            change.deliver(|merged| {
-                let notification = Notification::Changed(key.key.clone(), merged);
+            let backlog = pending.changes.remove(&key);
+            let backlog = backlog.expect("a queued key should have a backlog");
+            pending.deletions -= backlog.kept_deletions();
+            for change in backlog.into_changes() {
+                let notification = Notification::Changed(key.key.clone(), change);
                 pending.ready.push_back(notification);
-            });
+            }
         }
         if let Some(notification) = pending.ready.pop_front() {
             return Poll::Ready(notification);
