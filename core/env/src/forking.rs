@@ -22,6 +22,7 @@ use std::{
 
 /// The variable that names the entry point which a restarted process runs before `main`.
 const ENTRY_VARIABLE: &str = "LUTHIER_EARLY_ENTRY";
+const STAT_FILE: &str = "/proc/self/stat";
 /// The time that ending threads get. The kernel lists one for a moment even after it was joined.
 const THREAD_EXIT_MILLIS: u32 = 1000;
 
@@ -89,7 +90,7 @@ pub fn resume(entry_name: &str, entry: fn()) {
 }
 
 /// Returns whether this process is known to have more than one thread.
-pub fn has_other_threads() -> bool {
+fn has_other_threads() -> bool {
     matches!(is_only_thread(), Ok(false))
 }
 
@@ -115,23 +116,27 @@ pub fn require_one_thread() -> io::Result<()> {
 }
 
 fn is_only_thread() -> io::Result<bool> {
-    if let Ok(threads) = fs::read_dir("/proc/self/task") {
-        return Ok(threads.take(2).count() == 1);
-    }
-
-    // A container's /proc may not show this process. With one thread the call has no effect, and
-    // with more it fails (unshare(2)). It comes second because seccomp filters often deny it.
+    // With one thread the call has no effect, and with more it fails (unshare(2)). It comes first
+    // because the caller may have entered a container, whose /proc cannot be trusted.
     // SAFETY: it takes an integer and touches no memory.
     if unsafe { libc::unshare(libc::CLONE_THREAD) } == 0 {
         return Ok(true);
     }
-    let error = io::Error::last_os_error();
-    if error.raw_os_error() == Some(libc::EINVAL) {
-        return Ok(false);
-    }
-    Err(io::Error::other(format!(
-        "cannot count this process's threads without /proc: {error}"
-    )))
+
+    // It also fails under many seccomp filters, and under qemu-user, which has a thread of its own.
+    // /proc/self/task would list that thread, but this file leaves it out, or has 0.
+    let unknown = |cause: io::Error| {
+        io::Error::other(format!("cannot count the threads in {STAT_FILE}: {cause}"))
+    };
+    let stat = fs::read(STAT_FILE).map_err(unknown)?;
+    let count = thread_count(&String::from_utf8_lossy(&stat));
+    Ok(count.ok_or_else(|| unknown(io::ErrorKind::InvalidData.into()))? <= 1)
+}
+
+/// Returns field 20 of proc_pid_stat(5). Field 2 is a name in parentheses, and can hold any text.
+fn thread_count(stat: &str) -> Option<u32> {
+    let (_, from_third) = stat.rsplit_once(')')?;
+    from_third.split_whitespace().nth(20 - 3)?.parse().ok()
 }
 
 /// Releases the files that this process has inherited, other than its standard streams.
@@ -169,5 +174,11 @@ mod tests {
     fn process_with_two_threads_is_refused_with_the_remedy() {
         let checked = std::thread::spawn(require_one_thread).join().unwrap();
         assert!(checked.unwrap_err().to_string().contains("#[tokio::main]"));
+    }
+
+    #[test]
+    fn thread_count_is_found_after_a_name_with_parentheses() {
+        let stat = "7 (a) b) R 1 7 7 0 -1 4194304 90 0 0 0 0 0 0 0 20 0 3 0 512";
+        assert_eq!(thread_count(stat), Some(3));
     }
 }
