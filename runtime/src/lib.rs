@@ -115,9 +115,6 @@ pub use image::{
 pub use image_wrapper::{ImageWrapper, wrap_images};
 pub use mapped_ids::MappedIds;
 pub use memory_disk::MemoryDisk;
-#[cfg(target_os = "linux")]
-#[doc(hidden)]
-pub use os::clone_mount;
 #[cfg(feature = "process")]
 pub use process::{
     Companion, ContainerBackend, PodMeter, PrepareContext, PreparedContainer, ProcessOptions,

@@ -177,11 +177,8 @@ pub(crate) fn join_new_session_keyring() -> nix::Result<()> {
     Errno::result(done).map(drop)
 }
 
-/// Returns a detached bind mount of `path`, which ends with its descriptor.
-///
-/// # Errors
-/// The path is missing, or the process may not mount.
-pub fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
+/// Returns a detached bind mount of `path`.
+pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
     // SAFETY: it reads one string, which lives until it returns.
     let fd = path.with_nix_path(|path| unsafe {

@@ -43,19 +43,10 @@ pub(super) fn expose(target: &Path, at: &Path, may_mount: bool) -> io::Result<()
         }
     }
     if at.is_dir() {
-        remove_former_mount_point(at)?;
+        // In a copy of a running node's root directory, it holds duplicates of the volume's files.
+        luthier_fstree::remove(at)?;
     }
     symlink(target, at)
-}
-
-/// Removes a directory on which a volume was bound. In a copy of a running node's root directory it
-/// holds duplicates of the volume's files.
-pub(super) fn remove_former_mount_point(at: &Path) -> io::Result<()> {
-    match fs::remove_dir(at) {
-        // One that is still a mount point fails with EBUSY.
-        Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => luthier_fstree::remove(at),
-        other => other,
-    }
 }
 
 /// Makes a mount read-only. That does not propagate to its copies.

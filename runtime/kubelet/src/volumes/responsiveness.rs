@@ -11,15 +11,8 @@ use crate::agent::directories::Directories;
 use k8s_openapi::api::core::v1::Volume;
 use luthier_env::Env;
 use luthier_fstree::MountTable;
-#[cfg(target_os = "linux")]
-use luthier_runtime::clone_mount;
 use nix::sys::statvfs::{fstatvfs, statvfs};
-use std::{
-    fs::{self, File},
-    io,
-    path::Path,
-    time::Duration,
-};
+use std::{fs, io, path::Path, time::Duration};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,7 +67,7 @@ fn probe(path: &Path) -> io::Result<()> {
     // A hanging call keeps its mount busy, so that the driver could not unmount the original. A file
     // system on a device has to stay busy, or the device would be detached under it.
     if kind == Some("fuse")
-        && let Ok(copy) = clone_mount(&path).map(File::from)
+        && let Ok(copy) = clone_mount(&path)
     {
         copy.metadata()?;
         fstatvfs(&copy)?;
@@ -83,4 +76,21 @@ fn probe(path: &Path) -> io::Result<()> {
         statvfs(&path)?;
     }
     Ok(())
+}
+
+/// Returns a detached bind mount of `path`, which ends when it is closed.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "nix does not wrap open_tree")]
+fn clone_mount(path: &Path) -> io::Result<fs::File> {
+    use nix::{NixPath, errno::Errno, libc};
+    use std::os::fd::FromRawFd;
+
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    // SAFETY: it reads one string, which lives until it returns.
+    let fd = path.with_nix_path(|path| unsafe {
+        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags)
+    })?;
+    let fd = Errno::result(fd)?;
+    // SAFETY: the kernel has just created this descriptor, so it has no other owner.
+    Ok(unsafe { fs::File::from_raw_fd(fd as i32) })
 }

@@ -6,7 +6,7 @@
 //!
 //! Source: `pkg/volume/util/subpath/subpath_linux.go`.
 
-use super::{local::remove_former_mount_point, unmount};
+use super::unmount;
 use nix::{
     errno::Errno,
     fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2},
@@ -107,12 +107,9 @@ fn remove_mount_point(mount_point: &Path) -> io::Result<()> {
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Err(e),
         _ => {}
     }
-    // Neither call removes a path that is still mounted.
-    match fs::symlink_metadata(mount_point) {
-        Err(_) => Ok(()),
-        Ok(metadata) if metadata.is_dir() => remove_former_mount_point(mount_point),
-        Ok(_) => fs::remove_file(mount_point),
-    }
+    // It fails on a path that is still mounted. Any other content came with a copy of the root
+    // directory, and duplicates the volume's files.
+    luthier_fstree::remove(mount_point)
 }
 
 #[cfg(test)]

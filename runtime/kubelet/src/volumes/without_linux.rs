@@ -3,8 +3,8 @@
 
 use crate::error::needs_linux;
 use std::{
+    fs::File,
     io,
-    os::fd::OwnedFd,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +16,7 @@ pub(super) fn bind_directory(_: &Path, _: &Path) -> io::Result<bool> {
     Err(needs_linux("a bind mount"))
 }
 
-pub(super) fn clone_mount(_: &Path) -> io::Result<OwnedFd> {
+pub(super) fn clone_mount(_: &Path) -> io::Result<File> {
     Err(needs_linux("a bind mount"))
 }
 
