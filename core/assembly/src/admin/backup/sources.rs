@@ -8,7 +8,6 @@ use super::{
     volumes::{Place, Volume},
 };
 use crate::{Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
-use luthier_fstree::MountTable;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -104,7 +103,6 @@ impl Sources {
 
         for Volume {
             name,
-            uid,
             place,
             is_required,
         } in volumes
@@ -118,9 +116,11 @@ impl Sources {
                 }
             };
             let shown = path.display();
-            let found = path
-                .canonicalize()
-                .and_then(|real| check_disk(dir, &name, &uid, real));
+            let found = path.canonicalize();
+            #[cfg(feature = "worker")]
+            let found = found.and_then(|real| {
+                luthier_kubelet::check_volume_disk(&dir.join("agent"), &real).map(|()| real)
+            });
             match (found, place) {
                 (Err(e), _) if e.kind() == io::ErrorKind::NotFound && !is_required => {
                     self.omitted
@@ -177,18 +177,6 @@ impl Sources {
         });
         &mut self.all[position].item
     }
-}
-
-/// Returns `path`, unless it is the empty mount point of a disk that the kubelet has recorded.
-fn check_disk(dir: &Path, volume: &str, uid: &str, path: PathBuf) -> io::Result<PathBuf> {
-    let had_disk = match fs::read_to_string(dir.join(format!("agent/disks/{volume:.250}"))) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        record => record?.contains(uid),
-    };
-    if had_disk && is_vacant(&path)? && MountTable::read()?.at(&path).is_none() {
-        return Err(io::Error::other("only its empty mount point is left"));
-    }
-    Ok(path)
 }
 
 fn holds_data(path: &Path, data_dir: &Path) -> bool {

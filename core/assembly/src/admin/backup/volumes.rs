@@ -17,7 +17,6 @@ const PROVISIONER: &str = "rancher.io/local-path";
 
 pub(super) struct Volume {
     pub(super) name: String,
-    pub(super) uid: String,
     pub(super) place: Place,
     /// Whether a missing directory means missing data.
     pub(super) is_required: bool,
@@ -40,7 +39,6 @@ pub(super) fn list(state: &State, node_name: Option<&str>) -> Result<Vec<Volume>
     for stored in range(state, KeyRange::prefix(VOLUMES_PREFIX))? {
         let volume: PersistentVolume = decode(&stored)?;
         let name = volume.name_any();
-        let uid = volume.uid().unwrap_or_default();
         let is_provisioned = volume
             .annotations()
             .get(PROVISIONED_BY)
@@ -53,14 +51,12 @@ pub(super) fn list(state: &State, node_name: Option<&str>) -> Result<Vec<Volume>
                 Place::Elsewhere("other nodes have files of their own at its path".to_owned());
             all.push(Volume {
                 name: name.clone(),
-                uid: uid.clone(),
                 place,
                 is_required: false,
             });
         }
         all.push(Volume {
             name,
-            uid,
             place: place(&spec, is_provisioned, node.as_ref()),
             is_required: is_bound && spec.local.is_some(),
         });
