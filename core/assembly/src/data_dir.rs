@@ -11,6 +11,7 @@ mod run_dir;
 
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use place::VolumeRoots;
+pub(crate) use place::check_unshared;
 
 pub use defaults::Defaults;
 
@@ -161,7 +162,8 @@ impl DataDir {
     /// Creates the directory if it is missing, and locks it.
     ///
     /// A copy of another data directory gets a new ID and forgets the original's pods. It is refused
-    /// if it shares files with the original through a link.
+    /// if it shares files with the original through symbolic or hard links. Do not move a directory
+    /// that is open: its users keep the path.
     ///
     /// # Errors
     /// Fails if the directory cannot be written, or is locked by this or another process.
@@ -171,6 +173,7 @@ impl DataDir {
         let describe = |e: std::io::Error| explain(path, &e);
         create_private_dir(path).map_err(describe)?;
         let path = path.canonicalize().map_err(describe)?;
+        check_unshared(&path)?;
         let ownership = ownership::Ownership::read(&path)?;
         let lock = Arc::new(Lock {
             _file: acquire(&path)?,
@@ -271,6 +274,10 @@ fn acquire(path: &Path) -> Result<Flock<File>, Error> {
 
 /// Returns the text of the lock file in `path`, or `None` unless a process holds its lock.
 fn content_of_held_lock(path: &Path) -> Option<String> {
+    if place::is_hard_linked_copy(path) {
+        return None;
+    }
+
     // An earlier release has no gate.
     let gate = File::open(path.join(GATE_FILE)).ok();
     let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockShared).ok());

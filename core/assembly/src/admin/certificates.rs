@@ -39,6 +39,7 @@ pub async fn rotate_certificates(
 }
 
 async fn rotate(env: &Env, dir: &Path) -> Result<CertificateRotation, Error> {
+    crate::data_dir::check_unshared(dir)?;
     expiry::require_unexpired(authority(&dir.join("pki"))?, env.wall())?;
     let request = dir.join("pki").join(ROTATE_FILE);
     write_atomically(&request, "")?;

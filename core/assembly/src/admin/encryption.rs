@@ -2,6 +2,7 @@
 
 use crate::{
     Error,
+    data_dir::check_unshared,
     server::socket::{EncryptionStatus, SecretsCommand},
 };
 use luthier_macros::compiled_once;
@@ -13,6 +14,7 @@ use std::path::Path;
 /// Fails if no server is running there, or it cannot read its store.
 #[compiled_once]
 pub async fn encryption_status(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
+    check_unshared(dir.as_ref()).map_err(|e| e.with_op("read"))?;
     SecretsCommand::Status
         .send(dir.as_ref())
         .await
@@ -34,6 +36,7 @@ pub async fn encryption_status(dir: impl AsRef<Path>) -> Result<EncryptionStatus
 /// As [`encryption_status`], and if a member of the Raft store has only run earlier releases.
 #[compiled_once]
 pub async fn rotate_encryption_key(dir: impl AsRef<Path>) -> Result<EncryptionStatus, Error> {
+    check_unshared(dir.as_ref()).map_err(|e| e.with_op("rotate"))?;
     SecretsCommand::Rotate
         .send(dir.as_ref())
         .await

@@ -44,6 +44,7 @@ impl Images {
             let error = Error::message(ErrorKind::DataDir, message);
             return Err(error.with_op("open"));
         }
+        crate::data_dir::check_unshared(dir).map_err(|e| e.with_op("open"))?;
         let store = ImageStore::open(dir.join("containers"));
         Ok(Self {
             store: store.map_err(failed(ErrorKind::Runtime, "open"))?,

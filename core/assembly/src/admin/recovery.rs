@@ -2,6 +2,7 @@
 
 use crate::{
     Error,
+    data_dir::check_unshared,
     server::store::{check, offline_error},
 };
 use luthier_env::Env;
@@ -23,6 +24,7 @@ use std::path::Path;
 pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Error> {
     const OP: &str = "recover";
     let dir = dir.as_ref();
+    check_unshared(dir).map_err(|e| e.with_op(OP))?;
     drop(check(env, dir).await.map_err(|e| e.with_op(OP))?);
     let recovered = RaftStore::recover(env, dir.join("store")).await;
     recovered.map_err(|e| offline_error(dir, &e).with_op(OP))

@@ -160,12 +160,9 @@ impl Starting {
         let choice = self.data.as_ref().map(choose).transpose()?;
         #[cfg(feature = "etcd")]
         let snapshots = match self.options.snapshots.as_ref().zip(self.data.as_ref()) {
-            Some((schedule, data)) => schedule.prepare(
-                &self.env,
-                data.path(),
-                &self.name,
-                choice == Some(Choice::Raft),
-            )?,
+            Some((schedule, data)) => {
+                schedule.prepare(&self.env, data, &self.name, choice == Some(Choice::Raft))?
+            }
             None => None,
         };
         let port = self.options.listen.map(ReservedPort::bind).transpose()?;

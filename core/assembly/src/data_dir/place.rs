@@ -18,6 +18,7 @@ mod users;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 mod volumes;
 
+pub(crate) use copy::{check_unshared, is_hard_linked_copy};
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use volumes::VolumeRoots;
 
@@ -29,7 +30,7 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
-use users::{Use, Users};
+use users::{NODE_DIR, Use, Users};
 
 /// The entries that exist until a purge, and whose counterparts on the machine end with a reboot.
 const KERNEL_TRACES: [&str; 3] = ["runtimes", "namespaces", "network/ipam"];
@@ -51,11 +52,7 @@ enum Finding {
 impl DataDir {
     /// Compares a directory that has just been locked with its record, and updates both.
     pub(super) fn settle(mut self) -> Result<Self, Error> {
-        let mut record = match Record::read(&self.path)? {
-            Some(record) => record,
-            None => Record::assumed(&self.path, &self.id)?,
-        };
-
+        let mut record = Record::of(&self)?;
         match self.find(&record) {
             Finding::Home => {
                 if let Err(error) = record.write_as_home(&self.path) {
@@ -78,7 +75,15 @@ impl DataDir {
             return Finding::Copy(interrupted.path.clone());
         }
 
-        let users = Users::survey_for(&self.path);
+        let users = if !self.join(NODE_DIR).exists() {
+            // Without a node, the ID names nothing on the machine.
+            Users::default()
+        } else if record.describes(&self.path) {
+            // Two directories that were copied before they had records can both be at home.
+            Users::survey()
+        } else {
+            Users::survey_all()
+        };
         let has_pods = users.has(Use::Pods, &self.path);
         if !has_pods && let Some(original) = users.other_with_id(&self.path, &self.id) {
             return Finding::Copy(original);
@@ -115,10 +120,11 @@ impl DataDir {
     }
 
     fn has_traces(&self, is_same_boot: bool) -> bool {
+        let ownership = luthier_env::lock(&self.lock.ownership);
         let kernel = KERNEL_TRACES.iter().filter(|_| is_same_boot);
         kernel
             .chain(&DAEMON_TRACES)
-            .any(|name| self.join(name).exists())
+            .any(|name| ownership.owns(name) && self.join(name).exists())
     }
 
     /// Fails if a server or a node may not start in this place. `is_member` is whether other
@@ -138,17 +144,29 @@ impl DataDir {
         if copy_of.is_some() || self.moved_from.is_some() {
             record.write_as_home(&self.path)?;
         }
+
+        #[cfg(any(feature = "worker", feature = "etcd"))]
+        if record.derived_at.is_none() && volumes::is_newly_restored(&self.path) {
+            record.derive(&self.path)?;
+            record.write(&self.path)?;
+        }
         Ok(())
+    }
+
+    /// Returns whether the directory began as a copy or a backup of another.
+    #[cfg(all(feature = "server", feature = "etcd"))]
+    pub(crate) fn is_derived(&self) -> Result<bool, Error> {
+        Ok(Record::of(self)?.derived_at.is_some() || volumes::is_newly_restored(&self.path))
     }
 
     fn check_purged(&self, old: &Path) -> Result<(), Error> {
         let record = Record::read(&self.path)?;
         // An earlier start of this process has passed the check, so the pods are new ones.
-        if record.is_some_and(|now| now.path == self.path && now.has_inode_of(&self.path)) {
+        if record.is_some_and(|now| now.describes(&self.path)) {
             return Ok(());
         }
 
-        let users = Users::survey_for(&self.path);
+        let users = Users::survey_all();
         let has_pods = users.has(Use::Pods, &self.path) || users.has(Use::DeletedFiles, &self.path);
         if !has_pods && !self.has_traces(true) {
             return Ok(());
@@ -162,6 +180,11 @@ impl DataDir {
         );
         Err(Error::message(Kind, text))
     }
+}
+
+/// Returns the CA of a server's directory, which all directories of its cluster share.
+fn authority(dir: &Path) -> Option<Vec<u8>> {
+    fs::read(dir.join("pki/authority.pem")).ok()
 }
 
 fn has_id(dir: &Path, id: &str) -> bool {

@@ -26,9 +26,13 @@ impl DataDir {
             None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
         };
         create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
-        if !user.is_root() {
-            self.exempt_from_aging(&dir)
-                .map_err(|e| run_dir_error(&dir, user, &e))?;
+        if !user.is_root()
+            && let Err(error) = self.exempt_from_aging(&dir)
+        {
+            warn!(
+                "cannot protect {} from systemd-tmpfiles: {error}",
+                dir.display()
+            );
         }
         Ok(dir)
     }

@@ -1,7 +1,7 @@
 //! Snapshots of the Raft store on a schedule.
 
 use crate::{
-    Error, ErrorKind,
+    DataDir, Error, ErrorKind,
     data_dir::{create_private_dir, explain},
     join::expiry::timestamp,
     server::snapshot_file,
@@ -72,7 +72,7 @@ impl SnapshotSchedule {
     pub(crate) fn prepare(
         &self,
         env: &Env,
-        data: &Path,
+        data: &DataDir,
         node: &str,
         is_raft: bool,
     ) -> Result<Option<Snapshotter>, Error> {
@@ -106,16 +106,26 @@ impl SnapshotSchedule {
                 )
             })?;
         }
-        if let Err(error) = record_dir(data, self.dir.as_deref()) {
+        if let Err(error) = record_dir(data.path(), self.dir.as_deref()) {
             warn!("cannot record the directory of the snapshots: {error}");
+        }
+
+        let dir = self.dir.clone().unwrap_or_else(|| data.join(DEFAULT_DIR));
+        let mut prefix = format!("etcd-snapshot-{}-", node.replace('/', "_"));
+        // The original has the same node name, and neither may prune the other's snapshots.
+        let is_outside = dir
+            .canonicalize()
+            .is_ok_and(|dir| !dir.starts_with(data.path()));
+        if is_outside && data.is_derived()? {
+            prefix = format!("{prefix}{}-", data.id());
         }
         Ok(Some(Snapshotter {
             env: env.clone(),
             schedule,
             retention: self.retention,
-            data: data.to_owned(),
-            dir: self.dir.clone().unwrap_or_else(|| data.join(DEFAULT_DIR)),
-            prefix: format!("etcd-snapshot-{}-", node.replace('/', "_")),
+            data: data.path().to_owned(),
+            dir,
+            prefix,
         }))
     }
 }
@@ -255,6 +265,27 @@ fn prune(dir: &Path, prefix: &str, newest: &Path, retention: usize) -> io::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn copy_and_original_prune_only_their_own_snapshots_in_a_shared_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let [original, copy, shared] = ["a", "b", "shared"].map(|name| temp.path().join(name));
+        drop(DataDir::open(&original).unwrap());
+        luthier_fstree::copy(&original, &copy).unwrap();
+        let schedule = SnapshotSchedule::default().with_dir(&shared);
+
+        let saved = [(&original, 1), (&copy, 2), (&original, 3), (&copy, 4)].map(|(dir, time)| {
+            let data = DataDir::open(dir).unwrap();
+            let task = schedule.prepare(&Env::real(), &data, "n", true).unwrap();
+            let prefix = task.unwrap().prefix;
+            let file = shared.join(format!("{prefix}{time}"));
+            fs::write(&file, "LUTHSNAP").unwrap();
+            prune(&shared, &prefix, &file, 1).unwrap();
+            file
+        });
+
+        assert_eq!(saved.map(|file| file.exists()), [false, false, true, true]);
+    }
 
     #[test]
     fn only_this_servers_interrupted_snapshots_are_removed() {

@@ -2,9 +2,18 @@
 
 use super::Context;
 use crate::{Error, ErrorKind, data_dir::VolumeRoots};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::ResourceExt;
 use luthier_controllers::LocalDirectories;
 use luthier_core::{Options, Runner};
+use luthier_env::lock;
 use luthier_kubelet::Builder;
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Mutex,
+    time::Duration,
+};
 
 /// Adds the controller that creates and removes volume directories, and returns their places.
 pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Error> {
@@ -25,14 +34,38 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
         let root = own.locate(written).parent()?.to_owned();
         own.contains(&root).then_some(root)
     });
+    // Tasks run side by side, and each may update the record.
+    let disks = Mutex::new(roots.clone());
+    let directories = directories
+        .with_root_check(move |root| lock(&disks).check_disk(root).map_err(io::Error::other));
     let directories = directories.on_created(cx.data.recorder());
     runner.add(directories, Options::default());
     Ok(roots)
 }
 
-/// Makes the kubelet mount this data directory's copy of each provisioned volume.
-pub(super) fn configure(kubelet: Builder, roots: VolumeRoots) -> Builder {
-    kubelet.locate_local_volumes(move |volume| {
-        LocalDirectories::provisioned_path(volume).map(|written| roots.locate(written))
-    })
+/// Makes the kubelet mount this data directory's copy of each volume, and never its original's.
+pub(super) fn configure(
+    cx: &Context,
+    kubelet: Builder,
+    roots: VolumeRoots,
+) -> Result<Builder, Error> {
+    let originals = roots.originals(&cx.name)?;
+    Ok(kubelet.locate_local_volumes(move |volume| {
+        let created = volume.creation_timestamp().map_or(0, |at| at.0.as_second());
+        let created = Duration::from_secs(created.try_into().unwrap_or(0));
+        let checked = originals.check(&roots, &volume.name_any(), created, |of| locate(of, volume));
+        checked.map_err(io::Error::other)?;
+        Ok(locate(&roots, volume))
+    }))
+}
+
+/// Returns the path of a volume for the node of `roots`, unless a driver provides it.
+fn locate(roots: &VolumeRoots, volume: &PersistentVolume) -> Option<PathBuf> {
+    if let Some(written) = LocalDirectories::provisioned_path(volume) {
+        return Some(roots.locate(written));
+    }
+    let spec = volume.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|local| &local.path);
+    let host = spec.host_path.as_ref().map(|host| &host.path);
+    Some(roots.locate_fixed(Path::new(local.or(host)?)))
 }

@@ -16,7 +16,7 @@ use luthier_kube::{Informers, ObjectKey, Objects};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
@@ -67,7 +67,7 @@ pub struct LocalDirectories {
     node: ObjectKey,
     nodes: Objects<Node>,
     root: Arc<PathBuf>,
-    root_of: RootOf,
+    roots: Roots,
     simulated: bool,
     on_created: Observer,
     writer: Writer,
@@ -77,27 +77,41 @@ pub struct LocalDirectories {
     _informers: Informers,
 }
 
-type FindRoot = dyn Fn(&Path) -> Option<PathBuf> + Send + Sync;
-
-/// The function of [`LocalDirectories::with_root_of`].
+/// The functions of [`LocalDirectories::with_root_of`] and [`LocalDirectories::with_root_check`].
 #[derive(Clone)]
-struct RootOf(Arc<FindRoot>);
+struct Roots {
+    find: Arc<dyn Fn(&Path) -> Option<PathBuf> + Send + Sync>,
+    check: Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>,
+}
 
-impl RootOf {
-    /// Returns the root and the work that delete a volume where it is now.
+impl Roots {
+    /// Does the work in `root`, or deletes a volume that has moved where it is now.
+    fn perform(
+        &self,
+        root: &Path,
+        volume: &str,
+        work: &Work,
+    ) -> std::result::Result<String, String> {
+        let (root, work) = self
+            .redirect(work)
+            .unwrap_or_else(|| (root.to_owned(), work.clone()));
+        (self.check)(&root).map_err(|error| error.to_string())?;
+        disk::perform(&root, volume, &work)
+    }
+
     fn redirect(&self, work: &Work) -> Option<(PathBuf, Work)> {
         let Work::Delete(written) = work else {
             return None;
         };
         let written = Path::new(written);
         let name = written.file_name()?.to_str()?;
-        Some((self.0(written)?, Work::Delete(name.to_owned())))
+        Some(((self.find)(written)?, Work::Delete(name.to_owned())))
     }
 }
 
-impl fmt::Debug for RootOf {
+impl fmt::Debug for Roots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RootOf").finish_non_exhaustive()
+        f.debug_struct("Roots").finish_non_exhaustive()
     }
 }
 
@@ -118,7 +132,10 @@ impl LocalDirectories {
             node: ObjectKey::new("", node),
             nodes: informers.fields(&format!("metadata.name={node}")),
             root: Arc::new(root.into()),
-            root_of: RootOf(Arc::new(|_| None)),
+            roots: Roots {
+                find: Arc::new(|_| None),
+                check: Arc::new(|_| Ok(())),
+            },
             simulated: false,
             on_created: Observer(Arc::new(|_| {})),
             writer: Writer::new(informers.client().clone()),
@@ -135,7 +152,18 @@ impl LocalDirectories {
         mut self,
         find: impl Fn(&Path) -> Option<PathBuf> + Send + Sync + 'static,
     ) -> Self {
-        self.root_of = RootOf(Arc::new(find));
+        self.roots.find = Arc::new(find);
+        self
+    }
+
+    /// Calls `check` with a root before a volume is created or deleted in it. It may block. Its
+    /// error fails the task, which is retried: use it for a root whose disk is not mounted.
+    #[must_use]
+    pub fn with_root_check(
+        mut self,
+        check: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.roots.check = Arc::new(check);
         self
     }
 
@@ -212,20 +240,19 @@ impl ControlLoop for LocalDirectories {
         // Use a child task, because removing a large volume can exceed the reconcile timeout.
         let env = cx.env.clone();
         let root = self.root.clone();
-        let root_of = self.root_of.clone();
+        let roots = self.roots.clone();
         let name = volume.clone();
         let (finished, volume) = (self.finished.clone(), volume.clone());
         let Observer(on_created) = self.on_created.clone();
         cx.child("disk", async move {
             let work = task.work.clone();
             let result = env
-                .blocking(move || match root_of.redirect(&work) {
-                    Some((root, work)) => disk::perform(&root, &name, &work).inspect(|path| {
+                .blocking(move || {
+                    roots.perform(&root, &name, &work).inspect(|path| {
                         if matches!(work, Work::Create(_)) {
                             on_created(Path::new(path));
                         }
-                    }),
-                    None => disk::perform(&root, &name, &work),
+                    })
                 })
                 .await;
             let outcome = Some(match result.unwrap_or_else(|gone| Err(gone.to_string())) {

@@ -11,8 +11,9 @@ use std::{
 };
 use tokio::sync::OwnedMutexGuard;
 
-/// A function that returns the path of a `local` volume, if that is not the one in its spec.
-pub(crate) type VolumeLocator = Arc<dyn Fn(&PersistentVolume) -> Option<PathBuf> + Send + Sync>;
+/// A function that returns the path of a volume on this node, if that is not the one in its spec.
+pub(crate) type VolumeLocator =
+    Arc<dyn Fn(&PersistentVolume) -> std::io::Result<Option<PathBuf>> + Send + Sync>;
 
 /// The directories of the node's pods and their logs.
 #[derive(Clone)]
@@ -56,7 +57,7 @@ impl Directories {
         self
     }
 
-    /// Replaces the path of each `local` volume with the one that it has on this node.
+    /// Replaces the path of each `local` or `hostPath` volume with the one that it has on this node.
     pub(crate) async fn locate_volumes(&self, mut fetched: Fetched) -> Result<Fetched, String> {
         let locator = self.volume_locator.clone();
         let Some(locator) = locator.filter(|_| !fetched.claims.is_empty()) else {
@@ -65,17 +66,21 @@ impl Directories {
 
         let located = self.env.blocking(move || {
             for volume in fetched.claims.values_mut() {
-                if let Some(path) = locator(volume)
-                    && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
-                {
-                    local.path = path.to_string_lossy().into_owned();
+                let found = locator(volume).map_err(|error| error.to_string())?;
+                let (Some(found), Some(spec)) = (found, &mut volume.spec) else {
+                    continue;
+                };
+                let local = spec.local.as_mut().map(|local| &mut local.path);
+                let host = spec.host_path.as_mut().map(|host| &mut host.path);
+                if let Some(path) = local.or(host) {
+                    *path = found.to_string_lossy().into_owned();
                 }
             }
-            fetched
+            Ok(fetched)
         });
         located
             .await
-            .map_err(|e| format!("locating the local volumes: {e}"))
+            .map_err(|e| format!("locating the local volumes: {e}"))?
     }
 
     pub(crate) fn with_log_links(mut self, links: Option<LogLinks>) -> Self {

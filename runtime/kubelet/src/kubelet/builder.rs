@@ -203,11 +203,14 @@ impl Builder {
         self
     }
 
-    /// Sets a function that returns the present path of a `local` PersistentVolume whose files have
-    /// moved. It may block. With `None`, the default, pods get the volume's `spec.local.path`.
+    /// Sets a function that returns the present path of a `local` or `hostPath` PersistentVolume
+    /// whose files have moved. With `None`, the default, pods get the path in the volume's spec.
+    ///
+    /// It is called for each claim of a pod that is set up, and may block. After an error, which
+    /// becomes an event, the pod waits.
     pub fn locate_local_volumes(
         mut self,
-        locate: impl Fn(&PersistentVolume) -> Option<PathBuf> + Send + Sync + 'static,
+        locate: impl Fn(&PersistentVolume) -> std::io::Result<Option<PathBuf>> + Send + Sync + 'static,
     ) -> Self {
         self.volume_locator = Some(Arc::new(locate));
         self

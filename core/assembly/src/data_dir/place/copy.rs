@@ -1,16 +1,20 @@
 //! The separation of a copied data directory from its original.
 
 use super::{
-    has_id, is_same_file,
-    record::{Original, Record},
+    authority, has_id, is_same_file,
+    record::{Original, Record, write_for_user},
     users::{Users, entries},
 };
 use crate::{
     Error,
     ErrorKind::DataDir as Kind,
-    data_dir::{explain, ownership::Ownership, random_id, remove_file, write_atomically},
+    data_dir::{LOCK_FILE, explain, ownership::Ownership, random_id, remove_file},
 };
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 /// The files that name processes, namespaces, containers or rules of the original.
 const MACHINE_RECORDS: [&str; 7] = [
@@ -51,14 +55,16 @@ pub(super) fn separate(
         original.path.display()
     );
 
+    record.former_paths.insert(original.path.clone());
     record.copy_of = Some(original);
-    record.is_derived = true;
+    record.derive(dir)?;
+    record.disks.retain(|root, _| root.is_absolute());
     record.storage_paths.retain(|path| path.is_relative());
     record.write_as_home(dir)?;
 
     let id = random_id(dir)?;
     for name in ["id-copy", "id"] {
-        write_atomically(&dir.join(name), &id)?;
+        write_for_user(dir, name, &id)?;
     }
     Ok(id)
 }
@@ -66,7 +72,9 @@ pub(super) fn separate(
 /// Fails while the original of the cluster member in `dir` could run too.
 pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Error> {
     let in_place = has_id(&original.path, &original.id).then(|| original.path.clone());
-    let Some(other) = in_place.or_else(|| Users::survey().other_with_id(dir, &original.id)) else {
+    let other = in_place.or_else(|| Users::survey_all().other_with_id(dir, &original.id));
+    // The path in a backup may be that of another cluster on this machine.
+    let Some(other) = other.filter(|other| authority(other) == authority(dir)) else {
         return Ok(());
     };
     let text = format!(
@@ -77,6 +85,42 @@ pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Erro
         replacement_remedy(&other)
     );
     Err(Error::message(Kind, text))
+}
+
+/// Fails if a change to `dir`, which need not be locked, would change the original of which it is a
+/// copy.
+pub(crate) fn check_unshared(dir: &Path) -> Result<(), Error> {
+    if is_hard_linked_copy(dir) {
+        let dir = dir.display();
+        let text = format!(
+            "{dir} is a copy made of hard links, so its store and its volumes are also another \
+             directory's: copy it with `cp -a`, and use that copy"
+        );
+        return Err(Error::message(Kind, text));
+    }
+
+    // A record that cannot be read is reported when the directory is opened.
+    match Record::read(dir) {
+        Ok(Some(record)) if !record.has_inode_of(dir) && !is_same_file(&record.path, dir) => {
+            check_nothing_shared(dir, &record.path)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether the lock of `dir` is really its original's, as after `cp -al`.
+pub(crate) fn is_hard_linked_copy(dir: &Path) -> bool {
+    let lock = dir.join(LOCK_FILE);
+    if !fs::metadata(&lock).is_ok_and(|found| found.is_file() && found.nlink() > 1) {
+        return false;
+    }
+    if let Ok(Some(record)) = Record::read(dir) {
+        return !record.has_inode_of(dir);
+    }
+    let others = Users::survey().others(dir);
+    others
+        .iter()
+        .any(|other| is_same_file(&other.join(LOCK_FILE), &lock))
 }
 
 /// Fails if a link was copied in place of the files to which it leads.

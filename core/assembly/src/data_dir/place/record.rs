@@ -5,15 +5,16 @@
 
 use super::users;
 use crate::{
-    Error,
+    DataDir, Error,
     ErrorKind::DataDir as Kind,
-    data_dir::{explain, write_atomically},
+    data_dir::{LOCK_FILE, explain, write_atomically},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs, io,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, lchown},
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
 };
@@ -29,11 +30,18 @@ pub(super) struct Record {
     boot_id: String,
     /// Set from the detection of a copy to its first start.
     pub(super) copy_of: Option<Original>,
-    /// Whether the directory began as a copy or a backup, so that its store has another's paths.
-    pub(super) is_derived: bool,
+    /// The time since the Unix epoch at which the directory began as a copy or a backup, if it did.
+    /// Its store has another directory's paths then.
+    pub(super) derived_at: Option<Duration>,
+    /// The paths that the directory, and those from which it was derived, have had.
+    pub(super) former_paths: BTreeSet<PathBuf>,
+    /// The relative places of the outside volumes that were restored into the directory.
+    pub(super) relocated: BTreeMap<PathBuf, PathBuf>,
     /// The storage paths that the node has used, the newest first. Those inside the directory are
-    /// relative.
+    /// relative, here and below.
     pub(super) storage_paths: Vec<PathBuf>,
+    /// The mount point of each storage path that is on another disk than the directory.
+    pub(super) disks: BTreeMap<PathBuf, PathBuf>,
 }
 
 /// The directory from which a copy was made.
@@ -71,9 +79,16 @@ impl Record {
             inode: Inode::of(dir)?,
             boot_id: boot_id(),
             copy_of: None,
-            is_derived: false,
+            derived_at: None,
+            former_paths: BTreeSet::new(),
+            relocated: BTreeMap::new(),
             storage_paths: Vec::new(),
+            disks: BTreeMap::new(),
         })
+    }
+
+    pub(super) fn of(data: &DataDir) -> Result<Self, Error> {
+        Self::read(data.path())?.map_or_else(|| Self::assumed(data.path(), data.id()), Ok)
     }
 
     pub(super) fn read(dir: &Path) -> Result<Option<Self>, Error> {
@@ -94,12 +109,30 @@ impl Record {
 
     /// Makes `dir` the recorded place, and writes the record into it.
     pub(super) fn write_as_home(&mut self, dir: &Path) -> Result<(), Error> {
+        self.former_paths.insert(self.path.clone());
+        self.former_paths.remove(dir);
         dir.clone_into(&mut self.path);
         self.inode = Inode::of(dir)?;
         self.boot_id = boot_id();
+        self.write(dir)
+    }
 
+    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
         let json = serde_json::to_string(self).map_err(|e| explain(dir, &e.into()))?;
-        write_atomically(&dir.join(FILE), &(json + "\n"))
+        write_for_user(dir, FILE, &(json + "\n"))
+    }
+
+    /// Notes that the locked directory `dir` has just got the state of another.
+    pub(super) fn derive(&mut self, dir: &Path) -> Result<(), Error> {
+        // The lock was written when it was taken.
+        let locked = fs::metadata(dir.join(LOCK_FILE)).and_then(|lock| lock.modified());
+        let locked = locked.map_err(|e| explain(dir, &e))?;
+        self.derived_at = Some(locked.duration_since(UNIX_EPOCH).unwrap_or_default());
+        Ok(())
+    }
+
+    pub(super) fn describes(&self, dir: &Path) -> bool {
+        self.path == dir && self.has_inode_of(dir)
     }
 
     pub(super) fn has_inode_of(&self, dir: &Path) -> bool {
@@ -109,6 +142,19 @@ impl Record {
     pub(super) fn is_of_this_boot(&self) -> bool {
         self.boot_id == boot_id()
     }
+}
+
+/// Replaces a file so that the directory's user can read it after a command under sudo.
+pub(super) fn write_for_user(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
+    let file = dir.join(name);
+    write_atomically(&file, text)?;
+
+    let owner = |path: &Path| fs::metadata(path).map(|found| found.uid()).ok();
+    let user = owner(&dir.join(LOCK_FILE));
+    if owner(&file) == Some(0) && user != Some(0) {
+        lchown(&file, user, None).map_err(|e| explain(&file, &e))?;
+    }
+    Ok(())
 }
 
 /// Returns the kernel's random ID of this boot, or an empty text if it has none.

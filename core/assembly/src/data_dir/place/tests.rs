@@ -175,3 +175,87 @@ fn outside_storage_path_is_shared_with_another_node_but_not_with_a_copy() {
     );
     assert_eq!(claim("b", "another").unwrap(), outside);
 }
+
+#[test]
+fn copy_of_hard_links_has_no_holder_and_is_refused_while_the_original_works() {
+    for names in [&["id", "lock", record::FILE][..], &["id", "lock"]] {
+        let disk = Disk::new();
+        let original = disk.open("a");
+        fs::create_dir(disk.at("b")).unwrap();
+        for name in names {
+            fs::hard_link(original.join(name), disk.at("b").join(name)).unwrap();
+        }
+
+        assert_eq!(DataDir::lock_holder(&disk.at("b")), None);
+        let error = DataDir::open(disk.at("b")).unwrap_err().to_string();
+        assert!(error.contains("hard links"), "{error}");
+
+        assert!(DataDir::is_locked(original.path()));
+        drop(original);
+        assert_eq!(disk.open("a").id, disk.id);
+    }
+}
+
+#[test]
+fn copy_from_before_the_upgrade_gives_up_the_id_once_the_original_runs() {
+    let disk = Disk::new();
+    fs::remove_file(disk.at("a").join(record::FILE)).unwrap();
+    disk.copy("a", "b");
+    drop(disk.open("b"));
+
+    let original = disk.open("a");
+
+    assert_ne!(disk.open("b").id, original.id);
+}
+
+#[cfg(feature = "worker")]
+#[test]
+fn copy_gets_a_fixed_volume_only_if_it_has_the_files_or_created_the_volume() {
+    use std::time::Duration;
+
+    let disk = Disk::new();
+    for file in ["a/pki/authority.pem", "a/inside/file", "outside/file"] {
+        disk.create(file);
+    }
+    disk.copy("a", "b");
+    let _running = disk.open("b");
+    let node = crate::machine::name_in(disk.at("a"));
+    let may_use = |dir: &str, volume: &str, created| {
+        let roots = VolumeRoots::of(&disk.at(dir)).unwrap();
+        let locate = |of: &VolumeRoots| Some(of.locate_fixed(&disk.at(volume)));
+        let originals = roots.originals(&node).unwrap();
+        originals.check(&roots, volume, created, locate).is_ok()
+    };
+
+    assert!(!may_use("b", "outside", Duration::ZERO));
+    assert!(may_use("a", "outside", Duration::ZERO));
+    assert!(may_use("b", "a/inside", Duration::ZERO));
+    assert!(may_use("b", "outside", Duration::MAX));
+
+    disk.rename("a", "retired");
+    assert!(may_use("b", "outside", Duration::ZERO));
+}
+
+#[cfg(all(feature = "server", feature = "etcd"))]
+#[test]
+fn volumes_that_were_restored_from_outside_paths_move_with_the_directory() {
+    let disk = Disk::new();
+    disk.create("outside/pvc-2/file");
+    let data = disk.open("b");
+
+    let roots = VolumeRoots::begin_restore(&data, &disk.at("a")).unwrap();
+    assert_eq!(
+        roots.locate(&disk.at("outside/pvc-2")),
+        disk.at("b/storage/pvc-2")
+    );
+    disk.create("b/storage/db/inner/file");
+    VolumeRoots::record_relocation(&data, &disk.at("db"), &data.join("storage/db")).unwrap();
+    drop(data);
+    disk.rename("b", "c");
+
+    let roots = VolumeRoots::of(&disk.at("c")).unwrap();
+    assert_eq!(
+        roots.locate_fixed(&disk.at("db/inner")),
+        disk.at("c/storage/db/inner")
+    );
+}

@@ -14,11 +14,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const NODE_DIR: &str = "agent";
+pub(super) const NODE_DIR: &str = "agent";
 pub(super) const PODS_DIR: &str = "agent/pods";
 const LOGS_DIR: &str = "agent/logs";
 /// The bit in the mode of a link in `/proc/PID/fd` that marks a descriptor for writing.
 const WRITE_BIT: u32 = 0o200;
+/// A server opens its lock, and a shim its logs, before it accepts connections.
+const MAX_EARLY_DESCRIPTORS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Use {
@@ -35,22 +37,25 @@ pub(super) enum Use {
 pub(super) struct Users(BTreeSet<(Use, PathBuf)>);
 
 impl Users {
-    /// Skips the survey for a directory without a node, whose ID names nothing on the machine.
-    pub(super) fn survey_for(dir: &Path) -> Self {
-        if dir.join(NODE_DIR).exists() {
-            Self::survey()
-        } else {
-            Self::default()
-        }
+    /// Reads the mounts, and the first descriptors of Luthier's own processes. The files that other
+    /// programs have open cost nothing.
+    pub(super) fn survey() -> Self {
+        let descriptors =
+            |process: PathBuf| entries(&process.join("fd")).take(MAX_EARLY_DESCRIPTORS);
+        Self::of(own_processes().flat_map(descriptors))
     }
 
-    /// Leaves out the processes that this one may not inspect, and so cannot harm.
-    pub(super) fn survey() -> Self {
+    /// Reads every descriptor that this process may inspect, and so also finds the logs of a
+    /// container daemon and the lock of a program that embeds Luthier.
+    pub(super) fn survey_all() -> Self {
+        Self::of(processes().flat_map(|process| entries(&process.join("fd"))))
+    }
+
+    fn of(descriptors: impl Iterator<Item = PathBuf>) -> Self {
         let table = MountTable::read();
         let mounts = table.iter().flat_map(MountTable::mounts);
         let mounted = mounts.filter_map(|mount| Some((Use::Pods, above(&mount.point, PODS_DIR)?)));
 
-        let descriptors = processes().flat_map(|process| entries(&process.join("fd")));
         let opened = descriptors.filter_map(|descriptor| use_of(&descriptor));
         Self(mounted.chain(opened).collect())
     }
@@ -97,7 +102,7 @@ fn is_unsettled_copy(dir: &Path) -> bool {
 /// Returns the path that the data directory had when the pods under `id` were started, if any run.
 pub(super) fn path_known_to_pods(dir: &Path, id: &str) -> Option<PathBuf> {
     let own_user = fs::metadata(dir.join(NODE_DIR)).ok()?.uid();
-    processes().find_map(|process| {
+    own_processes().find_map(|process| {
         let line = fs::read_to_string(process.join("cmdline")).ok()?;
         let sandbox = Path::new(line.strip_prefix("luthier-shim\0")?.split('\0').next()?);
         if !sandbox.parent()?.ends_with(id) || fs::metadata(sandbox).ok()?.uid() != own_user {
@@ -129,6 +134,14 @@ fn use_of(descriptor: &Path) -> Option<(Use, PathBuf)> {
 fn above(file: &Path, inner: &str) -> Option<PathBuf> {
     let inner = file.ancestors().skip(1).find(|dir| dir.ends_with(inner))?;
     Some(inner.parent()?.parent()?.to_owned())
+}
+
+/// Returns the processes of this program, of the `luthier` binary, and of their shims.
+fn own_processes() -> impl Iterator<Item = PathBuf> {
+    let own = fs::read("/proc/self/comm").unwrap_or_default();
+    processes().filter(move |process| {
+        fs::read(process.join("comm")).is_ok_and(|name| name.starts_with(b"luthier") || name == own)
+    })
 }
 
 fn processes() -> impl Iterator<Item = PathBuf> {

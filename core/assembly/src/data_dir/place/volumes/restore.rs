@@ -1,0 +1,49 @@
+//! The entries that a restore makes in the record of a directory's place.
+
+use super::VolumeRoots;
+use crate::{
+    DataDir, Error,
+    data_dir::{
+        place::{
+            is_same_file,
+            record::{Original, Record},
+        },
+        read_id,
+    },
+};
+use std::path::Path;
+
+impl VolumeRoots {
+    /// Records that `data` gets the state of the directory that was at `origin`, which is empty if
+    /// it is unknown. The returned roots do not lead to that directory's volumes.
+    pub(crate) fn begin_restore(data: &DataDir, origin: &Path) -> Result<Self, Error> {
+        let dir = data.path();
+        if origin.is_absolute() && !is_same_file(origin, dir) {
+            let mut record = Record::of(data)?;
+            record.derive(dir)?;
+            record.former_paths.insert(origin.to_owned());
+            if let Ok(Some(id)) = read_id(&origin.join("id")) {
+                let path = origin.to_owned();
+                record.copy_of = Some(Original { path, id });
+            }
+            record.write(dir)?;
+        }
+        Self::of(dir)
+    }
+
+    /// Records that the files of the fixed path `written` are at `target`, if that is in `data`.
+    pub(crate) fn record_relocation(
+        data: &DataDir,
+        written: &Path,
+        target: &Path,
+    ) -> Result<(), Error> {
+        let Ok(inside) = target.strip_prefix(data.path()) else {
+            return Ok(());
+        };
+        let mut record = Record::of(data)?;
+        record
+            .relocated
+            .insert(written.to_owned(), inside.to_owned());
+        record.write(data.path())
+    }
+}
