@@ -29,6 +29,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     };
     let data = DataDir::open(&args.data.data_dir)?;
     data.reserve_for_worker()?;
+    crate::displacement::watch(&env, &data, &shutdown)?;
     if let Some(defaults) = args.node.defaults {
         data.set_defaults(defaults)?;
     }

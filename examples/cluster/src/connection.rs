@@ -24,7 +24,9 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn client(&self, env: &Env, api: &Kubeconfig) -> Outcome<Client> {
-        api.require_own_server()?;
+        if self.server.is_empty() {
+            api.require_own_server()?;
+        }
         let config = load(api)?;
         let beside = || Some(api.paths().first()?.with_added_extension("servers"));
         let file = self.servers_file.clone().or_else(beside);

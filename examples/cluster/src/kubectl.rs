@@ -39,7 +39,10 @@ pub(crate) fn run(args: &Args) -> Outcome {
     // For a kubeconfig that does not exist, kubectl would report that localhost:8080 is down.
     if needs_our_cluster(&args.words) {
         args.api.require_files()?;
-        args.api.require_own_server()?;
+        let mut words = args.words.iter().map(|word| word.to_string_lossy());
+        if !words.any(|word| word.starts_with("--context")) {
+            args.api.require_own_server()?;
+        }
     }
 
     let kubeconfigs = env::join_paths(args.api.paths()).context("the path of the kubeconfig")?;

@@ -14,6 +14,7 @@ mod config;
 mod connection;
 mod console;
 mod discovery;
+mod displacement;
 mod doctor;
 mod down;
 mod down_request;

@@ -84,7 +84,8 @@ fn data_dir(args: &Uninstall, unit_dir: &Path, unit: Option<&Unit>) -> Outcome<P
     };
     match (unit.data_dir(), &args.data_dir) {
         (Ok(Some(own)), Some(given)) if !is_same(&own, given) => Err(format!(
-            "the service keeps its data in {}, not in {}: remove --data-dir",
+            "the service keeps its data in {}, not in {}: to remove only the latter, and keep the \
+             service, add --unit-dir with an empty folder",
             own.display(),
             given.display()
         )

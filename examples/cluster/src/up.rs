@@ -3,7 +3,7 @@
 use crate::{
     Outcome,
     args::{Server, Up},
-    console, down, down_request, kubectl,
+    console, displacement, down, down_request, kubectl,
     machine::shutdown_signal,
     node,
     output::announce,
@@ -125,6 +125,7 @@ async fn start(
     if !args.disable_agent {
         data.reserve_for_worker()?;
     }
+    displacement::watch(env, data, shutdown)?;
     let progress = Progress::new(env);
     progress.begin("starting the API server");
     let builder = server::builder(env, args, data)?;

@@ -138,9 +138,16 @@ impl Cluster {
     /// Runs `status` and `down` on a copy of the files that lead to the running cluster.
     fn assert_copy_cannot_reach_it(&self) {
         let copy = self.dir.path().join("copy");
-        fs::create_dir(&copy).unwrap();
+        fs::create_dir_all(copy.join("pki")).unwrap();
         chown(&copy, self.user, self.user).unwrap();
-        for name in ["id", "kubeconfig", "lock", "place.json", "runtimes"] {
+        for name in [
+            "id",
+            "kubeconfig",
+            "lock",
+            "pki/authority.pem",
+            "place.json",
+            "runtimes",
+        ] {
             fs::copy(self.dir.path().join("data").join(name), copy.join(name)).unwrap();
             chown(copy.join(name), self.user, self.user).unwrap();
         }

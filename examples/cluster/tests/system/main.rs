@@ -29,6 +29,7 @@ mod limits;
 mod machines;
 mod manual;
 mod networks;
+mod places;
 mod pressure;
 mod rootless;
 mod runtimes;

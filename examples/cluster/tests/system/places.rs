@@ -1,0 +1,64 @@
+//! A data directory that is moved, and a storage path that loses its disk.
+
+use crate::sandbox::Sandbox;
+use luthier_lab::{Image, require};
+use serde_json::json;
+
+const IMAGE: &str = "example.test/busybox:1";
+
+#[test]
+fn moved_node_mounts_and_deletes_its_volume_and_provisions_none_without_its_disk() {
+    require::program("busybox");
+    let sandbox = Sandbox::new();
+    sandbox.file(
+        "data/images/box.tar",
+        Image::busybox().unwrap().archive(IMAGE).unwrap(),
+    );
+    sandbox.file("pod.json", pod_with_claim());
+    sandbox
+        .sh("mv data old; ln -s old data; mkdir disk old/storage; mount --bind disk old/storage");
+    let mut server = sandbox.up(&["--keep"]);
+    sandbox.sh(
+        "kubectl wait --for=create serviceaccount/default --timeout=1m
+        kubectl create --validate=false -f pod.json
+        until test -s disk/pvc-*/starts; do sleep 0.1; done",
+    );
+
+    sandbox.sh("mv old new; ln -sfn new data");
+    assert!(server.wait(), "systemd should not restart it");
+    let refusal = sandbox.fails("luthier server -d data --bind-address $IP --node-ip $IP");
+    assert!(refusal.contains("luthier down"), "{refusal}");
+    sandbox.sh("luthier down -d data");
+
+    let _server = sandbox.up(&[]);
+    sandbox.sh(
+        "until test $(cat disk/pvc-*/starts | wc -l) = 2; do sleep 0.1; done
+        kubectl delete -f pod.json
+        until test -z \"$(ls disk)\"; do sleep 0.1; done",
+    );
+
+    sandbox.sh("umount new/storage
+        kubectl create --validate=false -f pod.json
+        until grep -q 'storage is not mounted' up.log; do sleep 0.1; done");
+    assert_eq!(sandbox.sh("ls new/storage"), "");
+}
+
+fn pod_with_claim() -> String {
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": "db" },
+        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } },
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "db" },
+        "spec": {
+            "hostNetwork": true,
+            "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "db" } }],
+            "containers": [{
+                "name": "main", "image": IMAGE,
+                "command": ["sh", "-c", "trap exit TERM; echo >>/v/starts; sleep 600 & wait"],
+                "volumeMounts": [{ "name": "v", "mountPath": "/v" }],
+            }],
+        },
+    });
+    format!("{claim}{pod}")
+}
