@@ -49,11 +49,11 @@ pub use sockets::{EndpointSockets, LocalSockets};
 /// The ports on [secondary](NodeAddresses::is_secondary) addresses yield in the same way.
 ///
 /// # Bounds
-/// - 32,768 TCP connections, or a sixth of the process's limit on open files if that is less. One
+/// - 32,768 TCP connections, within seven eighths of the process's limit on open files. One
 ///   source address gets at most two thirds of them. Further connections are reset.
 /// - A half-closed connection ends after 30 seconds of silence if the endpoint has closed its
 ///   side, and after 10 minutes if the client has.
-/// - 4,096 UDP flows per port, and in all a sixteenth of the limit on open files. A further flow
+/// - 4,096 UDP flows per port, and in all under a third of the limit on open files. A further flow
 ///   evicts the idlest one of the source that has the most on that port.
 #[derive(Debug)]
 pub struct UserspaceProxy {

@@ -4,14 +4,15 @@ use luthier_env::{MonotonicTime, lock};
 use std::{
     collections::BTreeMap,
     net::IpAddr,
+    os::fd::RawFd,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 const MAX_SLOTS: usize = 32_768;
-/// A connection takes two descriptors, and a process may have several relays and other work.
-const OPEN_FILES_PER_CONNECTION: usize = 6;
-const OPEN_FILES_PER_FLOW: usize = 16;
+const OPEN_FILES_PER_CONNECTION: usize = 2;
+/// A flow takes one descriptor, but stays long after its use, so flows get only a part of them.
+const OPEN_FILES_PER_FLOW: usize = 3;
 /// An eighth of the slots is kept for sources that have fewer than this.
 const SMALL_SOURCE_SLOTS: usize = 16;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,8 +29,8 @@ impl Budgets {
     pub(super) fn of_process() -> Self {
         let open_files = max_open_files().unwrap_or(usize::MAX);
         Self {
-            connections: Budget::new(MAX_SLOTS.min(open_files / OPEN_FILES_PER_CONNECTION)),
-            flows: Budget::new(MAX_SLOTS.min(open_files / OPEN_FILES_PER_FLOW)),
+            connections: Budget::new(open_files, OPEN_FILES_PER_CONNECTION),
+            flows: Budget::new(open_files, OPEN_FILES_PER_FLOW),
         }
     }
 }
@@ -45,6 +46,9 @@ fn max_open_files() -> Option<usize> {
 #[derive(Debug)]
 pub(super) struct Budget {
     slots: usize,
+    /// The limit on open files, less an eighth that is left to the rest of the process.
+    usable_files: usize,
+    files_per_slot: usize,
     usage: Mutex<Usage>,
 }
 
@@ -62,18 +66,27 @@ pub(super) struct Slot {
 }
 
 impl Budget {
-    fn new(slots: usize) -> Arc<Self> {
+    fn new(open_files: usize, files_per_slot: usize) -> Arc<Self> {
+        let usable_files = open_files - open_files / 8;
         Arc::new(Self {
-            slots,
+            slots: MAX_SLOTS.min(usable_files / files_per_slot),
+            usable_files,
+            files_per_slot,
             usage: Mutex::default(),
         })
     }
 
-    /// Returns whether `source` is below its share.
-    pub(super) fn has_room(&self, source: IpAddr) -> bool {
+    /// Returns whether `source`, for which the socket `newest` was opened, is below its share.
+    pub(super) fn has_room(&self, source: IpAddr, newest: RawFd) -> bool {
+        // A new descriptor has the lowest free number, so it counts those of other relays too.
+        let free_files = self
+            .usable_files
+            .saturating_sub(newest.unsigned_abs() as usize);
+
         let usage = lock(&self.usage);
         let held = usage.by_source.get(&source).copied().unwrap_or_default();
         let free = self.slots.saturating_sub(usage.total);
+        let free = free.min(free_files / self.files_per_slot);
         if held < SMALL_SOURCE_SLOTS {
             return free > 0;
         }
@@ -128,11 +141,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn relays_of_one_process_share_its_descriptors_and_leave_an_eighth() {
+        let source = IpAddr::from([192, 0, 2, 1]);
+        let mut newest = 20;
+        let mut counts = Vec::new();
+        for _ in 0..20 {
+            let budget = Budget::new(1024, OPEN_FILES_PER_CONNECTION);
+            let mut held = Vec::new();
+            while budget.has_room(source, newest) {
+                held.push(budget.take(source));
+                newest += 2;
+            }
+            counts.push(held.len());
+        }
+
+        assert_eq!(counts[..2], [287, 72]);
+        assert_eq!(newest, 896);
+    }
+
+    #[test]
     fn heavy_source_gets_most_slots_and_twenty_of_them_leave_some() {
-        let budget = Budget::new(3200);
+        let budget = Budget::new(7314, 2);
         let fill = |host: u8| {
             let source = IpAddr::from([192, 0, 2, host]);
-            let next = || budget.has_room(source).then(|| budget.take(source));
+            let next = || budget.has_room(source, 0).then(|| budget.take(source));
             Vec::from_iter(std::iter::from_fn(next))
         };
 

@@ -1,6 +1,6 @@
 use super::{Balancer, budget::Budget, copy};
 use luthier_env::Env;
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, os::fd::AsRawFd, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// An endpoint that does not accept a connection within this time is skipped.
@@ -27,7 +27,7 @@ pub(super) async fn serve(
 ) {
     loop {
         match listener.accept().await {
-            Ok((client, from)) if !budget.has_room(from.ip()) => {
+            Ok((client, from)) if !budget.has_room(from.ip(), client.as_raw_fd()) => {
                 budget.warn(from.ip(), env.now());
                 let _ = client.set_zero_linger();
             }

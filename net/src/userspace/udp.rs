@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::SocketAddr,
+    os::fd::AsRawFd,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -122,7 +123,8 @@ async fn open_flow(
         ),
     );
     let mut all = lock(flows);
-    let is_over_budget = all.len() >= MIN_FLOWS && !budget.has_room(client.ip());
+    let is_over_budget =
+        all.len() >= MIN_FLOWS && !budget.has_room(client.ip(), server.as_raw_fd());
     if is_over_budget || all.len() >= MAX_FLOWS {
         let used = all
             .iter()
