@@ -18,6 +18,8 @@ use std::{
 const FILE_NAME: &str = "wireguard-key.json";
 const FORMAT: &str = "luthier-wireguard-key";
 const VERSION: u32 = 1;
+/// The precision of the time of last use. A clock that is set back by less soon catches up.
+const USE_PRECISION: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct KeyFile {
@@ -53,6 +55,10 @@ impl Key {
             private_key: KeyPair::generate(env),
             created_unix_nanos: env.wall().0,
         }
+    }
+
+    fn created(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_nanos(self.created_unix_nanos)
     }
 }
 
@@ -104,7 +110,7 @@ impl KeyFile {
     }
 
     pub(crate) fn created(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_nanos(self.content.current.created_unix_nanos)
+        self.content.current.created()
     }
 
     /// Returns the key that peers should know: the next one during a rotation.
@@ -116,6 +122,23 @@ impl KeyFile {
     pub(crate) fn is_older_than(&self, env: &Env, lifetime: Duration) -> bool {
         let created = self.content.current.created_unix_nanos;
         Duration::from_nanos(env.wall().0.saturating_sub(created)) >= lifetime
+    }
+
+    /// Records the time of the key's use as the file's modification time, and starts a rotation if
+    /// the clock has gone back since the last: peers would drop the key's handshakes as replays.
+    pub(crate) fn follow_clock(&mut self, env: &Env, now: SystemTime) -> Result<()> {
+        let subject = self.path.display().to_string();
+        let failed = |e| Error::io("date", &subject, e);
+        let last_use = fs::metadata(&self.path).and_then(|file| file.modified());
+        let last_use = last_use.map_err(failed)?;
+
+        if now + USE_PRECISION < last_use {
+            tracing::info!("replacing the WireGuard key, because the clock has gone back");
+            self.start_rotation(env)?;
+        } else if now < last_use + USE_PRECISION {
+            return Ok(());
+        }
+        set_last_use(&self.path, now).map_err(failed)
     }
 
     /// Saves a next key, unless there is one, and returns it.
@@ -164,12 +187,39 @@ fn parse(bytes: &[u8]) -> std::result::Result<Content, String> {
 fn write(path: &Path, content: &Content) -> Result<()> {
     let bytes = serde_json::to_vec(content).map_err(io::Error::other);
     let written = bytes.and_then(|bytes| replace_file(path, &bytes));
+
+    // The file system may have another clock, as a file server does.
+    let newest = content.next.as_ref().unwrap_or(&content.current);
+    let written = written.and_then(|()| set_last_use(path, newest.created()));
     written.map_err(|e| Error::io("write", path.display().to_string(), e))
+}
+
+fn set_last_use(path: &Path, time: SystemTime) -> io::Result<()> {
+    fs::File::open(path)?.set_modified(time)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn key_is_replaced_once_after_a_restart_with_a_clock_that_went_back() {
+        let env = Env::real();
+        let directory = tempfile::tempdir().unwrap();
+        let open = || KeyFile::open(&env, directory.path()).unwrap();
+        let start = open().created();
+        let published_at = |seconds| {
+            let now = start + Duration::from_secs(seconds);
+            open().follow_clock(&env, now).unwrap();
+            open().to_publish()
+        };
+        let first = published_at(0);
+        assert_eq!([published_at(3600), published_at(3590)], [first, first]);
+
+        let next = published_at(600);
+        assert!(open().finish_rotation(next));
+        assert_eq!(published_at(610), next);
+    }
 
     #[tokio::test]
     async fn key_is_private_and_survives_a_restart_at_each_step_of_a_rotation() {

@@ -144,6 +144,15 @@ impl Node {
 
         // The old key still works, so a full disk is no reason to fail.
         let lifetime = self.options.key_lifetime;
+        let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(self.env.wall().0);
+        // A key without a lifetime may be in the configuration of a peer with stock WireGuard.
+        if lifetime.is_some()
+            && let Err(error) = self.keys.follow_clock(&self.env, now)
+        {
+            self.warn(format!(
+                "cannot record the use of the WireGuard key: {error}"
+            ));
+        }
         if lifetime.is_some_and(|lifetime| self.keys.is_older_than(&self.env, lifetime))
             && let Err(error) = self.rotate_key()
         {
