@@ -48,7 +48,7 @@ const FIREWALLD_RECORD: &str = "firewalld";
 ///   start with `luthier-ID-`, and a jump to them just before that default, so every rule about an
 ///   address, port or interface still comes first.
 /// - firewalld is changed through `firewall-cmd`, in its runtime configuration. The cluster's
-///   members join the zone `trusted`. A table of the node keeps pods from its closed ports.
+///   members join the zone `trusted`. A table of the node keeps them from its closed ports.
 /// - While nothing changes, a sync is one netlink request. If iptables-legacy has a filter table,
 ///   that is also listed, at most every 4 seconds.
 ///

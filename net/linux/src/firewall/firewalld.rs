@@ -2,11 +2,13 @@
 //!
 //! firewalld can own its table, and replaces it at each reload. Zones and policies cannot be
 //! created at run time, and the only built-in zone that forwards packets to others is `trusted`.
-//! The members of the cluster are therefore bound to that zone, and [`guard`] keeps its pods from
+//! The members of the cluster are therefore bound to that zone, and [`guard`] keeps them from
 //! the ports of the node.
 
+mod openings;
+
 use super::{
-    guard::{self, Allowed},
+    guard,
     traffic::{ClusterTraffic, protocol_name},
 };
 use crate::{NodeId, program::Program};
@@ -39,10 +41,6 @@ struct Zones {
     /// The zones whose target is `ACCEPT`.
     accepting: BTreeSet<String>,
     settings: BTreeSet<Setting>,
-    /// The names of the services that each zone allows.
-    services: BTreeMap<String, Vec<String>>,
-    /// The ports to which any zone forwards others, such as `8080/tcp`.
-    forwarded: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -129,7 +127,7 @@ impl Firewalld {
         self.converge(&wanted, record).await?;
         // Only a node with a record removes the table later.
         if record.exists() && !self.zones.accepting.contains(default) {
-            let allowed = self.allowed(default, &added_before).await?;
+            let allowed = openings::read(self, default, &added_before).await?;
             guard::load(env, id, traffic, &allowed).await?;
         } else {
             guard::remove(env, id).await?;
@@ -142,43 +140,6 @@ impl Firewalld {
                 "the cluster to a zone",
             ))
         })
-    }
-
-    /// Returns what the zones of the machine's interfaces and `trusted` allow, without the settings
-    /// that this node has `added`.
-    async fn allowed(&self, default: &str, added: &BTreeSet<Setting>) -> Result<Allowed> {
-        let mut zones = BTreeSet::from([default, TRUSTED]);
-        zones.extend(
-            self.zones
-                .of_kind(Kind::Interface)
-                .map(|setting| setting.zone.as_str()),
-        );
-
-        let mut allowed = Allowed {
-            ports: self.zones.forwarded.clone(),
-            sources: Vec::new(),
-        };
-        for Setting { zone, kind, value } in self.zones.settings.difference(added) {
-            if *kind == Kind::Port && zones.contains(zone.as_str()) {
-                allowed.ports.insert(value.clone());
-            } else if *kind == Kind::Source && self.zones.accepting.contains(zone) {
-                allowed.sources.extend(parse_source(value));
-            }
-        }
-
-        let mut services = BTreeSet::new();
-        for zone in zones {
-            services.extend(self.zones.services.get(zone).cloned().unwrap_or_default());
-        }
-        for service in services {
-            // A service is listed in the form of a zone.
-            let argument = format!("--info-service={service}");
-            let listed = Zones::parse(&self.program.run(&[argument.as_str()], "").await?);
-            allowed
-                .ports
-                .extend(listed.of_kind(Kind::Port).map(|port| port.value.clone()));
-        }
-        Ok(allowed)
     }
 
     pub(super) async fn close(&self, record: &Path) -> Result<()> {
@@ -257,16 +218,7 @@ impl Zones {
                 Some("interfaces:") => Kind::Interface,
                 Some("sources:") => Kind::Source,
                 Some("ports:") => Kind::Port,
-                Some("services:") => {
-                    zones
-                        .services
-                        .insert(zone.to_owned(), words.map(str::to_owned).collect());
-                    continue;
-                }
-                _ => {
-                    zones.forwarded.extend(forwarded_port(line));
-                    continue;
-                }
+                _ => continue,
             };
             zones.settings.extend(words.map(|value| Setting {
                 zone: zone.to_owned(),
@@ -340,16 +292,6 @@ impl Zones {
 fn parse_source(text: &str) -> Option<IpNet> {
     let address = text.parse::<IpAddr>().map(IpNet::from);
     address.or_else(|_| text.parse::<IpNet>()).ok()
-}
-
-/// Returns the target of a line such as `port=80:proto=tcp:toport=8080:toaddr=`, if it is local.
-fn forwarded_port(line: &str) -> Option<String> {
-    let (_, rest) = line
-        .trim_end()
-        .strip_suffix(":toaddr=")?
-        .split_once(":proto=")?;
-    let (protocol, port) = rest.split_once(":toport=")?;
-    Some(format!("{port}/{protocol}"))
 }
 
 fn read_record(path: &Path) -> Result<BTreeSet<Setting>> {

@@ -36,6 +36,9 @@ pub struct ClusterTraffic {
     /// The node ports, and the ports of load balancers and external IPs. firewalld accepts all
     /// translated connections, so those to these ports are kept from the node's closed ones.
     pub frontend_ports: BTreeSet<(Protocol, u16)>,
+    /// The ports that the node's pods on the host's network declare. Under firewalld, members may
+    /// reach them.
+    pub host_pod_ports: BTreeSet<(Protocol, u16)>,
     /// Whether a proxy on the node listens on the addresses of the service ranges.
     pub has_userspace_proxy: bool,
 }
@@ -69,6 +72,7 @@ impl ClusterTraffic {
             mesh_ports: BTreeSet::new(),
             dns: BTreeSet::new(),
             frontend_ports: BTreeSet::new(),
+            host_pod_ports: BTreeSet::new(),
             has_userspace_proxy: false,
         }
     }

@@ -99,7 +99,8 @@ impl TrafficSource {
             .iter()
             .flat_map(|status| status.addresses.iter().flatten());
         let own = BTreeSet::from_iter(addresses.filter_map(|a| a.address.parse().ok()));
-        let pod_ports = self.ports_of_host_pods(&own);
+        let mut host_pods = self.pods.list();
+        host_pods.retain(|pod| host_endpoints::is_on_host(pod, &own));
 
         let cached = self
             .cached
@@ -121,7 +122,9 @@ impl TrafficSource {
         traffic
             .mesh_ports
             .extend(self.overlay.is_mesh().then_some(MESH_PORT));
-        traffic.endpoint_ports.extend(pod_ports);
+        for pod in &host_pods {
+            self.add_host_pod(&mut traffic, pod);
+        }
         let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
         let kubelet = endpoints.and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
         traffic
@@ -137,21 +140,24 @@ impl TrafficSource {
         traffic
     }
 
-    /// Returns the target ports of the Services that select a pod on the host's network.
-    fn ports_of_host_pods(&self, own: &BTreeSet<IpAddr>) -> BTreeSet<(Protocol, u16)> {
-        let mut pods = self.pods.list();
-        pods.retain(|pod| host_endpoints::is_on_host(pod, own));
-
-        let mut ports = BTreeSet::new();
-        for pod in pods {
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            for service in self.services.by_index("namespace", namespace) {
-                for (protocol, number) in host_endpoints::target_ports(&service, &pod) {
-                    ports.extend(port(protocol, Some(number)));
-                }
+    /// Adds the ports of a pod on the host's network: the targets of its Services, and its own.
+    fn add_host_pod(&self, traffic: &mut ClusterTraffic, pod: &Pod) {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        for service in self.services.by_index("namespace", namespace) {
+            for (protocol, number) in host_endpoints::target_ports(&service, pod) {
+                traffic.endpoint_ports.extend(port(protocol, Some(number)));
             }
         }
-        ports
+
+        let containers = pod.spec.iter().flat_map(|spec| {
+            spec.containers
+                .iter()
+                .chain(spec.init_containers.iter().flatten())
+        });
+        for declared in containers.flat_map(|container| container.ports.iter().flatten()) {
+            let declared = port(declared.protocol.as_deref(), Some(declared.container_port));
+            traffic.host_pod_ports.extend(declared);
+        }
     }
 }
 
