@@ -4,9 +4,7 @@
 //! machine can get an address after a Service has named it.
 
 use crate::{
-    health::PROXY_HEALTH_PORT,
-    objects::route,
-    occupied::{api_servers_key, of_api_servers},
+    health::PROXY_HEALTH_PORT, objects::route, occupied::api_servers_key,
     service_fields::port_number,
 };
 use ipnet::IpNet;
@@ -14,6 +12,7 @@ use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
 };
+use kube::ResourceExt;
 use luthier_kube::{ObjectKey, key_of};
 use luthier_net::{Endpoint, Frontend, FrontendKind, Protocol, Service as Target};
 use std::{
@@ -35,10 +34,22 @@ const SYSTEM_NAMESPACE: &str = "kube-system";
 pub struct Reservations {
     ports: Option<Arc<dyn Fn() -> Vec<Port> + Send + Sync>>,
     addresses: BTreeSet<IpAddr>,
+    service_ranges: Vec<IpNet>,
     sockets: Option<Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>>,
 }
 
 impl Reservations {
+    /// The annotation of the EndpointSlice `default/kubernetes` that reserves the store's members
+    /// on every node, as comma-separated `IP:PORT`.
+    pub const STORE_ANNOTATION: &'static str = "luthier.dev/store-addresses";
+
+    /// Sets the ranges of ClusterIPs. Outside clients are not passed to an endpoint in them, because
+    /// a userspace proxy would follow that Service to a reserved port.
+    pub fn with_service_ranges(mut self, ranges: Vec<IpNet>) -> Self {
+        self.service_ranges = ranges;
+        self
+    }
+
     /// Reserves ports on all machines of the cluster. Each sync calls `ports`, which must not block.
     pub fn with_ports(
         mut self,
@@ -121,8 +132,10 @@ pub(crate) struct Reserved {
     machine: BTreeSet<IpAddr>,
     hosts: BTreeMap<String, Host>,
     hosts_by_address: BTreeSet<(IpAddr, String)>,
-    api_addresses: Vec<IpAddr>,
-    api_ports: Vec<Port>,
+    /// The API servers, by the name of the slice that lists them.
+    servers: BTreeMap<String, Vec<SocketAddr>>,
+    /// The store's members, as the servers publish them.
+    store: Vec<SocketAddr>,
     /// The ClusterIPs of the Services of the API and of DNS.
     cluster_ips: BTreeMap<ObjectKey, Vec<IpAddr>>,
     pub(crate) has_all_nodes: bool,
@@ -158,16 +171,37 @@ impl Reserved {
         }
     }
 
-    /// Follows the slice of the API servers. They stay reserved while it is empty or deleted.
-    pub(crate) fn observe_slice(&mut self, slice: &EndpointSlice) {
-        let Some(servers) = of_api_servers(slice).filter(|servers| !servers.is_empty()) else {
+    /// Follows the slices of the API servers. Those of the first stay reserved while it is empty or
+    /// deleted.
+    pub(crate) fn observe_slice(
+        &mut self,
+        old: Option<&EndpointSlice>,
+        new: Option<&EndpointSlice>,
+    ) {
+        let Some(key) = new.or(old).filter(|slice| lists_servers(slice)).map(key_of) else {
             return;
         };
-        let ports = slice.ports.iter().flatten();
-        let ports = ports.filter_map(|port| Some((Protocol::Tcp, port_number(port.port?)?)));
-        self.api_ports = ports.collect();
-        self.api_addresses = servers.iter().map(IpNet::addr).collect();
         self.has_changed = true;
+        if key != api_servers_key() {
+            self.servers.remove(&key.name);
+        }
+        let Some(slice) = new else { return };
+
+        if let Some(members) = slice.annotations().get(Reservations::STORE_ANNOTATION) {
+            self.store = members.split(',').flat_map(str::parse).collect();
+        }
+        let port = slice
+            .ports
+            .iter()
+            .flatten()
+            .find_map(|port| port_number(port.port?));
+        let texts = slice.endpoints.iter().flatten().flat_map(|e| &e.addresses);
+        let servers = Vec::from_iter(
+            texts.filter_map(|text| Some(SocketAddr::new(text.parse().ok()?, port?))),
+        );
+        if !servers.is_empty() {
+            self.servers.insert(key.name, servers);
+        }
     }
 
     pub(crate) fn observe_service(&mut self, service: &Service) {
@@ -204,7 +238,7 @@ impl Reserved {
                 .hosts
                 .get(&self.node)
                 .is_some_and(|own| own.kubelet == Some(port))
-            || self.sockets.iter().any(is_local)
+            || self.sockets.iter().chain(&self.store).any(is_local)
     }
 
     /// Returns whether a frontend of `service` would divert the cluster's own traffic.
@@ -228,7 +262,8 @@ impl Reserved {
                 .any(|host| host.gateways.contains(&address));
         // An administrator's Service may be the load balancer through which nodes reach the API.
         let is_dialed = !is_administrators(service) && self.has_socket(address, port);
-        if is_internal || is_dialed || self.has_published(address, port) {
+        let is_ssh = port == SSH && self.is_published(address);
+        if is_internal || is_dialed || is_ssh || self.has_published(address, port) {
             return true;
         }
 
@@ -256,8 +291,7 @@ impl Reserved {
             self.has_published(address, port)
                 || self.has_socket(address, port)
                 || (self.is_local(address) && self.has_local_port(port))
-                // A userspace proxy would follow one ClusterIP to the next.
-                || self.cluster_ips.values().any(|all| all.contains(&address))
+                || self.is_cluster_ip(address)
         };
         let first = target.serving_endpoints().copied().find(is_reserved)?;
 
@@ -270,22 +304,40 @@ impl Reserved {
 
     /// Returns whether `address` is known to be a node's or a server's, and `port` is in use there.
     fn has_published(&self, address: IpAddr, port: Port) -> bool {
-        let is_everywhere = port == SSH || self.is_cluster_port(port);
-        let is_server =
-            self.api_addresses.contains(&address) || self.given.addresses.contains(&address);
         // A node reports its kubelet's port itself, so that counts only at its own addresses.
-        (is_server && is_everywhere)
-            || self
-                .hosts_at(address)
-                .any(|host| is_everywhere || host.kubelet == Some(port))
+        let is_used_by = |host: &Host| {
+            host.kubelet == Some(port) || host.addresses().any(|own| self.has_socket(own, port))
+        };
+        (self.is_cluster_port(port) && self.is_published(address))
+            || self.hosts_at(address).any(is_used_by)
+    }
+
+    fn is_published(&self, address: IpAddr) -> bool {
+        self.servers
+            .values()
+            .flatten()
+            .any(|server| server.ip() == address)
+            || self.given.addresses.contains(&address)
+            || self.hosts_at(address).next().is_some()
+    }
+
+    fn is_cluster_ip(&self, address: IpAddr) -> bool {
+        self.given
+            .service_ranges
+            .iter()
+            .any(|range| range.contains(&address))
+            && !self.is_published(address)
     }
 
     fn has_socket(&self, address: IpAddr, (protocol, number): Port) -> bool {
-        protocol == Protocol::Tcp && self.sockets.contains(&SocketAddr::new(address, number))
+        let socket = SocketAddr::new(address, number);
+        protocol == Protocol::Tcp
+            && (self.sockets.contains(&socket) || self.store.contains(&socket))
     }
 
     fn is_cluster_port(&self, port: Port) -> bool {
-        self.api_ports.contains(&port) || self.ports.contains(&port)
+        let mut servers = self.servers.values().flatten();
+        servers.any(|server| port == (Protocol::Tcp, server.port())) || self.ports.contains(&port)
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
@@ -297,6 +349,15 @@ impl Reserved {
         from.take_while(move |(other, _)| *other == address)
             .filter_map(|(_, name)| self.hosts.get(name))
     }
+}
+
+/// Returns whether the servers write this slice: `kubernetes`, or `kubernetes-PORT` for those on a
+/// further port. Admission keeps other writers from these names.
+pub(crate) fn lists_servers(slice: &EndpointSlice) -> bool {
+    let name = slice.metadata.name.as_deref().unwrap_or_default();
+    let port = name.strip_prefix("kubernetes-");
+    slice.metadata.namespace.as_deref() == Some("default")
+        && (name == "kubernetes" || port.is_some_and(|port| port.parse::<u16>().is_ok()))
 }
 
 fn is_administrators(service: &ObjectKey) -> bool {

@@ -5,7 +5,7 @@ use crate::{
     health::HealthCheck,
     mesh::Detours,
     occupied::{self, Occupant, Occupied},
-    reserved::Reserved,
+    reserved::{Reserved, lists_servers},
     routed::Unrouted,
     service_fields::slice_key,
 };
@@ -109,8 +109,8 @@ impl ChangeTracker {
             Delta::Synced => return self.slices_synced = true,
             _ => return,
         };
-        if let (Some(reserved), Some(new)) = (&mut self.reserved, &new) {
-            reserved.observe_slice(new);
+        if let Some(reserved) = &mut self.reserved {
+            reserved.observe_slice(old.as_deref(), new.as_deref());
         }
         if let Some(servers) = new.as_deref().and_then(occupied::of_api_servers) {
             self.occupy(Occupant::ApiServers, servers);
@@ -282,23 +282,21 @@ impl ChangeTracker {
         Some(delta)
     }
 
-    /// Returns the slices of a Service. That of the API has only the one which the servers write.
+    /// Returns the slices of a Service. That of the API has only those which the servers write.
     fn slices_of(&self, key: &ObjectKey, refusal: &mut Option<String>) -> Vec<Arc<EndpointSlice>> {
         let Some(slices) = self.slices.get(key) else {
             return Vec::new();
         };
-        if self.reserved.is_some()
-            && slices.len() > 1
-            && *key == occupied::api_servers_key()
-            && let Some(own) = slices.get(&key.name)
-        {
-            *refusal = Some("only the servers' EndpointSlice is served: delete the others".into());
-            return vec![self.detours.apply(own)];
-        }
-        slices
+        let is_guarded = self.reserved.is_some() && *key == occupied::api_servers_key();
+        let served = slices
             .values()
-            .map(|slice| self.detours.apply(slice))
-            .collect()
+            .filter(|slice| !is_guarded || lists_servers(slice));
+        let served = Vec::from_iter(served.map(|slice| self.detours.apply(slice)));
+        if served.len() < slices.len() {
+            *refusal =
+                Some("only the servers' EndpointSlices are served: delete the others".into());
+        }
+        served
     }
 
     /// Removes the frontends, endpoints and health check of a Service that are the cluster's own.

@@ -21,7 +21,7 @@ use crate::{
         reserved_port::ReservedPort,
         served::{Resources, Served},
         settings::{self, Request, Setting, Settings, publish},
-        store,
+        store, store_sockets,
         upkeep::Upkeep,
         virtual_ip,
     },
@@ -205,10 +205,6 @@ impl Starting {
             None => None,
         };
         self.configure_components(&mut builder, &state);
-        match &state.choice {
-            Choice::Etcd(etcd) => self.resources.store_sockets.set(etcd.sockets()),
-            _ => crate::server::store_sockets::follow(&self.env, &self.resources),
-        }
         self.add_load_balancers(&mut builder, &state, address)?;
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;
@@ -233,6 +229,10 @@ impl Starting {
             )
             .await;
         }
+        let publisher = cluster
+            .api()
+            .client(super::components::account("luthier-store-publisher"));
+        store_sockets::follow(&self.env, &self.resources, &state.choice, publisher);
         let mut certificate = None;
         if let Some((listeners, identity)) = https {
             let proxies = cluster.api().proxy_authority_pem();

@@ -1,7 +1,11 @@
 //! The connection to an external etcd.
 
 use serde::{Deserialize, Serialize};
-use std::{fmt, net::SocketAddr, path::PathBuf};
+use std::{
+    fmt,
+    net::{SocketAddr, ToSocketAddrs},
+    path::PathBuf,
+};
 
 #[cfg(feature = "etcd")]
 pub(crate) mod connection;
@@ -48,10 +52,21 @@ impl ExternalEtcd {
         self
     }
 
-    /// Returns the endpoints that are given by IP address and port.
+    /// Returns the addresses of the endpoints whose names resolve. Blocks.
     pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
-        let socket = |url: &String| url.trim_end_matches('/').rsplit('/').next()?.parse().ok();
-        self.endpoints.iter().filter_map(socket).collect()
+        let resolve = |(url, port): (&String, u16)| {
+            let authority = url.trim_end_matches('/').rsplit('/').next()?;
+            let host = authority
+                .strip_suffix(&format!(":{port}"))
+                .unwrap_or(authority);
+            format!("{host}:{port}").to_socket_addrs().ok()
+        };
+        self.endpoints
+            .iter()
+            .zip(self.ports())
+            .filter_map(resolve)
+            .flatten()
+            .collect()
     }
 
     /// Returns the TCP port of each endpoint.

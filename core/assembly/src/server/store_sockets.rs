@@ -1,28 +1,110 @@
-//! The addresses of the store's members, which a node in this process keeps from Services.
+//! The addresses of the store's members, which nodes keep from Services.
+//!
+//! Agents learn them from the EndpointSlice of the API, which they watch anyway.
 
-use super::served::Resources;
-use luthier_env::Env;
-use std::time::Duration;
+use super::{datastore::Choice, etcd::ExternalEtcd, served::Resources};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::{
+    Api, Client, ResourceExt,
+    api::{Patch, PatchParams},
+};
+use luthier_env::{Env, Impact};
+use luthier_net_kube::Reservations;
+use luthier_store_raft::RaftStore;
+use serde_json::json;
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Each poll of an external etcd resolves its names.
+const ETCD_POLL_INTERVAL: Duration = Duration::from_secs(15);
+const SLICE: &str = "kubernetes";
 
-/// Keeps the addresses of the Raft members in `resources`, until the server stops.
-pub(crate) fn follow(env: &Env, resources: &Resources) {
-    let Some(raft) = resources.raft.get().cloned() else {
-        return;
+enum Members {
+    Raft(Arc<RaftStore>),
+    Etcd(ExternalEtcd),
+}
+
+/// Keeps the addresses of the members in `resources` and in the API, until the server stops.
+pub(crate) fn follow(env: &Env, resources: &Resources, choice: &Choice, client: Client) {
+    let (members, interval) = match (choice, resources.raft.get()) {
+        (Choice::Etcd(etcd), _) => (Members::Etcd(ExternalEtcd::clone(etcd)), ETCD_POLL_INTERVAL),
+        (_, Some(raft)) => (Members::Raft(raft.clone()), POLL_INTERVAL),
+        _ => return,
     };
     let sockets = resources.store_sockets.clone();
-    let clock = env.clone();
+    let slices = Api::namespaced(client, "default");
+    let task_env = env.clone();
+
     resources.spawn(env, "store sockets", async move {
+        let mut failure = None;
         loop {
-            // The last known members stay reserved while the store does not respond.
-            if let Ok(members) = raft.members().await {
-                let addresses = members
-                    .iter()
-                    .filter_map(|member| member.address.parse().ok());
-                sockets.set(addresses.collect());
+            // The last known members stay reserved while they cannot be read.
+            let found = members.read(&task_env).await;
+            if !found.is_empty() {
+                sockets.set(found);
             }
-            clock.sleep(POLL_INTERVAL).await;
+
+            match members.publish(&slices, sockets.get()).await {
+                Ok(()) => failure = None,
+                Err(error) => {
+                    let subject = "publishing the store's addresses for agents";
+                    let new = || task_env.check("settings", subject, Impact::Advisory);
+                    failure.get_or_insert_with(new).failed(error);
+                }
+            }
+            task_env.sleep(interval).await;
         }
     });
+}
+
+impl Members {
+    async fn read(&self, env: &Env) -> Vec<SocketAddr> {
+        match self {
+            Self::Raft(raft) => {
+                let members = raft.members().await.unwrap_or_default();
+                members
+                    .iter()
+                    .flat_map(|member| member.address.parse())
+                    .collect()
+            }
+            Self::Etcd(etcd) => {
+                let etcd = etcd.clone();
+                env.blocking(move || etcd.sockets())
+                    .await
+                    .unwrap_or_default()
+            }
+        }
+    }
+
+    async fn publish(
+        &self,
+        slices: &Api<EndpointSlice>,
+        mut sockets: Vec<SocketAddr>,
+    ) -> kube::Result<()> {
+        sockets.retain(|socket| !socket.ip().is_loopback());
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let Some(slice) = slices.get_opt(SLICE).await? else {
+            return Ok(());
+        };
+
+        let published = slice.annotations().get(Reservations::STORE_ANNOTATION);
+        let mut wanted = BTreeSet::from_iter(sockets.iter().map(SocketAddr::to_string));
+        // Each server may have been given other members of an etcd.
+        if let (Self::Etcd(_), Some(published)) = (self, published) {
+            wanted.extend(published.split(',').map(str::to_owned));
+        }
+        let wanted = Vec::from_iter(wanted).join(",");
+        if published == Some(&wanted) {
+            return Ok(());
+        }
+
+        let annotations = json!({ Reservations::STORE_ANNOTATION: wanted });
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+        slices
+            .patch(SLICE, &PatchParams::default(), &patch)
+            .await
+            .map(drop)
+    }
 }

@@ -40,6 +40,7 @@ fn slice(name: &str, service: &str, address: &str, port: u16) -> Delta<EndpointS
 fn cluster() -> ChangeTracker {
     let given = Reservations::default()
         .with_ports(|| vec![(Protocol::Tcp, 2380)])
+        .with_service_ranges(vec!["10.43.0.0/16".parse().unwrap()])
         .with_addresses([IpAddr::from([192, 0, 2, 100])])
         .with_sockets(|| vec!["192.0.2.50:4001".parse().unwrap()]);
     let mut reserved = Reserved::new("own".into(), given);
@@ -140,4 +141,39 @@ fn further_slice_adds_no_endpoint_to_the_api() {
     tracker.slice(slice("further", "kubernetes", "10.42.0.7", 6443));
 
     assert_eq!(served(&mut tracker, at("10.43.0.1", 443)), Some(1));
+}
+
+#[test]
+fn server_on_a_further_port_is_an_endpoint_of_the_api_and_reserved() {
+    let mut tracker = cluster();
+    tracker.service(external("192.0.2.3", 7443));
+    tracker.slice(slice("kubernetes-7443", "kubernetes", "192.0.2.3", 7443));
+
+    assert_eq!(served(&mut tracker, at("10.43.0.1", 443)), Some(2));
+    assert_eq!(served(&mut tracker, at("192.0.2.3", 7443)), None);
+}
+
+#[test]
+fn external_ip_yields_to_a_member_that_the_servers_publish() {
+    let mut tracker = cluster();
+    tracker.service(external("192.0.2.1", 7000));
+    assert_eq!(served(&mut tracker, at("192.0.2.1", 7000)), Some(0));
+
+    let annotations = json!({ Reservations::STORE_ANNOTATION: "192.0.2.1:7000" });
+    tracker.slice(added(from_value(json!({
+        "metadata": { "namespace": "default", "name": "kubernetes", "annotations": annotations },
+        "addressType": "IPv4",
+    }))));
+    assert_eq!(served(&mut tracker, at("192.0.2.1", 7000)), None);
+}
+
+#[test]
+fn external_ip_leads_to_a_program_on_a_node_but_not_to_another_service() {
+    for (address, port, expected) in [("192.0.2.2", 22, 1), ("10.43.0.6", 80, 0)] {
+        let mut tracker = cluster();
+        tracker.service(external("192.0.2.9", 80));
+        tracker.slice(slice("web", "web", address, port));
+
+        assert_eq!(served(&mut tracker, at("192.0.2.9", 80)), Some(expected));
+    }
 }

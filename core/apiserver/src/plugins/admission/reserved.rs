@@ -135,9 +135,16 @@ fn needed_rights(write: &Write<'_>, new: Option<&Tree>) -> Vec<(String, &'static
 /// reference is enough to have it deleted.
 fn changes_servers(write: &Write<'_>, new: Option<&Tree>) -> bool {
     if is_default_slice(write) {
-        return new.is_some_and(|slice| is_named(slice, "kubernetes"));
+        return new.is_some_and(lists_servers);
     }
     is_system_config_map(write) && (write.old.is_some_and(is_member) || new.is_some_and(is_member))
+}
+
+/// Servers on a further port are in a slice `kubernetes-PORT`.
+fn lists_servers(slice: &Tree) -> bool {
+    let name = slice.text(slice.root(), &["metadata", "name"]);
+    let port = name.strip_prefix("kubernetes-");
+    name == "kubernetes" || port.is_some_and(|port| port.parse::<u16>().is_ok())
 }
 
 fn is_member(map: &Tree) -> bool {

@@ -31,6 +31,7 @@ pub(super) fn guard(cx: &Context, services: Services, mesh: Option<MeshView>) ->
     };
     let reservations = Reservations::default()
         .with_ports(ports)
+        .with_service_ranges(cx.access.ranges.services.clone())
         .with_addresses(cx.network.virtual_ip)
         .with_sockets(sockets);
 

@@ -253,6 +253,34 @@ END"
 }
 
 #[test]
+fn external_ip_at_the_port_of_the_api_or_the_store_gets_an_event_and_no_traffic() {
+    let mut machines = Machines::new(1, Topology::Link, &[]);
+    machines
+        .cluster
+        .start_all(&["--cluster-init", "--peer-port=7000"])
+        .unwrap();
+    let address = machines.cluster.addresses(0)[0];
+    eventually("the store's address is published", || {
+        let slice = machines.on_host(0, "kubectl get endpointslice kubernetes -o yaml");
+        check(slice, |slice| slice.contains(&format!("{address}:7000")))
+    });
+
+    for port in [6443, 7000] {
+        machines.kubectl(&format!("create service clusterip s{port} --tcp {port}"));
+        let patch = format!(r#"{{"spec":{{"externalIPs":["{address}"]}}}}"#);
+        machines.kubectl(&format!("patch service s{port} -p '{patch}'"));
+
+        eventually("the Service has the event", || {
+            let events = "kubectl get events --field-selector reason=ReservedAddress";
+            check(machines.on_host(0, events), |all| {
+                all.contains(&format!("service/s{port}"))
+            })
+        });
+        assert!(is_open(address, port));
+    }
+}
+
+#[test]
 fn closed_firewall_is_a_condition_while_its_rules_are_disabled() {
     let mut machines = Machines::new(1, Topology::Link, &[]);
     machines.on_host(0, NATIVE_FIREWALL);
