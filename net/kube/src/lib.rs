@@ -43,6 +43,7 @@ mod compat;
 mod conditions;
 mod dns;
 mod endpoints;
+mod foreign_ranges;
 mod health;
 mod load_balancer;
 mod mesh;

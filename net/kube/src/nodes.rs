@@ -1,6 +1,7 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use crate::{
+    foreign_ranges,
     mesh::{MeshView, is_server},
     objects::{DEFAULT_SERVICE_CIDR, annotated_route, route, service_ranges},
     occupied,
@@ -25,7 +26,7 @@ use luthier_kube::{Informers, Objects};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRanges, NodeRoute, Overlay};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
@@ -52,6 +53,9 @@ pub struct Ranges {
     slices: Option<Objects<EndpointSlice>>,
     /// The service ranges that were last left out, which has been logged.
     left_out: Mutex<Vec<IpNet>>,
+    cluster: Vec<IpNet>,
+    /// The pod ranges that were last left out, with their nodes.
+    foreign: Mutex<BTreeSet<(String, IpNet)>>,
     plugin: Arc<dyn NetworkPlugin>,
     accepted: Option<Accepted>,
     /// The service ranges that the plugin had when it was last configured.
@@ -105,6 +109,8 @@ impl Ranges {
             service_cidrs,
             slices: None,
             left_out: Mutex::default(),
+            cluster: vec![],
+            foreign: Mutex::default(),
             plugin,
             accepted: None,
             routed: Arc::default(),
@@ -132,6 +138,13 @@ impl Ranges {
     /// in the EndpointSlice `default/kubernetes`.
     pub fn with_api_servers(mut self, slices: Objects<EndpointSlice>) -> Self {
         self.slices = Some(slices);
+        self
+    }
+
+    /// Sets the cluster's pod ranges. Another node's range outside them is left out, with a warning,
+    /// if it has a node's address, or is wider than both this node's and a /24 (/64 in IPv6).
+    pub fn with_cluster_ranges(mut self, cluster: Vec<IpNet>) -> Self {
+        self.cluster = cluster;
         self
     }
 
@@ -165,6 +178,18 @@ impl Ranges {
             consumed = consumer(ranges.clone()).await.and(consumed);
         }
         consumed
+    }
+
+    fn remove_foreign_ranges(&self, own: &NodeRoute, peers: &mut [NodeRoute]) {
+        let removed = foreign_ranges::remove(&self.cluster, Some(own), peers);
+        let mut logged = lock(&self.foreign);
+        for (node, range) in removed.difference(&logged) {
+            tracing::warn!(
+                "the pod range {range} of the node {node} is not routed, because it is outside the \
+                 cluster's: delete that Node, and it gets another when it registers again"
+            );
+        }
+        *logged = removed;
     }
 
     /// Returns the service ranges, without the further ones that would cut a node off.
@@ -245,9 +270,10 @@ impl ControlLoop for Ranges {
     }
 
     async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next, Error> {
-        let (Some(own), peers) = split(&self.nodes, &self.node) else {
+        let (Some(own), mut peers) = split(&self.nodes, &self.node) else {
             return Ok(Next::Done);
         };
+        self.remove_foreign_ranges(&own, &mut peers);
         let services = self.usable_services();
         let ranges = NodeRanges::new(own.pods)
             .with_services(services)
@@ -304,6 +330,7 @@ pub struct Routes {
     nodes: Objects<Node>,
     overlay: Arc<dyn Overlay>,
     mesh: Option<MeshView>,
+    cluster: Vec<IpNet>,
     /// Keeps the cache alive, and provides the API client.
     informers: Option<Informers>,
 }
@@ -324,6 +351,7 @@ impl Routes {
             nodes,
             overlay,
             mesh: None,
+            cluster: vec![],
             informers: None,
         }
     }
@@ -332,6 +360,12 @@ impl Routes {
     /// refreshed before each call of the overlay.
     pub fn for_mesh(mut self, view: MeshView) -> Self {
         self.mesh = Some(view);
+        self
+    }
+
+    /// Leaves out the same pod ranges as [`Ranges::with_cluster_ranges`].
+    pub fn with_cluster_ranges(mut self, cluster: Vec<IpNet>) -> Self {
+        self.cluster = cluster;
         self
     }
 
@@ -387,7 +421,8 @@ impl ControlLoop for Routes {
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
-        let (own, peers) = self.routes();
+        let (own, mut peers) = self.routes();
+        foreign_ranges::remove(&self.cluster, own.as_ref(), &mut peers);
         let changes = match own {
             Some(own) => {
                 let wanted = self.overlay.configure(&own).await;

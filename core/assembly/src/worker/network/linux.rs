@@ -118,6 +118,7 @@ async fn add_loops(
     }));
     let router = opened.engine.clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
+        .with_cluster_ranges(cx.access.ranges.pods.clone())
         .with_api_servers(informers.all())
         .with_accepted_services(move || router.ranges().services);
     let routed = ranges.routed();

@@ -47,6 +47,8 @@ pub(super) struct Inputs {
     /// The ranges from which nodes get their pod ranges.
     #[cfg(feature = "net-wireguard")]
     pub(super) cluster: Vec<IpNet>,
+    /// The pod ranges that the cluster has recorded, if any.
+    recorded_ranges: Vec<IpNet>,
     pub(super) view: MeshView,
     /// The embedder's overlay.
     own: Option<Arc<dyn Overlay>>,
@@ -104,6 +106,7 @@ impl NodeOverlay {
             #[cfg(feature = "net-wireguard")]
             external_addresses: cx.settings.external_addresses.clone(),
             mtu: cx.settings.mtu,
+            recorded_ranges: cx.access.ranges.pods.clone(),
             view,
             #[cfg(feature = "net-wireguard")]
             cluster,
@@ -163,7 +166,8 @@ impl NodeOverlay {
             return runner;
         };
 
-        let mut routes = Routes::new(&inputs.informers, &inputs.name, overlay);
+        let mut routes = Routes::new(&inputs.informers, &inputs.name, overlay)
+            .with_cluster_ranges(inputs.recorded_ranges.clone());
         match chosen {
             Chosen::Mesh(mesh) => {
                 routes = routes.for_mesh(inputs.view.clone());

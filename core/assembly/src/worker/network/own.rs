@@ -89,12 +89,14 @@ pub(super) async fn start_alone(
     runner: &mut Runner,
 ) -> Result<PodNetwork> {
     let mut plugin = wrap(cx, plugin, &[])?;
-    let ranges = Ranges::new(&cx.informers, &cx.name, plugin.clone());
+    let ranges = Ranges::new(&cx.informers, &cx.name, plugin.clone())
+        .with_cluster_ranges(cx.access.ranges.pods.clone());
     let routed = ranges.routed();
     runner.add(ranges, Options::default());
 
     if let Some(overlay) = &cx.settings.parts.overlay {
-        let routes = Routes::new(&cx.informers, &cx.name, overlay.clone());
+        let routes = Routes::new(&cx.informers, &cx.name, overlay.clone())
+            .with_cluster_ranges(cx.access.ranges.pods.clone());
         runner.add(routes, Options::default());
     }
 
