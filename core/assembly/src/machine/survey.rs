@@ -26,6 +26,9 @@ const BEYOND_THE_GATEWAY: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 1)),
 ];
 
+/// A function that returns the source address of the route to a destination.
+type RouteLookup = fn(IpAddr) -> io::Result<IpAddr>;
+
 /// The machine's network at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Survey {
@@ -50,29 +53,28 @@ pub(super) struct LinkAddress {
 impl Survey {
     /// Reads the addresses, and the routes to the Internet and to `destinations`. Blocks briefly.
     pub(crate) fn take(destinations: &[IpAddr]) -> Self {
-        Self::read(destinations).0
+        Self::read(destinations, source_towards).0
     }
 
     /// As [`take`](Self::take), but returns this survey again if the process lacks the descriptors
     /// or the memory for a new one.
     pub(crate) fn retake(&self, destinations: &[IpAddr]) -> Self {
-        let (survey, is_complete) = Self::read(destinations);
+        self.retake_with(destinations, source_towards)
+    }
+
+    fn retake_with(&self, destinations: &[IpAddr], lookup: RouteLookup) -> Self {
+        let (survey, is_complete) = Self::read(destinations, lookup);
         if is_complete { survey } else { self.clone() }
     }
 
     /// Returns what can be read, and whether no shortage has hidden a part.
-    fn read(destinations: &[IpAddr]) -> (Self, bool) {
+    fn read(destinations: &[IpAddr], lookup: RouteLookup) -> (Self, bool) {
         let mut is_complete = true;
         let mut sources = Vec::new();
         for destination in BEYOND_THE_GATEWAY.iter().chain(destinations) {
-            match source_towards(*destination) {
+            match lookup(*destination) {
                 Ok(source) => sources.push(source),
-                Err(error) => {
-                    is_complete &= !error
-                        .raw_os_error()
-                        .map(Errno::from_raw)
-                        .is_some_and(is_shortage)
-                }
+                Err(error) => is_complete &= !Errno::try_from(error).is_ok_and(is_shortage),
             }
         }
         sources.retain(|ip| is_routable(*ip));
@@ -178,4 +180,21 @@ fn source_towards(destination: IpAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((destination, 9))?;
     Ok(socket.local_addr()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_outlast_a_lack_of_descriptors_but_not_an_unreachable_network() {
+        let known = Survey {
+            sources: vec![[192, 0, 2, 7].into()],
+            ..Survey::default()
+        };
+
+        assert_eq!(known.retake_with(&[], |_| Err(Errno::EMFILE.into())), known);
+        let offline = known.retake_with(&[], |_| Err(Errno::ENETUNREACH.into()));
+        assert!(offline.sources.is_empty());
+    }
 }
