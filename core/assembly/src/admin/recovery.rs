@@ -3,7 +3,12 @@
 use crate::{
     Error,
     data_dir::check_unshared,
-    server::store::{check, offline_error},
+    data_dir::write_atomically,
+    remote::guard::POSITION_FILE,
+    server::{
+        identity::RESTORED_FILE,
+        store::{check, offline_error},
+    },
 };
 use luthier_env::Env;
 use luthier_macros::compiled_once;
@@ -27,5 +32,12 @@ pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, 
     check_unshared(dir).map_err(|e| e.with_op(OP))?;
     drop(check(env, dir).await.map_err(|e| e.with_op(OP))?);
     let recovered = RaftStore::recover(env, dir.join("store")).await;
-    recovered.map_err(|e| offline_error(dir, &e).with_op(OP))
+    let recovered = recovered.map_err(|e| offline_error(dir, &e).with_op(OP))?;
+
+    // Soon after a restore, the jump is too small to show agents that revisions were given up.
+    let marker = dir.join(RESTORED_FILE);
+    if dir.join(POSITION_FILE).exists() && !marker.exists() {
+        write_atomically(&marker, "").map_err(|e| e.with_op(OP))?;
+    }
+    Ok(recovered)
 }

@@ -334,6 +334,8 @@ impl Starting {
         let validity = keys.authority().validity().map_err(certificate_error)?;
         expiry::require_unexpired(validity, env.wall())?;
 
+        remembered.skip_lost_revisions(env, options).await?;
+
         let mut peer_port = None;
         let store: Arc<dyn Store> = match (own, &choice) {
             (Some(own), _) => own,

@@ -15,6 +15,7 @@ use kube::Client;
 use luthier_apiserver::timelines::{self, Mismatch};
 use luthier_env::Env;
 use luthier_store::Store;
+use luthier_store_raft::RaftStore;
 
 /// The file that a restore leaves, until a server has announced the restore to its clients.
 pub(crate) const RESTORED_FILE: &str = "restored";
@@ -73,6 +74,26 @@ impl Remembered {
             return Err(self.lost("is missing or incomplete"));
         }
         remove_file(&self.data.join(CLUSTER_ID_FILE))
+    }
+
+    /// Takes a sole server's store past the revisions that it has lost, if the operator accepts its
+    /// rollback. Call it before the store is opened.
+    pub(crate) async fn skip_lost_revisions(
+        &self,
+        env: &Env,
+        options: &Options,
+    ) -> Result<(), Error> {
+        let is_accepted = options.changes.contains(&Setting::History);
+        if !is_accepted || self.choice != Choice::Raft || !self.data.has_store() {
+            return Ok(());
+        }
+
+        let dir = self.data.path();
+        if store::check(env, dir).await?.members.len() <= 1 {
+            let recovered = RaftStore::recover(env, dir.join("store")).await;
+            recovered.map_err(|e| store::offline_error(dir, &e))?;
+        }
+        Ok(())
     }
 
     /// Rejects a store that has become empty. Call it before anything is written to it.
