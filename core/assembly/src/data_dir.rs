@@ -6,6 +6,7 @@ mod layout;
 mod namespaces;
 mod ownership;
 mod place;
+mod proof;
 #[cfg(feature = "worker")]
 mod run_dir;
 
@@ -16,6 +17,9 @@ pub(crate) use place::check_unshared;
 pub use defaults::Defaults;
 
 pub(crate) use layout::Part;
+#[cfg(all(feature = "oci", feature = "server"))]
+pub(crate) use ownership::check_image_store;
+pub(crate) use ownership::check_replaceable;
 
 use crate::{Error, ErrorKind::DataDir as Kind};
 use nix::{
@@ -177,7 +181,7 @@ impl DataDir {
         let ownership = ownership::Ownership::read(&path)?;
         let lock = Arc::new(Lock {
             _file: acquire(&path)?,
-            ownership: Mutex::new(ownership.locked()),
+            ownership: Mutex::new(ownership.locked()?),
             roles: Mutex::default(),
             #[cfg(feature = "worker")]
             run_files: std::sync::OnceLock::new(),
@@ -189,7 +193,7 @@ impl DataDir {
             moved_from: None,
             lock,
         };
-        data.settle()
+        data.settle().inspect(Self::settle_reservations)
     }
 
     /// Claims the directory for `role`, such as `worker`. Fails if another part has that role.
@@ -368,16 +372,18 @@ fn read_id(file: &Path) -> Result<Option<String>, Error> {
 }
 
 /// [Atomically replaces](luthier_env::replace_file) a small file, unless it already contains
-/// `text`.
+/// `text`. Fails if the file is foreign.
 pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Error> {
     if fs::read_to_string(path).is_ok_and(|current| current == text) {
         return Ok(()); // succeeds even on a full disk
     }
+    check_replaceable(path)?;
     luthier_env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
 }
 
-/// Removes a file, if it exists.
+/// Removes a file, if it exists. Fails if the file is foreign.
 pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
+    check_replaceable(path)?;
     match fs::remove_file(path) {
         Err(e) if e.kind() != ErrorKind::NotFound => Err(explain(path, &e)),
         _ => Ok(()),

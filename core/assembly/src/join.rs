@@ -118,6 +118,11 @@ impl Join {
         std::fs::create_dir_all(&self.folder).map_err(|e| Error::new(ErrorKind::Join, e))?;
         ClusterGuard::check_saved_version(&self.folder)
             .map_err(|e| Error::new(ErrorKind::Join, e))?;
+        #[cfg(any(feature = "server", feature = "worker"))]
+        for purpose in ["node", "serving", "request"] {
+            crate::data_dir::check_replaceable(&self.file(purpose))?;
+        }
+
         let authority_file = self.folder.join("authority.pem");
         let stored_ca = match std::fs::read_to_string(&authority_file) {
             Ok(pem) => Some(pem),

@@ -34,6 +34,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         data.set_defaults(defaults)?;
     }
     if args.server.is_some()
+        && servers.trim_start().starts_with("https://")
         && let Err(error) = replace_file(&data.join(SERVERS_FILE), servers.as_bytes())
     {
         tracing::warn!("cannot record --server for the next start: {error}");

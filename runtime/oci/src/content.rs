@@ -55,13 +55,30 @@ struct Catalog {
     _lock: File,
 }
 
+/// Keeps the node's other users from the files of images. A directory that has other entries too
+/// keeps its mode.
+fn make_private(root: &Path) -> io::Result<()> {
+    let own = ["images", "layers", "containers", "ingest", "volumes"].map(|name| root.join(name));
+    let is_shared = fs::read_dir(root)?
+        .flatten()
+        .any(|entry| !own.contains(&entry.path()));
+    if !is_shared {
+        return fs::set_permissions(root, fs::Permissions::from_mode(0o700));
+    }
+
+    for directory in own {
+        fs::create_dir_all(&directory)?;
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o700))?;
+    }
+    sync(root)
+}
+
 impl ContentStore {
     /// Creates the directories, and removes damaged records and leftovers of a crash.
     pub(crate) fn open(root: PathBuf) -> io::Result<Self> {
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true).mode(0o700).create(&root)?;
-        // Images may contain files that other users of the node must not read
-        fs::set_permissions(&root, fs::Permissions::from_mode(0o700))?;
+        make_private(&root)?;
         let root = std::path::absolute(root)?;
         let directories = ["images", "layers", "containers", "ingest"];
         if !directories.iter().all(|name| root.join(name).is_dir()) {

@@ -45,6 +45,7 @@ type Saved = BTreeMap<Key, Ownership>;
 pub struct Owners {
     record: PathBuf,
     directories: Vec<PathBuf>,
+    excluded: BTreeSet<PathBuf>,
 }
 
 /// The metadata that a file loses when its owner changes.
@@ -67,7 +68,15 @@ impl Owners {
         Self {
             record: record.into(),
             directories: directories.into_iter().collect(),
+            excluded: BTreeSet::new(),
         }
+    }
+
+    /// Leaves out the files and trees at `paths`, each of which begins with one of the directories.
+    #[must_use]
+    pub fn without(mut self, paths: impl IntoIterator<Item = PathBuf>) -> Self {
+        self.excluded.extend(paths);
+        self
     }
 
     /// Records the owners, gives every file to the user, and lets the user into every directory.
@@ -150,7 +159,13 @@ impl Owners {
             };
             // A mount point shows a file from elsewhere, such as the `subPath` of a `hostPath`.
             let points = mounts.within(&root).map(|mount| &mount.point);
-            let points = BTreeSet::from_iter(points.flat_map(|point| point.strip_prefix(&root)));
+            let mut skipped =
+                BTreeSet::from_iter(points.flat_map(|point| point.strip_prefix(&root)));
+            skipped.extend(
+                self.excluded
+                    .iter()
+                    .flat_map(|path| path.strip_prefix(directory)),
+            );
 
             // The directories above the current entry, each with the length of its path.
             let name = directory.file_name().unwrap_or_default();
@@ -160,7 +175,7 @@ impl Owners {
                 let Event::Found(entry) = event else {
                     return Ok(Next::Continue);
                 };
-                if points.contains(entry.path()) {
+                if skipped.contains(entry.path()) {
                     return Ok(Next::Skip);
                 }
                 let parent_bytes = entry.path().parent().map_or(0, |p| p.as_os_str().len());

@@ -227,8 +227,6 @@ impl EtcdBuilder {
             self.advertised_urls = listener::urls(&listeners, Purpose::Clients);
         }
         let data = self.data_dir.open()?;
-        data.reserve(crate::data_dir::Part::Server)?;
-        data.settle_reservations();
         let name = self.name.as_deref().unwrap_or("default");
         let (network, transport) = match &self.peers {
             Some(peers) => Some(peers.bind(&self.env, name).await?).unzip(),

@@ -63,7 +63,8 @@ impl DataDir {
         // No pod may move a file while the owners change.
         namespaces.kill_others().map_err(failed)?;
         self.reserve(Part::Namespaces)?;
-        self.owners().hand_back().map_err(failed)?;
+        let foreign = self.foreign_entries(&POD_DIRECTORIES)?;
+        self.owners().without(foreign).hand_back().map_err(failed)?;
 
         self.remove_own_files(NETWORK_DIRECTORY)?;
         namespaces.destroy().map_err(failed)
@@ -78,6 +79,7 @@ impl DataDir {
 
     fn owners(&self) -> Owners {
         let directories = POD_DIRECTORIES.map(|name| self.join(name));
+        let directories = directories.into_iter().filter(|path| !path.is_file());
         Owners::new(self.join(OWNERS_FILE), directories)
     }
 }

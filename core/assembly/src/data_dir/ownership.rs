@@ -1,7 +1,8 @@
 //! The record of the files in a data directory that are Luthier's.
 //!
-//! A part reserves its free paths before it starts, so that a crash leaves nothing unrecorded.
-//! Those that it has not used are given up once it runs, because the user may take them later.
+//! A file enters the record when it is found with its proof, and stays there even if it is damaged
+//! later. So a crash before the record is saved loses nothing, and a free path stays the user's to
+//! take. A part checks its paths before it starts, and a later write checks its own again.
 //!
 //! Paths are relative, so the record holds for a moved or copied directory. Without a record, a
 //! directory that has been used is adopted by the proofs of the [layout](super::layout).
@@ -9,41 +10,44 @@
 mod removal;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use super::{
     DataDir, explain,
-    layout::{self, LAYOUT, Part, Proof},
+    layout::{KEYS, LAYOUT, Part},
+    proof::{Proof, beginning, fits, names},
 };
 use crate::{Error, ErrorKind};
 use luthier_env::{AtomicFile, lock};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, Read, Write},
-    os::unix::fs::{FileTypeExt, MetadataExt, fchown},
+    fs,
+    io::{self, Write},
+    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
 };
 
 const FILE: &str = "luthier-owned.json";
 const VERSION: u32 = 1;
-const MAX_PROOF_BYTES: u64 = 32 << 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 struct Record {
     version: u32,
     owned: BTreeSet<String>,
-    /// The candidates that were there before the first use, whatever they look like.
+    /// The candidates that were there before the first use, and could pass for Luthier's.
     foreign: BTreeSet<String>,
 }
 
-/// The record of an open directory. Dropping it gives up the unused reservations.
+/// The record of an open directory. Dropping it records the new files.
 #[derive(Debug)]
 pub(super) struct Ownership {
     root: PathBuf,
     record: Record,
     saved: Option<Record>,
+    /// The parts whose empty directories are Luthier's.
+    reserved: Vec<Part>,
     may_write: bool,
 }
 
@@ -64,7 +68,7 @@ impl DataDir {
         self.reserve(Part::Worker)
     }
 
-    /// Records the free paths of `part` as Luthier's. Fails if a foreign file is at another.
+    /// Takes the paths of `part` for Luthier. Fails if a foreign file is at one of them.
     pub(crate) fn reserve(&self, part: Part) -> Result<(), Error> {
         let mut ownership = lock(&self.lock.ownership);
         ownership.reserve(part)?;
@@ -72,27 +76,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records what has been created, and gives up the other reservations.
+    /// Records what has been created, and forgets what has been removed.
     pub(crate) fn settle_reservations(&self) {
         lock(&self.lock.ownership).settle();
-    }
-
-    /// Returns a function that records a path which Luthier has created, if it is in the directory.
-    /// The function does not keep the directory locked.
-    #[cfg(feature = "worker")]
-    pub(crate) fn recorder(&self) -> impl Fn(&Path) + Send + Sync + use<> {
-        let held = std::sync::Arc::downgrade(&self.lock);
-        move |path: &Path| {
-            let Some(held) = held.upgrade() else { return };
-            let mut ownership = lock(&held.ownership);
-            if let Ok(inside) = path.strip_prefix(&ownership.root) {
-                ownership
-                    .record
-                    .owned
-                    .insert(inside.to_string_lossy().into_owned());
-                ownership.save();
-            }
-        }
     }
 
     /// Returns whether there is something at `path`, and nothing of it is Luthier's.
@@ -105,6 +91,26 @@ impl DataDir {
     }
 }
 
+/// Fails if `path` is a foreign file in a data directory. It needs no lock.
+pub(crate) fn check_replaceable(path: &Path) -> Result<(), Error> {
+    let mut parents = path.ancestors().skip(1).take(2);
+    let Some(root) = parents.find(|dir| dir.join(FILE).exists()) else {
+        return Ok(());
+    };
+    let inside = path.strip_prefix(root).unwrap_or(path).to_string_lossy();
+    let is_candidate = LAYOUT.iter().any(|(pattern, ..)| fits(pattern, &inside));
+    if !is_candidate || is_vacant(path) || Ownership::read(root)?.owns(&inside) {
+        return Ok(());
+    }
+    Err(refusal(path))
+}
+
+/// Fails if the image store of the data directory `root` would take foreign files for its own.
+#[cfg(all(feature = "oci", feature = "server"))]
+pub(crate) fn check_image_store(root: &Path) -> Result<(), Error> {
+    Ownership::read(root)?.reserve(Part::Images)
+}
+
 impl Ownership {
     /// Reads or derives the record, and writes nothing. Fails if opening the directory would
     /// overwrite a foreign file.
@@ -114,6 +120,7 @@ impl Ownership {
             root: root.to_owned(),
             record: saved.clone().unwrap_or_else(|| first_record(root)),
             saved,
+            reserved: Vec::new(),
             may_write: false,
         };
         ownership.settle();
@@ -121,34 +128,35 @@ impl Ownership {
         Ok(ownership)
     }
 
+    /// Returns whether `path` is Luthier's, or in a directory that is.
     pub(super) fn owns(&self, path: &str) -> bool {
-        self.record.owned.contains(path)
+        let mut above = Path::new(path).ancestors().filter_map(Path::to_str);
+        above.any(|path| self.record.owned.contains(path))
     }
 
     /// Saves the record. Call it once the directory is locked.
-    pub(super) fn locked(mut self) -> Self {
+    pub(super) fn locked(mut self) -> Result<Self, Error> {
+        // The previous holder of the lock may have changed it.
+        if read_record(&self.root.join(FILE))? != self.saved {
+            self = Self::read(&self.root)?;
+        }
         self.may_write = true;
-        self.adopt();
-        self.save();
-        self
+        self.settle();
+        Ok(self)
     }
 
     fn reserve(&mut self, part: Part) -> Result<(), Error> {
-        let is_in_the_way = |c: &Candidate| c.part == part && !is_vacant(&self.root.join(&c.path));
-        let taken = Vec::from_iter(candidates(&self.root).into_iter().filter(is_in_the_way));
+        // Listed first, because a part that runs may create more files.
+        let mut taken = candidates(&self.root);
+        taken.retain(|c| part.includes(c.part) && !is_vacant(&self.root.join(&c.path)));
         self.adopt();
-        if let Some(found) = taken.iter().find(|c| !self.record.owned.contains(&c.path)) {
-            let message = format!(
-                "{} is not known to be Luthier's, and Luthier needs that path: move it away, or \
-                 choose another directory with `data_dir`",
-                self.root.join(&found.path).display()
-            );
-            return Err(Error::message(ErrorKind::DataDir, message));
+        taken.retain(|c| !self.owns(&c.path) && !is_vacant(&self.root.join(&c.path)));
+        if let Some(found) = taken.first() {
+            return Err(refusal(&self.root.join(&found.path)));
         }
 
-        for (path, ..) in LAYOUT.iter().filter(|(_, user, _)| *user == part) {
-            self.record.foreign.remove(*path);
-            self.record.owned.insert((*path).to_owned());
+        if !self.reserved.contains(&part) {
+            self.reserved.push(part);
         }
         Ok(())
     }
@@ -157,8 +165,17 @@ impl Ownership {
     fn adopt(&mut self) {
         let Record { owned, foreign, .. } = &mut self.record;
         for found in candidates(&self.root) {
-            let is_known = owned.contains(&found.path) || foreign.contains(&found.path);
-            if !is_known && found.is_proven(&self.root) {
+            if owned.contains(&found.path) || foreign.contains(&found.path) {
+                continue;
+            }
+            let path = self.root.join(&found.path);
+            let is_reserved = self.reserved.iter().any(|part| part.includes(found.part));
+            let is_unfilled = is_reserved && found.proof.is_of_directory() && is_vacant(&path);
+            if is_unfilled
+                || found
+                    .proof
+                    .holds(&path, &|other| owned.iter().any(|own| fits(other, own)))
+            {
                 owned.insert(found.path);
             }
         }
@@ -178,7 +195,9 @@ impl Ownership {
             )
         };
         self.record.owned.retain(may_exist);
-        self.record.foreign.retain(may_exist);
+        self.record
+            .foreign
+            .retain(|path| !is_vacant(&self.root.join(path)));
         self.adopt();
         self.save();
     }
@@ -215,20 +234,16 @@ impl Drop for Ownership {
     }
 }
 
-impl Candidate {
-    fn is_proven(&self, root: &Path) -> bool {
-        let path = root.join(&self.path);
-        match self.proof {
-            Proof::Content(test) => beginning(&path).is_some_and(|text| test(&text)),
-            Proof::With(other) => root.join(other).exists(),
-            Proof::Socket => path
-                .metadata()
-                .is_ok_and(|found| found.file_type().is_socket()),
-            Proof::Stored => false,
-        }
-    }
+fn refusal(path: &Path) -> Error {
+    let message = format!(
+        "{} is not known to be Luthier's, and Luthier needs that path: move it away, or \
+         choose another directory with `data_dir`",
+        path.display()
+    );
+    Error::message(ErrorKind::DataDir, message)
 }
 
+/// Returns `None` if the record is missing or damaged.
 fn read_record(path: &Path) -> Result<Option<Record>, Error> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -243,14 +258,8 @@ fn read_record(path: &Path) -> Result<Option<Record>, Error> {
             );
             Err(Error::message(ErrorKind::DataDir, message))
         }
-        _ => {
-            let path = path.display();
-            let message = format!(
-                "{path} is damaged. To recover, remove {path} and Luthier \
-                 recognizes its files by their content"
-            );
-            Err(Error::message(ErrorKind::DataDir, message))
-        }
+        _ if Proof::Json("\"owned\"").holds(path, &|_| false) => Ok(None),
+        _ => Err(refusal(path)),
     }
 }
 
@@ -260,27 +269,36 @@ fn first_record(root: &Path) -> Record {
         version: VERSION,
         ..Record::default()
     };
-    let found = candidates(root);
-    let has = |path: &str| found.iter().any(|c| c.path == path && c.is_proven(root));
-    let has_id = |file: &str| {
-        has(file) && beginning(&root.join(file)).is_some_and(|id| id.trim().len() == 8)
+    let mut alike = candidates(root);
+    alike.retain(|c| {
+        matches!(c.proof, Proof::Stored) || c.proof.holds(&root.join(&c.path), &|_| true)
+    });
+    let has = |path: &str| alike.iter().any(|c| c.path == path);
+    let has_digits = |file: &str, count: usize| {
+        has(file) && beginning(&root.join(file)).is_some_and(|id| id.trim().len() == count)
     };
 
-    if has_id("id") || has_id("id-copy") || has("agent/agent-id") {
-        // An earlier release has used it. A damaged ID has an error of its own.
+    if has_digits("id", 8) || has_digits("id-copy", 8) || has_digits("agent/agent-id", 36) {
+        // It has been used. A damaged ID has an error of its own, and users edit kubeconfigs.
         record.owned.insert("id".to_owned());
+        if has("pki/admin.pem") && has("admin/peers.sock") {
+            record.owned.insert("kubeconfig".to_owned());
+        }
         return record;
     }
 
-    // Files were restored by hand, or another first start has just begun.
+    // Files were restored by hand, or another first start has begun.
     let is_prepared = has("store/identity") || has("pki/authority.pem") || has("lock-gate");
-    for candidate in &found {
-        // Images can be imported, and a takeover requested, before the first start.
-        let may_be_own = matches!(candidate.proof, Proof::With(_))
-            || candidate.path == "node-takeover"
-            || (is_prepared && !candidate.path.starts_with("pki/"));
-        if !(may_be_own && candidate.is_proven(root)) {
-            record.foreign.insert(candidate.path.clone());
+    // Images can be imported, and a takeover requested, before the first start.
+    let has_images = root.join("containers/ingest").is_dir();
+    for Candidate { path, part, .. } in &alike {
+        let may_be_own = match part {
+            Part::Images => has_images,
+            Part::Docker => false,
+            _ => path == "node-takeover" || (is_prepared && !KEYS.contains(&path.as_str())),
+        };
+        if !may_be_own {
+            record.foreign.insert(path.clone());
         }
     }
     record
@@ -295,35 +313,23 @@ fn candidates(root: &Path) -> Vec<Candidate> {
     found
 }
 
-/// Returns the existing paths that fit a pattern. What cannot be listed is not Luthier's to touch.
+/// Returns the existing paths that fit a pattern.
 fn matching(root: &Path, pattern: &str) -> Vec<String> {
     if !pattern.contains(['*', '#']) {
-        return Vec::from_iter(root.join(pattern).exists().then(|| pattern.to_owned()));
+        let exists = root.join(pattern).symlink_metadata().is_ok();
+        return Vec::from_iter(exists.then(|| pattern.to_owned()));
     }
     let (directory, last) = pattern.split_at(pattern.find('/').map_or(0, |at| at + 1));
-    let entries = fs::read_dir(root.join(directory))
-        .into_iter()
-        .flatten()
-        .flatten();
-    entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| layout::fits(last.as_bytes(), name.as_bytes()))
+    names(&root.join(directory))
+        .filter(|name| fits(last, name))
         .map(|name| format!("{directory}{name}"))
         .collect()
-}
-
-/// Returns the beginning of a regular file. A FIFO is not opened.
-fn beginning(path: &Path) -> Option<String> {
-    let file = path.is_file().then(|| File::open(path))?.ok()?;
-    let mut bytes = Vec::new();
-    file.take(MAX_PROOF_BYTES).read_to_end(&mut bytes).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Returns whether `path` is missing, an empty directory, or the root of an empty disk.
 fn is_vacant(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|e| e.file_name() == "lost+found")),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+        Err(error) => error.kind() == io::ErrorKind::NotFound && !path.is_symlink(),
     }
 }

@@ -18,6 +18,12 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 #[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) const ROTATE_FILE: &str = "rotate";
 
+/// Returns whether there is a [`ROTATE_FILE`] at `path`. A file with content is the user's.
+#[cfg(any(feature = "server", feature = "worker"))]
+pub(crate) fn is_requested(path: &std::path::Path) -> bool {
+    std::fs::read(path).is_ok_and(|content| content.trim_ascii().is_empty())
+}
+
 pub(crate) fn timestamp(time: WallTime) -> Timestamp {
     Timestamp::from_second((time.0 / 1_000_000_000).cast_signed()).unwrap_or(Timestamp::MAX)
 }

@@ -267,6 +267,11 @@ fn write_position(path: &Path, content: &[u8]) -> io::Result<()> {
         return Ok(());
     }
 
+    #[cfg(any(feature = "server", feature = "worker"))]
+    if !current.starts_with(FILE_HEADER.as_bytes()) {
+        crate::data_dir::check_replaceable(path).map_err(io::Error::other)?;
+    }
+
     // An idle node saves after each status report. Replacing the file would also write its
     // directory and the file system's bitmaps, and one sector needs no rename to be atomic.
     if current.len() == content.len()

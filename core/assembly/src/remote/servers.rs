@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::Endpoints;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 /// A server that is down may return, so an address is dropped only to stay within this limit.
@@ -78,11 +78,21 @@ impl Servers {
             return;
         };
         let text: String = self.learned.iter().map(|url| format!("{url}\n")).collect();
-        if let Err(error) = luthier_env::replace_file(file, text.as_bytes()) {
+        if let Err(error) = save(file, &text) {
             let file = file.display();
             warn!("cannot save the known servers for the next start in {file}: {error}");
         }
     }
+}
+
+/// Replaces a list of servers, even one that a power cut has damaged, but no other file.
+fn save(file: &Path, text: &str) -> io::Result<()> {
+    let old = std::fs::read(file).unwrap_or_default();
+    let mut scheme = old.iter().zip(b"https://");
+    if scheme.any(|(found, expected)| found != expected && *found != 0) {
+        return Err(io::Error::other("it has other content: move it away"));
+    }
+    luthier_env::replace_file(file, text.as_bytes())
 }
 
 fn is_loopback(url: &Uri) -> bool {

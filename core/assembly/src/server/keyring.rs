@@ -94,6 +94,7 @@ impl Keyring {
         let mut state = self.lock();
         if state.is_dirty {
             let json = serde_json::json!(state.saved).to_string();
+            crate::data_dir::check_replaceable(&self.file)?;
             let written = luthier_env::replace_file(&self.file, json.as_bytes());
             written.map_err(|e| explain(&self.file, &e))?;
             state.is_dirty = false;

@@ -3,7 +3,7 @@
 use super::{Options, members, store};
 use crate::{
     DataDir, Error, ErrorKind, Join,
-    data_dir::{remove_file, write_atomically},
+    data_dir::{check_replaceable, remove_file, write_atomically},
     https::certificate_error,
     join::{check_authority, server_list},
     machine::{latest::Latest, survey::Survey},
@@ -78,6 +78,12 @@ pub(crate) async fn join(
     let data = found.data.unwrap_or_default();
     let of = |name: &str| data.get(name).map(|d| &d.0[..]).unwrap_or_default();
     let keys = ControlPlaneKeys::open(of("keys"), key).map_err(certificate_error)?;
+    // With the CA, which is checked above, the other keys are this cluster's too.
+    if !pki_dir.join(crate::published::AUTHORITY).exists() {
+        for file in super::keys::SHARED_FILES {
+            check_replaceable(&pki_dir.join(file))?;
+        }
+    }
     keys.save(&pki_dir).map_err(certificate_error)?;
     let stores = String::from_utf8_lossy(of("stores"));
     Ok(stores.split_whitespace().map(str::to_owned).collect())
@@ -258,6 +264,10 @@ impl PeerPort {
             let text = "a server needs `listen` to be one of several in a cluster";
             Error::message(ErrorKind::Config, text)
         })?;
+        for file in ["pki/store-client.pem", "pki/store-server.pem"] {
+            check_replaceable(&self.address_file.with_file_name(file))?;
+        }
+
         let listen = async |port| {
             let (at, tls) = (SocketAddr::new(ip, port), tls(&self.env, &self.pki));
             let transport =

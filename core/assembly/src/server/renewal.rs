@@ -3,7 +3,7 @@
 use super::private_file::write_private;
 use crate::{
     Error,
-    data_dir::explain,
+    data_dir::{check_replaceable, explain},
     https::{Pki, certificate_error},
     join::expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
     wording::Wording,
@@ -130,7 +130,7 @@ impl Renewal {
         expiry::require_unexpired(self.authority, now)?;
         self.renew_due(now)?;
         let request = self.dir.join(ROTATE_FILE);
-        if !request.exists() {
+        if !expiry::is_requested(&request) {
             return Ok(());
         }
         remove_certificates(&self.dir).map_err(|e| explain(&self.dir, &e))?;
@@ -172,6 +172,7 @@ fn remove_certificates(dir: &Path) -> io::Result<()> {
             .to_string_lossy()
             .strip_suffix(".pem")
             .is_some_and(is_own)
+            && check_replaceable(&dir.join(&name)).is_ok()
         {
             fs::remove_file(dir.join(name))?;
         }

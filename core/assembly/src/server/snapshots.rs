@@ -220,7 +220,14 @@ fn remove_partial(dir: &Path, prefix: &str) -> io::Result<()> {
     };
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_str().and_then(time).is_some() && is_snapshot(&entry.path()) {
+        let is_empty = || {
+            entry
+                .metadata()
+                .is_ok_and(|found| found.is_file() && found.len() == 0)
+        };
+        if entry.file_name().to_str().and_then(time).is_some()
+            && (is_empty() || is_snapshot(&entry.path()))
+        {
             fs::remove_file(entry.path())?;
         }
     }

@@ -9,22 +9,29 @@ pub(crate) use secrets::{SecretsCommand, SecretsRequests};
 #[cfg(feature = "etcd")]
 pub(crate) use store::{serve, snapshot};
 
-use crate::{DataDir, Error, ErrorKind, data_dir::explain};
+use crate::{
+    DataDir, Error, ErrorKind,
+    data_dir::{check_replaceable, explain},
+};
 use luthier_env::{Cancel, Env, error_chain};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File, Permissions},
-    os::{fd::AsRawFd, unix::fs::PermissionsExt},
+    os::{
+        fd::AsRawFd,
+        unix::fs::{FileTypeExt, PermissionsExt},
+    },
     path::Path,
     time::Duration,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{UnixListener, UnixStream},
+    net::{UnixListener, UnixSocket, UnixStream},
 };
 
-/// Subdirectory of the data directory that holds the sockets. Its mode is 0700.
+/// Subdirectory of the data directory that holds the sockets. Only their owner may connect.
 const DIRECTORY: &str = "admin";
+const BACKLOG_CONNECTIONS: u32 = 128;
 #[cfg(any(test, feature = "etcd"))]
 const STORE_SOCKET: &str = "etcd.sock";
 const PEERS_SOCKET: &str = "peers.sock";
@@ -95,13 +102,24 @@ fn listen(data: &DataDir, name: &str) -> Result<UnixListener, Error> {
         let why = "a server with a data directory needs Linux, for its admin socket";
         return Err(Error::message(ErrorKind::DataDir, why));
     }
+    check_replaceable(&path.join(name))?;
     let bind = || {
         fs::create_dir_all(&path)?;
         let directory = File::open(&path)?;
-        directory.set_permissions(Permissions::from_mode(0o700))?;
+        // A directory that has the user's files too keeps its mode.
+        let mut types = fs::read_dir(&path)?
+            .flatten()
+            .flat_map(|entry| entry.file_type());
+        if types.all(|found| found.is_socket()) {
+            directory.set_permissions(Permissions::from_mode(0o700))?;
+        }
+
         // Remove the socket of an earlier run. If that fails, `bind` reports the error.
         let _ = fs::remove_file(socket(&directory, name));
-        UnixListener::bind(socket(&directory, name))
+        let bound = UnixSocket::new_stream()?;
+        bound.bind(socket(&directory, name))?;
+        fs::set_permissions(socket(&directory, name), Permissions::from_mode(0o600))?;
+        bound.listen(BACKLOG_CONNECTIONS)
     };
     bind().map_err(|e| explain(&path, &e))
 }

@@ -271,7 +271,7 @@ impl Renewal {
         };
         let (request, mut delay) = (self.join.folder.join(ROTATE_FILE), RETRY_INTERVAL);
         loop {
-            let is_forced = request.exists();
+            let is_forced = expiry::is_requested(&request);
             let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
             let renewed = self.join.renew_if(env, &self.joined, is_due).await;
             let valid_from = renewed
@@ -301,7 +301,7 @@ impl Renewal {
                 continue;
             }
             delay = RETRY_INTERVAL;
-            while (valid_from..due).contains(&env.wall()) && !request.exists() {
+            while (valid_from..due).contains(&env.wall()) && !expiry::is_requested(&request) {
                 env.sleep(CHECK_INTERVAL).await;
             }
         }

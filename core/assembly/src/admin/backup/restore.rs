@@ -157,6 +157,10 @@ fn restore_files(
     } else {
         report.left_out = copy_version_1(&backup.path, &copied, data.path()).map_err(failed)?;
     }
+    targets
+        .values()
+        .map(PathBuf::as_path)
+        .for_each(data.recorder());
     Ok(report)
 }
 

@@ -5,21 +5,17 @@ use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{
         explain,
-        layout::{INPUTS, LAYOUT, Part, Proof, TEMPORARY},
+        layout::{INPUTS, LAYOUT, Part, TEMPORARY, VOLUMES},
     },
 };
 use luthier_env::lock;
 use luthier_fstree::MountTable;
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, Read},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
-
-const CHUNK_BYTES: u64 = 1 << 20;
-const MAX_NAME_BYTES: usize = 255;
 
 impl DataDir {
     /// Deletes the files that Luthier has created here, volumes included, and then the directory if
@@ -49,10 +45,8 @@ impl DataDir {
             .iter()
             .filter_map(|(path, ..)| Some(path.split_once('/')?.0));
         let directories = BTreeSet::from_iter(parents.chain(INPUTS));
-        let temporary = directories
-            .iter()
-            .flat_map(|name| TEMPORARY.map(|last| format!("{name}/{last}")));
-        for pattern in temporary.chain(TEMPORARY.map(String::from)) {
+        let temporary = directories.iter().map(|name| format!("{name}/{TEMPORARY}"));
+        for pattern in temporary.chain([TEMPORARY.to_owned()]) {
             matching(root, &pattern)
                 .iter()
                 .try_for_each(|path| remove(root, path))?;
@@ -77,6 +71,32 @@ impl DataDir {
         Ok(kept)
     }
 
+    /// Returns the entries of some subdirectories in which nothing is Luthier's.
+    #[cfg(feature = "rootless")]
+    pub(in crate::data_dir) fn foreign_entries(
+        &self,
+        directories: &[&str],
+    ) -> Result<Vec<PathBuf>, Error> {
+        let mut ownership = lock(&self.lock.ownership);
+        ownership
+            .adopt_stored()
+            .map_err(|e| explain(self.path(), &e))?;
+        ownership.settle();
+
+        let owned = ownership.record.owned.iter();
+        let used = BTreeSet::from_iter(owned.flat_map(|own| Path::new(own).ancestors()));
+        let mut foreign = Vec::new();
+        for directory in directories.iter().filter(|name| self.join(name).is_dir()) {
+            for name in names(&self.join(directory))? {
+                let path = Path::new(directory).join(&name);
+                if !used.contains(&*path) && !super::fits(TEMPORARY, &name.to_string_lossy()) {
+                    foreign.push(self.join(path));
+                }
+            }
+        }
+        Ok(foreign)
+    }
+
     /// Deletes Luthier's files in a subdirectory, and then the subdirectory if it is empty.
     #[cfg(feature = "rootless")]
     pub(crate) fn remove_own_files(&self, directory: &str) -> Result<(), Error> {
@@ -90,37 +110,28 @@ impl DataDir {
 
 impl Ownership {
     fn remove_below(&self, directory: &str) -> Result<(), Error> {
-        // Only paths of the layout, so that no record can point outside the directory.
-        let mut own = candidates(&self.root);
-        own.retain(|c| {
-            self.record.owned.contains(&c.path) && Path::new(&c.path).starts_with(directory)
-        });
-
+        // Only paths that were found here, so that no record can point outside the directory.
+        let mut found = candidates(&self.root);
         // The ID is last, so that the directory is still recognized after a failure.
-        own.sort_by_key(|c| (c.part == Part::Directory, c.path == "id"));
-        own.iter().try_for_each(|c| remove(&self.root, &c.path))
-    }
+        found.sort_by_key(|c| (c.part == Part::Directory, c.path == "id"));
+        let found = found
+            .into_iter()
+            .map(|c| (c.path, c.proof.is_of_directory()));
+        // A restored volume may have any name.
+        let volumes = matching(&self.root, &format!("{VOLUMES}/*"));
+        let volumes = volumes
+            .into_iter()
+            .filter(|path| self.owns(path))
+            .map(|path| (path, true));
 
-    /// Adds the volumes that the store names: restored ones, and those of an earlier release.
-    fn adopt_stored(&mut self) -> io::Result<()> {
-        let record = &mut self.record;
-        let mut unknown = candidates(&self.root);
-        unknown.retain(|c| {
-            matches!(c.proof, Proof::Stored)
-                && !record.owned.contains(&c.path)
-                && !record.foreign.contains(&c.path)
-        });
-
-        let files = ["store/state-#", "store/log-#"].map(|files| matching(&self.root, files));
-        for path in files.concat() {
-            let file = File::open(self.root.join(path))?;
-            let mut chunk = Vec::new();
-            while !unknown.is_empty() && (&file).take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
-                let text = String::from_utf8_lossy(&chunk);
-                // The name has a UID, and ends a quoted path.
-                let named = unknown.extract_if(.., |c| text.contains(&format!("{}\"", c.path)));
-                record.owned.extend(named.map(|c| c.path));
-                chunk.drain(..chunk.len().saturating_sub(2 * MAX_NAME_BYTES));
+        for (path, is_tree) in volumes.chain(found) {
+            let whole = self.root.join(&path);
+            if !Path::new(&path).starts_with(directory) || (whole.is_dir() && !is_tree) {
+                continue;
+            }
+            let is_empty = fs::read_dir(&whole).is_ok_and(|mut entries| entries.next().is_none());
+            if self.owns(&path) || (is_empty && !path.starts_with(VOLUMES)) {
+                remove(&self.root, &path)?;
             }
         }
         Ok(())

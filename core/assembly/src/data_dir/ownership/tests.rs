@@ -1,4 +1,5 @@
 use super::*;
+use crate::data_dir::{remove_file, write_atomically};
 
 fn write(root: &Path, path: &str, text: &str) {
     let path = root.join(path);
@@ -46,9 +47,14 @@ fn later_file_at_an_unused_path_is_foreign_and_a_damaged_own_file_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(&dir).unwrap();
     data.reserve(Part::Server).unwrap();
-    write(dir.path(), "kubeconfig", "damaged");
+    write(dir.path(), "position", "luthier-position 1");
     data.settle_reservations();
+    write(dir.path(), "position", "damaged");
     write(dir.path(), "restored", "mine");
+
+    write_atomically(&data.join("position"), "mended").unwrap();
+    write_atomically(&data.join("restored"), "").unwrap_err();
+    remove_file(&data.join("restored")).unwrap_err();
     data.reserve(Part::Server).unwrap_err();
     drop(data);
 
@@ -61,13 +67,13 @@ fn directory_of_an_earlier_release_loses_only_what_has_a_proof() {
     for (path, text) in [
         ("id", "0123abcd"),
         (
-            "store/log-01",
-            r#"LUTHRLOG "/old/storage/pvc-1a_default_db""#,
+            "store/log-00000001",
+            r#"LUTHRLOG "/old/storage/pvc-0000001a_default_db" "0000001a" "/k3s/pvc-0000002b_default_db""#,
         ),
-        ("storage/pvc-1a_default_db/table", ""),
-        ("storage/pvc-2b_default_db/table", ""),
-        ("snapshots/etcd-snapshot-a-1", "LUTHSNAP"),
-        ("snapshots/etcd-snapshot-a-2", "of k3s"),
+        ("storage/pvc-0000001a_default_db/table", ""),
+        ("storage/pvc-0000002b_default_db/table", ""),
+        ("snapshots/etcd-snapshot-a-1700000001", "LUTHSNAP"),
+        ("snapshots/etcd-snapshot-a-1700000002", "of k3s"),
         ("disk/authority.pem", "-----BEGIN CERTIFICATE-----"),
     ] {
         write(dir.path(), path, text);
@@ -79,9 +85,74 @@ fn directory_of_an_earlier_release_loses_only_what_has_a_proof() {
         [
             "disk",
             "pki",
-            "snapshots/etcd-snapshot-a-2",
-            "storage/pvc-2b_default_db"
+            "snapshots/etcd-snapshot-a-1700000002",
+            "storage/pvc-0000002b_default_db"
         ]
     );
     assert!(dir.path().join("disk/authority.pem").exists());
+}
+
+#[test]
+fn later_file_or_folder_at_any_path_of_the_layout_stays() {
+    for (suffix, text) in [("", "mine"), ("/notes.txt", "")] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(&dir).unwrap());
+        let paths = LAYOUT
+            .iter()
+            .map(|(path, ..)| path.replace(['#', '*'], "0123abcd"));
+        let free = BTreeSet::from_iter(paths.filter(|path| !dir.path().join(path).exists()));
+        for path in &free {
+            write(dir.path(), &format!("{path}{suffix}"), text);
+        }
+
+        assert_eq!(BTreeSet::from_iter(kept_by_removal(dir.path())), free);
+    }
+}
+
+#[test]
+fn record_or_unrecorded_file_that_is_cut_short_or_zeroed_stops_no_start() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(DataDir::open(&dir).unwrap());
+    let record = fs::read_to_string(dir.path().join(FILE)).unwrap();
+
+    for (path, text) in [
+        ("datastore", r#"{"kind":"raft"}"#),
+        ("given-servers", "https://server:6443"),
+        (
+            "kubeconfig",
+            "apiVersion: v1\nkind: Config\ncurrent-context: luthier\nclusters:",
+        ),
+        ("network/state", r#"{"magic":"luthier-ptp","version":1}"#),
+        ("peer-address", "[fd00::1]:2380"),
+        ("pki/admin.pem", "-----BEGIN CERTIFICATE-----\nMIIB"),
+        ("position", "luthier-position 1\n"),
+        (FILE, &record),
+    ] {
+        for length in 0..text.len() {
+            write(
+                dir.path(),
+                path,
+                &(text[..length].to_owned() + &"\0".repeat(length % 2)),
+            );
+            let mut ownership = Ownership::read(dir.path()).unwrap();
+            ownership.reserve(Part::Server).unwrap();
+            ownership.reserve(Part::Worker).unwrap();
+        }
+    }
+}
+
+#[test]
+fn certificate_of_another_tool_stops_a_server_and_one_copied_with_the_keys_does_not() {
+    let certificate = "-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----\n";
+    let key = certificate.replace("CERTIFICATE", "PRIVATE KEY");
+    for (text, is_own) in [(certificate.to_owned(), false), (key + certificate, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "pki/authority.pem", certificate);
+        write(dir.path(), "pki/admin.pem", &text);
+
+        assert_eq!(
+            DataDir::open(&dir).unwrap().reserve(Part::Server).is_ok(),
+            is_own
+        );
+    }
 }

@@ -46,5 +46,7 @@ pub(super) async fn purge(env: &Env, data: &DataDir) -> Result<()> {
     if data.is_foreign(CNI_DIRECTORY) {
         return Ok(());
     }
+    data.reserve(crate::data_dir::Part::Network)
+        .map_err(|e| luthier_net::Error::io("purge", CNI_DIRECTORY, std::io::Error::other(e)))?;
     Cni::purge(env, &CniOptions::new(data.join(CNI_DIRECTORY))).await
 }

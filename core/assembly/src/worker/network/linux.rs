@@ -356,11 +356,10 @@ fn node_id(data: &DataDir) -> Result<NodeId, Error> {
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
     let mut result = cni::purge(env, data).await;
-    if !data.is_foreign(DIRECTORY)
-        && directory
-            .try_exists()
-            .map_err(|e| explain(&directory, &e))?
-    {
+    // A node may have rules, and no file of its own in the directory.
+    let may_have_rules = nix::unistd::geteuid().is_root() && data.join("agent/agent-id").exists();
+    if directory.is_dir() && (may_have_rules || !data.is_foreign(DIRECTORY)) {
+        data.reserve(crate::data_dir::Part::Network)?;
         let id = node_id(data)?;
         result = result.and(dns::purge(env, data).await);
         if !crate::rootless::is_active() {

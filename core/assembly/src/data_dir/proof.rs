@@ -1,0 +1,111 @@
+//! The tests by which a file that no record lists is recognized as Luthier's.
+
+use serde::de::IgnoredAny;
+use std::{
+    fs::{self, File},
+    io::Read,
+    os::unix::fs::FileTypeExt,
+    path::Path,
+};
+
+const MAX_TESTED_BYTES: u64 = 32 << 10;
+const MIN_GENERATED_DIGITS: usize = 8;
+
+/// A name or a relative path. In its last name, `*` stands for any text, and `#` for a generated
+/// part: eight or more hex digits and hyphens.
+pub(super) type Pattern = &'static str;
+
+/// The evidence that Luthier made a file. One that was emptied or cut short still has it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Proof {
+    /// A regular file with one of these beginnings.
+    Begins(&'static [&'static str]),
+    /// A JSON object that contains this text.
+    Json(&'static str),
+    /// A regular file whose beginning passes this test.
+    Content(fn(&str) -> bool),
+    /// A directory with an entry that fits one of these names.
+    Holds(&'static [Pattern]),
+    Socket,
+    /// A weak proof, which counts only if one of these paths is Luthier's.
+    Beside(&'static [Pattern], &'static Proof),
+    /// The store has its volume. This is slow, and is checked only before a volume is changed.
+    Stored,
+}
+
+impl Proof {
+    /// Returns whether the file at `path` has the proof. `is_owned` is called with other paths.
+    pub(super) fn holds(self, path: &Path, is_owned: &dyn Fn(Pattern) -> bool) -> bool {
+        let has_text = |test: &dyn Fn(&str) -> bool| {
+            beginning(path).is_some_and(|text| text.trim().is_empty() || test(&text))
+        };
+        match self {
+            Self::Begins(all) => has_text(&|text| all.iter().any(|start| begins(text, start))),
+            Self::Json(part) => has_text(&|text| is_object_with(text, part)),
+            Self::Content(test) => has_text(&test),
+            Self::Holds(all) => names(path).any(|name| all.iter().any(|one| fits(one, &name))),
+            Self::Socket => path
+                .metadata()
+                .is_ok_and(|found| found.file_type().is_socket()),
+            Self::Beside(others, proof) => {
+                others.iter().copied().any(is_owned) && proof.holds(path, is_owned)
+            }
+            Self::Stored => false,
+        }
+    }
+
+    pub(super) fn is_of_directory(self) -> bool {
+        match self {
+            Self::Beside(_, proof) => proof.is_of_directory(),
+            other => matches!(other, Self::Holds(_) | Self::Stored),
+        }
+    }
+}
+
+/// Returns whether `text` begins with `start`, or was cut short inside it.
+pub(super) fn begins(text: &str, start: &str) -> bool {
+    text.starts_with(start) || start.starts_with(text)
+}
+
+/// Returns whether `name` fits a [`Pattern`].
+pub(super) fn fits(pattern: &str, name: &str) -> bool {
+    fits_bytes(pattern.as_bytes(), name.as_bytes())
+}
+
+/// Returns the names in a directory. What cannot be listed is not Luthier's to touch.
+pub(super) fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok())
+}
+
+/// Returns the beginning of a regular file, without the zeros that a power cut leaves at its end.
+pub(super) fn beginning(path: &Path) -> Option<String> {
+    let file = path.is_file().then(|| File::open(path))?.ok()?;
+    let mut bytes = Vec::new();
+    let length = file.take(MAX_TESTED_BYTES).read_to_end(&mut bytes).ok()?;
+
+    // A disk image may begin with any number of zeros.
+    if (length as u64) < MAX_TESTED_BYTES {
+        while bytes.pop_if(|byte| *byte == 0).is_some() {}
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn is_object_with(text: &str, part: &str) -> bool {
+    let is_cut = || serde_json::from_str::<IgnoredAny>(text).is_err_and(|e| e.is_eof());
+    text.starts_with('{') && (text.contains(part) || text == "{}" || is_cut())
+}
+
+fn fits_bytes(pattern: &[u8], name: &[u8]) -> bool {
+    match pattern {
+        [] => name.is_empty(),
+        [b'*', rest @ ..] => (0..=name.len()).any(|taken| fits_bytes(rest, &name[taken..])),
+        [b'#', rest @ ..] => {
+            let digits = name
+                .iter()
+                .take_while(|b| b.is_ascii_hexdigit() || **b == b'-');
+            (MIN_GENERATED_DIGITS..=digits.count()).any(|taken| fits_bytes(rest, &name[taken..]))
+        }
+        [first, rest @ ..] => name.first() == Some(first) && fits_bytes(rest, &name[1..]),
+    }
+}
