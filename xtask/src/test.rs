@@ -281,8 +281,6 @@ impl Run {
         command
             // Keeps the tests away from a cluster that is installed on this machine.
             .env("LUTHIER_CONFIG_FILE", "/dev/null")
-            // Many pods of the tests ignore SIGTERM.
-            .env("LUTHIER_MAX_GRACE_PERIOD", "0")
             // The default is in the user's home.
             .env("LUTHIER_TEST_CACHE", &self.image_cache)
             .env("RUST_BACKTRACE", "1");

@@ -56,7 +56,7 @@ pub(crate) struct Down {
 
 #[derive(Args, Debug)]
 pub(crate) struct Grace {
-    /// Longest time that a pod gets to exit, if its own grace period is not shorter
+    /// Longest time that a pod gets to exit; 0 kills all at once, and calls no hook or driver
     #[arg(
         long,
         value_name = "SECONDS",

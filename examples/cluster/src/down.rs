@@ -80,9 +80,12 @@ pub(crate) fn request(path: &Path, grace_limit: Duration) -> Option<Request> {
         .ok()
 }
 
-/// Ends the pods and volumes that no process has ended, and removes what remains.
+/// Ends the pods and volumes that no process has ended, unless `grace_limit` is zero, and removes
+/// what remains.
 pub(crate) async fn end_pods(env: &Env, data: &DataDir, grace_limit: Duration) -> Outcome {
-    if let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await {
+    if !grace_limit.is_zero()
+        && let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await
+    {
         remark(&format!("pods that still run are killed, because {error}"));
     }
     Ok(Worker::purge(env, data).await?)

@@ -25,7 +25,8 @@ impl Request {
     /// Makes a request. After a failure, as on a full disk, the caller ends the pods itself.
     pub(crate) fn new(data_dir: &Path, limit: Duration) -> io::Result<Self> {
         let path = data_dir.join(FILE);
-        let is_stale = read(&path).is_some() && pending(data_dir).is_none();
+        let is_torn = fs::read(&path).is_ok_and(|found| HEADER.as_bytes().starts_with(&found));
+        let is_stale = (is_torn || read(&path).is_some()) && pending(data_dir).is_none();
         if is_stale {
             fs::remove_file(&path)?;
         }
@@ -51,8 +52,8 @@ impl Drop for Request {
 /// Stops a worker. Its pods keep running, unless their end is requested.
 pub(crate) async fn stop(worker: Worker, data: &DataDir) {
     match pending(data.path()) {
-        Some(limit) => worker.terminate_pods(limit).await,
-        None => worker.stop().await,
+        Some(limit) if !limit.is_zero() => worker.terminate_pods(limit).await,
+        _ => worker.stop().await,
     }
 }
 

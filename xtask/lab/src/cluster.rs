@@ -354,13 +354,13 @@ impl Cluster {
         self.network.replace(host)
     }
 
-    /// Runs `luthier down` on a host.
+    /// Runs `luthier down` on a host, without a grace period for its pods.
     ///
     /// # Errors
     /// Fails if the command does.
     pub fn down(&mut self, host: usize) -> Outcome {
         self.kill(host);
-        output(&mut self.luthier(host, &["down"])).map(drop)
+        output(&mut self.luthier(host, &["down", "--max-grace-period=0"])).map(drop)
     }
 
     /// Returns the process id of a host's server or agent, if it is running.

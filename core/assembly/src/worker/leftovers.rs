@@ -15,7 +15,7 @@ pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Res
     if !root.join("pods").is_dir() || data.is_foreign("agent/pods") {
         return Ok(());
     }
-    let Some(runtime) = runtime::recorded::open(env, data).await? else {
+    let Some(reopened) = runtime::recorded::open(env, data).await? else {
         return Ok(());
     };
 
@@ -26,14 +26,17 @@ pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Res
     let csi = Csi::open(env.clone(), client.clone(), options).await;
     let csi = csi.map_err(|e| Error::caused(ErrorKind::DataDir, &e))?;
 
-    let watcher = Watcher::new(env.clone(), visible_root.join("plugins_registry"))
-        .with_handler(CSI_PLUGIN, csi.teardown_handler());
+    let mut watcher = Watcher::new(env.clone(), visible_root.join("plugins_registry"));
+    // No driver may take a volume from a container whose state is unknown.
+    if reopened.is_complete {
+        watcher = watcher.with_handler(CSI_PLUGIN, csi.teardown_handler());
+    }
     let mut runner = Runner::new(env.clone());
     runner.service("plugin registration", |_, stop| watcher.run(stop));
     let plugins = Loops::spawn(env, "plugins", runner);
 
     // The address is for the HTTP hooks of pods on the host's network.
-    let kubelet = Kubelet::builder(env.clone(), client, runtime)
+    let kubelet = Kubelet::builder(env.clone(), client, reopened.runtime)
         .node_name(name)
         .addresses([std::net::IpAddr::from([127, 0, 0, 1])])
         .root_dir(root)

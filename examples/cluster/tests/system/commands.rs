@@ -230,9 +230,7 @@ spec:
 END
             timeout 60 sh -c 'until [ -e seen ]; do sleep 0.05; done'"#);
 
-        sandbox.sh(&format!(
-            "{before}; luthier down -d data --max-grace-period 30"
-        ));
+        sandbox.sh(&format!("{before}; luthier down -d data"));
         assert_eq!(sandbox.sh("cat seen"), "hook\nterm\n", "{before}");
     }
 }

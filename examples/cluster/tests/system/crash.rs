@@ -98,7 +98,9 @@ spec:
         "kubectl apply -f pod.yaml; kubectl wait --for=condition=Ready pod/held --timeout 120s",
     );
     let data = sandbox.data().display().to_string();
-    sandbox.sh(&format!("luthier down --data-dir {data}"));
+    sandbox.sh(&format!(
+        "luthier down --max-grace-period 0 --data-dir {data}"
+    ));
     let id = fs::read_to_string(sandbox.data().join("id")).unwrap();
     let left = |script: &str| {
         let out = Command::new("sh").args(["-c", script]).output().unwrap();

@@ -122,6 +122,33 @@ fn node_expands_a_mounted_volume_after_the_resizer() {
 }
 
 #[test]
+fn down_unpublishes_and_unstages_after_the_exit_of_the_pod_on_a_running_or_killed_node() {
+    let mut lab = Lab::start(1);
+    lab.add_volume("disk", "Filesystem");
+    let script = "trap 'echo end >> /data/file; exit' TERM; echo start >> /data/file";
+    lab.add_pod("user", "disk", script);
+    let down = format!("luthier down -d {}", lab.cluster.data_dir(0).display());
+
+    lab.await_output("user", "cat /data/file", "start\n");
+    lab.on_host(0, &down);
+    lab.testbed.cluster.kill(0);
+    lab.testbed.cluster.start_all(&[]).unwrap();
+
+    lab.await_output("user", "cat /data/file", "start\nend\nstart\n");
+    lab.testbed.cluster.kill(0);
+    lab.on_host(0, &down);
+
+    let calls = lab.files.read("done").replace(" disk\n", " ");
+    let run = "stage publish unpublish unstage ";
+    assert_eq!(calls, format!("attach {run}{run}"));
+    assert_eq!(
+        lab.files.read("volumes/disk/file"),
+        "start\nend\n".repeat(2)
+    );
+    assert_eq!(lab.files.read("violations"), "");
+}
+
+#[test]
 fn volume_is_staged_and_published_again_after_a_reboot() {
     let mut lab = Lab::start(1);
     lab.add_volume("disk", "Filesystem");

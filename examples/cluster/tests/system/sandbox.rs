@@ -205,7 +205,7 @@ impl Drop for Sandbox {
         for data in fs::read_dir(self.path()).unwrap().flatten() {
             if data.path().join("id").exists() {
                 let down = Command::new(env!("CARGO_BIN_EXE_luthier"))
-                    .args(["down", "--data-dir"])
+                    .args(["down", "--max-grace-period=0", "--data-dir"])
                     .arg(data.path())
                     .output()
                     .unwrap();

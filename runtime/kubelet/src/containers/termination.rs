@@ -55,7 +55,7 @@ pub(crate) async fn stop_in_turn(
         hooks::pre_stop(hook_runner, pod, container, deadline - env.now()).await;
         let is_due = |view: &PodStatus| has_turn(pod, view, &container.name).then_some(());
         luthier_env::select! {
-            _ = runtime.until(uid, is_due) => {},
+            () = until(env, runtime, uid, is_due) => {},
             () = env.sleep_until(deadline) => {},
         }
     }
@@ -77,7 +77,30 @@ pub(crate) async fn stop_and_wait(
     };
     luthier_env::select! {
         () = signal(env, runtime, id, deadline) => {},
-        _ = runtime.until(uid, has_exited) => {},
+        () = until(env, runtime, uid, has_exited) => {},
         () = env.sleep_until(deadline + EXIT_TIMEOUT) => {},
+    }
+}
+
+/// Waits until no container of a pod runs.
+pub(crate) async fn exit_of_all(env: &Env, runtime: &dyn ContainerRuntime, uid: &str) {
+    let has_ended = |view: &PodStatus| {
+        view.containers
+            .iter()
+            .all(|c| !c.state.is_running())
+            .then_some(())
+    };
+    until(env, runtime, uid, has_ended).await;
+}
+
+/// Waits for a state of a pod. A failure of the runtime does not end the wait.
+async fn until(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    uid: &str,
+    test: impl Fn(&PodStatus) -> Option<()> + Copy + Send,
+) {
+    while runtime.until(uid, test).await.is_err() {
+        env.sleep(runtime_calls::RETRY_DELAY).await;
     }
 }

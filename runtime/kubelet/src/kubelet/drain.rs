@@ -1,8 +1,11 @@
 //! Ends all pods of a node and their volumes, while no pod worker runs. It needs no API.
 
 use crate::{
-    agent::Agent,
-    containers::{checkpoint, termination::stop_in_turn},
+    agent::{Agent, runtime_calls},
+    containers::{
+        checkpoint,
+        termination::{exit_of_all, stop_in_turn},
+    },
     network, spec, volumes,
 };
 use futures::future::{join, join_all};
@@ -73,10 +76,18 @@ pub(super) async fn run(agent: &Agent, grace: Grace, sandboxes: Sandboxes) {
 /// Returns the pods that have a sandbox or a directory. Volumes are set up before the sandbox.
 async fn pod_uids(agent: &Agent) -> BTreeSet<String> {
     let mut uids = BTreeSet::new();
-    match agent.env.timeout(LIST_TIMEOUT, agent.runtime.views()).await {
-        Ok(Ok(views)) => uids.extend(views.into_iter().map(|view| view.pod_uid)),
-        Ok(Err(e)) => tracing::warn!("cannot list the containers: {e}"),
-        Err(_) => tracing::warn!("cannot list the containers: the runtime does not respond"),
+    let views = runtime_calls::views(&agent.env, &*agent.runtime);
+    if let Ok(views) = agent.env.timeout(LIST_TIMEOUT, views).await {
+        uids.extend(views.into_iter().map(|view| view.pod_uid));
+    } else {
+        // Any pod of the node may have containers, and the runtime may return in time to stop them.
+        uids.extend(
+            agent
+                .pods
+                .all()
+                .iter()
+                .map(|pod| spec::uid_of(pod).to_owned()),
+        );
     }
     if let Some(root) = &agent.directories.root {
         let entries = fs::read_dir(root.join("pods"))
@@ -101,11 +112,13 @@ async fn end_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, grace: Grace, sand
     };
 
     let ended = async {
-        match stop_pod(agent, pod, uid, deadline, sandboxes).await {
-            Ok(()) => unmount(agent, uid).await,
-            // Its containers may still use the volumes.
-            Err(e) => tracing::warn!(pod = uid, "cannot stop the pod: {e}"),
+        stop_containers(agent, pod, uid, deadline).await;
+        if sandboxes == Sandboxes::Stop {
+            stop_sandboxes(agent, uid).await;
         }
+        // A driver must not take a volume from a container that still runs.
+        exit_of_all(env, &*agent.runtime, uid).await;
+        unmount(agent, uid).await;
     };
     let limit = (deadline - env.now()) + CLEAN_UP_TIMEOUT;
     if env.timeout(limit, ended).await.is_err() {
@@ -113,15 +126,9 @@ async fn end_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, grace: Grace, sand
     }
 }
 
-async fn stop_pod(
-    agent: &Agent,
-    pod: Option<&Pod>,
-    uid: &str,
-    deadline: MonotonicTime,
-    sandboxes: Sandboxes,
-) -> luthier_runtime::Result<()> {
+async fn stop_containers(agent: &Agent, pod: Option<&Pod>, uid: &str, deadline: MonotonicTime) {
     // A container that the runtime fails to stop is killed with the sandbox.
-    let view = agent.runtime.view(uid).await?;
+    let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
     let live = view.containers.iter().filter(|c| c.state.exit().is_none());
     let stops = Vec::from_iter(live.map(|c| {
         stop_in_turn(
@@ -135,11 +142,10 @@ async fn stop_pod(
         )
     }));
     join_all(stops).await;
-    if sandboxes == Sandboxes::Keep {
-        return Ok(());
-    }
+}
 
-    let view = agent.runtime.view(uid).await?;
+async fn stop_sandboxes(agent: &Agent, uid: &str) {
+    let view = runtime_calls::view(&agent.env, &*agent.runtime, uid).await;
     for ready in view.sandboxes.iter().filter(|s| s.ready) {
         if let Err(e) = network::detach(&agent.env, &agent.network, ready).await {
             tracing::warn!(sandbox = %ready.id, "cannot detach the sandbox: {e}");
@@ -148,7 +154,6 @@ async fn stop_pod(
             tracing::warn!(sandbox = %ready.id, "cannot stop the sandbox: {e}");
         }
     }
-    Ok(())
 }
 
 async fn unmount(agent: &Agent, uid: &str) {

@@ -130,7 +130,9 @@ impl Builder {
     /// # Errors
     /// [`ErrorKind::Disk`], [`ErrorKind::InvalidConfig`].
     #[compiled_once]
-    pub async fn terminate_pods(self, limit: Duration) -> Result<()> {
+    pub async fn terminate_pods(mut self, limit: Duration) -> Result<()> {
+        // No Node is registered, and a new identity on disk would hide the loss of the old one.
+        self.identity.get_or_insert_default();
         let assembled = self.assemble()?;
         drain::run(&assembled.agent, Grace::OwnUpTo(limit), Sandboxes::Keep).await;
         Ok(())

@@ -17,6 +17,8 @@ struct Daemon {
 #[derive(Debug, Default)]
 struct State {
     hangs: bool,
+    /// The number of reads that fail next.
+    failing_reads: u32,
     loses_start_response: bool,
     forgets_stop: bool,
     dead_sandbox: Option<SandboxId>,
@@ -46,6 +48,15 @@ impl Daemon {
         self.state.lock().unwrap()
     }
 
+    fn read(&self) -> Result<()> {
+        let mut state = self.state();
+        if state.failing_reads == 0 {
+            return Ok(());
+        }
+        state.failing_reads -= 1;
+        Err(Error::new(ErrorKind::Unavailable, "read", "pods"))
+    }
+
     async fn respond(&self) {
         if self.state().hangs {
             std::future::pending::<()>().await;
@@ -71,8 +82,14 @@ impl RuntimeWrapper for Daemon {
         self.inner.status().await
     }
 
+    async fn views(&self) -> Result<Vec<PodStatus>> {
+        self.read()?;
+        self.inner.views().await
+    }
+
     async fn view(&self, uid: &str) -> Result<PodStatus> {
         self.respond().await;
+        self.read()?;
         let mut view = self.inner.view(uid).await?;
         for sandbox in &mut view.sandboxes {
             sandbox.ready &= self.state().dead_sandbox.as_ref() != Some(&sandbox.id);
@@ -239,4 +256,23 @@ async fn pod_follows_its_handler_after_a_restart_without_its_runtime_class() {
         (&*config.runtime_handler, config.resources.cpu_shares),
         ("plain", Some(2048))
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_ends_a_pod_in_order_once_the_daemon_is_back() {
+    for failing_reads in [2, 15] {
+        let c = Cluster::new().await;
+        let daemon = Daemon::new(&c);
+        let kubelet = daemon.agent(&c).await;
+        let hook = json!({"lifecycle": {"preStop": {"exec": {"command": ["pre"]}}}});
+        let uid = c.start_pod("a", json!({}), hook).await;
+        c.after(2).await;
+
+        daemon.state().failing_reads = failing_reads;
+        kubelet.drain(Duration::from_secs(30)).await;
+
+        assert_eq!(daemon.state().commands, ["pre"]);
+        let view = daemon.inner.view(&uid).await.unwrap();
+        assert!(view.containers[0].state.exit().is_some());
+    }
 }

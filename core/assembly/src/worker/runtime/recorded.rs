@@ -8,11 +8,19 @@ use std::{fs, sync::Arc, time::Duration};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The runtimes of a stopped worker.
+pub(in crate::worker) struct Reopened {
+    pub(in crate::worker) runtime: Arc<dyn ContainerRuntime>,
+    /// Whether all have opened. Otherwise a pod may have containers that `runtime` does not show.
+    pub(in crate::worker) is_complete: bool,
+}
+
 /// Opens the runtimes that may hold pods, as one. Those that fail are logged and left out.
-pub(in crate::worker) async fn open(
-    env: &Env,
-    data: &DataDir,
-) -> Result<Option<Arc<dyn ContainerRuntime>>, Error> {
+pub(in crate::worker) async fn open(env: &Env, data: &DataDir) -> Result<Option<Reopened>, Error> {
+    // A start refuses such a file, so it came after the purge.
+    if data.is_foreign("runtimes") {
+        return Ok(None);
+    }
     let mut names = record::read(data)?;
     // Host programs of a release without the record leave only their run files.
     if names.is_empty()
@@ -23,9 +31,11 @@ pub(in crate::worker) async fn open(
     }
 
     let mut router: Option<Router> = None;
+    let mut missing = names.len();
     for name in names {
         match env.timeout(OPEN_TIMEOUT, open_one(env, data, &name)).await {
             Ok(Ok(runtime)) => {
+                missing -= 1;
                 router = Some(match router {
                     Some(router) => router.with_handler(name, runtime).map_err(start_error)?,
                     None => Router::new(runtime),
@@ -35,7 +45,10 @@ pub(in crate::worker) async fn open(
             Err(_) => warn!("the pods in `{name}` get no grace period: it does not respond"),
         }
     }
-    Ok(router.map(|router| Arc::new(router) as Arc<dyn ContainerRuntime>))
+    Ok(router.map(|router| Reopened {
+        runtime: Arc::new(router),
+        is_complete: missing == 0,
+    }))
 }
 
 async fn open_one(env: &Env, data: &DataDir, name: &str) -> Opened {

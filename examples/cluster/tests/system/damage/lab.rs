@@ -143,7 +143,7 @@ impl Lab {
         self.kill(SERVER);
         self.on_host(
             SERVER,
-            "luthier down -d h0; rm -r h0; luthier backup restore backup -d h0",
+            "luthier down --max-grace-period 0 -d h0; rm -r h0; luthier backup restore backup -d h0",
         );
 
         self.launch(SERVER, "").unwrap();

@@ -27,7 +27,7 @@ pub(super) fn script(message: &str, dir: &str, has_other_servers: bool) -> Optio
             word_after(" in ")?.trim_end_matches(':')
         ))
     } else if has("luthier down") {
-        Some(format!("luthier down -d {dir} >&2"))
+        Some(format!("luthier down --max-grace-period 0 -d {dir} >&2"))
     } else if has("kubectl delete node") {
         Some(format!(
             "kubectl delete node {dir} >&2; echo --token $(luthier token create)"

@@ -151,6 +151,8 @@ impl Machine<'_> {
             .envs([("NAME", name), ("ADDRESS", address), RARE_GO_GC])
             .env("PATH", env::join_paths(path).unwrap())
             .env("HOME", self.directory())
+            // Many pods of the manual ignore SIGTERM.
+            .env("LUTHIER_MAX_GRACE_PERIOD", "0")
             .env("KUBECONFIG", "luthier-data/kubeconfig");
         command
     }

@@ -207,7 +207,7 @@ fn user_unit_is_written_to_the_home_directory_and_removed_with_its_data() {
             check(status, |text| text.contains("RuntimeLimited"))
         },
     );
-    machine.as_user("luthier uninstall --user --remove-data");
+    machine.as_user("luthier uninstall --user --remove-data --max-grace-period 1");
     assert_eq!(machine.as_user("find .config .local -type f"), "");
     assert_eq!(leftovers(&machine), "");
 }
