@@ -21,23 +21,21 @@ use std::{
 /// Takes the IDs of a node without root, to see and set owners as its pods do.
 pub(crate) fn enter_namespaces(command: &args::Backup) -> Outcome {
     match command {
-        args::Backup::Save { backup, data, .. } => enter_to_save(backup, &data.data_dir),
-        args::Backup::Restore { data, .. } if !is_machine_root() => enter_new(&data.data_dir),
-        args::Backup::Restore { .. } | args::Backup::Verify { .. } => Ok(()),
+        args::Backup::Save { backup, data, .. } => enter(backup, &data.data_dir),
+        args::Backup::Restore { backup, data } => {
+            crate::rootless::check_user(&data.data_dir)?;
+            enter(backup, &data.data_dir)
+        }
+        args::Backup::Verify { .. } => Ok(()),
     }
 }
 
-fn enter_to_save(backup: &Path, dir: &Path) -> Outcome {
-    let record = DataDir::namespaces_record(dir);
+fn enter(backup: &Path, dir: &Path) -> Outcome {
     if is_machine_root() {
-        if record.exists() {
-            remark(
-                "this node runs without root: run this as its user, or the backup has the machine's IDs and not those that pods see",
-            );
-        }
         return Ok(());
     }
 
+    let record = DataDir::namespaces_record(dir);
     let backup = path::absolute(backup)?;
     let device = || {
         backup
@@ -46,14 +44,14 @@ fn enter_to_save(backup: &Path, dir: &Path) -> Outcome {
             .map(|found| found.dev())
     };
     let outside = device();
-    // Only in the node's own namespaces can its containers be paused.
+    // Only in the node's own namespaces can its containers be found and paused.
     if !Namespaces::is_held(&record) || Namespaces::enter_if_held(&record)?.is_none() {
         return enter_new(dir);
     }
     if device() != outside {
         return Err(format!(
-            "the disk of {} was mounted after the node's start, and its namespaces lack it: save \
-             to another directory, and move the backup",
+            "the disk of {} was mounted after the node's start, and its namespaces lack it: use \
+             a directory on another disk, or run `luthier down` first",
             backup.display()
         )
         .into());
@@ -112,11 +110,21 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
                 data.data_dir.display(),
                 content(&report)
             )?;
-            for (volume, path) in &report.relocated {
-                outln!("the volume {volume} is now at {}", path.display())?;
+            for (written, path) in &report.relocated {
+                outln!(
+                    "the volume at {} is mounted from {}",
+                    written.display(),
+                    path.display()
+                )?;
             }
             if !report.kept.is_empty() {
                 outln!("kept as found: {}", report.kept.join(", "))?;
+            }
+            for path in &report.kept_volumes {
+                outln!(
+                    "not replaced, since it has files or is in use: {}",
+                    path.display()
+                )?;
             }
             remark_on_gaps(&report);
         }

@@ -31,6 +31,33 @@ pub(crate) struct Subordinates {
     programs: Option<[PathBuf; 2]>,
 }
 
+/// The translation of a machine's IDs into those of one user's namespaces, for a process outside.
+#[derive(Debug)]
+pub struct IdTranslation {
+    user: u32,
+    group: u32,
+    subordinates: Subordinates,
+}
+
+impl IdTranslation {
+    /// Reads the ranges of the user with this ID and primary group. Blocks.
+    pub fn of(user: u32, group: u32) -> Self {
+        Self {
+            user,
+            group,
+            subordinates: Subordinates::of(user, group),
+        }
+    }
+
+    /// Returns the user and the group that pods see. An ID that is not mapped stays as it is.
+    pub fn inside(&self, user: u32, group: u32) -> (u32, u32) {
+        (
+            translate(user, self.user, &self.subordinates.users),
+            translate(group, self.group, &self.subordinates.groups),
+        )
+    }
+}
+
 impl IdMap {
     /// Describes the calling process, which must be outside the namespace.
     pub(crate) fn of_caller(lack: Option<Error>) -> Self {
@@ -82,8 +109,7 @@ impl Subordinates {
             });
         }
 
-        let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
-        let name = name.unwrap_or_else(|| uid.to_string());
+        let name = user_name(uid);
         let users = granted("/etc/subuid", &[], &name, uid);
         let groups = granted("/etc/subgid", &["-g"], &name, uid);
         let programs = program::find("newuidmap").zip(program::find("newgidmap"));
@@ -110,6 +136,17 @@ impl Subordinates {
             groups: usable(groups, getegid().as_raw()),
             programs: Some(programs.into()),
         })
+    }
+
+    /// Finds those of another user.
+    fn of(user: u32, group: u32) -> Self {
+        let uid = Uid::from_raw(user);
+        let name = user_name(uid);
+        Self {
+            users: usable(granted("/etc/subuid", &[], &name, uid), user),
+            groups: usable(granted("/etc/subgid", &["-g"], &name, uid), group),
+            programs: None,
+        }
     }
 
     /// Writes the maps of the process `pid`. After an error its namespace is of no use.
@@ -154,6 +191,23 @@ pub(crate) fn single(cause: &str, remedy: &str) -> Error {
         format!("{cause}, so only one ID is mapped, and containers can run only as root"),
         format!("{remedy}. A node that has pods takes the IDs once its namespaces are destroyed"),
     )
+}
+
+fn user_name(uid: Uid) -> String {
+    let user = User::from_uid(uid).ok().flatten();
+    user.map_or_else(|| uid.to_string(), |user| user.name)
+}
+
+/// Looks `id` up in the map that [`lines`] formats.
+fn translate(id: u32, own: u32, ranges: &[Range<u32>]) -> u32 {
+    let mut first = 1_u32;
+    for range in ranges {
+        if range.contains(&id) {
+            return first + (id - range.start);
+        }
+        first += range.end - range.start;
+    }
+    if id == own { 0 } else { id }
 }
 
 /// Returns the ranges of a user from `file`, or else from a directory service through `getsubids`.
@@ -238,6 +292,12 @@ mod tests {
     use super::*;
 
     const FILE: &str = "ann:100000:65536\n# bob:1:x\n1000:200000:10\nann:5:0\nann:4294967295:2\n";
+
+    #[test]
+    fn ids_of_the_machine_are_translated_in_the_order_of_the_ranges() {
+        let inside = [1000, 500, 509, 200, 7].map(|id| translate(id, 1000, &[500..510, 200..210]));
+        assert_eq!(inside, [0, 1, 10, 11, 7]);
+    }
 
     #[test]
     fn malformed_empty_and_overflowing_entries_are_skipped() {

@@ -54,7 +54,7 @@ pub use cgroup::{delegated_cgroup, in_user_scope};
 pub use error::{Error, ErrorKind};
 pub use gateway::Gateway;
 pub use holder::run_if_asked;
-pub use ids::IdMap;
+pub use ids::{IdMap, IdTranslation};
 pub use listeners::listening_ports;
 pub use namespaces::{Namespaces, Transport, is_machine_root};
 pub use owners::{Owners, Ownership, RecordedOwners};

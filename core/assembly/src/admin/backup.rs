@@ -24,11 +24,12 @@ use progress::{Meter, Observer};
 use std::path::{Path, PathBuf};
 
 const SNAPSHOT_FILE: &str = "snapshot.db";
+const KEYS: &str = "pki";
 const VOLUMES: &str = "storage";
 const IMAGES: &str = "containers";
 /// The entries of a data directory that a server cannot make again, apart from pods' files.
 const SERVER_ENTRIES: [&str; 7] = [
-    "pki",
+    KEYS,
     "datastore",
     "node-name",
     "node-flags.json",
@@ -46,13 +47,13 @@ const SERVER_ENTRIES: [&str; 7] = [
 ///   the containers of a volume that is being written are paused, for at most 15 seconds.
 ///
 /// # Assumptions
-/// For a node without root, the process is in the node's user namespace.
+/// For a node without root, the process is in the node's user namespace. Root can save it too.
 ///
 /// # Caveats
 /// - Its keys give full access to the cluster and its Secrets.
 /// - Two volumes are saved at different moments.
 /// - With an external etcd or a program's own store it has no snapshot: back that store up too.
-///   Only the volumes in the data directory are saved then.
+///   If its list of volumes cannot be read, only those in the data directory are saved.
 #[derive(Clone, Debug)]
 pub struct Backup {
     path: PathBuf,
@@ -79,8 +80,11 @@ pub struct BackupReport {
     pub omitted: Vec<String>,
     /// The paths that kept changing while they were saved. Their files are from different moments.
     pub changing: Vec<String>,
-    /// The volumes with a fixed path that a restore has put elsewhere, each with its new path.
-    pub relocated: Vec<(String, PathBuf)>,
+    /// The fixed paths of volumes that a restore has put elsewhere, each with the path that the node
+    /// mounts instead. The PersistentVolumes are not changed.
+    pub relocated: Vec<(PathBuf, PathBuf)>,
+    /// The volumes that a restore did not replace, because they have files or are in use.
+    pub kept_volumes: Vec<PathBuf>,
 }
 
 impl BackupReport {

@@ -35,8 +35,8 @@ pub(super) struct Item {
     pub(super) role: Role,
     /// The path under which the node knew it, if it is a volume.
     pub(super) origin: Option<Origin>,
-    /// The names of the volumes with a fixed path in it, each with its path below the item.
-    pub(super) volumes: Vec<(String, Bytes)>,
+    /// The fixed paths of the volumes in it, each with its path below the item.
+    pub(super) volumes: Vec<(Bytes, Bytes)>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

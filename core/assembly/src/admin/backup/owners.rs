@@ -1,34 +1,39 @@
 //! The owners of files as pods see them, where the disk shows others.
 
 use super::index::Entry;
-use crate::Error;
+use crate::{Error, remote::guard::POSITION_FILE};
 use nix::unistd::{getegid, geteuid};
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-/// The record of the files that a node without root has handed to its user while it is down.
-const RECORD_FILE: &str = "owners";
-
 pub(super) struct PodOwners {
-    /// The IDs of the node's user, who is root for pods.
+    /// The IDs of the node's user, who is root for pods. They are 0 in the node's namespaces.
     user: u32,
     group: u32,
+    #[cfg(feature = "rootless")]
+    translation: luthier_rootless::IdTranslation,
+    /// The files that a node without root has handed to its user while it is down.
     #[cfg(feature = "rootless")]
     recorded: luthier_rootless::RecordedOwners,
 }
 
 impl PodOwners {
+    #[cfg_attr(
+        not(feature = "rootless"),
+        allow(clippy::unnecessary_wraps, reason = "there is no record")
+    )]
     pub(super) fn of(dir: &Path) -> Result<Self, Error> {
-        let record = dir.join(RECORD_FILE);
-        let (user, group) = match fs::metadata(&record) {
+        // Each start replaces this file, so it belongs to the user who last ran the node.
+        let (user, group) = match fs::metadata(dir.join(POSITION_FILE)) {
             Ok(found) => (found.uid(), found.gid()),
-            Err(_) if geteuid().is_root() => (0, 0),
             Err(_) => (geteuid().as_raw(), getegid().as_raw()),
         };
         Ok(Self {
             user,
             group,
             #[cfg(feature = "rootless")]
-            recorded: luthier_rootless::RecordedOwners::read(&record)
+            translation: luthier_rootless::IdTranslation::of(user, group),
+            #[cfg(feature = "rootless")]
+            recorded: luthier_rootless::RecordedOwners::read(&dir.join("owners"))
                 .map_err(|e| Error::caused(crate::ErrorKind::DataDir, &e))?,
         })
     }
@@ -39,11 +44,17 @@ impl PodOwners {
         expect(unused_variables, reason = "there is no record")
     )]
     pub(super) fn correct(&self, item: &Path, entry: &mut Entry) {
-        if entry.user == self.user {
-            entry.user = 0;
-        }
-        if entry.group == self.group {
-            entry.group = 0;
+        if self.user != 0 {
+            if entry.user == self.user {
+                entry.user = 0;
+            }
+            if entry.group == self.group {
+                entry.group = 0;
+            }
+            #[cfg(feature = "rootless")]
+            {
+                (entry.user, entry.group) = self.translation.inside(entry.user, entry.group);
+            }
         }
 
         #[cfg(feature = "rootless")]

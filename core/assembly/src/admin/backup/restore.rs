@@ -1,19 +1,23 @@
 //! The steps of [`Backup::restore`].
 
 use super::{
-    Backup, BackupReport, IMAGES, VOLUMES,
+    Backup, BackupReport, IMAGES, KEYS, VOLUMES,
     contents::Contents,
     entry_names,
     index::{self, Item, Line, Origin, Role, at},
     invalid,
     progress::Meter,
-    tree::extract::{Extraction, is_vacant},
-    volumes,
+    tree::{
+        extract::{Extraction, is_vacant},
+        pause,
+    },
+    volumes::{self, Place, Stored},
 };
 use crate::{
     DataDir, DataDirSource, Defaults, Error,
     admin::snapshot,
     data_dir::{Part, VolumeRoots, create_private_dir},
+    machine::node_name,
     server::{keys, snapshot_file::file_error},
 };
 use luthier_env::Env;
@@ -25,6 +29,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The file with the keys for Secrets that do not follow from the shared ones.
+const ROTATED_KEYS: &str = "rotated-keys.json";
+
 /// The destination of each item that is copied, by its path in the backup.
 type Targets = BTreeMap<PathBuf, PathBuf>;
 
@@ -33,57 +40,60 @@ pub(super) async fn run(
     env: &Env,
     data: DataDirSource,
 ) -> Result<BackupReport, Error> {
-    let mut contents = backup.blocking(env, Contents::verify).await?;
-    check_keys(&backup.path.join("pki"), &data.path().join("pki"))?;
-
+    let contents = backup.blocking(env, Contents::verify).await?;
+    check_keys(&backup.path.join(KEYS), &data.path().join(KEYS))?;
     let defaults = match &contents.summary.defaults {
         Some(release) => release.parse::<Defaults>()?,
         // No later release writes an index without them.
-        None => Defaults::of(data.path())?.min(Defaults::V0_1_1),
+        None => Defaults::V0_1_1,
     };
 
     let data = data.open()?;
     snapshot::check_vacant(&data)?;
-    if contents.items.iter().any(|item| item.role == Role::Image) {
+    let has_node =
+        |item: &Item| item.role == Role::Image || item.path.as_slice().starts_with(b"node-");
+    if contents.items.iter().any(has_node) {
         data.reserve(Part::Worker)?;
     }
-    data.set_defaults(defaults)?;
-    // From here on, the directory does not take another's volumes for its own.
-    snapshot::mark_restored(&data)?;
+    // A server that has lost only its store keeps its defaults, like its other files.
+    if !data.join("kubeconfig").exists() {
+        data.set_defaults(defaults)?;
+    }
 
     let locked = data.clone();
     let copied = backup.blocking(env, move |backup, meter| {
-        let report = restore_files(backup, &mut contents, &locked, meter)?;
+        let report = restore_files(backup, &contents, &locked, meter)?;
         Ok((report, contents.snapshot))
     });
     let (report, saved) = copied.await?;
 
     // The store comes last, so that a restore which was interrupted can be repeated.
-    if let Some(saved) = saved {
-        saved.restore(env, &data).await?;
+    match saved {
+        Some(saved) => drop(saved.restore(env, &data).await?),
+        None => snapshot::mark_restored(&data)?,
     }
     Ok(report)
 }
 
-/// Rejects a `pki` directory that would be kept, and does not open the backup.
+/// Rejects a key that would be kept, and does not open the backup.
 fn check_keys(saved: &Path, own: &Path) -> Result<(), Error> {
-    if is_vacant(own).map_err(|e| file_error(own, &e))? {
-        return Ok(());
-    }
     for key in keys::SHARED_FILES {
         let [saved, file] = [saved, own].map(|dir| dir.join(key));
         let expected = fs::read(&saved).map_err(|e| file_error(&saved, &e))?;
-        let shown = file.display();
         let fault = match fs::read(&file) {
             Ok(found) if found == expected => continue,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Ok(_) => format!(
                 "{} has other keys than the backup: move it away",
                 own.display()
             ),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                format!("{shown} is missing: copy {} there", saved.display())
+            Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
+                format!("{} is not a directory: move it away", own.display())
             }
-            Err(e) => format!("cannot read {shown}: {e}. Make it readable for this user"),
+            Err(e) => format!(
+                "cannot read {}: {e}. Make it readable for this user",
+                file.display()
+            ),
         };
         return Err(invalid(fault));
     }
@@ -92,14 +102,16 @@ fn check_keys(saved: &Path, own: &Path) -> Result<(), Error> {
 
 fn restore_files(
     backup: &Backup,
-    contents: &mut Contents,
+    contents: &Contents,
     data: &DataDir,
     meter: &mut Meter,
 ) -> Result<BackupReport, Error> {
-    let roots = VolumeRoots::of(data.path())?;
-    let is_same_path = contents.summary.data_dir.as_path() == data.path();
+    let saved_dir = saved_dir(&backup.path, contents, data)?;
+    let is_same_path = is_same_place(&saved_dir, data.path());
+    let roots = VolumeRoots::begin_restore(data, &saved_dir)?;
     let mut report = BackupReport::new(&contents.summary, &contents.items);
     let mut targets = Targets::new();
+    let mut fixed = Vec::new();
     let mut copied = Vec::new();
     let mut kept = Vec::new();
 
@@ -107,70 +119,137 @@ fn restore_files(
         if item.role == Role::Store || (item.role == Role::Volume && !backup.has_volumes) {
             continue;
         }
+        let source = item.path.below(&backup.path);
+        if !is_same_path
+            && item.path.as_slice().starts_with(b"storage/pvc-")
+            && let Ok(linked) = fs::read_link(&source)
+        {
+            report.omitted.push(format!(
+                "{}: it is a link to the original's files in {}: copy those there",
+                item.path.as_path().display(),
+                linked.display()
+            ));
+            continue;
+        }
+
         let target = match &item.origin {
-            Some(Origin::Fixed(path)) if is_same_path => Some(path.as_path().to_owned()),
-            // A storage path may have outlived the data directory, with newer files.
-            Some(Origin::Provisioned(path)) if is_same_path && path.as_path().exists() => {
-                Some(path.as_path().to_owned())
+            Some(Origin::Fixed(written)) if is_same_path => {
+                Some(roots.locate_fixed(written.as_path()))
             }
+            // A storage path may have outlived the data directory, with newer files.
             Some(Origin::Provisioned(path)) => {
-                Some(roots.locate(path.as_path())).filter(|found| found.exists())
+                let found = roots.locate(path.as_path());
+                let has_survived = found.symlink_metadata().is_ok();
+                if has_survived {
+                    VolumeRoots::record_survivor(data, &found)?;
+                }
+                has_survived.then_some(found)
             }
             _ => None,
         };
         let target = target.unwrap_or_else(|| item.path.below(data.path()));
-
-        for (name, inside) in &item.volumes {
-            let path = inside.below(&target);
-            if let Some(saved) = &mut contents.snapshot
-                && volumes::relocate(&mut saved.state, name, &path)?
-            {
-                report.relocated.push((name.clone(), path));
-            }
+        for (written, inside) in &item.volumes {
+            fixed.push((written.as_path().to_owned(), inside.below(&target)));
         }
-        if needs_copy(item, &target).map_err(|e| file_error(&target, &e))? {
+
+        if needs_copy(item, &source, &target).map_err(|e| file_error(&target, &e))? {
             targets.insert(item.path.as_path().to_owned(), target);
             copied.push(item.clone());
         } else {
+            report
+                .kept_volumes
+                .extend(item.origin.is_some().then_some(target));
             kept.push(item.clone());
         }
     }
     report.copied = entry_names(&copied);
     report.kept = entry_names(&kept);
 
-    // Volumes are world-writable, so only this mode keeps other users out.
-    let storage = data.join(VOLUMES);
-    if report.copied.contains(&VOLUMES) && storage.is_dir() {
-        fs::set_permissions(&storage, Permissions::from_mode(0o700))
-            .map_err(|e| file_error(&storage, &e))?;
-    }
-
-    // Without root, `down` looks for files of subordinate IDs only if this directory exists.
-    if report.copied.contains(&VOLUMES) {
-        let images = data.join(IMAGES);
-        create_private_dir(&images).map_err(|e| file_error(&images, &e))?;
-    }
-
     let failed = |e: io::Error| invalid(format!("cannot restore {e}. The restore can be repeated"));
+    if report.copied.contains(&VOLUMES) {
+        prepare_for_volumes(data).map_err(failed)?;
+    }
     if contents.has_entries {
         extract(&backup.path, &targets, meter).map_err(failed)?;
     } else {
         report.left_out = copy_version_1(&backup.path, &copied, data.path()).map_err(failed)?;
     }
-    targets
-        .values()
-        .map(PathBuf::as_path)
-        .for_each(data.recorder());
+
+    #[cfg(feature = "worker")]
+    for item in copied.iter().filter(|item| item.origin.is_some()) {
+        data.recorder()(&item.path.below(data.path()));
+    }
+    fixed.retain(|(written, target)| !is_same_place(written, target));
+    for (written, target) in &fixed {
+        VolumeRoots::record_relocation(data, written, target)?;
+    }
+    report.relocated = fixed;
     Ok(report)
 }
 
-fn needs_copy(item: &Item, target: &Path) -> io::Result<bool> {
+/// Returns the path that the saved server had, or an empty one if it is not known.
+fn saved_dir(backup: &Path, contents: &Contents, data: &DataDir) -> Result<PathBuf, Error> {
+    let Some(saved) = contents.snapshot.as_ref().filter(|_| !contents.has_entries) else {
+        return Ok(contents.summary.data_dir.as_path().to_owned());
+    };
+
+    // An index of version 1 has no path, but the volumes may name this one.
+    let node = node_name::remembered(backup);
+    let volumes = volumes::list(&Stored::in_state(&saved.state)?, node.as_deref())?;
+    let is_here = volumes.iter().any(|volume| {
+        matches!(&volume.place, Place::Provisioned(path) if path.starts_with(data.join(VOLUMES)))
+    });
+    Ok(if is_here {
+        data.path().to_owned()
+    } else {
+        PathBuf::new()
+    })
+}
+
+fn is_same_place(a: &Path, b: &Path) -> bool {
+    a.canonicalize()
+        .is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+}
+
+fn needs_copy(item: &Item, source: &Path, target: &Path) -> io::Result<bool> {
+    if item.path.as_path() == Path::new(KEYS) {
+        let mut needed = keys::SHARED_FILES.into_iter().chain([ROTATED_KEYS]);
+        if needed.any(|key| source.join(key).exists() && !target.join(key).exists()) {
+            return Ok(true);
+        }
+    }
     if item.origin.is_some() && target.is_symlink() && !target.try_exists()? {
         return Err(io::Error::other(
             "the link leads nowhere: mount its disk, or remove the link",
         ));
     }
-    is_vacant(target)
+    if !is_vacant(target)? {
+        return Ok(false);
+    }
+    // A container could change the copy, and put links in its way.
+    let is_in_use =
+        item.role == Role::Volume && target.is_dir() && pause::is_in_use(&target.canonicalize()?)?;
+    Ok(!is_in_use)
+}
+
+fn prepare_for_volumes(data: &DataDir) -> io::Result<()> {
+    // Volumes are world-writable, so only this mode keeps other users out. A directory with files,
+    // or the root of another user's disk, is not the restore's to close.
+    let storage = data.join(VOLUMES);
+    if storage.is_dir()
+        && is_vacant(&storage).map_err(at(&storage))?
+        && let Err(error) = fs::set_permissions(&storage, Permissions::from_mode(0o700))
+        && error.kind() != io::ErrorKind::PermissionDenied
+    {
+        return Err(at(&storage)(error));
+    }
+
+    // Without root, `down` looks for files of subordinate IDs only if this directory exists.
+    let images = data.join(IMAGES);
+    if !images.exists() {
+        create_private_dir(&images).map_err(at(&images))?;
+    }
+    Ok(())
 }
 
 fn extract(backup: &Path, targets: &Targets, meter: &mut Meter) -> io::Result<()> {

@@ -8,7 +8,7 @@ use super::{
     progress::Meter,
     sources::{Source, Sources},
     tree::{self, capture::capture, system},
-    volumes,
+    volumes::{self, Stored},
 };
 use crate::{
     Defaults, Error,
@@ -22,7 +22,11 @@ use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::Path,
+    time::Duration,
 };
+
+/// The time that an external etcd gets to list the volumes.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Error> {
     check_keys(dir)?;
@@ -66,21 +70,37 @@ fn create(path: &Path) -> Result<(), Error> {
 
 async fn fill(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Error> {
     // The store comes first, so that every key and volume which it names is copied.
-    if !matches!(
-        Choice::recorded(dir)?,
-        Some(Choice::Etcd(_) | Choice::Custom)
-    ) {
-        Snapshot::save(env, dir, backup.path.join(SNAPSHOT_FILE)).await?;
-    }
+    let external = match Choice::recorded(dir)? {
+        Some(Choice::Etcd(etcd)) if backup.has_volumes => {
+            let read = async { Stored::in_store(&etcd.connect(env, None).await?).await };
+            let read = env.timeout(ETCD_TIMEOUT, read).await;
+            Some(read.unwrap_or_else(|_| Err(invalid("etcd does not respond".to_owned()))))
+        }
+        Some(Choice::Etcd(_) | Choice::Custom) => Some(Err(invalid(
+            "only the external datastore lists them".to_owned(),
+        ))),
+        _ => {
+            Snapshot::save(env, dir, backup.path.join(SNAPSHOT_FILE)).await?;
+            None
+        }
+    };
 
     let dir = dir.canonicalize().map_err(|e| file_error(dir, &e))?;
     let clock = env.clone();
     backup
-        .blocking(env, move |backup, meter| copy(backup, &clock, &dir, meter))
+        .blocking(env, move |backup, meter| {
+            let sources = find_sources(backup, &dir, external)?;
+            copy(backup, &clock, &dir, &sources, meter)
+        })
         .await
 }
 
-fn find_sources(backup: &Backup, dir: &Path) -> Result<Sources, Error> {
+/// `external` is the outcome of reading a store of which the backup has no snapshot.
+fn find_sources(
+    backup: &Backup,
+    dir: &Path,
+    external: Option<Result<Stored, Error>>,
+) -> Result<Sources, Error> {
     let mut sources = Sources::default();
     sources.add_server_files(dir)?;
     sources.add_images(dir)?;
@@ -91,22 +111,29 @@ fn find_sources(backup: &Backup, dir: &Path) -> Result<Sources, Error> {
     sources
         .add_storage(dir)
         .map_err(|e| file_error(&dir.join(VOLUMES), &e))?;
-    let snapshot = backup.path.join(SNAPSHOT_FILE);
-    if snapshot.exists() {
-        let node = node_name::remembered(dir);
-        let volumes = volumes::list(&Snapshot::read(snapshot)?.state, node.as_deref())?;
-        sources.add_volumes(dir, volumes)?;
-    } else {
-        sources.omitted.push(format!(
-            "any volume outside {VOLUMES}: only the external datastore lists them"
-        ));
-    }
+    let stored = match external {
+        None => Stored::in_state(&Snapshot::read(backup.path.join(SNAPSHOT_FILE))?.state)?,
+        Some(Ok(stored)) => stored,
+        Some(Err(why)) => {
+            sources
+                .omitted
+                .push(format!("any volume outside {VOLUMES}: {why}"));
+            return Ok(sources);
+        }
+    };
+    let node = node_name::remembered(dir);
+    sources.add_volumes(dir, volumes::list(&stored, node.as_deref())?)?;
     Ok(sources)
 }
 
-fn copy(backup: &Backup, env: &Env, dir: &Path, meter: &mut Meter) -> Result<BackupReport, Error> {
+fn copy(
+    backup: &Backup,
+    env: &Env,
+    dir: &Path,
+    sources: &Sources,
+    meter: &mut Meter,
+) -> Result<BackupReport, Error> {
     let unwritable = |e: io::Error| file_error(&backup.path, &e);
-    let sources = find_sources(backup, dir)?;
     let owners = PodOwners::of(dir)?;
     let mut index = Writer::create(&backup.path).map_err(unwritable)?;
     let mut items =
@@ -130,8 +157,13 @@ fn copy(backup: &Backup, env: &Env, dir: &Path, meter: &mut Meter) -> Result<Bac
         }
 
         index.add(&Line::Item(item.clone())).map_err(unwritable)?;
+        // A link may lead to another directory in `storage`, under whose name the owners are.
+        let inside = path
+            .strip_prefix(dir)
+            .ok()
+            .filter(|inside| inside.starts_with(VOLUMES));
         let add = |mut entry: Entry| {
-            owners.correct(item.path.as_path(), &mut entry);
+            owners.correct(inside.unwrap_or(item.path.as_path()), &mut entry);
             index.add(&Line::Entry(entry))
         };
         let captured = capture(env, path, item, &backup.path, backup.may_pause, meter, add);

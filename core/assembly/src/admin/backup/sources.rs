@@ -35,7 +35,9 @@ impl Sources {
         for name in SERVER_ENTRIES {
             let path = dir.join(name);
             let unreadable = |e: io::Error| file_error(&path, &e);
-            if !is_vacant(&path).map_err(unreadable)? {
+            if path.is_symlink() && !path.try_exists().map_err(unreadable)? {
+                self.omitted.push(format!("{name}: the link leads nowhere"));
+            } else if !is_vacant(&path).map_err(unreadable)? {
                 self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
             }
         }
@@ -83,7 +85,12 @@ impl Sources {
             }
             // A volume may have been moved to another disk. Other links are saved as links.
             let mut path = entry.path();
-            if text.starts_with("pvc-") && path.is_dir() {
+            if text.starts_with("pvc-") && path.is_symlink() {
+                if !path.try_exists()? {
+                    self.omitted
+                        .push(format!("{VOLUMES}/{text}: the link leads nowhere"));
+                    continue;
+                }
                 path = path.canonicalize()?;
             }
             self.add(Path::new(VOLUMES).join(&name), Role::Volume, path);
@@ -103,13 +110,14 @@ impl Sources {
 
         for Volume {
             name,
+            uid,
             place,
             is_required,
         } in volumes
         {
             let path = match &place {
                 Place::Provisioned(written) => roots.locate(written),
-                Place::Fixed(path) => path.clone(),
+                Place::Fixed(written) => roots.locate_fixed(written),
                 Place::Elsewhere(why) => {
                     self.omitted.push(format!("volume {name}: {why}"));
                     continue;
@@ -133,7 +141,10 @@ impl Sources {
                     )));
                 }
                 (Ok(real), Place::Provisioned(_)) => self.add_provisioned(&path, real),
-                (Ok(real), _) if holds_data(&real, dir) => self.add_fixed(name, &path, real),
+                (Ok(real), Place::Fixed(written)) if holds_data(&real, dir) => {
+                    // With its UID, no file of the user's has that name in another `storage`.
+                    self.add_fixed(&format!("pvc-{uid}_{name:.200}"), &written, real);
+                }
                 (Ok(_), _) => self.omitted.push(format!(
                     "volume {name}: {shown} is a device, or a directory of the machine itself"
                 )),
@@ -148,25 +159,21 @@ impl Sources {
         self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(located.into()));
     }
 
-    fn add_fixed(&mut self, volume: String, written: &Path, real: PathBuf) {
+    fn add_fixed(&mut self, name: &str, written: &Path, real: PathBuf) {
         for source in &mut self.all {
             if let Ok(inside) = real.strip_prefix(&source.path) {
-                source.item.volumes.push((volume, inside.into()));
+                source.item.volumes.push((written.into(), inside.into()));
                 return;
             }
         }
 
-        let mut name = Path::new(VOLUMES).join(&volume);
-        while self
-            .all
-            .iter()
-            .any(|source| source.item.path.as_path() == name)
-        {
-            name.as_mut_os_string().push("_");
-        }
+        // The files take the place of a link to them, and of a copy that is no longer mounted.
+        let name = Path::new(VOLUMES).join(name);
+        self.all
+            .retain(|source| source.path != written && source.item.path.as_path() != name);
         let item = self.add(name, Role::Volume, real);
         item.origin = Some(Origin::Fixed(written.into()));
-        item.volumes.push((volume, Path::new("").into()));
+        item.volumes.push((written.into(), Path::new("").into()));
     }
 
     fn add(&mut self, name: impl AsRef<Path>, role: Role, path: PathBuf) -> &mut Item {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     admin::{Snapshot, check},
+    data_dir::VolumeRoots,
     server::keys,
 };
 use luthier_store::{Command, Put, State, Txn};
@@ -53,7 +54,7 @@ impl Lab {
     async fn create_server(&self, volumes: &[(&str, Value)]) {
         let mut txn = Txn::new().then(Put::new("/registry/core/namespaces/default", "{}"));
         for (name, spec) in volumes {
-            let volume = json!({ "metadata": { "name": name }, "spec": spec, "status": { "phase": "Bound" } });
+            let volume = json!({ "metadata": { "name": name, "uid": "1f" }, "spec": spec, "status": { "phase": "Bound" } });
             txn = txn.then(Put::new(
                 format!("/registry/core/persistentvolumes/{name}"),
                 volume.to_string(),
@@ -178,11 +179,11 @@ async fn each_volume_is_copied_or_named_and_another_path_gets_its_own() {
             "volume far: it is on another node"
         ]
     );
-    assert_eq!(
-        report.relocated,
-        [("linked".to_owned(), lab.path("new/storage/linked"))]
-    );
-    assert_eq!(lab.read("new/storage/linked/table"), "saved");
+    let copy = lab.path("new/storage/pvc-1f_linked");
+    let roots = VolumeRoots::of(&lab.path("new")).unwrap();
+    assert_eq!(roots.locate_fixed(&lab.path("link")), copy);
+    assert_eq!(report.relocated, [(lab.path("link"), copy)]);
+    assert_eq!(lab.read("new/storage/pvc-1f_linked/table"), "saved");
     assert_eq!(lab.read("disk/table"), "live");
 
     luthier_fstree::remove(lab.path("data")).unwrap();
@@ -230,4 +231,80 @@ async fn unreadable_key_is_not_taken_for_another_clusters() {
         error.contains("cannot read") && !error.contains("move"),
         "{error}"
     );
+}
+
+#[tokio::test]
+async fn backup_of_a_restored_server_has_its_own_copy_of_a_fixed_volume() {
+    let lab = Lab::new();
+    lab.create_server(&[("v", local(&lab.path("disk"), "here"))])
+        .await;
+    lab.write("disk/table", "original");
+    lab.save().await.unwrap();
+    lab.restore("new").await.unwrap();
+    lab.write("new/storage/pvc-1f_v/table", "own");
+
+    let second = Backup::at(lab.path("second"));
+    second.save(&lab.env, lab.path("new")).await.unwrap();
+    luthier_fstree::remove(lab.path("new")).unwrap();
+    second.restore(&lab.env, lab.path("new")).await.unwrap();
+
+    let roots = VolumeRoots::of(&lab.path("new")).unwrap();
+    let table = roots.locate_fixed(&lab.path("disk")).join("table");
+    assert_eq!(fs::read_to_string(table).unwrap(), "own");
+}
+
+#[tokio::test]
+async fn restore_adds_keys_beside_foreign_files_and_refuses_a_foreign_record() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.write("vault/key", "rotated");
+    symlink("../../vault/key", lab.path("data/pki/rotated-keys.json")).unwrap();
+    lab.save().await.unwrap();
+    fs::remove_file(lab.path("vault/key")).unwrap();
+    lab.write("new/pki/mine", "foreign");
+    lab.write("new/node-name", "foreign");
+
+    let error = lab.restore("new").await.unwrap_err().to_string();
+    assert!(error.contains("node-name"), "{error}");
+    fs::remove_file(lab.path("new/node-name")).unwrap();
+    lab.restore("new").await.unwrap();
+
+    assert_eq!(lab.read("new/pki/mine"), "foreign");
+    assert_eq!(lab.read("new/pki/rotated-keys.json"), "rotated");
+}
+
+#[tokio::test]
+async fn restore_carries_the_defaults_and_the_flags() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    let old = crate::Defaults::V0_1_0;
+    crate::DataDir::open(lab.path("data"))
+        .unwrap()
+        .set_defaults(old)
+        .unwrap();
+    lab.write("data/node-flags.json", "{}");
+    lab.save().await.unwrap();
+
+    lab.restore("new").await.unwrap();
+
+    assert_eq!(crate::Defaults::of(&lab.path("new")).unwrap(), old);
+    assert_eq!(lab.read("new/node-flags.json"), "{}");
+}
+
+#[tokio::test]
+async fn link_in_a_backup_of_version_1_does_not_lead_another_path_to_the_original() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.save().await.unwrap();
+    lab.write("saved/index", INDEX_1);
+    symlink(
+        lab.path("data/storage/v"),
+        lab.path("saved/storage/pvc-1_a_b"),
+    )
+    .unwrap();
+
+    let report = lab.restore("new").await.unwrap();
+
+    assert!(report.omitted.iter().any(|what| what.contains("pvc-1_a_b")));
+    assert!(!lab.path("new/storage/pvc-1_a_b").exists());
 }

@@ -5,7 +5,7 @@
 
 pub(super) mod capture;
 pub(super) mod extract;
-mod pause;
+pub(super) mod pause;
 pub(super) mod system;
 
 use super::{

@@ -1,14 +1,13 @@
-//! The PersistentVolumes in a snapshot. No other part of a backup knows Kubernetes' objects.
+//! The PersistentVolumes of a cluster. No other part of a backup knows Kubernetes' objects.
 
 use super::invalid;
 use crate::{Error, ErrorKind, server::store::failed};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeSpec};
 use kube::ResourceExt;
 use luthier_kube::rules::selects_node;
-use luthier_store::{Command, KeyRange, KeyValue, Put, RangeRequest, State, Txn};
+use luthier_store::{KeyRange, KeyValue, RangeRequest, State, Store};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const VOLUMES_PREFIX: &str = "/registry/core/persistentvolumes/";
 const NODES_PREFIX: &str = "/registry/core/nodes/";
@@ -17,6 +16,7 @@ const PROVISIONER: &str = "rancher.io/local-path";
 
 pub(super) struct Volume {
     pub(super) name: String,
+    pub(super) uid: String,
     pub(super) place: Place,
     /// Whether a missing directory means missing data.
     pub(super) is_required: bool,
@@ -30,15 +30,53 @@ pub(super) enum Place {
     Elsewhere(String),
 }
 
+/// The stored objects from which the volumes of a node follow.
+pub(super) struct Stored {
+    nodes: Vec<KeyValue>,
+    volumes: Vec<KeyValue>,
+}
+
+impl Stored {
+    pub(super) fn in_state(state: &State) -> Result<Self, Error> {
+        let unreadable = failed(ErrorKind::Store, "read");
+        Ok(Self {
+            nodes: state.range(&all_of(NODES_PREFIX)).map_err(unreadable)?.kvs,
+            volumes: state
+                .range(&all_of(VOLUMES_PREFIX))
+                .map_err(unreadable)?
+                .kvs,
+        })
+    }
+
+    pub(super) async fn in_store(store: &dyn Store) -> Result<Self, Error> {
+        let unreadable = failed(ErrorKind::Store, "read");
+        Ok(Self {
+            nodes: store
+                .range(all_of(NODES_PREFIX))
+                .await
+                .map_err(unreadable)?
+                .kvs,
+            volumes: store
+                .range(all_of(VOLUMES_PREFIX))
+                .await
+                .map_err(unreadable)?
+                .kvs,
+        })
+    }
+}
+
 /// Returns all volumes, as the node of this name sees them.
-pub(super) fn list(state: &State, node_name: Option<&str>) -> Result<Vec<Volume>, Error> {
-    let node = node_name.map(|name| node(state, name)).transpose()?;
-    let has_other_nodes = range(state, KeyRange::prefix(NODES_PREFIX))?.len() > 1;
+pub(super) fn list(stored: &Stored, node_name: Option<&str>) -> Result<Vec<Volume>, Error> {
+    let node = node_name
+        .map(|name| node(&stored.nodes, name))
+        .transpose()?;
+    let has_other_nodes = stored.nodes.len() > 1;
 
     let mut all = Vec::new();
-    for stored in range(state, KeyRange::prefix(VOLUMES_PREFIX))? {
-        let volume: PersistentVolume = decode(&stored)?;
+    for encoded in &stored.volumes {
+        let volume: PersistentVolume = decode(encoded)?;
         let name = volume.name_any();
+        let uid = volume.uid().unwrap_or_default();
         let is_provisioned = volume
             .annotations()
             .get(PROVISIONED_BY)
@@ -51,45 +89,19 @@ pub(super) fn list(state: &State, node_name: Option<&str>) -> Result<Vec<Volume>
                 Place::Elsewhere("other nodes have files of their own at its path".to_owned());
             all.push(Volume {
                 name: name.clone(),
+                uid: uid.clone(),
                 place,
                 is_required: false,
             });
         }
         all.push(Volume {
             name,
+            uid,
             place: place(&spec, is_provisioned, node.as_ref()),
             is_required: is_bound && spec.local.is_some(),
         });
     }
     Ok(all)
-}
-
-/// Points a volume at the directory `path`. Returns `false` if it leads there already.
-pub(super) fn relocate(state: &mut State, name: &str, path: &Path) -> Result<bool, Error> {
-    let Some(stored) = range(state, format!("{VOLUMES_PREFIX}{name}").into())?.pop() else {
-        return Ok(false);
-    };
-    // Untyped, so that fields of a later Kubernetes stay.
-    let mut volume: Value = decode(&stored)?;
-    let field = if volume["spec"]["local"].is_object() {
-        "/spec/local/path"
-    } else {
-        "/spec/hostPath/path"
-    };
-    let Some(Value::String(written)) = volume.pointer_mut(field) else {
-        return Ok(false);
-    };
-    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    if resolve(Path::new(written.as_str())) == resolve(path) {
-        return Ok(false);
-    }
-
-    *written = path.to_string_lossy().into_owned();
-    let put = Txn::new().then(Put::new(stored.key, volume.to_string()));
-    state
-        .apply(&Command::Txn(put))
-        .map_err(failed(ErrorKind::Store, "restore"))?;
-    Ok(true)
 }
 
 fn place(spec: &PersistentVolumeSpec, is_provisioned: bool, node: Option<&Node>) -> Place {
@@ -112,8 +124,9 @@ fn place(spec: &PersistentVolumeSpec, is_provisioned: bool, node: Option<&Node>)
 }
 
 /// Returns the stored Node, or the one that would register if it was deleted.
-fn node(state: &State, name: &str) -> Result<Node, Error> {
-    if let Some(stored) = range(state, format!("{NODES_PREFIX}{name}").into())?.first() {
+fn node(nodes: &[KeyValue], name: &str) -> Result<Node, Error> {
+    let key = format!("{NODES_PREFIX}{name}");
+    if let Some(stored) = nodes.iter().find(|node| node.key[..] == *key.as_bytes()) {
         return decode(stored);
     }
     let mut node = Node::default();
@@ -123,9 +136,8 @@ fn node(state: &State, name: &str) -> Result<Node, Error> {
     Ok(node)
 }
 
-fn range(state: &State, keys: KeyRange) -> Result<Vec<KeyValue>, Error> {
-    let found = state.range(&RangeRequest::new(keys));
-    Ok(found.map_err(failed(ErrorKind::Store, "read"))?.kvs)
+fn all_of(prefix: &'static str) -> RangeRequest {
+    RangeRequest::new(KeyRange::prefix(prefix))
 }
 
 fn decode<T: DeserializeOwned>(stored: &KeyValue) -> Result<T, Error> {

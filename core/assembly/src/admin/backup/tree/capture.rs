@@ -8,6 +8,7 @@
 use super::{copy_file, describe, pause, rename, system};
 use crate::{
     admin::backup::{
+        KEYS,
         index::{Bytes, Content, Entry, Item, Role},
         progress::Meter,
     },
@@ -152,7 +153,11 @@ impl Tree<'_> {
         if self.visit(&mut pass, source, Path::new(""))? == Next::Continue {
             walk_across_mounts(source, |event| match event {
                 Event::Found(entry) if entry.path().as_os_str().len() <= MAX_PATH_BYTES => {
-                    let file = path_of(&entry.parent()).join(entry.name());
+                    let mut file = path_of(&entry.parent()).join(entry.name());
+                    // A link to a key is of no use on another machine.
+                    if self.name == Path::new(KEYS) && file.is_symlink() && file.is_file() {
+                        file = file.canonicalize()?;
+                    }
                     self.visit(&mut pass, &file, entry.path())
                 }
                 Event::Left(_) => Ok(Next::Continue),
@@ -254,7 +259,7 @@ impl Tree<'_> {
             match entry.content {
                 Content::Directory => create_private_dir(&target)?,
                 Content::File { .. } if has_other_names => {
-                    entry.content = self.take_linked(&version, &entry.path, &target)?
+                    entry.content = self.take_linked(&version, &entry.path, &target)?;
                 }
                 Content::File { .. } => {
                     rename(&self.spool.join(version), &target)?;

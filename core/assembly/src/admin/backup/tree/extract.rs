@@ -27,6 +27,8 @@ use std::{
 
 /// The name of an incomplete copy. A volume's own name may be too long for a suffix.
 pub(in crate::admin::backup) const STAGING: &str = "restoring.luthier.new";
+/// The ID that a user namespace shows for an owner that it does not map.
+const OVERFLOW_ID: u32 = 65_534;
 /// The marks of an opaque directory in a layer, for root and in a user namespace.
 const OPAQUE: [&CStr; 2] = [c"trusted.overlay.opaque", c"user.overlay.opaque"];
 
@@ -62,7 +64,7 @@ pub(in crate::admin::backup) struct Extraction {
 }
 
 impl Extraction {
-    /// Begins a copy to the [vacant](is_vacant) `target`.
+    /// Begins a copy to `target`. If that is a directory, it keeps the entries that it has.
     pub(in crate::admin::backup) fn begin(
         source: PathBuf,
         target: &Path,
@@ -75,6 +77,10 @@ impl Extraction {
             .unwrap_or(target);
         create_private_dir(parent)?;
         let staging = parent.canonicalize()?.join(STAGING);
+        // A pod may have left anything under that name.
+        if fs::symlink_metadata(&staging).is_ok_and(|found| !found.is_dir()) {
+            luthier_fstree::remove(&staging)?;
+        }
         create_private_dir(&staging)?;
         let root = staging.join("item");
         luthier_fstree::remove(&root)?;
@@ -157,7 +163,7 @@ impl Extraction {
             }
         }
 
-        let Some(root) = self.open.first() else {
+        let Some(root) = self.open.first().filter(|_| self.role != Role::Server) else {
             return Ok(());
         };
         match self.set_metadata(&self.target.canonicalize()?, root) {
@@ -179,7 +185,7 @@ impl Extraction {
                 return fs::hard_link(first, path);
             }
             Content::File { size, .. } => {
-                copy_file(&entry.path.below(&self.source), *size, &path, meter)?
+                copy_file(&entry.path.below(&self.source), *size, &path, meter)?;
             }
             Content::Symlink(target) => symlink(target.as_path(), &path)?,
             Content::Special(device) => system::create_special(&path, entry.mode, *device)?,
@@ -230,7 +236,14 @@ fn set_owner(path: &Path, entry: &Entry) -> io::Result<()> {
     // ID 0 stands for the user of the node.
     let is_root = geteuid().is_root();
     let [user, group] = [entry.user, entry.group].map(|id| (is_root || id != 0).then_some(id));
-    lchown(path, user, group).map_err(|e| {
+    let changed = lchown(path, user, group).or_else(|error| {
+        if error.kind() != ErrorKind::InvalidInput {
+            return Err(error);
+        }
+        let [user, group] = [user, group].map(|id| id.filter(|id| *id != OVERFLOW_ID));
+        lchown(path, user, group)
+    });
+    changed.map_err(|e| {
         let text = format!(
             "cannot give it to {}:{}: {e}. Restore as root, or as a user with newuidmap and \
              ranges in /etc/subuid and /etc/subgid",

@@ -14,7 +14,6 @@ use std::{
     os::unix::{fs::MetadataExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::mpsc,
     thread,
     time::Duration,
 };
@@ -23,9 +22,22 @@ use std::{
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLLS: usize = 200;
-/// Continues the processes on its input once that ends, even if this process was killed.
-const WATCHDOG: &str =
-    r#"trap '' HUP INT TERM; all=; while read -r pid; do all="$pid $all"; done; kill -CONT $all"#;
+/// Continues the processes on its input once that ends, or after `$0` seconds. As a process group of
+/// its own, it does so even if this process is killed or suspended.
+const WATCHDOG: &str = r#"
+    all=
+    finish() { kill -CONT $all; kill -KILL 0; }
+    trap '' HUP INT TERM
+    trap finish ALRM
+    { sleep "$0"; kill -ALRM $$; } &
+    while read -r pid; do all="$pid $all"; done
+    finish
+"#;
+
+/// Returns whether a running container has mounted the canonical path `directory`, or a part of it.
+pub(in crate::admin::backup) fn is_in_use(directory: &Path) -> io::Result<bool> {
+    Ok(!Volume::at(directory)?.running_processes()?.is_empty())
+}
 
 /// Calls `work` while the containers of the canonical path `directory` are stopped. They continue
 /// after [`MAX_PAUSE`] even if it has not returned.
@@ -35,26 +47,18 @@ pub(super) fn during(directory: &Path, work: impl FnOnce() -> io::Result<()>) ->
         return work();
     }
 
-    let mut pause = Pause::new()?;
+    let mut pause = Pause::new(MAX_PAUSE)?;
     // A process may fork before its signal arrives, and ends its system call before it stops.
     for _ in 0..MAX_POLLS {
         let running = volume.running_processes()?;
-        if running.is_empty() {
+        if running.is_empty() || pause.watchdog.try_wait()?.is_some() {
             break;
         }
         running.into_iter().try_for_each(|pid| pause.stop(pid))?;
         // Only its parent can wait for a process to stop.
         thread::park_timeout(POLL_INTERVAL);
     }
-
-    thread::scope(|scope| {
-        let (_working, ended) = mpsc::channel::<()>();
-        thread::Builder::new().spawn_scoped(scope, move || {
-            let _ = ended.recv_timeout(MAX_PAUSE);
-            drop(pause);
-        })?;
-        work()
-    })
+    work()
 }
 
 /// Stopped processes, which continue when this is dropped.
@@ -64,9 +68,9 @@ struct Pause {
 }
 
 impl Pause {
-    fn new() -> io::Result<Self> {
+    fn new(limit: Duration) -> io::Result<Self> {
         let watchdog = Command::new("/bin/sh")
-            .args(["-c", WATCHDOG])
+            .args(["-c", WATCHDOG, &limit.as_secs().to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -184,4 +188,31 @@ fn is_running(process: &Path) -> bool {
             .get(1)
             .is_some_and(|state| !b"TtZX".contains(state))
     })
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+    use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+
+    #[test]
+    fn watchdog_ends_a_pause_at_its_limit_and_when_its_input_closes() {
+        for (limit_seconds, closes_input) in [(2, false), (600, true)] {
+            let mut writer = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+            let pid = Pid::from_raw(writer.id().cast_signed());
+            let mut pause = Pause::new(Duration::from_secs(limit_seconds)).unwrap();
+            pause.stop(pid).unwrap();
+            waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+
+            if closes_input {
+                pause.watchdog.stdin = None;
+            }
+
+            let status = waitpid(pid, Some(WaitPidFlag::WCONTINUED));
+            assert_eq!(status, Ok(WaitStatus::Continued(pid)));
+            drop(pause);
+            writer.wait().unwrap();
+        }
+    }
 }

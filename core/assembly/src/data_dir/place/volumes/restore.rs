@@ -31,6 +31,18 @@ impl VolumeRoots {
         Self::of(dir)
     }
 
+    /// Records the storage path of a provisioned volume that has outlived its data directory.
+    pub(crate) fn record_survivor(data: &DataDir, volume: &Path) -> Result<(), Error> {
+        let roots = Self::of(data.path())?;
+        let Some(root) = volume.parent().filter(|root| !roots.contains(root)) else {
+            return Ok(());
+        };
+        let mut record = Record::of(data)?;
+        let stored = root.strip_prefix(data.path()).unwrap_or(root);
+        record.storage_paths.push(stored.to_owned());
+        record.write(data.path())
+    }
+
     /// Records that the files of the fixed path `written` are at `target`, if that is in `data`.
     pub(crate) fn record_relocation(
         data: &DataDir,
