@@ -2,6 +2,7 @@
 
 use crate::sandbox::Sandbox;
 use luthier_lab::{Image, require};
+use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 
 const IMAGE: &str = "example.test/busybox:1";
@@ -10,6 +11,8 @@ const IMAGE: &str = "example.test/busybox:1";
 fn moved_node_mounts_and_deletes_its_volume_and_provisions_none_without_its_disk() {
     require::program("busybox");
     let sandbox = Sandbox::new();
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    sandbox.sh("mount --make-rslave /");
     sandbox.file(
         "data/images/box.tar",
         Image::busybox().unwrap().archive(IMAGE).unwrap(),

@@ -67,7 +67,7 @@ impl VolumeRoots {
         match record.write(dir) {
             // A full disk stops only a node that could otherwise take another's volumes.
             Err(error) if record.derived_at.is_none() => {
-                warn!("cannot record the storage path: {error}")
+                warn!("cannot record the storage path: {error}");
             }
             written => written?,
         }
