@@ -181,6 +181,26 @@ async fn external_store_that_is_empty_or_older_is_refused() {
 }
 
 #[tokio::test]
+async fn accepted_rollback_continues_past_all_earlier_revisions() {
+    let temp = tempfile::tempdir().unwrap();
+    let [dir, copy] = ["data", "copy"].map(|name| temp.path().join(name));
+    server(&dir).start().await.unwrap().stop().await;
+    luthier_fstree::copy(&dir.join("store"), &copy).unwrap();
+
+    let mut seen = store::Revision(0);
+    for _ in 0..2 {
+        luthier_fstree::remove(dir.join("store")).unwrap();
+        luthier_fstree::copy(&copy, &dir.join("store")).unwrap();
+        let accepted = server(&dir).with_changed_setting(Setting::History);
+        accepted.start().await.unwrap().stop().await;
+
+        let found = luthier::admin::check(&Env::real(), &dir).await.unwrap();
+        assert!(found.state.status().compacted > seen);
+        seen = found.state.status().revision;
+    }
+}
+
+#[tokio::test]
 async fn program_may_pass_a_new_memory_store_at_each_start() {
     let temp = tempfile::tempdir().unwrap();
     for _ in 0..2 {
