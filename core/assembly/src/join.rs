@@ -119,7 +119,7 @@ impl Join {
         ClusterGuard::check_saved_version(&self.folder)
             .map_err(|e| Error::new(ErrorKind::Join, e))?;
         #[cfg(any(feature = "server", feature = "worker"))]
-        for purpose in ["node", "serving", "request"] {
+        for purpose in ["node", "serving", "request-node", "request-serving"] {
             crate::data_dir::check_replaceable(&self.file(purpose))?;
         }
 

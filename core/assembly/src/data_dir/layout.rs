@@ -155,6 +155,7 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("docker/images.json", Docker, Begins(&["{", "["])),
     ("docker/volumes", Docker, OF_DOCKER),
 
+    ("cni/lock", Shared, BLANK),
     ("cni/options", Network, Json("\"conf_dir\"")),
     ("cni/ranges", Network, Begins(&["{", "["])),
     ("cni/*:*:*.json", Shared, Json("\"format\"")),

@@ -112,7 +112,7 @@ fn check_runtime(runtime: Runtime, name: &str) -> Testbed {
         assert_started_once(&testbed, name);
     }
     testbed.sh("kubectl delete pod steady");
-    testbed.cluster.down(HOST).unwrap();
+    testbed.assert_clean_uninstall(HOST, 1);
     testbed
 }
 

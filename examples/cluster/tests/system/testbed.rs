@@ -46,6 +46,30 @@ impl Testbed {
         self.sh("kubectl apply -f manifest.yaml");
     }
 
+    /// Kills and uninstalls a host's node, and checks that all its files are recognized without
+    /// their record, as those of an earlier release must be. Volumes need the record.
+    #[track_caller]
+    pub(crate) fn assert_clean_uninstall(&mut self, host: usize, grace_seconds: u32) {
+        self.cluster.kill(host);
+        let dir = self.cluster.data_dir(host);
+        let dir = dir.display();
+        let output = self.on_host(host, &format!(
+            "rm {dir}/luthier-owned.json
+            luthier uninstall --remove-data --unit-dir . -d {dir} --max-grace-period {grace_seconds} 2>&1"
+        ));
+
+        let mut kept = output.lines().filter_map(|line| line.strip_prefix("  "));
+        let expected = ["images", "registries.yaml", "storage"];
+        assert!(
+            kept.all(|path| expected.iter().any(|name| path.starts_with(name))),
+            "{output}"
+        );
+        assert!(
+            !output.contains("WARN") && !output.contains("killed"),
+            "{output}"
+        );
+    }
+
     /// Runs a script in a host's network namespace, and in its mount namespace if it has one.
     pub(crate) fn on_host(&self, host: usize, script: &str) -> String {
         self.file("host.sh", script);

@@ -153,10 +153,10 @@ fn run(case: Case) {
     source_ranges_admit_only_their_clients(&testbed, &case);
     unenforced_policy_is_reported(&testbed, &case);
 
-    // The bridges and rules of CNI plugins are theirs, and stay.
-    if case.network != "cni" {
-        for host in HOSTS.into_iter().rev() {
-            testbed.cluster.down(host).unwrap();
+    for host in HOSTS.into_iter().rev() {
+        testbed.assert_clean_uninstall(host, 0);
+        // The bridges and rules of CNI plugins are theirs, and stay.
+        if case.network != "cni" {
             assert_eq!(testbed.on_host(host, NETWORK_STATE), before[host]);
         }
     }
