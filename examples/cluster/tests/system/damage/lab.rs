@@ -134,16 +134,20 @@ impl Lab {
         let saved = self.sandbox.sh("kubectl exec own-0 -- sh -c \
                 'until [ -e /volume/end ]; do echo >>/volume/log; done' >/dev/null 2>&1 &
             kubectl exec own-0 -- sh -c 'until [ -e /volume/log ]; do :; done'
-            luthier backup save backup -d h0 2>&1
+            export disk=$(echo h0/storage/pvc-*)/disk
+            unshare --mount sh -ec 'mkdir $disk; mount -t tmpfs disk $disk; echo nested >$disk/file
+                luthier backup save backup -d h0 2>&1'
             kubectl exec own-0 -- sh -c 'echo >/volume/end'
             wait $!
             luthier backup verify backup");
         assert!(!saved.contains("kept changing"), "{saved}");
 
         self.kill(SERVER);
+        // Without its archive, the pod needs the restored image.
         self.on_host(
             SERVER,
-            "luthier down --max-grace-period 0 -d h0; rm -r h0; luthier backup restore backup -d h0",
+            "luthier down --max-grace-period 0 -d h0; rm -r h0; luthier backup restore backup -d h0
+            rm h0/images/*; grep -q nested h0/storage/*/disk/file",
         );
 
         self.launch(SERVER, "").unwrap();
