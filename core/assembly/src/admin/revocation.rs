@@ -152,5 +152,6 @@ fn unless_gone<T>(result: kube::Result<T>) -> kube::Result<()> {
     }
 }
 
-#[cfg(all(test, feature = "controllers"))]
+#[cfg(test)]
+#[cfg(feature = "controllers")]
 mod tests;
