@@ -181,6 +181,16 @@ impl PodNetwork {
         node::purge(env, options, Default::default()).await
     }
 
+    /// Returns whether pods have addresses of a network that is not open. Corrupt leases count as
+    /// such pods.
+    ///
+    /// # Errors
+    /// The leases cannot be read, or another process has the directory.
+    pub fn has_pods(env: &Env, options: &PodNetworkOptions) -> Result<bool> {
+        let (ipam, damage) = node::open_leases(env, options)?;
+        Ok(damage.is_some() || !ipam.leases().is_empty())
+    }
+
     /// Repairs the device, forwarding, the table and the routes to pods every 10 seconds until
     /// `stop`. [`HostFirewall`](crate::HostFirewall) lets the traffic through other firewalls.
     #[compiled_once]

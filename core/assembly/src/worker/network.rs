@@ -459,6 +459,10 @@ async fn start_pods(
             has_failed = true;
         }
     }
+    #[cfg(feature = "net-linux")]
+    if !has_failed {
+        linux::check_not_abandoned(cx).await?;
+    }
     remove_stale_network(cx).await;
     if cx.network.is_encrypted() {
         let why = missing

@@ -136,7 +136,10 @@ pub(super) fn mtu_refusal(mtu: u32) -> Option<String> {
 }
 
 /// Opens the leases. For a corrupt file it returns none, and the fault.
-fn open_leases(env: &Env, options: &PodNetworkOptions) -> Result<(DiskIpam, Option<Error>)> {
+pub(super) fn open_leases(
+    env: &Env,
+    options: &PodNetworkOptions,
+) -> Result<(DiskIpam, Option<Error>)> {
     let directory = options.ipam_directory();
     let subject = directory.display().to_string();
     let boot = fs::read_to_string(BOOT_ID).map_err(|e| Error::io("open", BOOT_ID, e))?;

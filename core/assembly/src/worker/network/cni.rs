@@ -25,7 +25,7 @@ pub(super) async fn open(cx: &Context) -> Result<Arc<dyn NetworkPlugin>> {
 
 /// Rejects another network while pods run on CNI plugins, because it would detach them.
 pub(super) fn check_not_abandoned(cx: &Context) -> std::result::Result<(), Error> {
-    if cx.settings.network == Some(NetworkKind::Cni) {
+    if cx.settings.network == Some(NetworkKind::Cni) || cx.data.is_foreign(CNI_DIRECTORY) {
         return Ok(());
     }
 

@@ -352,6 +352,32 @@ fn node_id(data: &DataDir) -> Result<NodeId, Error> {
     })
 }
 
+/// Rejects a start without the built-in network while pods of an earlier run are attached to it.
+pub(super) async fn check_not_abandoned(cx: &Context) -> Result<(), Error> {
+    // Such an ID has never had a network.
+    let Ok(id) = node_id(&cx.data) else {
+        return Ok(());
+    };
+    let env = cx.env.clone();
+    let options = PodNetworkOptions::new(id, cx.data.join(DIRECTORY));
+    let has_pods = crate::rootless::in_node(async move {
+        match nix::net::if_::if_nametoindex(id.device().as_str()) {
+            Ok(_) => Engine::has_pods(&env, &options),
+            Err(_) => Ok(false),
+        }
+    });
+    if !has_pods
+        .await
+        .map_err(|e| Error::caused(ErrorKind::Network, &e))?
+    {
+        return Ok(());
+    }
+
+    let message = "pods are attached to this node's pod network, which this start would remove: \
+        start with the network of the last run, or first stop the pods with `Worker::purge`";
+    Err(Error::message(ErrorKind::Network, message))
+}
+
 /// Removes the node's DNS, interfaces, routes, tables and firewall rules, and restores the sysctls.
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
