@@ -15,6 +15,7 @@ pub(crate) use place::VolumeRoots;
 pub(crate) use place::check_unshared;
 
 pub use defaults::Defaults;
+pub(crate) use defaults::Record as RecordedDefaults;
 
 pub(crate) use layout::Part;
 #[cfg(all(feature = "oci", feature = "server"))]

@@ -408,6 +408,7 @@ struct Access {
     #[cfg(feature = "net-linux")]
     cluster_dns: Vec<IpAddr>,
     network: ClusterNetwork,
+    defaults: crate::Defaults,
 }
 
 /// The source of a node's certificates.

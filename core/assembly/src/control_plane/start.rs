@@ -323,6 +323,7 @@ impl Starting {
         data.check_start(has_members || matches!(choice, Choice::Etcd(_)))?;
         let is_shared = matches!(choice, Choice::Etcd(_) | Choice::Custom);
         request.has_peers = has_members || !join.is_empty() || is_shared;
+        request.defaults = Some(crate::data_dir::RecordedDefaults::read(data.path())?);
         let keeps_keys = !options.changes.contains(&Setting::Keys);
         if has_members && keeps_keys && !request.missing_keys.is_empty() {
             // With newly generated keys, the other members would reject this one and the store

@@ -3,13 +3,18 @@
 use super::{DataDir, explain, write_atomically};
 use crate::{Error, ErrorKind};
 use serde_json::{Value, json};
-use std::{fmt, fs, io, path::Path, str::FromStr};
+use std::{collections::BTreeMap, fmt, fs, io, path::Path, str::FromStr};
 
 const FILE: &str = "defaults.json";
 const VERSION: u64 = 1;
+/// The key in the settings of a cluster that has the defaults of 0.1.0. Other clusters lack it.
+const CLUSTER_KEY: &str = "defaults";
 
 /// The defaults of one release. A data directory keeps its defaults across upgrades, until
 /// [`DataDir::set_defaults`] changes them. A setting that is given always takes precedence.
+///
+/// A new directory in a cluster of 0.1.0 takes that release's defaults for node ports and the
+/// firewall, so that a further node publishes no Service which the others keep private.
 ///
 /// ```
 /// use luthier::{DataDir, Defaults};
@@ -41,40 +46,14 @@ impl Defaults {
     /// # Errors
     /// The record cannot be read, is damaged, or is that of a later release.
     pub fn of(path: &Path) -> Result<Self, Error> {
-        let file = path.join(FILE);
-        let bytes = match fs::read(&file) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::infer(path)),
-            read => read.map_err(|e| explain(&file, &e))?,
-        };
-
-        let record: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        let release = record["release"]
-            .as_str()
-            .filter(|_| record["version"] == VERSION);
-        release.and_then(|text| text.parse().ok()).ok_or_else(|| {
-            let text = format!(
-                "{} is damaged, or a later release wrote it: name the release whose defaults \
-                 apply with `DataDir::set_defaults`",
-                file.display()
-            );
-            Error::message(ErrorKind::DataDir, text)
-        })
+        Ok(Record::read(path)?.release)
     }
 
-    /// The copy of the ID came with 0.1.1, and the record after it.
-    fn infer(path: &Path) -> Self {
-        if path.join("id-copy").exists() {
-            Self::V0_1_1
-        } else if path.join("id").exists() {
-            Self::V0_1_0
-        } else {
-            Self::LATEST
-        }
-    }
-
-    fn write(self, path: &Path) -> Result<(), Error> {
-        let record = json!({ "version": VERSION, "release": self.to_string() });
-        write_atomically(&path.join(FILE), &format!("{record}\n"))
+    /// Returns the defaults in the recorded settings of a cluster.
+    #[cfg(feature = "worker")]
+    pub(crate) fn of_cluster(settings: &BTreeMap<String, String>) -> Self {
+        let release = settings.get(CLUSTER_KEY).and_then(|text| text.parse().ok());
+        release.unwrap_or(Self::V0_1_1)
     }
 }
 
@@ -108,7 +87,107 @@ impl DataDir {
     /// # Errors
     /// The record cannot be written.
     pub fn set_defaults(&self, defaults: Defaults) -> Result<(), Error> {
-        defaults.write(self.path())
+        let record = Record {
+            release: defaults,
+            origin: Origin::Chosen,
+        };
+        record.write(self.path())
+    }
+}
+
+/// The content of the file.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Record {
+    pub(crate) release: Defaults,
+    origin: Origin,
+}
+
+/// The way in which a directory got its defaults.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Origin {
+    Created,
+    Upgraded,
+    Chosen,
+}
+
+impl Origin {
+    const ALL: [Self; 3] = [Self::Created, Self::Upgraded, Self::Chosen];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Upgraded => "upgraded",
+            Self::Chosen => "chosen",
+        }
+    }
+}
+
+impl Record {
+    pub(crate) fn read(path: &Path) -> Result<Self, Error> {
+        let file = path.join(FILE);
+        let bytes = match fs::read(&file) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::infer(path)),
+            read => read.map_err(|e| explain(&file, &e))?,
+        };
+
+        Self::decode(&bytes).ok_or_else(|| {
+            let text = format!(
+                "{} is damaged, or a later release wrote it: name the release whose defaults \
+                 apply with `DataDir::set_defaults`",
+                file.display()
+            );
+            Error::message(ErrorKind::DataDir, text)
+        })
+    }
+
+    /// Returns the defaults for node ports and the firewall in a cluster that has `of_cluster`.
+    #[cfg(feature = "worker")]
+    pub(crate) fn for_network(self, of_cluster: Defaults) -> Defaults {
+        match self.origin {
+            Origin::Created => self.release.min(of_cluster),
+            Origin::Upgraded | Origin::Chosen => self.release,
+        }
+    }
+
+    /// Enters a server's defaults into its cluster's settings. Only a choice ends the old ones.
+    #[cfg(feature = "server")]
+    pub(crate) fn share(self, settings: &mut BTreeMap<String, String>) {
+        if self.release < Defaults::V0_1_1 {
+            settings.insert(CLUSTER_KEY.to_owned(), self.release.to_string());
+        } else if self.origin == Origin::Chosen {
+            settings.remove(CLUSTER_KEY);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let json: Value = serde_json::from_slice(bytes).ok()?;
+        let release = json["release"].as_str()?.parse().ok()?;
+        let origin = Origin::ALL
+            .into_iter()
+            .find(|origin| json["origin"] == origin.name())?;
+        (json["version"] == VERSION).then_some(Self { release, origin })
+    }
+
+    /// The copy of the ID came with 0.1.1, and the records of the defaults and the place after it.
+    fn infer(path: &Path) -> Self {
+        let has = |name: &str| path.join(name).exists();
+        let (release, origin) = match (has("id"), has("id-copy")) {
+            (false, false) => (Defaults::LATEST, Origin::Created),
+            (true, false) => (Defaults::V0_1_0, Origin::Upgraded),
+            // The record was lost, so the cluster knows best what may be published.
+            (_, true) if has("place.json") => (Defaults::V0_1_1, Origin::Created),
+            (_, true) => (Defaults::V0_1_1, Origin::Upgraded),
+        };
+        Self { release, origin }
+    }
+
+    fn write(self, path: &Path) -> Result<(), Error> {
+        let json = json!({
+            "version": VERSION,
+            "release": self.release.to_string(),
+            "origin": self.origin.name(),
+        });
+        write_atomically(&path.join(FILE), &format!("{json}\n"))
     }
 }
 
@@ -117,12 +196,32 @@ pub(super) fn record(path: &Path) -> Result<(), Error> {
     if path.join(FILE).symlink_metadata().is_ok() {
         return Ok(());
     }
-    Defaults::infer(path).write(path)
+    Record::infer(path).write(path)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(all(feature = "server", feature = "worker"))]
+    #[test]
+    fn only_a_new_directory_follows_an_old_cluster_and_only_a_choice_changes_the_cluster() {
+        use Defaults::{V0_1_0, V0_1_1};
+
+        for (origin, of_node, of_cluster) in [
+            (Origin::Created, V0_1_0, V0_1_0),
+            (Origin::Upgraded, V0_1_1, V0_1_0),
+            (Origin::Chosen, V0_1_1, V0_1_1),
+        ] {
+            let record = |release| Record { release, origin };
+            let mut settings = BTreeMap::new();
+            record(V0_1_0).share(&mut settings);
+            record(V0_1_1).share(&mut settings);
+
+            assert_eq!(record(V0_1_1).for_network(V0_1_0), of_node);
+            assert_eq!(Defaults::of_cluster(&settings), of_cluster);
+        }
+    }
 
     #[test]
     fn directory_keeps_the_defaults_of_its_release_until_they_are_set() {
@@ -140,7 +239,11 @@ mod tests {
             let data = DataDir::open(dir.path()).unwrap();
             assert_eq!(Defaults::of(dir.path()).unwrap(), expected);
 
-            fs::write(data.join(FILE), r#"{"version":2,"release":"0.1.1"}"#).unwrap();
+            fs::write(
+                data.join(FILE),
+                r#"{"version":2,"release":"0.1.1","origin":"chosen"}"#,
+            )
+            .unwrap();
             assert!(Defaults::of(dir.path()).is_err());
             data.set_defaults(Defaults::V0_1_1).unwrap();
             assert_eq!(Defaults::of(dir.path()).unwrap(), Defaults::V0_1_1);

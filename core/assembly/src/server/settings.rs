@@ -8,6 +8,7 @@ mod tests;
 use super::{Options, keyring::Keyring, keys};
 use crate::{
     ClusterNetwork, Error, ErrorKind, cluster_network,
+    data_dir::RecordedDefaults,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
     wording::Wording,
 };
@@ -88,6 +89,8 @@ pub(crate) struct Request {
     pub(crate) missing_keys: Vec<&'static str>,
     /// Whether other servers may be running with values that this one was not given.
     pub(crate) has_peers: bool,
+    /// The defaults of the server's data directory.
+    pub(crate) defaults: Option<RecordedDefaults>,
     wording: Wording,
 }
 
@@ -137,6 +140,7 @@ impl Request {
             node_prefix_bits: NODE_PREFIX_BITS,
             missing_keys: vec![],
             has_peers: false,
+            defaults: None,
             wording: options.wording,
         })
     }
@@ -258,6 +262,9 @@ impl Request {
             }
             effective.insert(name.to_owned(), value);
         }
+        if let Some(defaults) = self.defaults {
+            defaults.share(&mut recorded);
+        }
         let network = self.resolve_network(&mut recorded, existing.is_none())?;
         let value = |setting: Setting| effective[setting.name()].as_str();
         let settings = Settings {
@@ -339,6 +346,12 @@ impl Request {
 }
 
 impl Settings {
+    /// Returns the defaults of the cluster.
+    #[cfg(feature = "worker")]
+    pub(crate) fn defaults(&self) -> crate::Defaults {
+        crate::Defaults::of_cluster(&self.recorded)
+    }
+
     /// Returns the addresses of the Service `kube-dns`. One that was not recorded is for this
     /// server's node alone.
     pub(crate) fn cluster_dns(&self) -> Vec<IpAddr> {

@@ -582,7 +582,7 @@ impl Builder {
         let claim = data.claim(ROLE)?;
         data.reserve_for_worker()?;
         data.check_start(matches!(cluster, Cluster::Remote(_)))?;
-        let settings = settings.under(crate::Defaults::of(data.path())?);
+        let defaults = crate::data_dir::RecordedDefaults::read(data.path())?;
         runtime::check_record(&settings, &data)?;
         let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
         node_name::prepare(data.path(), &name)?;
@@ -598,6 +598,7 @@ impl Builder {
             #[cfg(feature = "testing")]
             Cluster::Given(cluster) => cluster.access(given)?,
         };
+        let settings = settings.under(defaults.release, defaults.for_network(access.defaults));
         let machine = crate::rootless::Machine::current();
         access.client = machine.client(access.client);
         let paths = StandardPaths::settle(&env, &settings, &data).await;

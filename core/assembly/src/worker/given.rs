@@ -56,6 +56,7 @@ impl GivenCluster {
             #[cfg(feature = "net-linux")]
             cluster_dns: cluster_dns(self.services),
             network,
+            defaults: crate::Defaults::LATEST,
         };
         Ok((access, addresses))
     }

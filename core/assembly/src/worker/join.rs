@@ -109,6 +109,7 @@ pub(super) async fn access(
         ranges,
         domain: domain(recorded.get(published::CLUSTER_DOMAIN), settings),
         network,
+        defaults: crate::Defaults::of_cluster(&recorded),
         certificates: Certificates::Requested(Box::new(Renewal {
             join,
             joined,

@@ -54,6 +54,7 @@ impl ControlPlane {
             },
             domain: served.settings.domain.clone(),
             network: served.settings.network.clone(),
+            defaults: served.settings.defaults(),
             #[cfg(feature = "net-linux")]
             cluster_dns: served.settings.cluster_dns(),
         });
@@ -82,6 +83,7 @@ pub(super) struct Local {
     ranges: KnownRanges,
     domain: String,
     network: ClusterNetwork,
+    defaults: crate::Defaults,
     #[cfg(feature = "net-linux")]
     cluster_dns: Vec<IpAddr>,
 }
@@ -160,6 +162,7 @@ impl Local {
             ranges: self.ranges,
             domain: settings.domain.clone().unwrap_or(self.domain),
             network: self.network,
+            defaults: self.defaults,
             #[cfg(feature = "net-linux")]
             cluster_dns: self.cluster_dns,
         };

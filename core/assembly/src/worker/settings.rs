@@ -124,14 +124,23 @@ pub(super) struct Settings {
 
 impl Settings {
     /// Fills in the settings whose defaults differ from the latest.
-    pub(super) fn under(mut self, defaults: Defaults) -> Self {
-        if defaults < Defaults::V0_1_1 {
+    pub(super) fn under(mut self, own: Defaults, of_network: Defaults) -> Self {
+        if own < Defaults::V0_1_1 {
+            self.inherits_limits.get_or_insert(true);
+        }
+
+        if of_network < own {
+            self.note(format!(
+                "node ports and the firewall follow the cluster's defaults, those of {of_network} \
+                 (docs/operate/defaults.md)"
+            ));
+        }
+        if of_network < Defaults::V0_1_1 {
             #[cfg(feature = "docker")]
             {
                 self.has_docker_rules = !self.no_firewall_rules;
             }
             self.no_firewall_rules = true;
-            self.inherits_limits.get_or_insert(true);
             self.node_port_addresses
                 .get_or_insert(luthier_net_kube::NodePortAddresses::PrimaryAndLocalhost);
         }
@@ -235,7 +244,7 @@ mod tests {
 
     #[test]
     fn worker_without_settings_opens_nothing_new_under_the_defaults_of_0_1_0() {
-        let old = Settings::default().under(Defaults::V0_1_0);
+        let old = Settings::default().under(Defaults::V0_1_0, Defaults::V0_1_0);
         assert!(old.no_firewall_rules);
         assert_eq!(old.inherits_limits, Some(true));
         assert_eq!(
@@ -243,7 +252,7 @@ mod tests {
             Some(NodePortAddresses::PrimaryAndLocalhost)
         );
 
-        let new = Settings::default().under(Defaults::V0_1_1);
+        let new = Settings::default().under(Defaults::V0_1_1, Defaults::V0_1_1);
         assert!(!new.no_firewall_rules);
         assert_eq!(new.inherits_limits, None);
         assert_eq!(new.node_port_addresses, None);

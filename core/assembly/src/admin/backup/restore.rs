@@ -57,7 +57,10 @@ pub(super) async fn run(
     }
     // A server that has lost only its store keeps its defaults, like its other files.
     if !data.join("kubeconfig").exists() {
-        data.set_defaults(defaults)?;
+        // Setting them counts as a choice, which would end those of an older cluster.
+        if !Defaults::of(data.path()).is_ok_and(|own| own == defaults) {
+            data.set_defaults(defaults)?;
+        }
     }
 
     let locked = data.clone();
