@@ -8,6 +8,7 @@ mod tests;
 
 use crate::{
     Context, Outcome,
+    args::{Node, RuntimeKind},
     config::{has_value_name, is_given},
 };
 use clap::{ArgMatches, Command};
@@ -24,26 +25,29 @@ const FILE: &str = "node-flags.json";
 const VERSION: u64 = 1;
 const ALL: &str = "all";
 
-/// The kept flags, besides [`OF_NETWORK`] and the kubelet's.
+/// The kept flags. docs/operate/defaults.md names the harm that the omission of each would do.
 const KEPT: &[&str] = &[
+    "cni-bin-dir",
+    "cni-conf-dir",
     "default-local-storage-path",
     "disable-default-registry-endpoint",
     "disable-firewall-rules",
     "host-programs",
     "inherit-limits",
     "max-pods",
+    "mtu",
     "network",
     "nodeport-addresses",
+    "pod-manifest-path",
     "private-registry",
     "resolv-conf",
     "rootless",
     "standard-paths",
 ];
-/// The flags that are kept until `--network` changes.
-const OF_NETWORK: &[&str] = &["cni-bin-dir", "cni-conf-dir", "cni-timeout", "mtu"];
-/// The flags that end when they are omitted: they grant something, or describe the machine's place.
+/// The flags that end when they are omitted, besides the kubelet's.
 const REPORTED: &[&str] = &[
     "allowed-unsafe-sysctls",
+    "cni-timeout",
     "disable-tunnels",
     "node-external-ip",
     "node-ip",
@@ -73,7 +77,7 @@ impl NodeFlags {
         for arg in command.get_arguments() {
             let name = arg.get_long().unwrap_or_default();
             let is_of_agent = command.get_name() == "agent" && REPORTED_OF_AGENT.contains(&name);
-            if !is_kept(name) && !REPORTED.contains(&name) && !is_of_agent {
+            if !is_recorded(name) && !is_of_agent {
                 continue;
             }
 
@@ -145,21 +149,58 @@ impl NodeFlags {
     }
 
     /// Splits the recorded flags that `given` lacks into those that are kept and those that end.
-    pub(crate) fn omitted(self, given: &Self, serves_node_ports: bool) -> (Self, Self) {
-        let network = given.0.get("network");
-        let is_other_network = network.is_some() && network != self.0.get("network");
-        let applies = |name: &str| match name {
-            "nodeport-addresses" => serves_node_ports,
-            _ if OF_NETWORK.contains(&name) => !is_other_network,
-            _ => is_kept(name),
-        };
-
-        let omitted = self
+    /// `node` has the same command line as `given`.
+    pub(crate) fn omitted(mut self, given: &Self, node: &Node) -> (Self, Self) {
+        self.0.retain(|name, _| !given.0.contains_key(name));
+        let (kept, ended) = self
             .0
+            .clone()
             .into_iter()
-            .filter(|(name, _)| !given.0.contains_key(name));
-        let (kept, ended) = omitted.partition(|(name, _)| applies(name));
+            .partition(|(name, _)| self.is_kept(name, given, node));
         (Self(kept), Self(ended))
+    }
+
+    /// Returns whether an omitted flag stays. One that the command line rules out does not, so
+    /// that a line which is valid alone is never refused for it.
+    fn is_kept(&self, name: &str, given: &Self, node: &Node) -> bool {
+        let value = self.value(name).unwrap_or_default();
+        let only_programs = node.runtime == Some(RuntimeKind::Process) && !node.runtimes.is_set();
+        let fits = |network: &&str| match *network {
+            "ptp" | "bridge" => !only_programs,
+            "none" => !node.network.is_mesh(),
+            _ => !only_programs && !node.network.is_mesh(),
+        };
+        let network = given
+            .value("network")
+            .or(self.value("network").filter(fits));
+
+        match name {
+            "network" => network.is_some(),
+            "mtu" => !matches!(network, Some("cni" | "none")),
+            "cni-bin-dir" | "cni-conf-dir" => match network {
+                Some("cni") => true,
+                Some("none") => false,
+                _ => node.runtimes.container_runtime_endpoint.is_some(),
+            },
+            "nodeport-addresses" => !node.network.disable_kube_proxy,
+            "host-programs" => !only_programs,
+            "disable-default-registry-endpoint" => node.runtimes.daemon().is_none(),
+            "private-registry" | "resolv-conf" => {
+                value.is_empty() || !matches!(fs::exists(value), Ok(false))
+            }
+            _ => KEPT.contains(&name),
+        }
+    }
+
+    /// Removes a flag if it has this value.
+    pub(crate) fn forget_value(&mut self, name: &str, value: &str) {
+        if self.value(name) == Some(value) {
+            self.0.remove(name);
+        }
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        self.0.get(name)?.first().map(String::as_str)
     }
 
     /// Returns the flags as words of a command line.
@@ -190,15 +231,15 @@ impl NodeFlags {
 /// Parses a value of `--forget-flags`.
 pub(crate) fn kept_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim_start_matches('-');
-    if name == ALL || is_kept(name) {
+    if name == ALL || is_recorded(name) {
         Ok(name.to_owned())
     } else {
         Err("expected `all`, or a flag that the data directory keeps, such as `network`")
     }
 }
 
-fn is_kept(name: &str) -> bool {
+fn is_recorded(name: &str) -> bool {
     KEPT.contains(&name)
-        || OF_NETWORK.contains(&name)
+        || REPORTED.contains(&name)
         || KubeletOptions::FLAGS.iter().any(|flag| flag.name == name)
 }

@@ -26,16 +26,19 @@ pub(super) fn complete(
     };
     let defaults = match node.defaults {
         Some(given) => given,
-        None if dir.join("id").exists() => Defaults::of(&dir)?,
+        None if dir.join("id").exists() || dir.join("id-copy").exists() => Defaults::of(&dir)?,
         // The directory is new, or the start reports why it cannot be opened.
         None => Defaults::LATEST,
     };
 
     if has_node {
         let given = NodeFlags::given(definition, of_subcommand(&matches))?;
-        let serves_node_ports = !of_subcommand(&matches).get_flag("disable_kube_proxy");
-        let (kept, ended) =
-            NodeFlags::read(&dir, &node.forget_flags)?.omitted(&given, serves_node_ports);
+        let mut recorded = NodeFlags::read(&dir, &node.forget_flags)?;
+        if defaults >= Defaults::V0_1_1 {
+            // Containers are then the default, and the flag only makes a start without them fail.
+            recorded.forget_value("rootless", "true");
+        }
+        let (kept, ended) = recorded.omitted(&given, node);
         let ended = ended.words().join(" ");
         if !ended.is_empty() {
             notes.push(format!(

@@ -26,7 +26,10 @@ fn omitted_flags_are_kept_until_they_are_replaced_or_forgotten() {
         dir,
         "--network cni --cni-bin-dir a,b --disable-firewall-rules",
     );
-    start(dir, "--host-programs=false --kubelet-arg eviction-hard=");
+    start(
+        dir,
+        "--host-programs=false --kubelet-arg pod-manifest-path=/pods",
+    );
 
     let (Server { node, .. }, notes) = start(dir, "");
     assert_eq!(node.network.network, Some(NetworkKind::Cni));
@@ -35,17 +38,43 @@ fn omitted_flags_are_kept_until_they_are_replaced_or_forgotten() {
         ["a", "b"].map(|name| path::absolute(name).unwrap())
     );
     assert!(node.network.disable_firewall_rules && !node.host_programs);
-    assert_eq!(node.kubelet.value("eviction-hard"), Some(""));
+    assert_eq!(node.kubelet.value("pod-manifest-path"), Some("/pods"));
     assert!(notes.contains("--network=cni"), "{notes}");
 
     start(
         dir,
-        "--network ptp --forget-flags host-programs,eviction-hard",
+        "--network ptp --forget-flags host-programs,pod-manifest-path",
     );
     assert_eq!(
         start(dir, "").0.node.flags.words(),
         ["--disable-firewall-rules", "--network=ptp"]
     );
+}
+
+#[test]
+fn flag_that_is_harmless_to_omit_or_that_the_next_start_rules_out_is_not_kept() {
+    for (first, second) in [
+        ("--eviction-hard=memory.available<99%", ""),
+        ("--resolv-conf=/nonexistent/resolv.conf", ""),
+        ("--rootless", "--cluster-init"),
+        ("--network=cni --cni-conf-dir=/a", "--forget-flags=network"),
+        ("--container-runtime-endpoint=/a --cni-bin-dir=/b", ""),
+        (
+            "--network=bridge --host-programs=false",
+            "--runtime=process",
+        ),
+        ("--network=macvlan", "--flannel-backend=wireguard-native"),
+        ("--mtu=1400", "--network=none"),
+        ("--nodeport-addresses=primary", "--disable-kube-proxy"),
+        ("--disable-default-registry-endpoint", "--docker"),
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        start(temp.path(), first);
+
+        let (_, notes) = start(temp.path(), second);
+
+        assert!(!notes.contains("kept"), "{first}, then {second}: {notes}");
+    }
 }
 
 #[test]
