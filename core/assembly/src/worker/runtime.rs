@@ -148,7 +148,8 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
     cx.data.reserve(crate::data_dir::Part::Docker)?;
     let mut options =
         DockerOptions::new(cx.data.id(), cx.data.join(DOCKER_DIR)).with_endpoint(endpoint);
-    if cx.settings.has_docker_rules {
+    // The network then leaves Docker's rules alone, so the runtime lets pods through them.
+    if cx.settings.has_old_firewall_default {
         options = options
             .with_pod_interfaces(format!("l{}", cx.data.id()))
             .with_pod_interfaces(format!("luthier{}", cx.data.id()));

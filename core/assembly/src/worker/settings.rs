@@ -91,9 +91,9 @@ pub(super) struct Settings {
     pub(super) shim: Option<Shim>,
     pub(super) deny_host_programs: bool,
     pub(super) inherits_limits: Option<bool>,
-    /// Whether the Docker runtime lets pods through Docker's rules, because the network does not.
-    #[cfg(feature = "docker")]
-    pub(super) has_docker_rules: bool,
+    /// Whether only the defaults of 0.1.0 have set `no_firewall_rules`.
+    #[cfg(any(feature = "docker", feature = "net-linux"))]
+    pub(super) has_old_firewall_default: bool,
     #[cfg(feature = "oci")]
     pub(super) registries: Option<luthier_runtime_oci::Registries>,
     pub(super) network: Option<NetworkKind>,
@@ -136,9 +136,9 @@ impl Settings {
             ));
         }
         if of_network < Defaults::V0_1_1 {
-            #[cfg(feature = "docker")]
+            #[cfg(any(feature = "docker", feature = "net-linux"))]
             {
-                self.has_docker_rules = !self.no_firewall_rules;
+                self.has_old_firewall_default = !self.no_firewall_rules;
             }
             self.no_firewall_rules = true;
             self.node_port_addresses

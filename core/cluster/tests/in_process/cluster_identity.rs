@@ -319,3 +319,30 @@ async fn own_store_in_memory_starts_a_second_time_on_its_data_directory() {
         cluster.stop().await;
     }
 }
+
+/// A store that promises to keep its data.
+#[derive(Debug)]
+struct Durable(OwnStore);
+
+impl store::StoreWrapper for Durable {
+    fn inner(&self) -> &dyn store::Store {
+        &self.0
+    }
+    fn is_durable(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test]
+async fn own_durable_store_that_has_lost_its_data_is_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let start = || {
+        let empty = Durable(OwnStore(MemoryStore::new(&Env::real())));
+        server(temp.path())
+            .with_store(Arc::new(store::WrappedStore(empty)))
+            .start()
+    };
+    start().await.unwrap().stop().await;
+
+    assert_has(&start().await.unwrap_err().to_string(), "holds no cluster");
+}

@@ -35,7 +35,7 @@ pub(crate) struct NetworkArgs {
     pub(crate) nodeport_addresses: Option<NodePortAddresses>,
     /// Leave Services to another program, such as kube-proxy. On a server, saved in the cluster
     #[arg(long)]
-    disable_kube_proxy: bool,
+    pub(crate) disable_kube_proxy: bool,
     /// Leave NetworkPolicies to another program. On a server, saved in the cluster
     #[arg(long)]
     disable_network_policy: bool,
@@ -58,6 +58,10 @@ impl NetworkArgs {
     /// Returns whether another program must route pod traffic between nodes.
     pub(crate) fn leaves_routes_to_others(&self) -> bool {
         self.flannel_backend == Some(Backend::None)
+    }
+
+    pub(crate) fn is_mesh(&self) -> bool {
+        self.flannel_backend == Some(Backend::WireguardNative)
     }
 
     /// Returns the reason why the flags of the mesh cannot take effect, if there is one.

@@ -8,7 +8,7 @@ use luthier::worker::BuiltInRuntime;
 pub(crate) struct RuntimeArgs {
     /// Run pods in the CRI runtime at this socket, such as unix:///run/containerd/containerd.sock
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["runtime", "docker"])]
-    container_runtime_endpoint: Option<String>,
+    pub(crate) container_runtime_endpoint: Option<String>,
     /// Run pods in Docker Engine
     #[arg(long, conflicts_with = "runtime")]
     docker: bool,

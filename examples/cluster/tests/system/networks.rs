@@ -11,4 +11,5 @@ mod mesh;
 mod modes;
 mod policy;
 mod probe;
+mod upgrades;
 mod web;

@@ -41,6 +41,15 @@ impl Testbed {
         self.cluster.registry.push(&archive.unwrap()).unwrap();
     }
 
+    /// Gives a host, before its first start, the files by which a data directory of 0.1.0 is known.
+    pub(crate) fn create_data_dir_of_0_1_0(&self, host: usize) {
+        let dir = self.cluster.data_dir(host);
+        self.sh(&format!(
+            "mkdir -p {0}; cd {0}; touch lock; head -c 8 /proc/sys/kernel/random/uuid >id",
+            dir.display()
+        ));
+    }
+
     pub(crate) fn apply(&self, manifest: &str) {
         self.file("manifest.yaml", manifest);
         self.sh("kubectl apply -f manifest.yaml");

@@ -142,6 +142,19 @@ fn host_program_of_a_run_without_namespaces_is_adopted() {
 }
 
 #[test]
+fn host_program_in_a_directory_of_0_1_0_sees_root_as_the_owner_of_its_files() {
+    let mut machine = Workstation::new(&[]);
+    machine.create_data_dir_of_0_1_0(0);
+    machine.sh(&format!("chown -R {0}:{0} node-0", User::ID));
+
+    machine.start(&[]);
+    machine.run_program("old", "exec sleep 1000");
+
+    // In a user namespace the owner is `nobody`, which also disables a setuid program like sudo.
+    assert_eq!(machine.in_pod("old", "stat -c %u /usr/bin"), "0\n");
+}
+
+#[test]
 fn imported_image_runs_under_up_whose_directory_can_then_be_deleted() {
     let machine = Workstation::new(&[]);
     let archive = Image::busybox().unwrap().archive("lab.test/box:1");
