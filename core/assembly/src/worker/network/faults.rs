@@ -1,10 +1,9 @@
 //! Keeps the machine's firewall open, and reports what keeps the pod network from working.
 
 use super::{
-    Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, overlay::NodeOverlay,
-    traffic::TrafficSource,
+    Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, Settings,
+    overlay::NodeOverlay, traffic::TrafficSource,
 };
-use crate::wording::Wording;
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
@@ -93,7 +92,7 @@ pub(super) fn add(
             dataplanes.without_nft.is_some(),
             &dataplanes.dns,
         ),
-        remedy: remedy(cx.settings.no_firewall_rules, cx.settings.wording),
+        remedy: remedy(&cx.settings),
         conditions: conditions.clone(),
         firewall,
         engine,
@@ -108,10 +107,17 @@ pub(super) fn add(
 }
 
 /// Returns the reason of the firewall's condition, and the end of its message.
-fn remedy(has_no_rules: bool, wording: Wording) -> (&'static str, String) {
+fn remedy(settings: &Settings) -> (&'static str, String) {
+    let wording = settings.wording;
     let option = "`without_firewall_rules`";
     let by_hand = "accept the traffic that docs/operate/firewalls.md lists";
-    if has_no_rules {
+    if settings.has_old_firewall_default {
+        let text = format!(
+            "The defaults of 0.1.0 leave the firewall alone: choose 0.1.1 with \
+             `DataDir::set_defaults` (docs/operate/defaults.md), or {by_hand}"
+        );
+        ("RulesDisabled", wording.apply(text))
+    } else if settings.no_firewall_rules {
         (
             "RulesDisabled",
             wording.apply(format!(
