@@ -102,6 +102,11 @@ impl NodeCertificate {
     }
 }
 
+/// Fails with 401 if `user` was authenticated by a certificate that is revoked in `view`.
+pub(crate) fn check_user(view: &View, user: &Identity) -> Result<()> {
+    NodeCertificate::of(user).map_or(Ok(()), |certificate| certificate.check(view))
+}
+
 /// Returns the revocation of a node's name.
 pub(crate) fn of_node(view: &View, node: &str) -> Revocation {
     read(view.collection(RECORDS).get_key(&record_key(node)))

@@ -146,10 +146,10 @@ impl Remote {
         let cause = match self.env.timeout(REQUEST_TIMEOUT, exchange).await {
             Ok(Ok(response)) => {
                 match response.status() {
-                    StatusCode::UNAUTHORIZED => self
-                        .check
-                        .failed("the server rejects the client's credentials (401): they may have expired or been revoked, or the \
-                         clock of either machine may be wrong"),
+                    StatusCode::UNAUTHORIZED => self.check.failed(
+                        "the server rejects the client's credentials (401): they may have \
+                         expired or been revoked, or the clock of either machine may be wrong",
+                    ),
                     _ => self.check.passed(),
                 }
                 return Ok(response);

@@ -5,8 +5,8 @@ use luthier_env::{Env, hex};
 use ring::digest::{SHA256, digest};
 use std::fmt;
 
-/// The first byte of a serial number that has a generation.
-const SERIAL_TAG: u8 = 0x4c;
+/// The start of a serial number that has a generation. Other signers draw all 20 bytes at random.
+const SERIAL_TAG: &[u8] = b"LUT";
 /// The length of such a number, which is the most that RFC 5280 allows. Others have 16 bytes.
 const SERIAL_BYTES: usize = 20;
 const MAX_RECORD_NAME_BYTES: usize = 253;
@@ -51,13 +51,13 @@ impl Generation {
         if serial.len() != SERIAL_BYTES {
             return None;
         }
-        let bytes = serial.strip_prefix(&[SERIAL_TAG])?.first_chunk()?;
+        let bytes = serial.strip_prefix(SERIAL_TAG)?.first_chunk()?;
         Some(Self(u64::from_be_bytes(*bytes)))
     }
 
     /// Returns a serial number with this generation, filled up from `random`.
     pub(crate) fn serial(self, random: &[u8; 16]) -> Vec<u8> {
-        let mut serial = vec![SERIAL_TAG];
+        let mut serial = SERIAL_TAG.to_vec();
         serial.extend(self.0.to_be_bytes());
         serial.extend(random);
         serial.truncate(SERIAL_BYTES);

@@ -49,7 +49,7 @@ use introspection::Settings;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use luthier_env::{Cancel, Env, WallTime};
-use luthier_pki::{ServerTls, Subject};
+use luthier_pki::ServerTls;
 use luthier_runtime::ContainerRuntime;
 use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
@@ -206,14 +206,14 @@ impl KubeletServer {
                     return tracing::debug!(%from, "the TLS handshake failed or timed out");
                 };
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let subject = match tls.verify_client(&inner, chain) {
-                    Ok(()) => chain.first().and_then(|leaf| Subject::of(leaf).ok()),
+                let certificate = match tls.verify_client(&inner, chain) {
+                    Ok(()) => chain.first().map(|leaf| &leaf[..]),
                     Err(error) => {
                         tracing::debug!(%from, "rejected a client certificate: {error}");
                         None
                     }
                 };
-                let peer = access.classify(subject);
+                let peer = access.classify(certificate);
                 luthier_env::select! {
                     () = api.serve(stream, peer) => {},
                     () = cancel.cancelled() => {},

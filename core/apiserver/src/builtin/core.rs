@@ -21,7 +21,7 @@ mod service_account;
 pub(crate) mod volume;
 
 use crate::{extend::Extensions, loopback::LoopbackPolicy};
-pub(crate) use advertiser::{Advertiser, is_own_endpoints};
+pub(crate) use advertiser::{Advertiser, is_own_endpoints, servers_without_revocation};
 use ipnet::IpNet;
 pub(crate) use service::ServiceRanges;
 use std::net::IpAddr;

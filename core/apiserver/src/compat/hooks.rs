@@ -9,6 +9,7 @@ use crate::{
     registry,
     request::{Identity, Info, Request},
     response::Media,
+    revocation,
     storage::{Claims, Object, View},
     tables,
 };
@@ -37,6 +38,7 @@ pub async fn authenticate(
         &info.path,
     )
     .await?;
+    revocation::check_user(&server.cx.view(), &who)?;
     impersonate(server, who, headers, info)
 }
 

@@ -149,7 +149,7 @@ impl NodeAddress {
     /// Reads the address of a Node in `view`, at which its revoked certificates are rejected.
     pub(crate) fn in_view(view: &View, node: &Tree) -> Self {
         let mut address = Self::of(node);
-        // A server issues its own certificate, without a generation, and may have a former agent's name.
+        // A server's own certificate has no generation, and its name may be a former agent's.
         if node.path(&["metadata", "labels", SERVER_LABEL]).is_none() {
             address.revocation = revocation::of_node(view, &address.name);
         }

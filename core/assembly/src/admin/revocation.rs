@@ -36,12 +36,12 @@ pub struct RevokedNode {
 /// name can join again with a valid token.
 ///
 /// # Caveats
-/// The machine's containers keep running, and a join token that it has stays valid. Servers of
-/// releases without this function ignore the revocation.
+/// The machine's containers keep running, and a join token that it has stays valid. A server that
+/// starts later with a release without this function ignores the revocation.
 ///
 /// # Errors
-/// Fails without a change if the node is a server, or the API server cannot revoke. After a failed
-/// request, call it again.
+/// Fails without a change if the node is a server, or a running server cannot revoke. After a
+/// failed request, call it again.
 #[compiled_once]
 pub async fn revoke_node(env: &Env, client: Client, name: &str) -> Result<RevokedNode, Error> {
     let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.');
@@ -82,14 +82,15 @@ async fn record(client: &Client, node: &str, generation: Generation) -> Result<(
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": { "name": name },
-        "data": { "node": node, "generation": generation.to_string() },
+        "data": { "node": node, "generation": generation.to_string(), "version": "" },
     }));
     let params = PatchParams::apply("luthier").force();
 
-    // Any server would store the record. One that enforces it adds its version.
+    // Any server would store the record. One that enforces it fills in the version.
     let tried = maps.patch(&name, &params.clone().dry_run(), &record).await;
     let tried = tried.map_err(failed(ErrorKind::Request, OP))?;
-    if !tried.data.is_some_and(|data| data.contains_key("version")) {
+    let data = tried.data.unwrap_or_default();
+    if data.get("version").is_none_or(String::is_empty) {
         let text = "this API server cannot revoke nodes: upgrade all servers first";
         return Err(Error::message(ErrorKind::Request, text).with_op(OP));
     }

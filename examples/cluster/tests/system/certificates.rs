@@ -230,3 +230,53 @@ fn scheduled_snapshots_are_intact_and_the_oldest_is_pruned() {
         "{checked}"
     );
 }
+
+#[test]
+fn revoked_agent_is_rejected_by_both_servers_and_a_kubelet_also_after_its_name_has_returned() {
+    let mut hosts = Hosts::new(3);
+    hosts.servers(2, "");
+    let token = format!("--token {}", hosts.sh("luthier token create"));
+    hosts.agent(AGENT, &token);
+    hosts.sh(
+        "cp h2/pki/node-h2 old.pem
+         kubectl create clusterrolebinding peers --clusterrole system:kubelet-api-admin --group system:nodes",
+    );
+
+    let [first, second] = [0, 1].map(|host| hosts.network.ipv4(host));
+    let requests = |pem: &str| {
+        [
+            (first, 6443, "/api/v1/services", "is revoked"),
+            (second, 6443, "/api/v1/services", "is revoked"),
+            (second, 10250, "/pods", "Forbidden"),
+        ]
+        .map(|(ip, port, path, refusal)| {
+            let request = format!(
+                "{KUBECTL} --kubeconfig /dev/null --server https://{ip}:{port} \
+                 --client-certificate {pem} --client-key {pem} get --raw {path}"
+            );
+            (request, refusal)
+        })
+    };
+    for (request, _) in requests("old.pem") {
+        hosts.until(&request);
+    }
+
+    hosts.sh("luthier node revoke h2");
+    for (request, refusal) in requests("old.pem") {
+        hosts.until(&format!("! {request} 2>error && grep '{refusal}' error"));
+    }
+    hosts.until("grep 'remove pki/node-h2' h2.log");
+    hosts.fails("kubectl get node h2");
+
+    hosts.running.remove(&AGENT);
+    hosts.sh("rm h2/pki/node-h2");
+    hosts.agent(AGENT, &token);
+    for (request, _) in requests("h2/pki/node-h2") {
+        hosts.sh(&request);
+    }
+    for (request, _) in requests("old.pem") {
+        hosts.fails(&request);
+    }
+    hosts.until("kubectl --kubeconfig h1/kubeconfig get --raw /api/v1/nodes/h2/proxy/pods");
+    hosts.fails("grep -E 'system:masters|cannot update the permissions' h0.log h1.log");
+}

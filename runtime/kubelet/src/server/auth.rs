@@ -9,8 +9,8 @@ use k8s_openapi::api::{
     authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
 };
 use kube::{Api, api::PostParams};
-use luthier_env::{MonotonicTime, lock};
-use luthier_pki::Subject;
+use luthier_env::{MonotonicTime, hex, lock};
+use luthier_pki::{Generation, Subject};
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
@@ -19,11 +19,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const VALID_TOKEN_TTL: Duration = Duration::from_secs(120);
 const INVALID_TOKEN_TTL: Duration = Duration::from_secs(10);
 const ALLOWED_TTL: Duration = Duration::from_secs(300);
+/// Replaces `ALLOWED_TTL` for a node, because its certificate can be revoked.
+const ALLOWED_NODE_TTL: Duration = Duration::from_secs(5);
 const DENIED_TTL: Duration = Duration::from_secs(30);
 const MAX_CACHE_ENTRIES: usize = 1024;
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 const MAX_REVIEWS_IN_FLIGHT: usize = 8;
 const MAX_QUEUE_TIME: Duration = Duration::from_secs(5);
+const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 
 /// The client of a connection.
 #[derive(Clone, Debug)]
@@ -33,7 +36,7 @@ pub(crate) enum Peer {
     /// A client that no credentials can authorize.
     Excluded,
     /// A client with a verified certificate.
-    Certified(Subject),
+    Certified(UserInfo),
     /// A client whose requests need a bearer token.
     Anonymous,
 }
@@ -48,14 +51,40 @@ pub(crate) struct AccessPolicy {
 }
 
 impl AccessPolicy {
-    pub(super) fn classify(&self, certificate: Option<Subject>) -> Peer {
-        match certificate.filter(|subject| !subject.user.is_empty()) {
-            Some(subject) if self.trusted.contains(&subject.user) => Peer::Trusted,
+    /// Classifies a client by its verified certificate, in DER.
+    pub(super) fn classify(&self, certificate: Option<&[u8]>) -> Peer {
+        match certificate.and_then(certified_user) {
+            Some(UserInfo {
+                username: Some(name),
+                ..
+            }) if self.trusted.contains(&name) => Peer::Trusted,
             _ if !self.delegates => Peer::Excluded,
-            Some(subject) => Peer::Certified(subject),
+            Some(user) => Peer::Certified(user),
             None => Peer::Anonymous,
         }
     }
+}
+
+/// Returns a certificate's user, with the attributes by which the API server finds a revocation.
+fn certified_user(certificate: &[u8]) -> Option<UserInfo> {
+    let subject = Subject::of(&certificate.into()).ok();
+    let subject = subject.filter(|subject| !subject.user.is_empty())?;
+
+    let id = format!("X509SHA256={}", hex(digest(&SHA256, certificate)));
+    let mut extra = BTreeMap::from([(CREDENTIAL_ID_KEY.to_owned(), vec![id])]);
+    if let Some(generation) = Generation::of(certificate) {
+        extra.insert(
+            Generation::ATTRIBUTE.to_owned(),
+            vec![generation.to_string()],
+        );
+    }
+
+    Some(UserInfo {
+        username: Some(subject.user),
+        groups: Some([subject.groups, vec!["system:authenticated".to_owned()]].concat()),
+        extra: Some(extra),
+        ..UserInfo::default()
+    })
 }
 
 /// A client of the TokenReview and SubjectAccessReview APIs, with their recent results.
@@ -85,11 +114,7 @@ impl Reviewer {
     ) -> Result<(), HttpError> {
         let user = match (peer, bearer_token(request)) {
             (Peer::Trusted, _) => return Ok(()),
-            (Peer::Certified(subject), _) => Some(UserInfo {
-                username: Some(subject.user.clone()),
-                groups: Some([&subject.groups[..], &["system:authenticated".to_owned()]].concat()),
-                ..UserInfo::default()
-            }),
+            (Peer::Certified(user), _) => Some(user.clone()),
             (Peer::Anonymous, Some(token)) => self.authenticate(server, token).await?,
             (Peer::Anonymous, None) | (Peer::Excluded, _) => None,
         };
@@ -197,7 +222,14 @@ impl Reviewer {
             http_error(StatusCode::INTERNAL_SERVER_ERROR, why)
         })?;
         let allowed = review.status.is_some_and(|status| status.allowed);
-        let ttl = if allowed { ALLOWED_TTL } else { DENIED_TTL };
+        let name = user.username.as_deref().unwrap_or_default();
+        let ttl = if !allowed {
+            DENIED_TTL
+        } else if name.starts_with("system:node:") {
+            ALLOWED_NODE_TTL
+        } else {
+            ALLOWED_TTL
+        };
         self.decisions.insert(&key, allowed, server.env.now() + ttl);
         Ok(allowed)
     }

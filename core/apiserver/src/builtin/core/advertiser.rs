@@ -19,6 +19,7 @@ use luthier_object::{
     status::{Result, Status},
     tree::Tree,
 };
+use luthier_pki::Revocation;
 use luthier_store::{ErrorKind, LeaseId, Put, StoreExt, Txn};
 use serde_json::{Value, json};
 use std::{
@@ -31,6 +32,9 @@ use tokio::sync::Notify;
 
 /// The servers' keys, named by address. This resource is not served.
 const MASTERS: &str = "luthier/masterleases";
+/// The label of such a key with the version of the revocations that its server enforces. A server
+/// without it enforces none.
+const REVOCATION_LABEL: &str = "revocation-version";
 const ENDPOINTS: (&str, &str) = ("", "endpoints");
 const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 const NAMESPACE: &str = "default";
@@ -50,6 +54,15 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) fn is_own_endpoints(write: &Write<'_>) -> bool {
     write.request.is_internal()
         && [ENDPOINTS, SLICES].contains(&(&write.kind.group, &write.kind.plural))
+}
+
+/// Returns the addresses of the live servers that would accept a revoked certificate.
+pub(crate) fn servers_without_revocation(view: &View) -> Vec<String> {
+    let servers = view.collection(MASTERS).iter();
+    servers
+        .filter(|server| server.label(REVOCATION_LABEL).is_none())
+        .map(|server| server.key().to_string())
+        .collect()
 }
 
 /// Keeps one server's address among the endpoints.
@@ -255,8 +268,9 @@ impl Advertiser {
                 LeaseId::NONE
             }
         };
+        let labels = json!({ REVOCATION_LABEL: Revocation::RECORD_VERSION });
         let value = format!(
-            r#"{{"kind":"MasterLease","apiVersion":"luthier","metadata":{{"name":"{name}"}}}}"#
+            r#"{{"kind":"MasterLease","apiVersion":"luthier","metadata":{{"name":"{name}","labels":{labels}}}}}"#
         );
         let put = Txn::new().then(Put::new(state.key(), value).with_lease(lease));
         let done = store.txn(put).await.map_err(store_failed)?;

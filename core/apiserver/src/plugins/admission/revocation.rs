@@ -3,6 +3,7 @@
 
 use super::{forbidden, is_core, is_create, is_to, reserved::UPDATE_SERVERS};
 use crate::{
+    builtin::core::servers_without_revocation,
     extend::{Admission, Context, Reinvocation, Review},
     request::Write,
     revocation::{NAMESPACE, NodeCertificate},
@@ -53,9 +54,20 @@ impl Admission for NodeRevocation {
             return certificate.check_store(&cx.storage).await;
         }
 
-        let changes_record = review.old.or(new).is_some_and(|map| is_record(review, map));
-        if changes_record && !cx.allows(user, &UPDATE_SERVERS.info()).await {
+        if !review.old.or(new).is_some_and(|map| is_record(review, map)) {
+            return Ok(());
+        }
+        if !cx.allows(user, &UPDATE_SERVERS.info()).await {
             let why = format!("changing a node's revocation needs the right to {UPDATE_SERVERS}");
+            return Err(forbidden(review, new, why));
+        }
+
+        let older = servers_without_revocation(&cx.storage.fresh().await?);
+        if new.is_some() && !older.is_empty() {
+            let why = format!(
+                "these servers run a release that ignores revocations: {}. Upgrade them first",
+                older.join(", ")
+            );
             return Err(forbidden(review, new, why));
         }
         Ok(())

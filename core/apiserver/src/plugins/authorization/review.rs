@@ -7,6 +7,7 @@ use crate::{
     extend::{Attributes, Context, Decision, Handler, Input, Outcome},
     plugins::access::read_user,
     request::{Identity, Info, Request},
+    revocation,
 };
 use luthier_macros::async_impl;
 use luthier_object::{
@@ -34,7 +35,12 @@ impl Handler for AccessReviews {
             labels: &spec.labels,
             ..Attributes::new(&spec.user, &spec.info)
         };
-        let (decision, error) = cx.decide(&attributes).await;
+        // A kubelet verifies its clients' certificates itself, and learns of a revocation here.
+        let credential = revocation::check_user(&cx.view(), &spec.user);
+        let (decision, error) = match credential {
+            Ok(()) => cx.decide(&attributes).await,
+            Err(revoked) => (Decision::Deny(revoked.message), None),
+        };
         spec.errors.splice(0..0, error);
         Ok(Outcome::Object(201, spec.respond(review, &decision)))
     }

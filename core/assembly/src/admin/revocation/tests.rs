@@ -1,6 +1,7 @@
 use super::*;
 use crate::{ControlPlane, Join};
 use futures::StreamExt;
+use luthier_store::StoreExt;
 use std::{path::Path, time::Duration};
 
 async fn start(env: &Env, dir: &Path) -> ControlPlane {
@@ -78,4 +79,22 @@ async fn server_or_invalid_name_is_not_revoked() {
         assert!(error.contains(cause), "{error}");
     }
     nodes.get("s1").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_not_revoked_while_a_server_of_an_earlier_release_runs() {
+    let builder = ControlPlane::builder(Env::simulated(1));
+    let cluster = builder.start().await.unwrap();
+    let store = &cluster.api().server().store;
+    let key = "/registry/luthier/masterleases/192.0.2.7:6443";
+    let lease =
+        r#"{"kind":"MasterLease","apiVersion":"luthier","metadata":{"name":"192.0.2.7:6443"}}"#;
+    store.put(key, lease).await.unwrap();
+    register(&cluster.admin()).await.unwrap();
+
+    let error = error_chain(&cluster.revoke_node("n1").await.unwrap_err());
+    assert!(error.contains("192.0.2.7:6443. Upgrade"), "{error}");
+
+    store.delete(key).await.unwrap();
+    assert!(cluster.revoke_node("n1").await.unwrap().was_registered);
 }

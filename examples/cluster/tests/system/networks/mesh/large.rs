@@ -109,6 +109,25 @@ fn pods_behind_two_nats_and_firewalls_have_services_dns_policies_logs_and_a_stat
     pods[1].lose(pods[2].http());
     testbed.sh("kubectl delete networkpolicy deny");
     pods[1].reach(pods[2].http());
+
+    revoke_and_readmit(&mut testbed, &pods);
+}
+
+/// Revokes `node-2`, which leaves the mesh, and has it join again, with a new tunnel.
+fn revoke_and_readmit(testbed: &mut Testbed, pods: &[Pod; 3]) {
+    testbed.sh("luthier node revoke node-2");
+    for pod in &pods[..2] {
+        pods[2].lose(pod.http());
+    }
+    testbed.fails("kubectl get node node-2");
+    assert_connected(&pods[..2]);
+
+    testbed.cluster.kill(2);
+    std::fs::remove_file(testbed.cluster.data_dir(2).join("pki/node-node-2")).unwrap();
+    testbed.cluster.start(2, &[]).unwrap();
+    Client::node(testbed, 2).reach(pods[1].http());
+    let through_tunnel = "kubectl get --raw /api/v1/nodes/node-2/proxy/pods";
+    await_output(testbed, through_tunnel, "PodList");
 }
 
 #[test]
