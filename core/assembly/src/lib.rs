@@ -51,6 +51,8 @@ pub mod machine;
 pub mod manifests;
 #[cfg(any(feature = "server", feature = "testing"))]
 mod node_rights;
+#[cfg(feature = "server")]
+mod own_client;
 #[cfg(any(feature = "server", feature = "worker"))]
 mod published;
 #[cfg(feature = "server")]

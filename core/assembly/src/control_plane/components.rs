@@ -450,14 +450,9 @@ pub(super) fn account(name: &str) -> Identity {
     Identity::service_account("kube-system", name).component()
 }
 
-/// Returns the client for the requests of a start, which has the role `luthier:setup`.
-pub(super) fn setup_client(api: &ApiServer) -> kube::Client {
-    api.client(Identity::new("system:luthier-setup").component())
-}
-
 /// Rejects an API on which no election can be held, and so no elected loop would ever run.
 pub(super) async fn check_leases(api: &ApiServer) -> Result<(), crate::Error> {
-    let client = setup_client(api);
+    let client = api.client(Identity::new("system:luthier-setup").component());
     let leases = client.list_api_group_resources("coordination.k8s.io/v1");
     let served = [leases.await, client.list_core_api_resources("v1").await];
     let is_absent = |found: &kube::Result<_>| match found {

@@ -1,6 +1,6 @@
 //! Starting a server: the store and the keys first, then the API, then the ports.
 
-use super::{builder::StoreWrappers, components::setup_client};
+use super::builder::StoreWrappers;
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     cluster_network::MESH_PORT,
@@ -8,6 +8,7 @@ use crate::{
     https::{Pki, certificate_error},
     join::expiry,
     machine::{self, node_name},
+    own_client::setup_client,
     server::{
         address::{Dependents, ServerAddress},
         bindings,

@@ -4,7 +4,7 @@
 //! from the moment that the first server has been restarted with the setting.
 
 use super::{BACKEND_TYPE, CONDITION, MESH_BACKEND, REASON, is_marked};
-use crate::published;
+use crate::{own_client, published};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::{
     Api, ResourceExt,
@@ -36,8 +36,9 @@ pub(crate) fn has_marks(api: &ApiServer) -> bool {
 
 /// Returns the loop, which runs until it is dropped.
 pub(crate) fn run(env: &Env, api: &ApiServer) -> impl Future + Send + use<> {
-    let user = Identity::service_account("kube-system", "luthier-mesh-marker").component();
-    let informers = Informers::new(env.clone(), api.client(user));
+    let user = Identity::service_account("kube-system", "luthier-mesh-marker");
+    let former = Identity::new("system:luthier-mesh").group("system:masters");
+    let informers = Informers::new(env.clone(), own_client::client(api, user, former));
     let marker = Marker {
         nodes: informers.all(),
         settings: published::watch(&informers),
