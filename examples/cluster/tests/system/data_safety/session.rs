@@ -204,7 +204,7 @@ impl<'a> Session<'a> {
         self.host.create_dirs(&inside);
         self.host.create_dirs(&outside);
 
-        let fill = r#"mount -t tmpfs disk "$2"; cp -aT "$1" "$2"; find "$1" -mindepth 1 -delete"#;
+        let fill = r#"mount -t tmpfs -o mode=700 disk "$2"; cp -aT "$1" "$2"; find "$1" -mindepth 1 -delete"#;
         let connect = match attachment {
             Attachment::Mount => r#"mount --bind "$2" "$1""#,
             Attachment::Link => r#"rmdir "$1"; ln -s "$2" "$1"; chown -h --reference="$2" "$1""#,
