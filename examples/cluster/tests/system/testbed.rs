@@ -50,6 +50,19 @@ impl Testbed {
         ));
     }
 
+    /// Asserts that the server's node refuses to start with `flag`. Its API starts before that.
+    #[track_caller]
+    pub(crate) fn assert_node_refuses(&mut self, flag: &str, cause: &str) {
+        let started = self.cluster.start(0, &[flag]);
+        crate::wait::eventually(cause, || {
+            let log = started
+                .as_ref()
+                .map_or_else(ToString::to_string, |()| self.cluster.log(0));
+            crate::wait::check(log, |log| log.contains(cause))
+        });
+        self.cluster.kill(0);
+    }
+
     pub(crate) fn apply(&self, manifest: &str) {
         self.file("manifest.yaml", manifest);
         self.sh("kubectl apply -f manifest.yaml");

@@ -5,7 +5,7 @@ use super::{
     probe::Client,
     web::{self, Pod, await_event},
 };
-use crate::wait::eventually;
+use crate::wait::{check, eventually};
 use luthier_lab::Topology;
 use serde_json::json;
 use std::{collections::BTreeSet, fs};
@@ -76,9 +76,11 @@ fn failing_plugin_is_named_in_events_and_leaks_no_address() {
 
     // Neither another network nor forgotten flags take the pods off their plugins.
     testbed.cluster.kill(0);
-    let refused = testbed.cluster.start(0, &["--network=ptp"]).unwrap_err();
-    assert!(refused.to_string().contains("--network cni"), "{refused}");
+    testbed.assert_node_refuses("--network=ptp", "--network cni");
     testbed.cluster.start(0, &[]).unwrap();
+    eventually("the node has started", || {
+        check(testbed.cluster.log(0), |log| log.contains(" is ready"))
+    });
     for pod in &pods {
         assert_eq!(Client::node(&testbed, 0).ask(pod.http()).pod, pod.name);
     }

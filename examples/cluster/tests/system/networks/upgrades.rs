@@ -69,11 +69,7 @@ fn cluster_of_0_1_0_keeps_its_node_ports_firewall_and_limits_until_its_defaults_
 
     testbed.cluster.kill(1);
     testbed.cluster.kill(0);
-    let refused = testbed.cluster.start(0, &["--network=none"]).unwrap_err();
-    assert!(
-        refused.to_string().contains("pods are attached"),
-        "{refused}"
-    );
+    testbed.assert_node_refuses("--network=none", "pods are attached");
     testbed.cluster.start_all(&["--defaults=0.1.1"]).unwrap();
 
     for address in public {
