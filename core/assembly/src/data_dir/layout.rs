@@ -51,9 +51,11 @@ const CREDENTIALS: Proof = Content(is_certificate_with_key);
 const GENERATED: Proof = Holds(&["#", "#.*"]);
 const HEADER: Proof = Begins(&["luthier-"]);
 const HEX: Proof = Content(|text| is_hex_or(text, "-"));
-const MAGIC: Proof = Begins(&["LUTH"]);
+const SNAPSHOT: Proof = Begins(&["LUTHSNAP"]);
 const NAMED: Proof = Json("\"luthier-");
 const PEM: Proof = Begins(&["-----BEGIN "]);
+/// The header of a store's file is preceded by its length, in one byte.
+const RAFT: Proof = Content(|text| text.get(1..).is_some_and(|rest| begins(rest, "LUTH")));
 const URLS: Proof = Begins(&["https://"]);
 
 const OF_AGENT: Proof = Beside(&["agent/agent-id", "agent/pods"], &Holds(&["*"]));
@@ -90,14 +92,14 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("pki/token-key.pem", Shared, PEM),
 
     // The store refuses files that it cannot read, and knows the remedy.
-    ("store/identity", Shared, MAGIC),
-    ("store/identity.new", Shared, MAGIC),
+    ("store/identity", Shared, RAFT),
+    ("store/identity.new", Shared, RAFT),
     ("store/lock", Shared, BLANK),
-    ("store/log-#", Shared, MAGIC),
-    ("store/log-#.new", Shared, MAGIC),
-    ("store/state-#", Shared, MAGIC),
-    ("store/state-#.new", Shared, MAGIC),
-    ("store/arriving-*.new", Shared, MAGIC),
+    ("store/log-#", Shared, RAFT),
+    ("store/log-#.new", Shared, RAFT),
+    ("store/state-#", Shared, RAFT),
+    ("store/state-#.new", Shared, RAFT),
+    ("store/arriving-*.new", Shared, RAFT),
     ("store.restoring", Shared, Holds(&["state-#*"])),
 
     ("admin/etcd.sock", Server, Socket),
@@ -113,8 +115,8 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("position", Server, HEADER),
     ("restored", Server, BLANK),
     ("snapshot-dir", Server, Content(|text| text.starts_with(['/', '.']) && !text.contains('\n'))),
-    ("snapshots/etcd-snapshot-*-#", Shared, MAGIC),
-    ("snapshots/.etcd-snapshot-*-#.*", Shared, MAGIC),
+    ("snapshots/etcd-snapshot-*-#", Shared, SNAPSHOT),
+    ("snapshots/.etcd-snapshot-*-#.*", Shared, SNAPSHOT),
 
     ("agent/agent-id", Worker, HEX),
     ("agent/pods", Worker, GENERATED),

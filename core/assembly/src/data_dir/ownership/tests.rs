@@ -68,7 +68,7 @@ fn directory_of_an_earlier_release_loses_only_what_has_a_proof() {
         ("id", "0123abcd"),
         (
             "store/log-00000001",
-            r#"LUTHRLOG "/old/storage/pvc-0000001a_default_db" "0000001a" "/k3s/pvc-0000002b_default_db""#,
+            r#"HLUTHRLOG "/old/storage/pvc-0000001a_default_db" "0000001a" "/k3s/pvc-0000002b_default_db""#,
         ),
         ("storage/pvc-0000001a_default_db/table", ""),
         ("storage/pvc-0000002b_default_db/table", ""),
