@@ -1,7 +1,10 @@
 //! The orderly end of the pods that a stopped worker has left, from what the disk records.
 
 use super::{KUBELET_DIR, Loops, paths, runtime};
-use crate::{DataDir, Error, ErrorKind};
+use crate::{
+    DataDir, Error, ErrorKind,
+    machine::{self, node_name},
+};
 use kube::{Client, client::Body};
 use luthier_core::Runner;
 use luthier_csi::Csi;
@@ -19,7 +22,7 @@ pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Res
         return Ok(());
     };
 
-    let name = crate::machine::node_name::default_in(data.path());
+    let name = node_name::remembered(data.path()).unwrap_or_else(machine::name);
     let visible_root = paths::current_root(data);
     let client = unconnected_client();
     let options = luthier_csi::Options::new(&name, &root).with_visible_root_dir(&visible_root);
