@@ -55,7 +55,6 @@ fn omitted_flags_are_kept_until_they_are_replaced_or_forgotten() {
 fn flag_that_is_harmless_to_omit_or_that_the_next_start_rules_out_is_not_kept() {
     for (first, second) in [
         ("--eviction-hard=memory.available<99%", ""),
-        ("--resolv-conf=/nonexistent/resolv.conf", ""),
         ("--rootless", "--cluster-init"),
         ("--network=cni --cni-conf-dir=/a", "--forget-flags=network"),
         ("--container-runtime-endpoint=/a --cni-bin-dir=/b", ""),
@@ -75,6 +74,19 @@ fn flag_that_is_harmless_to_omit_or_that_the_next_start_rules_out_is_not_kept() 
 
         assert!(!notes.contains("kept"), "{first}, then {second}: {notes}");
     }
+}
+
+#[test]
+fn omitted_flag_ends_once_its_file_is_gone() {
+    let temp = tempfile::tempdir().unwrap();
+    let file = temp.path().join("resolv.conf");
+    fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
+    start(temp.path(), &format!("--resolv-conf={}", file.display()));
+    fs::remove_file(file).unwrap();
+
+    let (_, notes) = start(temp.path(), "");
+
+    assert!(notes.contains("no longer apply: --resolv-conf"), "{notes}");
 }
 
 #[test]

@@ -132,63 +132,67 @@ fn server_of_0_1_0_calls_a_webhook_without_the_proxy_for_its_pulls() {
     }
 }
 
-#[test]
-fn pod_on_the_macvlan_plugin_passes_its_probe_only_while_it_is_healthy() {
-    let mut testbed = web::testbed(1, Topology::Link, &["/usr/lib/cni/macvlan"]);
-    let directory = testbed.path().join("cni");
-    let range = json!({ "subnet": "10.77.0.0/24", "rangeStart": "10.77.0.200" });
-    let macvlan = json!({
-        "type": "macvlan",
-        "master": "eth0",
-        "ipam": { "type": "host-local", "dataDir": directory, "ranges": [[range]] },
-    });
-    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [macvlan] });
-    testbed.file("cni/10-pods.conflist", list.to_string());
-    let flags = [
-        "--network=cni",
-        &format!("--cni-conf-dir={}", directory.display()),
-        &format!("--cni-bin-dir={DEBIAN_PLUGINS}"),
-    ];
-    testbed.cluster.start_all(&flags).unwrap();
-    let mut manifest = web::manifest(&testbed, "web", 0);
-    manifest["spec"]["containers"][0]["readinessProbe"] = json!({
-        "httpGet": { "port": 80, "path": "/large" }, "periodSeconds": 1, "failureThreshold": 1,
-    });
+mod large {
+    use super::*;
 
-    web::apply(&testbed, &[manifest]);
+    #[test]
+    fn pod_on_the_macvlan_plugin_passes_its_probe_only_while_it_is_healthy() {
+        let mut testbed = web::testbed(1, Topology::Link, &["/usr/lib/cni/macvlan"]);
+        let directory = testbed.path().join("cni");
+        let range = json!({ "subnet": "10.77.0.0/24", "rangeStart": "10.77.0.200" });
+        let macvlan = json!({
+            "type": "macvlan",
+            "master": "eth0",
+            "ipam": { "type": "host-local", "dataDir": directory, "ranges": [[range]] },
+        });
+        let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [macvlan] });
+        testbed.file("cni/10-pods.conflist", list.to_string());
+        let flags = [
+            "--network=cni",
+            &format!("--cni-conf-dir={}", directory.display()),
+            &format!("--cni-bin-dir={DEBIAN_PLUGINS}"),
+        ];
+        testbed.cluster.start_all(&flags).unwrap();
+        let mut manifest = web::manifest(&testbed, "web", 0);
+        manifest["spec"]["containers"][0]["readinessProbe"] = json!({
+            "httpGet": { "port": 80, "path": "/large" }, "periodSeconds": 1, "failureThreshold": 1,
+        });
 
-    let pod = Pod::running(&testbed, "web");
-    Client::node(&testbed, 0).connect(pod.http()).unwrap_err();
-    testbed.sh("kubectl exec web -- rm /www/large");
-    testbed.sh("kubectl wait --for=condition=Ready=false pod/web --timeout=1m");
-}
+        web::apply(&testbed, &[manifest]);
 
-#[test]
-fn load_balancer_takes_the_health_port_and_gives_it_back() {
-    // The userspace proxy has to listen on the port itself.
-    for network in ["--network=ptp", "--network=none"] {
-        let mut testbed = web::testbed(1, Topology::Link, &[]);
-        testbed.cluster.start_all(&[network]).unwrap();
-        let target = (testbed.cluster.addresses(0)[0], HEALTH_PORT);
-        let await_page = |path: &str, part: &str| {
-            eventually(&format!("{path} is served with {network}"), || {
-                let stream = Client::outside(&testbed).connect(target);
-                let page = stream.and_then(|stream| get(stream, path));
-                check(format!("{page:?}"), |page| page.contains(part))
-            });
-        };
-        await_page("/healthz", "lastUpdated");
-        web::apply(&testbed, &[web::manifest(&testbed, "web", 0)]);
+        let pod = Pod::running(&testbed, "web");
+        Client::node(&testbed, 0).connect(pod.http()).unwrap_err();
+        testbed.sh("kubectl exec web -- rm /www/large");
+        testbed.sh("kubectl wait --for=condition=Ready=false pod/web --timeout=1m");
+    }
 
-        let ports = json!([{ "port": HEALTH_PORT, "targetPort": 80 }]);
-        Service::create(
-            &testbed,
-            "web",
-            json!({ "type": "LoadBalancer", "ports": ports }),
-        );
-        await_page("/large", "xxxx");
+    #[test]
+    fn load_balancer_takes_the_health_port_and_gives_it_back() {
+        // The userspace proxy has to listen on the port itself.
+        for network in ["--network=ptp", "--network=none"] {
+            let mut testbed = web::testbed(1, Topology::Link, &[]);
+            testbed.cluster.start_all(&[network]).unwrap();
+            let target = (testbed.cluster.addresses(0)[0], HEALTH_PORT);
+            let await_page = |path: &str, part: &str| {
+                eventually(&format!("{path} is served with {network}"), || {
+                    let stream = Client::outside(&testbed).connect(target);
+                    let page = stream.and_then(|stream| get(stream, path));
+                    check(format!("{page:?}"), |page| page.contains(part))
+                });
+            };
+            await_page("/healthz", "lastUpdated");
+            web::apply(&testbed, &[web::manifest(&testbed, "web", 0)]);
 
-        testbed.sh("kubectl delete service web");
-        await_page("/healthz", "lastUpdated");
+            let ports = json!([{ "port": HEALTH_PORT, "targetPort": 80 }]);
+            Service::create(
+                &testbed,
+                "web",
+                json!({ "type": "LoadBalancer", "ports": ports }),
+            );
+            await_page("/large", "xxxx");
+
+            testbed.sh("kubectl delete service web");
+            await_page("/healthz", "lastUpdated");
+        }
     }
 }
