@@ -45,7 +45,10 @@ pub(super) async fn load(
     let table = format!("table inet {}", name(id));
     let rules = rules(id, traffic, allowed).join("\n");
     let chain = format!("chain input {{\ntype filter hook input priority 20;\n{rules}\n}}");
-    let script = format!("add {table}\ndelete {table}\n{table} {{\n{chain}\n}}\n");
+    let sets = PROTOCOLS
+        .map(|protocol| frontend_set(traffic, protocol))
+        .join("\n");
+    let script = format!("add {table}\ndelete {table}\n{table} {{\n{sets}\n{chain}\n}}\n");
     nft.run(&script).await.map(drop)
 }
 
@@ -60,22 +63,29 @@ fn name(id: NodeId) -> String {
     format!("luthier-{id}-firewalld")
 }
 
+/// Declares the set of the frontends' ports. nft 1.0 lists an anonymous one in a form that it cannot
+/// load, which would spoil a saved ruleset.
+fn frontend_set(traffic: &ClusterTraffic, protocol: Protocol) -> String {
+    let ports = traffic
+        .frontend_ports
+        .iter()
+        .filter(|port| port.0 == protocol);
+    let elements = set(ports.map(|port| port.1)).map(|ports| format!("elements = {ports};"));
+    let elements = elements.unwrap_or_default();
+    let protocol = protocol_name(protocol);
+    format!("set frontends-{protocol} {{ type inet_service; {elements} }}")
+}
+
 fn rules(id: NodeId, traffic: &ClusterTraffic, allowed: &BTreeSet<Opening>) -> Vec<String> {
     let accept = |packets: String| format!("{packets} accept");
     let reject = |packets: String| format!("{packets} reject");
     let mut rules = Vec::from_iter(open(traffic, allowed).into_iter().map(accept));
 
-    for protocol in PROTOCOLS {
-        let ports = traffic
-            .frontend_ports
-            .iter()
-            .filter(|port| port.0 == protocol);
-        if let Some(ports) = set(ports.map(|port| port.1)) {
-            let protocol = protocol_name(protocol);
-            rules.push(format!(
-                "ct status dnat meta l4proto {protocol} ct original proto-dst {ports} reject"
-            ));
-        }
+    let protocols = BTreeSet::from_iter(traffic.frontend_ports.iter().map(|port| port.0));
+    for name in protocols.into_iter().map(protocol_name) {
+        rules.push(format!(
+            "ct status dnat meta l4proto {name} ct original proto-dst @frontends-{name} reject"
+        ));
     }
     let of_pods = traffic.host_pod_ports.iter().take(MAX_RULES_PER_LIST);
     rules.extend(of_pods.map(to_port).map(accept));
@@ -227,11 +237,12 @@ mod tests {
             "udp dport 8472 accept",
             "tcp dport 80-90 accept",
             "ct status dnat ct original ip daddr { 10.43.0.10/32 } accept",
-            "ct status dnat meta l4proto tcp ct original proto-dst { 30080 } reject",
+            "ct status dnat meta l4proto tcp ct original proto-dst @frontends-tcp reject",
             "tcp dport 7946 accept",
             "iifname \"l00000001*\" reject",
             "ip saddr { 10.42.0.0/24, 192.0.2.2/32 } reject",
         ];
         assert_eq!(rules(NodeId::new(1), &traffic, &allowed)[3..], expected);
+        assert!(frontend_set(&traffic, Protocol::Tcp).contains("{ 30080 }"));
     }
 }
