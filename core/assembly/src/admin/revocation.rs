@@ -1,7 +1,7 @@
 //! The revocation of a node.
 
 use super::NAMESPACE;
-use crate::{Error, ErrorKind, server::store::failed};
+use crate::{Error, ErrorKind};
 use k8s_openapi::api::{
     certificates::v1::CertificateSigningRequest,
     core::v1::{ConfigMap, Node, Pod},
@@ -51,7 +51,7 @@ pub async fn revoke_node(env: &Env, client: Client, name: &str) -> Result<Revoke
     }
 
     let node = Api::<Node>::all(client.clone()).get_opt(name).await;
-    let node = node.map_err(failed(ErrorKind::Request, OP))?;
+    let node = node.map_err(request_failed)?;
     let was_registered = node.is_some();
     if node.is_some_and(|node| node.labels().contains_key(SERVER_LABEL)) {
         let text = format!(
@@ -68,7 +68,7 @@ pub async fn revoke_node(env: &Env, client: Client, name: &str) -> Result<Revoke
         let text = format!(
             "the certificates of {name} are revoked, but its Node or its pods may remain: {}. \
              Revoke it again",
-            error_chain(&error)
+            describe(&error)
         );
         Error::message(ErrorKind::Request, text).with_op(OP)
     })?;
@@ -88,7 +88,7 @@ async fn record(client: &Client, node: &str, generation: Generation) -> Result<(
 
     // Any server would store the record. One that enforces it fills in the version.
     let tried = maps.patch(&name, &params.clone().dry_run(), &record).await;
-    let tried = tried.map_err(failed(ErrorKind::Request, OP))?;
+    let tried = tried.map_err(request_failed)?;
     let data = tried.data.unwrap_or_default();
     if data.get("version").is_none_or(String::is_empty) {
         let text = "this API server cannot revoke nodes: upgrade all servers first";
@@ -96,7 +96,7 @@ async fn record(client: &Client, node: &str, generation: Generation) -> Result<(
     }
 
     let written = maps.patch(&name, &params, &record).await;
-    written.map(drop).map_err(failed(ErrorKind::Request, OP))
+    written.map(drop).map_err(request_failed)
 }
 
 async fn remove_objects(client: &Client, name: &str) -> kube::Result<()> {
@@ -133,6 +133,18 @@ async fn remove_objects(client: &Client, name: &str) -> kube::Result<()> {
         }
     }
     Ok(())
+}
+
+fn request_failed(error: kube::Error) -> Error {
+    Error::message(ErrorKind::Request, describe(&error)).with_op(OP)
+}
+
+/// Returns the server's message without the dump of its whole `Status` that kube appends.
+fn describe(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => error_chain(other),
+    }
 }
 
 fn at_once(uid: Option<String>) -> DeleteParams {
