@@ -527,7 +527,7 @@ async fn volume_with_a_damaged_file_stays_in_use_until_it_is_unmounted() {
         }
         lab.add_volume("ReadWriteOnce", "Filesystem").await;
         lab.attach(json!({"attached": true})).await;
-        let target = lab.add_pod("a").await.join(MOUNT);
+        let pod_dir = lab.add_pod("a").await;
         lab.await_phase("a", "Running").await;
 
         lab.stop_agent().await;
@@ -535,24 +535,26 @@ async fn volume_with_a_damaged_file_stays_in_use_until_it_is_unmounted() {
             let directory = lab.root().join(shared_directory(&disk()));
             directory.join("vol_data.json")
         } else {
-            target.with_file_name("vol_data.json")
+            pod_dir.join(MOUNT).with_file_name("vol_data.json")
         };
         fs::write(file, "damaged").unwrap();
+        // A pod that is still there would write the file again.
+        let force = DeleteParams::default().grace_period(0);
+        lab.pods().delete("a", &force).await.unwrap();
         lab.start_agent().await;
-        lab.register().await;
-        if is_staged {
-            lab.delete_pod("a").await;
-            lab.await_removal("a").await;
-        }
         report_in_use(&lab.csi().host).await.unwrap();
         assert_eq!(lab.volumes_in_use().await, [disk().to_string()]);
 
-        // The next pod writes the staged volume's file again.
+        lab.register().await;
+        lab.until("the cleanup", async || !pod_dir.exists()).await;
         if is_staged {
-            lab.add_pod("a").await;
-            lab.await_phase("a", "Running").await;
+            report_in_use(&lab.csi().host).await.unwrap();
+            assert_eq!(lab.volumes_in_use().await, [disk().to_string()]);
+
+            lab.add_pod("b").await;
+            lab.await_phase("b", "Running").await;
+            lab.delete_pod("b").await;
         }
-        lab.delete_pod("a").await;
         lab.until("the release", async || {
             lab.volumes_in_use().await.is_empty()
         })
