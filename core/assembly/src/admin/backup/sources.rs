@@ -140,7 +140,7 @@ impl Sources {
                          `Backup::without_volumes`"
                     )));
                 }
-                (Ok(real), Place::Provisioned(_)) => self.add_provisioned(&path, real),
+                (Ok(real), Place::Provisioned(_)) => self.add_provisioned(dir, &path, real),
                 (Ok(real), Place::Fixed(written)) if holds_data(&real, dir) => {
                     // With its UID, no file of the user's has that name in another `storage`.
                     self.add_fixed(&format!("pvc-{uid}_{name:.200}"), &written, real);
@@ -153,10 +153,15 @@ impl Sources {
         Ok(())
     }
 
-    fn add_provisioned(&mut self, located: &Path, real: PathBuf) {
+    fn add_provisioned(&mut self, dir: &Path, located: &Path, real: PathBuf) {
         let name = Path::new(VOLUMES).join(located.file_name().unwrap_or_default());
         self.all.retain(|source| source.item.path.as_path() != name);
-        self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(located.into()));
+
+        // A restore uses the disk behind a link only if the link is still there.
+        let inside = dir.join(&name);
+        let is_inside = inside.canonicalize().is_ok_and(|found| found == real);
+        let origin = if is_inside { inside.as_path() } else { located };
+        self.add(name, Role::Volume, real).origin = Some(Origin::Provisioned(origin.into()));
     }
 
     fn add_fixed(&mut self, name: &str, written: &Path, real: PathBuf) {

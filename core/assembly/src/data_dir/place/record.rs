@@ -40,6 +40,9 @@ pub(super) struct Record {
     /// The storage paths that the node has used, the newest first. Those inside the directory are
     /// relative, here and below.
     pub(super) storage_paths: Vec<PathBuf>,
+    /// The directories to which those paths have led through links. Volumes are named by them.
+    #[serde(default)]
+    pub(super) link_targets: BTreeSet<PathBuf>,
     /// The mount point of each storage path that is on another disk than the directory.
     pub(super) disks: BTreeMap<PathBuf, PathBuf>,
 }
@@ -83,6 +86,7 @@ impl Record {
             former_paths: BTreeSet::new(),
             relocated: BTreeMap::new(),
             storage_paths: Vec::new(),
+            link_targets: BTreeSet::new(),
             disks: BTreeMap::new(),
         })
     }

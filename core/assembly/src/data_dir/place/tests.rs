@@ -259,3 +259,20 @@ fn volumes_that_were_restored_from_outside_paths_move_with_the_directory() {
         disk.at("c/storage/db/inner")
     );
 }
+
+#[cfg(feature = "worker")]
+#[test]
+fn volume_follows_a_storage_link_that_is_replaced_once_its_files_are_copied() {
+    let disk = Disk::new();
+    disk.rename("a/storage", "large");
+    symlink(disk.at("large"), disk.at("a/storage")).unwrap();
+    VolumeRoots::claim(&disk.open("a"), "node", None).unwrap();
+    let written = disk.at("large/pvc-1");
+    let roots = VolumeRoots::of(&disk.at("a")).unwrap();
+
+    fs::remove_file(disk.at("a/storage")).unwrap();
+    assert_eq!(roots.locate(&written), written);
+
+    disk.copy("large", "a/storage");
+    assert_eq!(roots.locate(&written), disk.at("a/storage/pvc-1"));
+}

@@ -17,7 +17,7 @@ mod restore;
 use super::{is_same_file, record::Record, users::PODS_DIR};
 use crate::Error;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -29,6 +29,8 @@ pub(crate) struct VolumeRoots {
     dir: PathBuf,
     /// The storage paths other than the default one.
     others: Vec<PathBuf>,
+    /// The directories to which a storage path has been a link.
+    link_targets: BTreeSet<PathBuf>,
     /// The outside paths whose files may be in the directory now, with their relative places.
     relocated: BTreeMap<PathBuf, PathBuf>,
     is_derived: bool,
@@ -40,6 +42,7 @@ impl VolumeRoots {
         let mut roots = Self {
             dir: dir.to_owned(),
             others: Vec::new(),
+            link_targets: BTreeSet::new(),
             relocated: BTreeMap::new(),
             is_derived: is_newly_restored(dir),
         };
@@ -48,6 +51,7 @@ impl VolumeRoots {
             let paths = record.storage_paths.iter();
             let own = paths.filter(|path| !is_copy || path.is_relative());
             roots.others = own.map(|path| dir.join(path)).collect();
+            roots.link_targets = record.link_targets;
             roots.is_derived |= record.derived_at.is_some() || is_copy;
 
             let homes = record.former_paths.into_iter().chain([record.path]);
@@ -70,7 +74,9 @@ impl VolumeRoots {
         let is_own = self.contains(parent);
         let in_default = self.dir.join(DEFAULT_ROOT).join(name);
 
-        let mut candidates = Vec::from_iter(is_trusted.then(|| written.to_owned()));
+        // Once a link is replaced, its target has only the volumes that were not copied.
+        let is_left = !is_own && self.link_targets.contains(parent);
+        let mut candidates = Vec::from_iter((is_trusted && !is_left).then(|| written.to_owned()));
         candidates.push(in_default.clone());
         candidates.extend(self.others.iter().map(|root| root.join(name)));
 

@@ -34,6 +34,9 @@ impl VolumeRoots {
 pub(super) fn check(record: &mut Record, dir: &Path, root: &Path) -> Result<(), Error> {
     // First, because reading the directory triggers an automount.
     let is_empty = entries(root).all(|path| marker::read(&path).is_some());
+    let target = root.canonicalize().ok().filter(|target| target != root);
+    record.link_targets.extend(target);
+
     let mounts = match MountTable::read() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(|e| explain(root, &e))?,
