@@ -76,6 +76,7 @@ fn recorded_servers(data_dir: &Path) -> Outcome<String> {
     let file = data_dir.join(SERVERS_FILE);
     let text = match fs::read_to_string(&file) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
+        Ok(_) if !DataDir::has_own(data_dir, SERVERS_FILE) => String::new(),
         read => read.context(file.display())?,
     };
 

@@ -31,10 +31,14 @@ pub(crate) async fn run(path: &Path, grace_limit: Duration) -> Outcome {
 /// Stops the process in the data directory at `path` and removes its pods. Returns the directory,
 /// locked.
 pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcome<DataDir> {
-    if let Err(error) = File::open(path.join("id")) {
+    // The lock in another program's directory names a process that must not be stopped.
+    let fault = File::open(path.join("id")).err().map(|error| error.kind());
+    if fault.is_some() || !DataDir::has_own(path, "id") {
         let path = path.display();
-        return Err(match error.kind() {
-            io::ErrorKind::PermissionDenied => format!("{path} belongs to another user: use sudo"),
+        return Err(match fault {
+            Some(io::ErrorKind::PermissionDenied) => {
+                format!("{path} belongs to another user: use sudo")
+            }
             _ => format!("{path} is not a Luthier data directory: set --data-dir"),
         }
         .into());

@@ -12,7 +12,7 @@ use crate::{
     config::{has_value_name, is_given},
 };
 use clap::{ArgMatches, Command};
-use luthier::kubelet::KubeletOptions;
+use luthier::{DataDir, kubelet::KubeletOptions};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -104,7 +104,7 @@ impl NodeFlags {
     /// Reads the record in `data_dir`, without the flags that `forgotten` names.
     pub(crate) fn read(data_dir: &Path, forgotten: &[String]) -> Outcome<Self> {
         let file = data_dir.join(FILE);
-        if forgotten.iter().any(|name| name == ALL) || !file.exists() {
+        if forgotten.iter().any(|name| name == ALL) || !DataDir::has_own(data_dir, FILE) {
             return Ok(Self::default());
         }
 

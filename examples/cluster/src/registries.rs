@@ -2,7 +2,7 @@
 
 use crate::{Context, Outcome, args::Node};
 use clap::Args;
-use luthier::{kubelet::KubeletOptions, runtime_oci::Registries};
+use luthier::{DataDir, kubelet::KubeletOptions, runtime_oci::Registries};
 use std::{
     env, fs, io,
     path::{self, Path, PathBuf},
@@ -75,6 +75,9 @@ impl PullFlags {
 
     /// Takes the flags that are not given from the node's last start.
     pub(crate) fn or_recorded(mut self, data_dir: &Path) -> Outcome<Self> {
+        if !DataDir::has_own(data_dir, RECORD) {
+            return Ok(self);
+        }
         let file = data_dir.join(RECORD);
         let text = read_record(&file).context(file.display())?;
         let recorded = |name: &str| {

@@ -81,7 +81,7 @@ pub(crate) fn for_server(args: &Server) -> Outcome {
     let dir = &args.data.data_dir;
     let is_held = is_held(dir);
     // A server that has had peers stays as it was.
-    let has_peers = !is_held && dir.join("peer-address").exists();
+    let has_peers = !is_held && DataDir::has_own(dir, "peer-address");
     let obstacle = obstacle(args).or(has_peers.then_some(ONE_NODE));
     let is_of_interest = !args.disable_agent || args.node.rootless.is_some();
     if is_machine_root() || args.node.rootless == Some(false) || obstacle.is_some() {

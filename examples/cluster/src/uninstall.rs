@@ -28,7 +28,8 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
     }
 
     // A service that never started has no data directory.
-    let has_data = path.join("id").try_exists().context(path.display())?;
+    let has_data =
+        path.join("id").try_exists().context(path.display())? && DataDir::has_own(&path, "id");
     if has_data || unit.is_none() {
         let data = down::stop_and_purge(&path, args.grace.limit()).await?;
         announce("removed the pods and their network");
@@ -57,7 +58,7 @@ fn announce_kept_data(path: &Path) {
         path.display()
     ));
 
-    let is_server = path.join(kubeconfig::FILE_NAME).exists();
+    let is_server = DataDir::has_own(path, kubeconfig::FILE_NAME);
     if !is_server && DataDir::has_node_keys(path) {
         announce(
             "it includes the node's keys, with which this machine can rejoin without a token: to \

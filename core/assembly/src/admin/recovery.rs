@@ -2,8 +2,7 @@
 
 use crate::{
     Error,
-    data_dir::check_unshared,
-    data_dir::write_atomically,
+    data_dir::{check_replaceable, check_unshared, write_atomically},
     remote::guard::POSITION_FILE,
     server::{
         identity::RESTORED_FILE,
@@ -30,12 +29,13 @@ pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, 
     const OP: &str = "recover";
     let dir = dir.as_ref();
     check_unshared(dir).map_err(|e| e.with_op(OP))?;
+    let marker = dir.join(RESTORED_FILE);
+    check_replaceable(&marker).map_err(|e| e.with_op(OP))?;
     drop(check(env, dir).await.map_err(|e| e.with_op(OP))?);
     let recovered = RaftStore::recover(env, dir.join("store")).await;
     let recovered = recovered.map_err(|e| offline_error(dir, &e).with_op(OP))?;
 
     // Soon after a restore, the jump is too small to show agents that revisions were given up.
-    let marker = dir.join(RESTORED_FILE);
     if dir.join(POSITION_FILE).exists() && !marker.exists() {
         write_atomically(&marker, "").map_err(|e| e.with_op(OP))?;
     }

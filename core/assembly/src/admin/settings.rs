@@ -1,7 +1,7 @@
 //! The cluster's settings, as a machine's data directory has them.
 
 use crate::{
-    Error, ErrorKind,
+    DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain},
     published::CACHE_FILE,
     server::{datastore::Choice, settings, store::check},
@@ -23,14 +23,15 @@ pub async fn recorded_settings(
 ) -> Result<BTreeMap<String, String>, Error> {
     let dir = dir.as_ref();
     let read = async {
-        let had_store = dir.join(CLUSTER_ID_FILE).exists()
+        let had_store = DataDir::has_own(dir, CLUSTER_ID_FILE)
             && matches!(Choice::recorded(dir)?, None | Some(Choice::Raft));
-        if had_store || dir.join("store").is_dir() {
+        if had_store || DataDir::has_own(dir, "store") {
             return settings::recorded_in(&check(env, dir).await?);
         }
 
         let file = dir.join(CACHE_FILE);
         match fs::read(&file) {
+            Ok(_) if !DataDir::has_own(dir, CACHE_FILE) => Ok(BTreeMap::new()),
             Ok(json) => serde_json::from_slice(&json).map_err(|e| {
                 let text = format!(
                     "{}: {e}. The agent's next start replaces it",

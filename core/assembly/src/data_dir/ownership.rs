@@ -59,6 +59,32 @@ struct Candidate {
 }
 
 impl DataDir {
+    /// Returns whether the directory at `path` has the entry `name`, and that is not a file of the
+    /// user's under one of Luthier's names. A folder counts unless all of its content is the user's.
+    ///
+    /// Call it before you read a file of a directory that is not open. It changes nothing, and blocks.
+    pub fn has_own(path: &Path, name: &str) -> bool {
+        let entry = path.join(name);
+        if is_vacant(&entry) || entry.symlink_metadata().is_err() {
+            return entry.exists();
+        }
+        let Ok(ownership) = Ownership::load(path) else {
+            // Opening the directory reports the fault.
+            return true;
+        };
+
+        // Before the first use only the content can decide, and there is no ID yet.
+        let Record { owned, foreign, .. } = &ownership.record;
+        let alike = foreign
+            .iter()
+            .filter(|_| ownership.saved.is_none() && name != "id");
+        ownership.owns(name)
+            || owned
+                .iter()
+                .chain(alike)
+                .any(|own| Path::new(own).starts_with(name))
+    }
+
     /// Reserves the paths of a worker's files. A starting worker does so itself: call this to fail
     /// before anything else has started. Blocks.
     ///
@@ -115,6 +141,12 @@ impl Ownership {
     /// Reads or derives the record, and writes nothing. Fails if opening the directory would
     /// overwrite a foreign file.
     pub(super) fn read(root: &Path) -> Result<Self, Error> {
+        let mut ownership = Self::load(root)?;
+        ownership.reserve(Part::Directory)?;
+        Ok(ownership)
+    }
+
+    fn load(root: &Path) -> Result<Self, Error> {
         let saved = read_record(&root.join(FILE))?;
         let mut ownership = Self {
             root: root.to_owned(),
@@ -124,7 +156,6 @@ impl Ownership {
             may_write: false,
         };
         ownership.settle();
-        ownership.reserve(Part::Directory)?;
         Ok(ownership)
     }
 

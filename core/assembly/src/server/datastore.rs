@@ -43,6 +43,7 @@ impl Choice {
     pub(crate) fn recorded(dir: &Path) -> Result<Option<Self>, Error> {
         let file = dir.join(FILE);
         match fs::read(&file) {
+            Ok(_) if !DataDir::has_own(dir, FILE) => Ok(None),
             Ok(json) => serde_json::from_slice(&json).map_err(|e| {
                 let file = file.display();
                 let text = format!(

@@ -192,6 +192,7 @@ impl Snapshotter {
 pub(crate) fn recorded_dir(data: &Path) -> Result<PathBuf, Error> {
     let file = data.join(DIR_FILE);
     match fs::read(&file) {
+        Ok(_) if !DataDir::has_own(data, DIR_FILE) => Ok(data.join(DEFAULT_DIR)),
         Ok(path) => Ok(data.join(OsString::from_vec(path))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(data.join(DEFAULT_DIR)),
         Err(e) => Err(explain(&file, &e)),

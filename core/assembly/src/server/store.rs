@@ -149,7 +149,7 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
     let dir = dir.as_ref();
     let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
     let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
-    if record.exists() && !store.join("identity").exists() {
+    if !store.join("identity").exists() && DataDir::has_own(dir, CLUSTER_ID_FILE) {
         let store = store.display();
         let message = format!(
             "the store in {store} is missing or incomplete. {}",

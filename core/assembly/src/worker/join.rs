@@ -169,7 +169,8 @@ async fn recorded_settings(
     let cached: Option<BTreeMap<String, String>> = cached
         .and_then(|json| serde_json::from_slice(&json).ok())
         .or_else(|| {
-            let domain = std::fs::read_to_string(data.join(DOMAIN_FILE)).ok()?;
+            let domain = std::fs::read_to_string(data.join(DOMAIN_FILE)).ok();
+            let domain = domain.filter(|_| !data.is_foreign(DOMAIN_FILE))?;
             Some(BTreeMap::from([(
                 published::CLUSTER_DOMAIN.to_owned(),
                 domain,

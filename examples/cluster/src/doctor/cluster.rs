@@ -33,7 +33,7 @@ pub(super) fn node_name(start: &Start<'_>) -> String {
 pub(super) async fn server(start: &Start<'_>) -> Findings {
     let urls = server_urls(start);
     skip_if(urls.is_empty(), "no --server is given")?;
-    let is_member = !start.is_agent && start.data_dir.join("store").exists();
+    let is_member = !start.is_agent && DataDir::has_own(start.data_dir, "store");
     skip_if(is_member, "this server has joined already")?;
 
     let results = join_all(urls.iter().map(|url| reach(&start.env, url))).await;
@@ -60,7 +60,9 @@ pub(super) async fn server(start: &Start<'_>) -> Findings {
 fn server_urls(start: &Start<'_>) -> Vec<String> {
     let file = start.data_dir.join(agent::SERVERS_FILE);
     let given = start.server.clustering.server.clone();
-    let given = given.unwrap_or_else(|| fs::read_to_string(file).unwrap_or_default());
+    let is_recorded = DataDir::has_own(start.data_dir, agent::SERVERS_FILE);
+    let recorded = fs::read_to_string(file).ok().filter(|_| is_recorded);
+    let given = given.or(recorded).unwrap_or_default();
     let learned = DataDir::learned_servers(start.data_dir);
 
     let mut urls = Vec::<String>::new();

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::server::bind_address;
 use luthier::{
+    DataDir,
     net::ErrorKind,
     net_linux::{FirewallReport, FirewallState, check_nftables, find_firewalls},
 };
@@ -112,7 +113,7 @@ pub(super) fn ports(start: &Start<'_>) -> Findings {
         wanted.push((api, "--https-listen-port", "--bind-address"));
 
         let clustering = &server.clustering;
-        let had_peers = fs::exists(start.data_dir.join("peer-address")).unwrap_or(false);
+        let had_peers = DataDir::has_own(start.data_dir, "peer-address");
         if clustering.cluster_init || clustering.server.is_some() || had_peers {
             let peers = SocketAddr::new(ip, clustering.peer_port);
             wanted.push((peers, "--peer-port", "--bind-address"));

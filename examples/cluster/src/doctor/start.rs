@@ -136,7 +136,7 @@ pub(super) fn skip_if(condition: bool, reason: &'static str) -> Result<(), Skipp
 /// Returns whether the data directory, or else the token, is that of an agent.
 fn is_agent(args: &Server) -> bool {
     let dir = &args.data.data_dir;
-    if dir.join(crate::kubeconfig::FILE_NAME).exists() || dir.join("store").exists() {
+    if DataDir::has_own(dir, crate::kubeconfig::FILE_NAME) || DataDir::has_own(dir, "store") {
         return false;
     }
     if DataDir::has_node_keys(dir) {

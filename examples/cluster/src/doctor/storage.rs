@@ -10,7 +10,7 @@ use crate::{
     output::{size, timestamp},
     wording,
 };
-use luthier::{admin, runtime_oci::Registries};
+use luthier::{DataDir, admin, runtime_oci::Registries};
 use nix::{
     errno::Errno,
     sys::statvfs::statvfs,
@@ -196,7 +196,7 @@ pub(super) fn files(start: &Start<'_>) -> Findings {
 
     // A server that has a store needs its token no longer.
     let clustering = &start.server.clustering;
-    if clustering.server.is_some() && !start.data_dir.join("store").exists() {
+    if clustering.server.is_some() && !DataDir::has_own(start.data_dir, "store") {
         check(
             "--token or --token-file",
             agent::token(&clustering.token).err(),

@@ -8,7 +8,7 @@ use crate::{
     node_flags::NodeFlags,
 };
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
-use luthier::Defaults;
+use luthier::{DataDir, Defaults};
 use std::{ffi::OsString, path::PathBuf};
 
 /// Adds the recorded flags and defaults to `cli`, which was parsed from `words` into `matches`.
@@ -26,7 +26,9 @@ pub(super) fn complete(
     };
     let defaults = match node.defaults {
         Some(given) => given,
-        None if dir.join("id").exists() || dir.join("id-copy").exists() => Defaults::of(&dir)?,
+        None if DataDir::has_own(&dir, "id") || DataDir::has_own(&dir, "id-copy") => {
+            Defaults::of(&dir)?
+        }
         // The directory is new, or the start reports why it cannot be opened.
         None => Defaults::LATEST,
     };

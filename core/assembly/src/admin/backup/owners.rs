@@ -1,7 +1,7 @@
 //! The owners of files as pods see them, where the disk shows others.
 
 use super::index::Entry;
-use crate::{Error, remote::guard::POSITION_FILE};
+use crate::{DataDir, Error, remote::guard::POSITION_FILE};
 use nix::unistd::{getegid, geteuid};
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -24,8 +24,8 @@ impl PodOwners {
     pub(super) fn of(dir: &Path) -> Result<Self, Error> {
         // Each start replaces this file, so it belongs to the user who last ran the node.
         let (user, group) = match fs::metadata(dir.join(POSITION_FILE)) {
-            Ok(found) => (found.uid(), found.gid()),
-            Err(_) => (geteuid().as_raw(), getegid().as_raw()),
+            Ok(found) if DataDir::has_own(dir, POSITION_FILE) => (found.uid(), found.gid()),
+            _ => (geteuid().as_raw(), getegid().as_raw()),
         };
         Ok(Self {
             user,
@@ -33,8 +33,12 @@ impl PodOwners {
             #[cfg(feature = "rootless")]
             translation: luthier_rootless::IdTranslation::of(user, group),
             #[cfg(feature = "rootless")]
-            recorded: luthier_rootless::RecordedOwners::read(&dir.join("owners"))
-                .map_err(|e| Error::caused(crate::ErrorKind::DataDir, &e))?,
+            recorded: if DataDir::has_own(dir, "owners") {
+                luthier_rootless::RecordedOwners::read(&dir.join("owners"))
+                    .map_err(|e| Error::caused(crate::ErrorKind::DataDir, &e))?
+            } else {
+                luthier_rootless::RecordedOwners::default()
+            },
         })
     }
 

@@ -7,7 +7,7 @@ use super::{
     tree::extract::{STAGING, is_vacant},
     volumes::{Place, Volume},
 };
-use crate::{Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
+use crate::{DataDir, Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -37,6 +37,9 @@ impl Sources {
             let unreadable = |e: io::Error| file_error(&path, &e);
             if path.is_symlink() && !path.try_exists().map_err(unreadable)? {
                 self.omitted.push(format!("{name}: the link leads nowhere"));
+            } else if name.starts_with("node-") && path.exists() && !DataDir::has_own(dir, name) {
+                self.omitted
+                    .push(format!("{name}: it is not known to be Luthier's"));
             } else if !is_vacant(&path).map_err(unreadable)? {
                 self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
             }
@@ -46,7 +49,9 @@ impl Sources {
 
     pub(super) fn add_images(&mut self, dir: &Path) -> Result<(), Error> {
         let store = dir.join(IMAGES);
-        if is_vacant(&store.join("images")).map_err(|e| file_error(&store, &e))? {
+        if is_vacant(&store.join("images")).map_err(|e| file_error(&store, &e))?
+            || !DataDir::has_own(dir, "containers/images")
+        {
             return Ok(());
         }
 

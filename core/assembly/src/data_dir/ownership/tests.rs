@@ -156,3 +156,19 @@ fn certificate_of_another_tool_stops_a_server_and_one_copied_with_the_keys_does_
         );
     }
 }
+
+#[test]
+fn closed_directory_has_its_own_entries_and_not_those_of_the_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let has = |name| DataDir::has_own(dir.path(), name);
+    write(dir.path(), "id", "1234");
+    write(dir.path(), "peer-address", "mine");
+    write(dir.path(), "store/notes", "mine");
+    let names = ["id", "position", "peer-address", "store"];
+    assert_eq!(names.map(has), [false; 4]);
+
+    fs::remove_file(dir.path().join("id")).unwrap();
+    drop(DataDir::open(&dir).unwrap());
+    write(dir.path(), "position", "luthier-position 1");
+    assert_eq!(names.map(has), [true, true, false, false]);
+}
