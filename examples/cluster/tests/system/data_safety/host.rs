@@ -174,13 +174,24 @@ impl Host<'_> {
     }
 
     pub(super) fn kubectl(&self, dir: Dir, args: &[&str]) {
+        output(&mut self.kubectl_command(dir, args)).unwrap();
+    }
+
+    pub(super) fn print_events(&self, dir: Dir) {
+        let args = ["get", "pods,events", "--request-timeout=10s"];
+        let listed = output(&mut self.kubectl_command(dir, &args));
+        eprintln!("dir-{dir}:\n{}", listed.unwrap_or_else(|e| e.to_string()));
+    }
+
+    fn kubectl_command(&self, dir: Dir, args: &[&str]) -> Command {
         let mut command = Command::new(require::program("kubectl"));
         command
             .args(args)
             .env_clear()
             .envs([RARE_GO_GC])
-            .env("HOME", &self.base);
-        output(command.env("KUBECONFIG", self.dir(dir).join("kubeconfig"))).unwrap();
+            .env("HOME", &self.base)
+            .env("KUBECONFIG", self.dir(dir).join("kubeconfig"));
+        command
     }
 
     pub(super) fn create_objects(&self, dir: Dir, manifest: &str) {

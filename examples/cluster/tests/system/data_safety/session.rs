@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | any | may, naming a foreign file in its way | move the file away |
 //! | a start after a move or copy with a running pod | may | `luthier down` |
-//! | a start of a copy whose link leads to the original's volume | must | copy the files |
+//! | a start of a copy, or else of its idle original, that share a volume | must | copy the files |
 //! | `--remove-data` with a mount inside | must | unmount |
 //! | `--remove-data` without a cluster | may | |
 //! | a restore over a cluster | must | |
@@ -348,14 +348,38 @@ impl<'a> Session<'a> {
         });
 
         if let Some(disk) = linked {
-            self.host
-                .start(to)
-                .expect_err("a copy should not start on its original's volume");
+            self.expect_one_refusal(from, to);
             self.host.sudo(
                 r#"rm "$2"; cp -aT "$1" "$2""#,
                 &[&disk.root.join(&disk.point), &target.join(&disk.point)],
             );
         }
+    }
+
+    /// Checks that only one of two directories can start on the volume that they share. A copy at
+    /// the path from which its idle original was moved takes itself for the original.
+    fn expect_one_refusal(&mut self, from: Dir, to: Dir) {
+        let Some(server) = self.start_unless_shared(to) else {
+            return;
+        };
+        self.servers[to] = Some(server);
+        let mut original = self.clusters[from].take().unwrap();
+        assert!(!original.has_pod, "a copy has started on a volume in use");
+
+        self.await_pod(to);
+        original.volume = self.cluster(to).volume.clone();
+        self.clusters[from] = Some(original);
+        let second = self.start_unless_shared(from);
+        assert!(second.is_none(), "two servers have started on one volume");
+        self.stop(to, &["down"]).unwrap();
+    }
+
+    fn start_unless_shared(&mut self, dir: Dir) -> Option<Server> {
+        let start = |host: &Host| match host.start(dir) {
+            Err(refusal) if refusal.contains("leads to the original's files") => Ok(None),
+            started => started.map(Some),
+        };
+        self.attempt(dir, start).unwrap()
     }
 
     fn back_up(&mut self, dir: Dir) {
@@ -386,6 +410,9 @@ impl Drop for Session<'_> {
         let has_failed = std::thread::panicking();
         let mut errors = Vec::new();
         for (dir, cluster) in self.clusters.iter().enumerate() {
+            if has_failed && self.servers[dir].is_some() {
+                self.host.print_events(dir);
+            }
             if has_failed || cluster.is_some() {
                 errors.extend(self.host.luthier(dir, &["down"]).err());
             }
