@@ -12,7 +12,7 @@ use luthier::{
 };
 use nix::unistd::{AccessFlags, access};
 use std::{
-    fs, io,
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 use tokio::net::TcpSocket;
