@@ -257,7 +257,7 @@ async fn backup_of_a_restored_server_has_its_own_copy_of_a_fixed_volume() {
 async fn restore_adds_keys_beside_foreign_files_and_refuses_a_foreign_record() {
     let lab = Lab::new();
     lab.create_server(&[]).await;
-    lab.write("vault/key", "rotated");
+    lab.write("vault/key", r#"{"keys":[]}"#);
     symlink("../../vault/key", lab.path("data/pki/rotated-keys.json")).unwrap();
     lab.save().await.unwrap();
     fs::remove_file(lab.path("vault/key")).unwrap();
@@ -270,7 +270,7 @@ async fn restore_adds_keys_beside_foreign_files_and_refuses_a_foreign_record() {
     lab.restore("new").await.unwrap();
 
     assert_eq!(lab.read("new/pki/mine"), "foreign");
-    assert_eq!(lab.read("new/pki/rotated-keys.json"), "rotated");
+    assert_eq!(lab.read("new/pki/rotated-keys.json"), r#"{"keys":[]}"#);
 }
 
 #[tokio::test]
