@@ -54,8 +54,9 @@ impl Ownership {
 
         let mut missing = BTreeSet::from_iter(unknown.iter().flat_map(|c| name_and_uid(&c.path)));
         let files = ["store/state-#", "store/log-#"].map(|files| matching(&self.root, files));
-        for path in files.concat() {
-            let file = File::open(self.root.join(path))?;
+        let paths = files.iter().flatten().map(|path| self.root.join(path));
+        for path in paths.filter(|path| path.is_file()) {
+            let file = File::open(path)?;
             let mut chunk = Vec::new();
             while !missing.is_empty() && (&file).take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
                 for word in chunk
