@@ -155,9 +155,10 @@ pub(crate) struct Server {
     /// false under --defaults 0.1.0]
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) proxy_webhooks: Option<bool>,
-    /// Admission plugins to add to the default ones, comma-separated. NodeRestriction is always on
+    /// Admission plugins to add to the default ones, comma-separated: DenyServiceExternalIPs.
+    /// NodeRestriction is always on. Kept for later starts
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    #[arg(value_parser = [access::DENY_EXTERNAL_IPS, "NodeRestriction"])]
+    #[arg(value_parser = crate::kube_apiserver::admission::available_name)]
     pub(crate) enable_admission_plugins: Vec<String>,
     /// Seats that the priority levels of API requests share
     #[arg(long, value_name = "N")]

@@ -2,7 +2,7 @@
 //!
 //! Source: `pkg/internal/testing/controlplane/apiserver.go` of controller-runtime.
 
-mod admission;
+pub(crate) mod admission;
 mod features;
 mod pod_removal;
 mod users;

@@ -24,6 +24,8 @@ use std::{
 const FILE: &str = "node-flags.json";
 const VERSION: u64 = 1;
 const ALL: &str = "all";
+/// The kept flag that belongs to the API server, and so also applies without a node.
+pub(crate) const ADMISSION_PLUGINS: &str = "enable-admission-plugins";
 
 /// The kept flags. docs/operate/defaults.md names the harm that the omission of each would do.
 const KEPT: &[&str] = &[
@@ -32,6 +34,7 @@ const KEPT: &[&str] = &[
     "default-local-storage-path",
     "disable-default-registry-endpoint",
     "disable-firewall-rules",
+    ADMISSION_PLUGINS,
     "host-programs",
     "inherit-limits",
     "max-pods",
@@ -146,6 +149,36 @@ impl NodeFlags {
                 file.display()
             );
         }
+    }
+
+    /// Records the flags of a server without a node, which has not reserved the file.
+    pub(crate) fn save_without_node(&self, data_dir: &Path) {
+        let is_own = DataDir::has_own(data_dir, FILE);
+        if !is_own && self.0.is_empty() {
+            return;
+        }
+
+        let file = data_dir.join(FILE);
+        if is_own || file.symlink_metadata().is_err() {
+            self.save(data_dir);
+        } else {
+            tracing::warn!(
+                "cannot record the server's flags, because Luthier did not create {}: move it away",
+                file.display()
+            );
+        }
+    }
+
+    /// Removes and returns the flags whose names are selected.
+    pub(crate) fn take(&mut self, selects: impl Fn(&str) -> bool) -> Self {
+        let all = std::mem::take(&mut self.0).into_iter();
+        let (taken, rest) = all.partition(|(name, _)| selects(name));
+        self.0 = rest;
+        Self(taken)
+    }
+
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.0.extend(other.0);
     }
 
     /// Splits the recorded flags that `given` lacks into those that are kept and those that end.

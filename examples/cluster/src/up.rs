@@ -148,6 +148,7 @@ async fn start(
     );
     env.spawn("manifests", manifests).detach();
     if args.disable_agent {
+        args.node.flags.save_without_node(data.path());
         return Ok((cluster, None));
     }
     for note in rootless::notes() {

@@ -5,7 +5,7 @@ use crate::{
     args::{Node, Server, StoreKind},
     cli::{Cli, Command},
     discovery,
-    node_flags::NodeFlags,
+    node_flags::{ADMISSION_PLUGINS, NodeFlags},
 };
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
 use luthier::{DataDir, Defaults};
@@ -20,6 +20,7 @@ pub(super) fn complete(
     mut matches: ArgMatches,
     notes: &mut Vec<String>,
 ) -> Outcome {
+    let has_api = server_of(cli).is_some();
     let has_node = server_of(cli).is_none_or(|server| !server.disable_agent);
     let Some((node, dir)) = node_of(cli) else {
         return Ok(());
@@ -33,37 +34,43 @@ pub(super) fn complete(
         None => Defaults::LATEST,
     };
 
-    if has_node {
-        let given = NodeFlags::given(definition, of_subcommand(&matches))?;
-        let mut recorded = NodeFlags::read(&dir, &node.forget_flags)?;
-        if defaults >= Defaults::V0_1_1 {
-            // Containers are then the default, and the flag only makes a start without them fail.
-            recorded.forget_value("rootless", "true");
-        }
-        let (kept, ended) = recorded.omitted(&given, node);
-        let ended = ended.words().join(" ");
-        if !ended.is_empty() {
-            notes.push(format!(
-                "these flags of the last start no longer apply: {ended}"
-            ));
-        }
+    // The flags of a part that does not run stay in the record as they are.
+    let is_unused = |name: &str| match name {
+        ADMISSION_PLUGINS => !has_api,
+        _ => !has_node,
+    };
+    let given = NodeFlags::given(definition, of_subcommand(&matches))?;
+    let mut recorded = NodeFlags::read(&dir, &node.forget_flags)?;
+    let unused = recorded.take(is_unused);
+    if defaults >= Defaults::V0_1_1 {
+        // Containers are then the default, and the flag only makes a start without them fail.
+        recorded.forget_value("rootless", "true");
+    }
+    let (kept, ended) = recorded.omitted(&given, node);
+    let ended = ended.words().join(" ");
+    if !ended.is_empty() {
+        notes.push(format!(
+            "these flags of the last start no longer apply: {ended}"
+        ));
+    }
 
-        let kept = kept.words();
-        if !kept.is_empty() {
-            notes.push(format!(
-                "kept from the last start, until --forget-flags names them: {}",
-                kept.join(" ")
-            ));
-            words.extend(kept.into_iter().map(OsString::from));
-            let parser = discovery::with_found_data_dir(Cli::command());
-            matches = parser.try_get_matches_from(words).map_err(cause)?;
-            *cli = Cli::from_arg_matches(&matches).map_err(cause)?;
-        }
+    let kept = kept.words();
+    if !kept.is_empty() {
+        notes.push(format!(
+            "kept from the last start, until --forget-flags names them: {}",
+            kept.join(" ")
+        ));
+        words.extend(kept.into_iter().map(OsString::from));
+        let parser = discovery::with_found_data_dir(Cli::command());
+        matches = parser.try_get_matches_from(words).map_err(cause)?;
+        *cli = Cli::from_arg_matches(&matches).map_err(cause)?;
     }
 
     let matches = of_subcommand(&matches);
     if let Some((node, _)) = node_of(cli) {
         node.flags = NodeFlags::given(definition, matches)?;
+        node.flags.take(is_unused);
+        node.flags.extend(unused);
     }
     if defaults < Defaults::V0_1_1 {
         apply_defaults_of_0_1_0(cli, matches);

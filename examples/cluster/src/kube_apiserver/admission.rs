@@ -59,6 +59,16 @@ const ABSENT: [&str; 11] = [
     "PodTolerationRestriction",
 ];
 
+/// Parses a plugin that `luthier server` is to enable. Naming one that is always on has no effect.
+pub(crate) fn available_name(name: &str) -> Result<String, &'static str> {
+    let available = [&DEFAULT[..], &[OPTIONAL, DENY_EXTERNAL_IPS], &IDLE].concat();
+    if name.is_empty() || available.contains(&name) {
+        Ok(name.to_owned())
+    } else {
+        Err("expected DenyServiceExternalIPs, NodeRestriction or a default plugin of Kubernetes")
+    }
+}
+
 /// Returns the plugins of the API server that must not run.
 pub(super) fn disabled(args: &KubeApiserver) -> Outcome<Vec<&'static str>> {
     let enabled = names(&args.enable_admission_plugins, "--enable-admission-plugins")?;

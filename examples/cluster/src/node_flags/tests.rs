@@ -160,3 +160,25 @@ fn store_in_memory_ignores_cluster_init_with_a_note() {
     assert!(!server.clustering.cluster_init);
     assert!(notes.contains("cannot be replicated"), "{notes}");
 }
+
+#[test]
+fn admission_plugins_are_kept_with_and_without_a_node() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    start(dir, "--max-pods 7");
+    start(
+        dir,
+        "--disable-agent --enable-admission-plugins PodSecurity,DenyServiceExternalIPs",
+    );
+
+    for flags in ["--disable-agent", ""] {
+        let plugins = start(dir, flags).0.enable_admission_plugins;
+        assert_eq!(plugins, ["PodSecurity", "DenyServiceExternalIPs"]);
+    }
+
+    start(
+        dir,
+        "--disable-agent --forget-flags enable-admission-plugins",
+    );
+    assert_eq!(start(dir, "").0.node.flags.words(), ["--max-pods=7"]);
+}
