@@ -10,6 +10,7 @@ use luthier_env::lock;
 use luthier_kubelet::Builder;
 use std::{
     io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Mutex,
     time::Duration,
@@ -28,6 +29,15 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     let root = VolumeRoots::claim(&cx.data, &cx.name, wanted)?;
     let roots = VolumeRoots::of(cx.data.path())?;
 
+    // The mode of a directory that the user has created is not the node's to change.
+    if is_open_to_others(&root) {
+        let root = root.display();
+        warn!(
+            "other users of this machine can read and write the volumes in {root}: run \
+             `chmod o-rwx {root}`, or choose another storage path"
+        );
+    }
+
     let own = roots.clone();
     let directories = LocalDirectories::new(&cx.informers, &cx.name, root);
     let directories = directories.with_root_of(move |written| {
@@ -41,6 +51,13 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     let directories = directories.on_created(cx.data.recorder());
     runner.add(directories, Options::default());
     Ok(roots)
+}
+
+/// Returns whether any user can reach the volumes in `root`, which are world-writable.
+fn is_open_to_others(root: &Path) -> bool {
+    let is_searchable = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    root.canonicalize()
+        .is_ok_and(|real| real.ancestors().all(is_searchable))
 }
 
 /// Makes the kubelet mount this data directory's copy of each volume, and never its original's.
@@ -68,4 +85,32 @@ fn locate(roots: &VolumeRoots, volume: &PersistentVolume) -> Option<PathBuf> {
     let local = spec.local.as_ref().map(|local| &local.path);
     let host = spec.host_path.as_ref().map(|host| &host.path);
     Some(roots.locate_fixed(Path::new(local.or(host)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{
+        fs::{self, Permissions},
+        os::unix::fs::PermissionsExt,
+    };
+
+    #[test]
+    fn storage_is_open_to_others_only_if_they_can_search_its_whole_path() {
+        // `TMPDIR` may be private.
+        let temp = tempfile::tempdir_in("/tmp").unwrap();
+        let root = temp.path().join("storage");
+        assert!(!is_open_to_others(&root));
+        fs::create_dir(&root).unwrap();
+
+        for (outer, inner, is_open) in [
+            (0o755, 0o711, true),
+            (0o755, 0o750, false),
+            (0o700, 0o755, false),
+        ] {
+            fs::set_permissions(temp.path(), Permissions::from_mode(outer)).unwrap();
+            fs::set_permissions(&root, Permissions::from_mode(inner)).unwrap();
+            assert_eq!(is_open_to_others(&root), is_open, "{outer:o} {inner:o}");
+        }
+    }
 }
