@@ -87,6 +87,7 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
             drop(target); // clears the spinner
 
             outln!("saved to {}: {}", backup.display(), content(&report))?;
+            print_fixed_volumes(&report)?;
             outln!("Keep it on another machine, and secret: it has the cluster's keys.")?;
             remark_on_gaps(&report);
         }
@@ -98,6 +99,7 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
                 backup.display(),
                 content(&report)
             )?;
+            print_fixed_volumes(&report)?;
             remark_on_gaps(&report);
         }
         args::Backup::Restore { backup, data } => {
@@ -110,6 +112,9 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
                 data.data_dir.display(),
                 content(&report)
             )?;
+            for path in &report.restored_outside {
+                outln!("restored the volume at {}", path.display())?;
+            }
             for (written, path) in &report.relocated {
                 outln!(
                     "the volume at {} is mounted from {}",
@@ -117,9 +122,7 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
                     path.display()
                 )?;
             }
-            if !report.kept.is_empty() {
-                outln!("kept as found: {}", report.kept.join(", "))?;
-            }
+            print_kept(&report)?;
             for path in &report.kept_volumes {
                 outln!(
                     "not replaced, since it has files or is in use: {}",
@@ -150,6 +153,28 @@ fn content(report: &BackupReport) -> String {
     let mut names = Vec::from_iter(report.has_store.then_some("store"));
     names.extend(&report.copied);
     names.join(", ")
+}
+
+fn print_fixed_volumes(report: &BackupReport) -> Outcome {
+    for path in &report.fixed_volumes {
+        outln!("includes the volume at {}", path.display())?;
+    }
+    Ok(())
+}
+
+fn print_kept(report: &BackupReport) -> Outcome {
+    let (partly, wholly): (Vec<&str>, Vec<&str>) = report
+        .kept
+        .iter()
+        .copied()
+        .partition(|name| report.copied.contains(name));
+    if !wholly.is_empty() {
+        outln!("kept as found: {}", wholly.join(", "))?;
+    }
+    for name in partly {
+        outln!("{name} got only the entries that it lacked, and keeps those that it had")?;
+    }
+    Ok(())
 }
 
 fn remark_on_gaps(report: &BackupReport) {

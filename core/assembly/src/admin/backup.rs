@@ -85,16 +85,22 @@ pub struct BackupReport {
     pub relocated: Vec<(PathBuf, PathBuf)>,
     /// The volumes that a restore did not replace, because they have files or are in use.
     pub kept_volumes: Vec<PathBuf>,
+    /// The paths of the backup's PersistentVolumes that no provisioner has created.
+    pub fixed_volumes: Vec<PathBuf>,
+    /// The paths outside `storage` to which a restore has written volumes.
+    pub restored_outside: Vec<PathBuf>,
 }
 
 impl BackupReport {
     fn new(summary: &Summary, items: &[Item]) -> Self {
+        let fixed = items.iter().flat_map(|item| &item.volumes);
         Self {
             has_store: items.iter().any(|item| item.role == Role::Store),
             copied: entry_names(items),
             left_out: summary.left_out,
             omitted: summary.omitted.clone(),
             changing: summary.changing.clone(),
+            fixed_volumes: fixed.map(|(path, _)| path.as_path().to_owned()).collect(),
             ..Self::default()
         }
     }

@@ -1,13 +1,14 @@
 //! The verified contents of a backup of either version.
 
 use super::{
-    Backup, SERVER_ENTRIES, SNAPSHOT_FILE, VOLUMES,
+    Backup, KEYS, SERVER_ENTRIES, SNAPSHOT_FILE, VOLUMES,
     index::{self, Item, Line, Role, Summary, at},
     invalid,
     progress::Meter,
-    tree,
+    tree::{self, extract::is_vacant},
+    volumes::{self, Place, Stored},
 };
-use crate::{Error, admin::Snapshot, server::keys};
+use crate::{Error, admin::Snapshot, machine::node_name, server::keys};
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -29,6 +30,7 @@ pub(super) struct Contents {
 
 impl Contents {
     pub(super) fn verify(backup: &Backup, meter: &mut Meter) -> Result<Self, Error> {
+        check_path(&backup.path)?;
         let mut contents = Self::read(&backup.path, meter).map_err(|error| {
             let path = backup.path.display();
             invalid(match error.kind() {
@@ -39,7 +41,12 @@ impl Contents {
             })
         })?;
         if contents.items.iter().any(|item| item.role == Role::Store) {
-            contents.snapshot = Some(Snapshot::read(backup.path.join(SNAPSHOT_FILE))?);
+            let snapshot = Snapshot::read(backup.path.join(SNAPSHOT_FILE))?;
+            if !contents.has_entries {
+                let missing = volumes_missing_in_version_1(&backup.path, &snapshot)?;
+                contents.summary.omitted.extend(missing);
+            }
+            contents.snapshot = Some(snapshot);
         }
         Ok(contents)
     }
@@ -103,6 +110,75 @@ impl Contents {
              content is verified"
                 .to_owned(),
         );
+        contents.summary.omitted.push(
+            "volumes outside storage, and disks mounted in it: version 1 has none".to_owned(),
+        );
         Ok(contents)
     }
+}
+
+/// Rejects a path that is not a backup's directory, which is no sign of damage.
+fn check_path(path: &Path) -> Result<(), Error> {
+    let shown = path.display();
+    if path.is_file() {
+        return Err(invalid(format!(
+            "{shown} is a file, and a backup is a directory: if it is an archive, unpack it first"
+        )));
+    }
+    if matches!(path.try_exists(), Ok(false)) {
+        return Err(invalid(format!(
+            "{shown} does not exist: expected the directory of a backup"
+        )));
+    }
+    if path.join(index::FILE).exists() {
+        return Ok(());
+    }
+
+    // Reading the index reports a directory that cannot be read.
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    let backups = entries
+        .map(|entry| entry.path())
+        .filter(|dir| dir.join(index::FILE).is_file() && dir.join(KEYS).is_dir());
+    match backups.max() {
+        Some(inner) => Err(invalid(format!(
+            "{shown} is not a backup itself: name one inside it, such as {}",
+            inner.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Names the snapshot's volumes whose files a backup of version 1 lacks, each with the reason.
+fn volumes_missing_in_version_1(backup: &Path, snapshot: &Snapshot) -> Result<Vec<String>, Error> {
+    let node = node_name::remembered(backup);
+    let storage = backup.join(VOLUMES);
+
+    let mut missing = Vec::new();
+    for volume in volumes::list(&Stored::in_state(&snapshot.state)?, node.as_deref())? {
+        let name = &volume.name;
+        let (path, root) = match &volume.place {
+            Place::Provisioned(path) => (path, path.parent()),
+            // The index lacks the data directory's path, so its `storage` is known only by name.
+            Place::Fixed(path) => (
+                path,
+                path.ancestors().skip(1).find(|dir| dir.ends_with(VOLUMES)),
+            ),
+            Place::Elsewhere(why) => {
+                missing.push(format!("volume {name}: {why}"));
+                continue;
+            }
+        };
+
+        let inside = root.and_then(|root| path.strip_prefix(root).ok());
+        let why = match inside.map(|inside| storage.join(inside)) {
+            Some(copy) if copy.is_symlink() => "was saved only as a link",
+            Some(copy) if copy.is_dir() && matches!(is_vacant(&copy), Ok(true)) => {
+                "was empty, or a mounted disk"
+            }
+            Some(copy) if copy.exists() => continue,
+            _ => "was not saved",
+        };
+        missing.push(format!("volume {name}: {} {why}", path.display()));
+    }
+    Ok(missing)
 }

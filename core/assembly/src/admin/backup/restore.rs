@@ -156,6 +156,9 @@ fn restore_files(
         }
 
         if needs_copy(item, &source, &target).map_err(|e| file_error(&target, &e))? {
+            if item.role == Role::Volume && !target.starts_with(data.join(VOLUMES)) {
+                report.restored_outside.push(target.clone());
+            }
             targets.insert(item.path.as_path().to_owned(), target);
             copied.push(item.clone());
         } else {

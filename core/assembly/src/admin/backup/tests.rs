@@ -188,7 +188,10 @@ async fn each_volume_is_copied_or_named_and_another_path_gets_its_own() {
 
     luthier_fstree::remove(lab.path("data")).unwrap();
     fs::remove_file(lab.path("disk/table")).unwrap();
-    assert!(lab.restore("data").await.unwrap().relocated.is_empty());
+    let report = lab.restore("data").await.unwrap();
+    assert!(report.relocated.is_empty());
+    assert_eq!(report.fixed_volumes, [lab.path("link")]);
+    assert_eq!(report.restored_outside, [lab.path("link")]);
     assert_eq!(lab.read("disk/table"), "saved");
 }
 
@@ -307,4 +310,46 @@ async fn link_in_a_backup_of_version_1_does_not_lead_another_path_to_the_origina
 
     assert!(report.omitted.iter().any(|what| what.contains("pvc-1_a_b")));
     assert!(!lab.path("new/storage/pvc-1_a_b").exists());
+}
+
+#[tokio::test]
+async fn backup_of_version_1_names_the_volumes_that_it_lacks() {
+    let lab = Lab::new();
+    let paths = [
+        ("held", "data/storage/v"),
+        ("mounted", "data/storage/m"),
+        ("outside", "disk"),
+    ];
+    lab.create_server(&paths.map(|(name, path)| (name, local(&lab.path(path), "here"))))
+        .await;
+    lab.write("disk/table", "row");
+    fs::create_dir(lab.path("data/storage/m")).unwrap();
+    lab.save().await.unwrap();
+    lab.write("saved/index", INDEX_1);
+
+    let omitted = lab.backup.verify(&lab.env).await.unwrap().omitted;
+
+    let names = omitted
+        .iter()
+        .filter_map(|what| what.strip_prefix("volume ")?.split(':').next());
+    assert_eq!(Vec::from_iter(names), ["mounted", "outside"]);
+    assert_eq!(lab.restore("new").await.unwrap().omitted, omitted);
+}
+
+#[tokio::test]
+async fn archive_or_parent_of_a_backup_is_not_reported_as_damaged() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    lab.save().await.unwrap();
+    lab.write("saved.tgz", "");
+
+    for (name, remedy) in [
+        ("saved.tgz", "unpack"),
+        ("", "/saved"),
+        ("typo", "not exist"),
+    ] {
+        let verified = Backup::at(lab.path(name)).verify(&lab.env).await;
+        let error = verified.unwrap_err().to_string();
+        assert!(error.contains(remedy), "{error}");
+    }
 }
