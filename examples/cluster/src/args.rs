@@ -450,11 +450,11 @@ pub(crate) enum Token {
         #[command(flatten)]
         api: Kubeconfig,
     },
-    /// Delete join tokens by ID
+    /// Delete join tokens
     Delete {
         #[command(flatten)]
         api: Kubeconfig,
-        /// Token IDs, as shown by `luthier token list`
+        /// Whole tokens, or their IDs as shown by `luthier token list`
         #[arg(required = true)]
         ids: Vec<String>,
     },

@@ -8,6 +8,7 @@ use crate::{
 use luthier::{
     admin::{self, JoinTokens, TokenInfo},
     env::Env,
+    pki::JoinToken,
 };
 
 pub(crate) async fn run(command: Token) -> Outcome {
@@ -31,6 +32,10 @@ pub(crate) async fn run(command: Token) -> Outcome {
             }
         }
         Token::Delete { api, ids } => {
+            let ids = ids
+                .iter()
+                .map(|text| id_of(text))
+                .collect::<Outcome<Vec<_>>>()?;
             let tokens = tokens(&api)?;
             for id in ids {
                 tokens.delete(&id).await?;
@@ -44,4 +49,34 @@ pub(crate) async fn run(command: Token) -> Outcome {
 fn tokens(api: &Kubeconfig) -> Outcome<JoinTokens> {
     let env = Env::real();
     Ok(JoinTokens::new(env.clone(), api.client(&env)?))
+}
+
+/// Returns the ID in a join token, in kubeadm's `ID.SECRET`, or by itself. The error does not
+/// repeat `text`, which may have a secret.
+fn id_of(text: &str) -> Outcome<String> {
+    if let Ok(token) = text.parse::<JoinToken>() {
+        return Ok(token.id().to_owned());
+    }
+    match text.split_once('.') {
+        None => Ok(text.to_owned()),
+        Some((id, secret)) if id.len() == 6 && secret.len() == 16 => Ok(id.to_owned()),
+        Some(_) => Err("expected a whole token, or an ID that `luthier token list` shows".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn id_is_found_in_each_form_of_a_token_and_no_error_has_the_secret() {
+        let bearer = "abcdef.0123456789abcdef";
+        let whole = format!("L1.{}.{bearer}", "0".repeat(64));
+        for text in ["abcdef", bearer, whole.as_str()] {
+            assert_eq!(id_of(text).unwrap(), "abcdef");
+        }
+
+        let error = id_of(&whole[1..]).unwrap_err().to_string();
+        assert!(!error.contains("0123"), "{error}");
+    }
 }

@@ -140,7 +140,7 @@ fn request_failed(error: kube::Error) -> Error {
 }
 
 /// Returns the server's message without the dump of its whole `Status` that kube appends.
-fn describe(error: &kube::Error) -> String {
+pub(super) fn describe(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         other => error_chain(other),

@@ -1,6 +1,6 @@
 //! Join tokens, which the cluster keeps as bootstrap token Secrets.
 
-use super::NAMESPACE;
+use super::{NAMESPACE, revocation::describe};
 use crate::{Error, ErrorKind, server::store::failed};
 use k8s_openapi::{ByteString, api::core::v1::Secret, jiff::Timestamp};
 use kube::{
@@ -8,7 +8,8 @@ use kube::{
     api::{DeleteParams, ListParams, ObjectMeta, PostParams},
     config::Kubeconfig,
 };
-use luthier_env::{Env, WallTime, error_chain};
+use luthier_env::{Env, WallTime};
+use luthier_kube::ApiError;
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -135,7 +136,16 @@ impl JoinTokens {
         let (name, params) = (secret_name(id), DeleteParams::default());
         let deleted = self.secrets.delete(&name, &params).await;
         deleted.map(drop).map_err(|e| {
-            let text = format!("{id}: {}", error_chain(&e));
+            // A caller may have passed a whole token, whose secret must not reach a log.
+            let text = if id.contains('.') {
+                "expected the ID of a join token, which has no dot".to_owned()
+            } else if e.is_not_found() {
+                format!(
+                    "no join token has the ID {id}: it was deleted, has expired or is misspelled"
+                )
+            } else {
+                format!("{id}: {}", describe(&e))
+            };
             Error::message(ErrorKind::Request, text).with_op("delete")
         })
     }

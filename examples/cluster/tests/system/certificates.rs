@@ -261,7 +261,7 @@ fn revoked_agent_is_rejected_by_both_servers_and_a_kubelet_also_after_its_name_h
         hosts.until(&request);
     }
 
-    hosts.sh("luthier node revoke h2");
+    hosts.sh("luthier node revoke h2 2>warning && grep 'luthier token delete' warning");
     for (request, refusal) in requests("old.pem") {
         hosts.until(&format!("! {request} 2>error && grep '{refusal}' error"));
     }
