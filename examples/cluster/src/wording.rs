@@ -73,7 +73,7 @@ const PHRASES: &[(&str, &str)] = &[
     ),
     ("choose another `DataDir`", "choose another directory with --data-dir"),
     ("not a directory: expected the node's", "not a directory: set --data-dir to the node's"),
-    ("Purge that node", "Run `luthier down` for that node"),
+    ("purge that node", "run `luthier down` for that node"),
     ("remove `with_standard_paths`", "pass --standard-paths=false"),
     ("Remove the call, or add", "Remove the flag, or add"),
     ("remove the option", "remove the flag"),

@@ -14,6 +14,7 @@ use crate::{
         bindings,
         datastore::Choice,
         identity::Remembered,
+        inherited_nodes::{GuardedDialer, InheritedNodes},
         keys,
         options::Options,
         peers::{self, PeerPort},
@@ -28,7 +29,7 @@ use crate::{
     },
     unencrypted::marker,
 };
-use luthier_apiserver::{ApiServer, authentication::Authenticator, nodes::TlsDialer};
+use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator, nodes::TlsDialer};
 use luthier_env::Env;
 use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
@@ -135,6 +136,7 @@ struct State {
     upkeep: Option<Upkeep>,
     peer_port: Option<PeerPort>,
     remembered: Option<Remembered>,
+    inherited: Option<Arc<InheritedNodes>>,
     guard: ClusterGuard,
 }
 
@@ -216,6 +218,12 @@ impl Starting {
         if let Some(remembered) = &state.remembered {
             remembered
                 .check_position(&state.guard, setup_client(cluster.api()))
+                .await?;
+        }
+        if let (Some(nodes), Some(data)) = (&state.inherited, &self.data) {
+            let client = cluster.api().client(Identity::admin());
+            nodes
+                .load(client, data, &self.name, &self.resources)
                 .await?;
         }
         self.record(&cluster, &state, shared.or(advertised)).await?;
@@ -370,8 +378,10 @@ impl Starting {
         generated.keep();
         let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
         let guard = remembered.begin_timeline(env, &*store).await?;
+        let ranges = [&settings.pods[..], &settings.services[..]].concat();
         Ok(State {
             guard,
+            inherited: InheritedNodes::of(env, data, ranges)?,
             remembered: Some(remembered),
             upkeep: Some(upkeep),
             store,
@@ -406,6 +416,7 @@ impl Starting {
             upkeep: None,
             peer_port: None,
             remembered: None,
+            inherited: None,
             guard: ClusterGuard::new(),
         })
     }
@@ -524,7 +535,13 @@ impl Starting {
             kubelets,
             ranges: [&settings.pods[..], &settings.services[..]].concat(),
         };
-        api = api.with_dialer(kubelets);
+        api = match state.inherited.clone() {
+            Some(nodes) => api.with_dialer(GuardedDialer {
+                inner: kubelets,
+                nodes,
+            }),
+            None => api.with_dialer(kubelets),
+        };
         if let Some(range) = settings.secondary_services() {
             api = api.with_secondary_service_range(range);
         }

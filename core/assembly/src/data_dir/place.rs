@@ -11,9 +11,13 @@
 //! | is a copy | is replaced | succeeds, unless the original is the same member of a cluster |
 
 mod copy;
+#[cfg(feature = "server")]
+mod heartbeats;
 mod record;
 #[cfg(test)]
 mod tests;
+#[cfg(all(feature = "server", feature = "net-linux"))]
+mod twin;
 mod users;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 mod volumes;
@@ -36,6 +40,8 @@ use users::{NODE_DIR, Use, Users};
 const KERNEL_TRACES: [&str; 3] = ["runtimes", "namespaces", "network/ipam"];
 /// The same for the containers of a daemon, which outlast a reboot.
 const DAEMON_TRACES: [&str; 2] = ["cri.json", "docker/runtime.json"];
+/// The way to take an original out of its copy's sight, which can be undone.
+const RETIREMENT: &str = "rename it (at a disk's root, move its files into a new subdirectory)";
 
 /// The relation of a directory to the place where it was last used.
 enum Finding {
@@ -150,7 +156,23 @@ impl DataDir {
             record.derive(&self.path)?;
             record.write(&self.path)?;
         }
+        #[cfg(feature = "server")]
+        if self.join(crate::server::identity::RESTORED_FILE).exists() {
+            record.heartbeats = Some(record::Inherited::All);
+            record.write(&self.path)?;
+        }
         Ok(())
+    }
+
+    /// Returns the path from which the directory was moved with its pods, unless a data directory
+    /// is there now. A move to another file system leaves their mounts behind.
+    #[cfg(feature = "worker")]
+    pub(crate) fn vacated_path(&self) -> Option<&Path> {
+        let old = self.moved_from.as_deref()?;
+        let has_no_id = ["id", "id-copy"]
+            .iter()
+            .all(|name| matches!(old.join(name).try_exists(), Ok(false)));
+        has_no_id.then_some(old)
     }
 
     /// Returns whether the directory began as a copy or a backup of another.

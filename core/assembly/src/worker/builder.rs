@@ -585,6 +585,8 @@ impl Builder {
         let defaults = crate::data_dir::RecordedDefaults::read(data.path())?;
         runtime::check_record(&settings, &data)?;
         let name = (self.name).unwrap_or_else(|| node_name::default_in(data.path()));
+        #[cfg(all(feature = "server", feature = "net-linux"))]
+        network::check_no_twin(&settings, attachment, &data, &name)?;
         node_name::prepare(data.path(), &name)?;
         let (mut access, addresses) = match cluster {
             Cluster::Remote(server) => {

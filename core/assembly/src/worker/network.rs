@@ -145,6 +145,32 @@ pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), E
     }
 }
 
+/// Rejects a pod network whose rules would take the Services of the node's copy or original.
+#[cfg(all(feature = "server", feature = "net-linux"))]
+pub(super) fn check_no_twin(
+    settings: &Settings,
+    attachment: Attachment,
+    data: &DataDir,
+    node: &str,
+) -> Result<(), Error> {
+    if built_in_kind(settings).is_none_or(|kind| obstacle(settings, kind, attachment).is_some()) {
+        return Ok(());
+    }
+    let Some(twin) = data.twin_with_network(Some(node))? else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} and {twin} hold copies of one cluster, and this node would take the other's Service \
+         addresses, node ports and DNS. To run both, give this one a network namespace of its own: \
+         run `ip netns add rehearsal` and `ip -n rehearsal link set lo up`, and put `nsenter \
+         --net=/run/netns/rehearsal` before each command for it. Only if the pods of {twin} are no \
+         longer needed, remove them with `Worker::purge` instead",
+        data.path().display(),
+        twin = twin.display()
+    );
+    Err(Error::message(ErrorKind::Network, message))
+}
+
 /// Returns the built-in network to start, or `None` if the machine's is to be left alone.
 fn built_in_kind(settings: &Settings) -> Option<NetworkKind> {
     match settings.network {

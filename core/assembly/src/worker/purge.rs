@@ -43,7 +43,12 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
     } else {
         luthier_kubelet::unmount_volumes(&data.join(KUBELET_DIR))
     };
-    let volumes = match volumes {
+    let left_behind = data
+        .vacated_path()
+        .map(|old| old.join(KUBELET_DIR))
+        .filter(|root| root.is_dir());
+    let left_behind = left_behind.map_or(Ok(()), |root| luthier_kubelet::unmount_volumes(&root));
+    let volumes = match volumes.and(left_behind) {
         Ok(()) => paths::release(env, data).await,
         Err(e) => Err(failed("unmount all volumes", &e)),
     };

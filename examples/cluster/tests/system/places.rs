@@ -1,4 +1,4 @@
-//! A data directory that is moved, and a storage path that loses its disk.
+//! A data directory that is moved or copied, and a storage path that loses its disk.
 
 use crate::sandbox::Sandbox;
 use luthier_lab::{Image, require};
@@ -44,6 +44,53 @@ fn moved_node_mounts_and_deletes_its_volume_and_provisions_none_without_its_disk
         kubectl create --validate=false -f pod.json
         until grep -q 'storage is not mounted' up.log; do sleep 0.1; done");
     assert_eq!(sandbox.sh("ls new/storage"), "");
+}
+
+#[test]
+fn rehearsal_takes_neither_the_services_nor_the_kubelet_of_its_original() {
+    let sandbox = Sandbox::new();
+    let _live = sandbox.up(&["--network=ptp"]);
+    sandbox.sh(
+        "until kubectl get leases -n kube-node-lease -o name | grep .; do sleep 0.1; done
+        luthier backup save saved -d data
+        luthier backup restore saved -d trial",
+    );
+    let server = format!(
+        "server -d trial --https-listen-port 7443 --bind-address {0} --node-ip {0}",
+        sandbox.address
+    );
+    let start = |flag, ready_text| {
+        let args = Vec::from_iter(server.split(' ').chain([flag]));
+        sandbox.run("trial", &args, ready_text)
+    };
+    let call_kubelet = "export KUBECONFIG=trial/kubeconfig
+        kubectl get --raw /api/v1/nodes/$(cat data/node-name)/proxy/healthz";
+
+    let refusal = sandbox.fails(&format!("luthier {server} --network=ptp"));
+    assert!(
+        refusal.contains("network namespace of its own"),
+        "{refusal}"
+    );
+
+    let without_node = start("--disable-agent", "the administrator's kubeconfig");
+    sandbox.fails(&format!("{call_kubelet} --request-timeout=1s"));
+    drop(without_node);
+
+    let _with_node = start("--network=none", " is ready");
+    assert_eq!(sandbox.sh(call_kubelet).trim(), "ok");
+}
+
+#[test]
+fn down_unmounts_what_a_move_to_another_disk_has_left_behind() {
+    let sandbox = Sandbox::new();
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    sandbox.sh("mount --make-rslave /");
+    drop(sandbox.up(&["--keep"]));
+
+    sandbox.sh("cp -a data new; rm -r data
+        mkdir -p data/agent/pods/a/v; mount -t tmpfs none data/agent/pods/a/v
+        luthier down -d new
+        rmdir data/agent/pods/a/v");
 }
 
 fn pod_with_claim() -> String {

@@ -1,7 +1,7 @@
 //! The separation of a copied data directory from its original.
 
 use super::{
-    authority, has_id, is_same_file,
+    RETIREMENT, authority, has_id, is_same_file,
     record::{Original, Record, write_for_user},
     users::{Users, entries},
 };
@@ -149,7 +149,7 @@ fn check_nothing_shared(dir: &Path, original: &Path) -> Result<(), Error> {
 fn replacement_remedy(original: &Path) -> String {
     format!(
         "If the copy replaces {}, and that has not run since it was copied, use `Worker::purge` on \
-         it, rename it, and do not start it again",
+         it, {RETIREMENT}, and do not start it again",
         original.display()
     )
 }

@@ -45,6 +45,18 @@ pub(super) struct Record {
     pub(super) link_targets: BTreeSet<PathBuf>,
     /// The mount point of each storage path that is on another disk than the directory.
     pub(super) disks: BTreeMap<PathBuf, PathBuf>,
+    /// Absent unless the store was copied or restored.
+    pub(super) heartbeats: Option<Inherited>,
+}
+
+/// The heartbeats in a store that nodes have sent to another server.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Inherited {
+    /// No server has started on the store since.
+    All,
+    /// The renewal time of each such Lease, by node.
+    Only(BTreeMap<String, String>),
 }
 
 /// The directory from which a copy was made.
@@ -88,6 +100,7 @@ impl Record {
             storage_paths: Vec::new(),
             link_targets: BTreeSet::new(),
             disks: BTreeMap::new(),
+            heartbeats: None,
         })
     }
 
@@ -116,6 +129,10 @@ impl Record {
         self.former_paths.insert(self.path.clone());
         self.former_paths.remove(dir);
         dir.clone_into(&mut self.path);
+        if !self.has_inode_of(dir) {
+            // A copy on another machine may have its original's path.
+            self.heartbeats = Some(Inherited::All);
+        }
         self.inode = Inode::of(dir)?;
         self.boot_id = boot_id();
         self.write(dir)
@@ -131,6 +148,7 @@ impl Record {
         // The lock was written when it was taken.
         let locked = fs::metadata(dir.join(LOCK_FILE)).and_then(|lock| lock.modified());
         let locked = locked.map_err(|e| explain(dir, &e))?;
+        self.heartbeats = Some(Inherited::All);
         self.derived_at = Some(locked.duration_since(UNIX_EPOCH).unwrap_or_default());
         Ok(())
     }

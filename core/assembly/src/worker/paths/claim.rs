@@ -326,7 +326,7 @@ impl Obstacle {
 
     pub(super) fn message(&self) -> String {
         let remedy = match self {
-            Self::OtherNode(_) => "Purge that node",
+            Self::OtherNode(_) => "If it is no longer needed, purge that node",
             Self::Occupied(_) => "Move that away if no other kubelet uses it",
             Self::Failed(_) => "Remove that cause",
         };

@@ -11,6 +11,7 @@ use crate::{
     data_dir::{
         create_private_dir, explain,
         place::{
+            RETIREMENT,
             record::Record,
             users::{Users, entries},
         },
@@ -42,7 +43,7 @@ impl VolumeRoots {
             if let Some(twin) = twins.iter().find(|twin| is_new || is_older(twin, &record)) {
                 warn!(
                     "the volumes in {} belong to the same node in {}, so this one keeps its own in \
-                     {}. If it replaces that directory, stop its pods, rename it and restart",
+                     {}. If it replaces that directory, stop its pods, {RETIREMENT} and restart",
                     wanted.display(),
                     twin.display(),
                     root.display()

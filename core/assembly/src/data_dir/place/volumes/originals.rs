@@ -3,7 +3,7 @@
 use super::VolumeRoots;
 use crate::{
     Error, ErrorKind,
-    data_dir::place::{authority, is_same_file, record::Record, users::Users},
+    data_dir::place::{RETIREMENT, authority, is_same_file, record::Record, users::Users},
     machine::name_in,
 };
 use std::{
@@ -70,7 +70,7 @@ impl Originals {
 
         let text = format!(
             "the volume {name} belongs to {}, of which this node is a copy: give the pod a new \
-             claim. If this node replaces that directory, stop its pods, rename it, and restart \
+             claim. If this node replaces that directory, stop its pods, {RETIREMENT}, and restart \
              this node",
             original.dir.display()
         );

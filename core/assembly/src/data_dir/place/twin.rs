@@ -1,0 +1,50 @@
+//! The detection of a server's copy or original whose pod network is in this network namespace.
+//!
+//! The pod network tells clusters apart by their CA, so it takes the two for nodes of one cluster.
+
+use super::{authority, record::Record, users::Users};
+use crate::{DataDir, Error, data_dir::read_id, machine::name_in, server::peers};
+use luthier_net_linux::NodeId;
+use std::path::{Path, PathBuf};
+
+impl DataDir {
+    /// Returns a directory that serves the same Service addresses here from another store. `node` is
+    /// the name of this directory's node, if it runs one.
+    pub(crate) fn twin_with_network(&self, node: Option<&str>) -> Result<Option<PathBuf>, Error> {
+        let Some(record) = Record::read(&self.path)? else {
+            return Ok(None);
+        };
+        let is_derived = record.derived_at.is_some();
+        // A node without root has a namespace of its own, and an original keeps what it has.
+        if crate::rootless::is_active() || !is_derived && has_network(&self.path) {
+            return Ok(None);
+        }
+
+        let is_sole_server = self.has_store() && peers::address(&self.path).is_none();
+        let is_twin = |other: &Path| {
+            let theirs = Record::read(other).ok().flatten();
+            let is_copy = theirs.is_some_and(|theirs| theirs.derived_at.is_some());
+            let name = name_in(other);
+            if Some(name.as_str()) == node {
+                return is_derived || is_copy;
+            }
+            let is_origin = record.former_paths.contains(other) || name == name_in(&self.path);
+            // An origin that has since joined this server is part of its cluster.
+            is_derived && is_origin && is_sole_server && other.join("store").exists()
+        };
+
+        let mut others = record.former_paths.clone();
+        others.extend(Users::survey().others(&self.path));
+        let keys = authority(&self.path);
+        Ok(others.into_iter().find(|other| {
+            let is_related = keys.is_some() && authority(other) == keys;
+            is_related && !super::has_id(other, &self.id) && has_network(other) && is_twin(other)
+        }))
+    }
+}
+
+fn has_network(dir: &Path) -> bool {
+    let id = read_id(&dir.join("id")).ok().flatten();
+    let id = id.and_then(|id| id.parse::<NodeId>().ok());
+    id.is_some_and(|id| nix::net::if_::if_nametoindex(id.device().as_str()).is_ok())
+}
