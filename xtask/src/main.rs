@@ -27,6 +27,7 @@ mod release_checks;
 #[cfg(test)]
 mod rule_copies_tests;
 mod scripts;
+mod semver;
 mod simulate;
 mod test;
 mod tools;
@@ -82,7 +83,7 @@ const COMMANDS: &[Command] = &[
     Command(
         "semver",
         "compare the public API with the last release's: semver [COMMIT]",
-        release_checks::semver,
+        semver::run,
     ),
     Command(
         "readmes",

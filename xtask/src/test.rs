@@ -13,7 +13,7 @@ use crate::{
     changes, differential, features, golden, lowest_versions,
     outside::Project,
     process::{is_root, root, succeed},
-    release_checks, scripts, tools,
+    release_checks, scripts, semver, tools,
 };
 use luthier_lab::FULL_RUN_VARIABLE;
 use report::{Report, run_command, skips, slowest};
@@ -25,6 +25,8 @@ use std::{
     thread::{self, Scope},
 };
 
+/// The artifacts of clippy. Among those of the tests, it would hold the lock that their builds need.
+pub(crate) const LINTS_DIR: &str = "target/lints";
 const USAGE: &str = "usage: cargo xtask test [--quick [COMMIT] | --full]";
 /// A flag of release 0.1.1, which is accepted and has no effect.
 const LINT_IN_BUILD: &str = "--lint-in-build";
@@ -174,8 +176,7 @@ impl Run {
     fn clippy(&self, targets: &[&str]) -> Command {
         let mut clippy = crate::cargo();
         clippy.args(["clippy", "--quiet", "--keep-going"]);
-        // In the tests' folder, it would hold the lock that their builds need.
-        clippy.arg("--target-dir=target/lints").args(targets);
+        clippy.args(["--target-dir", LINTS_DIR]).args(targets);
         clippy.args(package_flags(&self.packages.linted));
         clippy.args(["--", "-D", "warnings"]);
         when_idle(clippy.current_dir(&self.root))
@@ -309,12 +310,12 @@ fn check_promises(report: &mut Report) {
         release_checks::msrv(&[])
     });
     report.step("the public API since the last release", |skipped| {
-        let program = release_checks::SEMVER_CHECKS;
+        let program = semver::PROGRAM;
         if !tools::on_path(program) {
             skipped.push(format!("the API's comparison: {program} is not installed"));
             return Ok(());
         }
-        release_checks::semver(&[])
+        semver::run(&[])
     });
 }
 
