@@ -22,6 +22,13 @@ pub fn ephemeral_credentials(env: &Env, address: SocketAddr) -> Result<(ServerTl
     Ok((tls, pki.admin_kubeconfig(address, None)?))
 }
 
+/// Returns a builder on which a test cannot replace the store or the election that its cluster has set.
+pub fn strict_builder(env: Env) -> crate::Builder {
+    let mut builder = crate::ControlPlane::builder(env);
+    builder.is_strict = true;
+    builder
+}
+
 /// Creates the store that a control plane without a data directory would create.
 pub fn memory_store(env: &Env) -> luthier_store::MemoryStore {
     crate::compaction::memory_store(env)

@@ -12,7 +12,7 @@ use luthier_apiserver::{
     authentication::Authenticator,
     nodes::{NodeAddress, NodeDialer, NodeStream},
 };
-use luthier_assembly::ControlPlane;
+use luthier_assembly::{ControlPlane, kit::strict_builder};
 use luthier_env::{Env, select};
 use luthier_macros::async_impl;
 use luthier_store::{
@@ -50,7 +50,7 @@ pub(super) async fn start(
     let has_real_pods = plan.real_node.is_some();
     #[cfg(not(feature = "containers"))]
     let has_real_pods = false;
-    let mut builder = ControlPlane::builder(boot.env.clone())
+    let mut builder = strict_builder(boot.env.clone())
         .with_store(store)
         .with_api(|api| {
             api.with_token_authenticator(authenticator)

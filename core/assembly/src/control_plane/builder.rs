@@ -58,6 +58,8 @@ pub struct Builder {
     pub(crate) server: crate::server::Options,
     /// The first invalid or conflicting call.
     problem: Option<Error>,
+    /// Whether a call that would replace a value is a conflict.
+    pub(crate) is_strict: bool,
 }
 
 impl fmt::Debug for Builder {
@@ -83,6 +85,7 @@ impl Builder {
             #[cfg(feature = "server")]
             server: crate::server::Options::default(),
             problem: None,
+            is_strict: false,
         }
     }
 
@@ -302,10 +305,7 @@ impl Builder {
     ) -> Self {
         let field = field(&mut self);
         if field.as_ref().is_some_and(|old| *old != value) {
-            return self.reject(format!(
-                "`{method}` was called twice, and the second value would replace the first: call \
-                 it once"
-            ));
+            return self.reject_repeated(method);
         }
         *field = Some(value);
         self
@@ -319,16 +319,25 @@ impl Builder {
         value: T,
         is_same: impl FnOnce(&T, &T) -> bool,
     ) -> Self {
+        let is_strict = self.is_strict;
         let field = field(&mut self);
         if field.as_ref().is_some_and(|old| !is_same(old, &value)) {
+            if is_strict {
+                return self.reject_repeated(method);
+            }
             warn!("`{method}` was called twice, and the second value replaces the first");
         }
         *field = Some(value);
         self
     }
 
+    fn reject_repeated(self, method: &str) -> Self {
+        self.reject(format!(
+            "`{method}` was called twice, and the second value would replace the first: call it once"
+        ))
+    }
+
     /// Makes `start` fail.
-    #[cfg(feature = "operator")]
     pub(crate) fn reject(mut self, why: String) -> Self {
         let error = Error::message(ErrorKind::Config, why);
         self.problem.get_or_insert(error);
