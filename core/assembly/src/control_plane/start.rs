@@ -197,6 +197,11 @@ impl Starting {
             ));
         }
         let shared = address.and_then(|own| state.settings.network.shared_address(own));
+        #[cfg(feature = "net-linux")]
+        if let (Some(at), Some(data), Some(raft)) = (shared, &self.data, self.resources.raft.get())
+        {
+            virtual_ip::check_no_original(data, raft, at.ip()).await?;
+        }
         let https = match port {
             Some(port) => {
                 let identity = state.pki.api_identity(self.names(&state), &[own_ip])?;

@@ -4,13 +4,14 @@
 //! Two holders for a moment do no harm, since every server serves the whole API.
 
 use super::{reserved_port::ReservedPort, served::Resources};
-use crate::{Error, ErrorKind};
+use crate::{DataDir, Error, ErrorKind};
 use luthier_apiserver::Builder;
 use luthier_core::{Elector, Leadership};
 use luthier_env::{Cancel, Check, Env, Impact, error_chain};
 use luthier_net_linux::FloatingAddress;
 use luthier_orchestrator::StoreElector;
 use luthier_store::{Store, StoreExt};
+use luthier_store_raft::RaftStore;
 use serde_json::json;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -49,6 +50,30 @@ pub(crate) fn check(env: &Env, ip: IpAddr, listen: Option<SocketAddr>) -> Result
         // The link may come up later.
         _ => Ok(()),
     }
+}
+
+/// Rejects a copied or restored server that would take the address from its running original.
+pub(crate) async fn check_no_original(
+    data: &DataDir,
+    raft: &RaftStore,
+    ip: IpAddr,
+) -> Result<(), Error> {
+    let Some(original) = data.running_original()? else {
+        return Ok(());
+    };
+    // An original that has since joined this server takes part in the same election.
+    if !raft.members().await.is_ok_and(|members| members.len() == 1) {
+        return Ok(());
+    }
+
+    let text = format!(
+        "{} is a copy of the server that runs in {}, and would take the virtual IP {ip}. To run \
+         both, give this one a network namespace of its own (docs/operate/recovery.md). If it \
+         replaces that server, stop that one first",
+        data.path().display(),
+        original.display()
+    );
+    Err(Error::message(ErrorKind::Config, text))
 }
 
 /// Returns a listener for `shared`, unless that of the API at `bound` accepts its connections.

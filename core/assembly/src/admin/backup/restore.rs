@@ -181,7 +181,6 @@ fn restore_files(
         report.left_out = copy_version_1(&backup.path, &copied, data.path()).map_err(failed)?;
     }
 
-    #[cfg(feature = "worker")]
     for item in copied.iter().filter(|item| item.origin.is_some()) {
         data.recorder()(&item.path.below(data.path()));
     }

@@ -61,6 +61,24 @@ fn copy_gets_its_own_id_once_and_forgets_the_pods_of_the_original() {
     disk.open("b").check_start(false).unwrap();
 }
 
+#[cfg(all(feature = "server", feature = "net-linux"))]
+#[test]
+fn copy_finds_its_original_only_while_that_runs() {
+    let disk = Disk::new();
+    disk.create("a/store/identity");
+    disk.create("a/pki/authority.pem");
+    // The keys of other tests' directories must differ.
+    fs::write(disk.at("a/pki/authority.pem"), &disk.id).unwrap();
+    disk.copy("a", "b");
+    let copy = disk.open("b");
+    assert_eq!(copy.running_original().unwrap(), None);
+
+    let original = disk.open("a");
+
+    assert_eq!(copy.running_original().unwrap(), Some(disk.at("a")));
+    assert_eq!(original.running_original().unwrap(), None);
+}
+
 #[test]
 fn id_stays_with_the_directory_whose_pods_run_wherever_it_is_moved() {
     for has_record in [true, false] {

@@ -1,4 +1,4 @@
-//! The detection of a server's copy or original whose pod network is in this network namespace.
+//! The detection of a server's copy or original in this network namespace.
 //!
 //! The pod network tells clusters apart by their CA, so it takes the two for nodes of one cluster.
 
@@ -41,6 +41,35 @@ impl DataDir {
             is_related && !super::has_id(other, &self.id) && has_network(other) && is_twin(other)
         }))
     }
+
+    /// Returns the server that this one was copied or restored from, if it runs in this namespace.
+    pub(crate) fn running_original(&self) -> Result<Option<PathBuf>, Error> {
+        let record = Record::read(&self.path)?;
+        let Some(record) = record.filter(|record| record.derived_at.is_some()) else {
+            return Ok(None);
+        };
+        let is_origin = |other: &Path| {
+            let theirs = Record::read(other).ok().flatten();
+            let is_older = theirs.and_then(|theirs| theirs.derived_at) < record.derived_at;
+            let has_same_name = name_in(other) == name_in(&self.path);
+            is_older && (has_same_name || record.former_paths.contains(other))
+        };
+
+        let mut others = record.former_paths.clone();
+        others.extend(Users::survey().others(&self.path));
+        let keys = authority(&self.path);
+        Ok(others.into_iter().find(|other| {
+            let is_related = keys.is_some() && authority(other) == keys;
+            is_related && other.join("store").exists() && is_origin(other) && runs_here(other)
+        }))
+    }
+}
+
+fn runs_here(dir: &Path) -> bool {
+    DataDir::lock_holder(dir).is_some_and(|pid| {
+        let theirs = format!("/proc/{pid}/ns/net");
+        super::is_same_file(Path::new(&theirs), Path::new("/proc/thread-self/ns/net"))
+    })
 }
 
 fn has_network(dir: &Path) -> bool {
