@@ -315,6 +315,7 @@ fn first_record(root: &Path) -> Record {
         if has("pki/admin.pem") && has("admin/peers.sock") {
             record.owned.insert("kubeconfig".to_owned());
         }
+        record.foreign.extend(provided_keys(root));
         return record;
     }
 
@@ -333,6 +334,18 @@ fn first_record(root: &Path) -> Record {
         }
     }
     record
+}
+
+/// Returns the keys that are older than the ID, which the first use writes before any key.
+fn provided_keys(root: &Path) -> Vec<String> {
+    let modified = |path: &str| fs::metadata(root.join(path)).ok()?.modified().ok();
+    let Some(first_use) = ["id", "id-copy"].into_iter().filter_map(modified).min() else {
+        return Vec::new();
+    };
+    KEYS.into_iter()
+        .filter(|key| modified(key).is_some_and(|time| time < first_use))
+        .map(str::to_owned)
+        .collect()
 }
 
 fn candidates(root: &Path) -> Vec<Candidate> {

@@ -93,6 +93,19 @@ fn directory_of_an_earlier_release_loses_only_what_has_a_proof() {
 }
 
 #[test]
+fn key_from_before_the_first_use_by_an_earlier_release_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "id", "0123abcd");
+    for key in KEYS {
+        write(dir.path(), key, "-----BEGIN PRIVATE KEY-----");
+    }
+    let provided = fs::File::open(dir.path().join("pki/authority.pem")).unwrap();
+    provided.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+    assert_eq!(kept_by_removal(dir.path()), ["pki/authority.pem"]);
+}
+
+#[test]
 fn later_file_or_folder_at_any_path_of_the_layout_stays() {
     for (suffix, text) in [("", "mine"), ("/notes.txt", "")] {
         let dir = tempfile::tempdir().unwrap();
