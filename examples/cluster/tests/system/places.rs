@@ -1,7 +1,7 @@
 //! A data directory that is moved or copied, and a storage path that loses its disk.
 
 use crate::sandbox::Sandbox;
-use luthier_lab::{Image, require};
+use luthier_lab::{Image, manual::block, require};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 
@@ -78,6 +78,26 @@ fn rehearsal_takes_neither_the_services_nor_the_kubelet_of_its_original() {
 
     let _with_node = start("--network=none", " is ready");
     assert_eq!(sandbox.sh(call_kubelet).trim(), "ok");
+}
+
+#[test]
+fn rehearsal_of_the_manual_starts_beside_its_original_and_leaves_nothing() {
+    let sandbox = Sandbox::new();
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    sandbox.sh("mount --make-rslave /; mount -t tmpfs none /run");
+    let _live = sandbox.up(&[]);
+    sandbox.sh("luthier backup save saved -d data");
+
+    let start = block("rehearsal").text;
+    let end = block("rehearsal-end").text;
+    sandbox.sh(&format!(
+        "{{ {start} }} >trial.log 2>&1
+        until grep -q ' is ready' trial.log; do kill -0 $!; sleep 0.1; done
+        {end}"
+    ));
+
+    assert!(!sandbox.path().join("trial").exists());
+    assert_eq!(sandbox.sh("kubectl get --raw /livez").trim(), "ok");
 }
 
 #[test]
