@@ -23,6 +23,9 @@ pub(crate) fn describe(command: &Command) -> String {
     words.join(" ")
 }
 
+/// The artifacts of clippy. Among those of the tests, it would hold the lock that their builds need.
+pub(crate) const LINTS_DIR: &str = "target/lints";
+
 /// Returns the root directory of the workspace.
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -5,8 +5,7 @@
 
 use crate::{
     Outcome, changes,
-    process::{capture, root, succeed},
-    test::LINTS_DIR,
+    process::{LINTS_DIR, capture, root, succeed},
     tools,
 };
 use serde_json::Value;

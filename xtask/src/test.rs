@@ -12,7 +12,7 @@ use crate::{
     background::{Background, when_idle},
     changes, differential, features, golden, lowest_versions,
     outside::Project,
-    process::{is_root, root, succeed},
+    process::{LINTS_DIR, is_root, root, succeed},
     release_checks, scripts, semver, tools,
 };
 use luthier_lab::FULL_RUN_VARIABLE;
@@ -25,8 +25,6 @@ use std::{
     thread::{self, Scope},
 };
 
-/// The artifacts of clippy. Among those of the tests, it would hold the lock that their builds need.
-pub(crate) const LINTS_DIR: &str = "target/lints";
 const USAGE: &str = "usage: cargo xtask test [--quick [COMMIT] | --full]";
 /// A flag of release 0.1.1, which is accepted and has no effect.
 const LINT_IN_BUILD: &str = "--lint-in-build";

@@ -4,6 +4,7 @@ mod defaults;
 mod layout;
 #[cfg(feature = "rootless")]
 mod namespaces;
+pub(crate) mod node_name;
 mod ownership;
 mod place;
 mod proof;
@@ -151,6 +152,12 @@ impl DataDirSource {
     }
 }
 
+/// The file that a restore leaves, until a server has announced the restore to its clients.
+#[cfg(feature = "server")]
+pub(crate) const RESTORED_FILE: &str = "restored";
+/// Name of the file that holds the peer address. It exists once the peer port has been opened.
+#[cfg(feature = "server")]
+pub(crate) const PEER_ADDRESS_FILE: &str = "peer-address";
 /// Name of the file that records the cluster ID of the store.
 #[cfg(feature = "server")]
 pub(crate) const CLUSTER_ID_FILE: &str = "cluster";

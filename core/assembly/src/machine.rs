@@ -3,8 +3,9 @@
 pub(crate) mod external;
 pub(crate) mod follower;
 pub(crate) mod latest;
-pub(crate) mod node_name;
 pub(crate) mod survey;
+
+pub(crate) use crate::data_dir::node_name;
 
 use follower::Follower;
 use std::{
@@ -21,7 +22,7 @@ pub fn name() -> String {
 /// Returns the name that a node in the data directory `dir` has unless it is given one: that of
 /// the directory's Node, or else the [hostname](name).
 pub fn name_in(dir: impl AsRef<Path>) -> String {
-    node_name::remembered(dir.as_ref()).unwrap_or_else(name)
+    node_name::name_in(dir)
 }
 
 /// Returns the machine's IPv4 address: the source address of the default route, or else the address

@@ -1,7 +1,7 @@
 //! Certificate chains with their keys.
 
 use crate::{
-    CertificateTemplate, Error, ErrorKind, Result, Subject, Validity,
+    CertificateTemplate, Error, ErrorKind, Generation, Result, Subject, Validity,
     alt_name::name_text,
     der::{self, read},
     file,
@@ -142,6 +142,11 @@ impl Credentials {
     /// Converts to the type that rustls uses, checking that the key matches the certificate.
     pub(crate) fn certified_key(&self) -> Result<CertifiedKey> {
         certified_key(self.chain_pem.as_bytes(), self.key_pem.as_bytes(), "")
+    }
+
+    /// Returns the generation of the leaf certificate, if it has one.
+    pub fn generation(&self) -> Option<Generation> {
+        Generation::of(&self.leaf().ok()?)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Revocation of all certificates of one name.
 
-use crate::{Credentials, der};
+use crate::der;
 use luthier_env::{Env, hex};
 use ring::digest::{SHA256, digest};
 use std::fmt;
@@ -68,13 +68,6 @@ impl Generation {
 impl fmt::Display for Generation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
-    }
-}
-
-impl Credentials {
-    /// Returns the generation of the leaf certificate, if it has one.
-    pub fn generation(&self) -> Option<Generation> {
-        Generation::of(&self.leaf().ok()?)
     }
 }
 

@@ -3,6 +3,7 @@
 //! The doc comments here are the help texts and the source of `docs/reference/cli.md`.
 
 pub(crate) mod access;
+pub(crate) mod admission;
 #[cfg(test)]
 mod cli_page_tests;
 mod controllers;
@@ -11,6 +12,7 @@ pub(crate) mod envtest;
 pub(crate) mod install;
 mod kubelet;
 mod node;
+pub(crate) mod node_flags;
 mod runtimes;
 mod store;
 pub(crate) mod test_server;
@@ -158,7 +160,7 @@ pub(crate) struct Server {
     /// Admission plugins to add to the default ones, comma-separated: DenyServiceExternalIPs.
     /// NodeRestriction is always on. Kept for later starts
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    #[arg(value_parser = crate::kube_apiserver::admission::available_name)]
+    #[arg(value_parser = admission::available_name)]
     pub(crate) enable_admission_plugins: Vec<String>,
     /// Seats that the priority levels of API requests share
     #[arg(long, value_name = "N")]
@@ -292,11 +294,11 @@ pub(crate) struct Node {
     #[arg(long, value_name = "RELEASE")]
     pub(crate) defaults: Option<luthier::Defaults>,
     /// Node flags that are no longer kept from the last start, comma-separated, or `all`
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = crate::node_flags::kept_name)]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = node_flags::kept_name)]
     pub(crate) forget_flags: Vec<String>,
     /// The flags to record once the node has started.
     #[arg(skip)]
-    pub(crate) flags: crate::node_flags::NodeFlags,
+    pub(crate) flags: node_flags::NodeFlags,
     #[command(flatten)]
     pub(crate) network: node::NetworkArgs,
     #[command(flatten)]

@@ -1,13 +1,8 @@
 //! `luthier down`: stops a cluster and removes its containers, mounts and network from this
 //! machine.
 
-use crate::{
-    Outcome,
-    down_request::Request,
-    output::{announce, remark},
-    rootless,
-};
-use luthier::{DataDir, Worker, env::Env};
+use crate::{Outcome, down_request::Request, leftover_pods::end_pods, output::announce, rootless};
+use luthier::{DataDir, env::Env};
 use nix::{
     errno::Errno,
     sys::signal::{Signal, kill},
@@ -82,17 +77,6 @@ pub(crate) fn request(path: &Path, grace_limit: Duration) -> Option<Request> {
     DataDir::is_locked(path)
         .then(|| Request::new(path, grace_limit))?
         .ok()
-}
-
-/// Ends the pods and volumes that no process has ended, unless `grace_limit` is zero, and removes
-/// what remains.
-pub(crate) async fn end_pods(env: &Env, data: &DataDir, grace_limit: Duration) -> Outcome {
-    if !grace_limit.is_zero()
-        && let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await
-    {
-        remark(&format!("pods that still run are killed, because {error}"));
-    }
-    Ok(Worker::purge(env, data).await?)
 }
 
 fn terminate(pid: i32) -> nix::Result<()> {

@@ -2,7 +2,6 @@
 //!
 //! Source: `pkg/internal/testing/controlplane/apiserver.go` of controller-runtime.
 
-pub(crate) mod admission;
 mod features;
 mod pod_removal;
 mod users;
@@ -94,7 +93,7 @@ fn settings(
 ) -> Outcome<impl Fn(apiserver::Builder) -> apiserver::Builder + Send + Sync + use<>> {
     let authenticator = users::authenticator(args)?;
     let access = users::access(args)?;
-    let access = admission::disabled(args)?
+    let access = crate::args::admission::disabled(args)?
         .into_iter()
         .fold(access, apiserver::Access::without_admission_plugin);
     let allows_all = users::allows_all(args);

@@ -3,7 +3,7 @@
 use crate::{
     Outcome,
     args::{Server, Up},
-    console, displacement, down, down_request, kubectl,
+    console, displacement, down_request, kubectl, leftover_pods,
     machine::shutdown_signal,
     node,
     output::announce,
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
     }
     let purged = match worker {
         Some(worker) => worker.shutdown().await.map_err(Into::into),
-        None => down::end_pods(&env, &data, EXIT_GRACE_LIMIT).await,
+        None => leftover_pods::end_pods(&env, &data, EXIT_GRACE_LIMIT).await,
     };
     stop(cluster, None, &data).await;
     purged?;

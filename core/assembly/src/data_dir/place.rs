@@ -157,7 +157,7 @@ impl DataDir {
             record.write(&self.path)?;
         }
         #[cfg(feature = "server")]
-        if self.join(crate::server::identity::RESTORED_FILE).exists() {
+        if self.join(super::RESTORED_FILE).exists() {
             record.heartbeats = Some(record::Inherited::All);
             record.write(&self.path)?;
         }

@@ -17,8 +17,7 @@ use luthier_env::Env;
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
 
-/// The file that a restore leaves, until a server has announced the restore to its clients.
-pub(crate) const RESTORED_FILE: &str = "restored";
+pub(crate) use crate::data_dir::RESTORED_FILE;
 
 /// The traces of earlier runs in a data directory, as they were before this start.
 pub(crate) struct Remembered {

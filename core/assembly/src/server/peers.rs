@@ -3,7 +3,7 @@
 use super::{Options, members, store};
 use crate::{
     DataDir, Error, ErrorKind, Join,
-    data_dir::{check_replaceable, remove_file, write_atomically},
+    data_dir::{PEER_ADDRESS_FILE, check_replaceable, remove_file, write_atomically},
     https::certificate_error,
     join::{check_authority, server_list},
     machine::{latest::Latest, survey::Survey},
@@ -30,8 +30,6 @@ pub(crate) const DEFAULT_PORT: u16 = 2380;
 const PEER_DNS_NAME: &str = "store.luthier";
 /// The group that a peer certificate must belong to.
 const PEER_GROUP: &str = "luthier:masters";
-/// Name of the file that holds the peer address. It exists once the peer port has been opened.
-const ADDRESS_FILE: &str = "peer-address";
 
 /// Returns the name of the Secret that holds the shared keys for the token with this ID.
 pub(crate) fn keys_secret_name(id: &str) -> String {
@@ -92,7 +90,7 @@ pub(crate) async fn join(
 /// Restores a lost record of the peer address from the store. Without it, a member would keep its
 /// peer port closed, and wait for a quorum for ever.
 pub(crate) async fn recover_address(env: &Env, data: &DataDir) -> Result<(), Error> {
-    let file = data.join(ADDRESS_FILE);
+    let file = data.join(PEER_ADDRESS_FILE);
     let certificate = data.join("pki/store-server.pem");
     if recorded_address(&file).is_some() || !data.has_store() || !certificate.exists() {
         return Ok(());
@@ -109,13 +107,13 @@ pub(crate) async fn recover_address(env: &Env, data: &DataDir) -> Result<(), Err
 
 /// Returns the advertised peer IP of the server whose data directory is `dir`.
 pub(crate) fn address(dir: &Path) -> Option<IpAddr> {
-    Some(recorded_address(&dir.join(ADDRESS_FILE))?.ip())
+    Some(recorded_address(&dir.join(PEER_ADDRESS_FILE))?.ip())
 }
 
 /// Returns the peer port, if it has been opened.
 #[cfg(all(feature = "worker", feature = "net-linux"))]
 pub(crate) fn port(dir: &Path) -> Option<u16> {
-    Some(recorded_address(&dir.join(ADDRESS_FILE))?.port())
+    Some(recorded_address(&dir.join(PEER_ADDRESS_FILE))?.port())
 }
 
 fn recorded_address(file: &Path) -> Option<SocketAddr> {
@@ -172,7 +170,7 @@ impl PeerPort {
             advertised: given.map_or(node_ip, Latest::new),
             is_given: given.is_some(),
             name: name.to_owned(),
-            address_file: data.join(ADDRESS_FILE),
+            address_file: data.join(PEER_ADDRESS_FILE),
             transport,
             open: false,
             wording: options.wording,

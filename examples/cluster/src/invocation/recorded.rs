@@ -2,10 +2,10 @@
 
 use crate::{
     Outcome,
+    args::node_flags::{ADMISSION_PLUGINS, NodeFlags},
     args::{Node, Server, StoreKind},
     cli::{Cli, Command},
     discovery,
-    node_flags::{ADMISSION_PLUGINS, NodeFlags},
 };
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
 use luthier::{DataDir, Defaults};

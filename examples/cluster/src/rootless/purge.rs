@@ -3,7 +3,7 @@
 //! It is a process of its own. Its parent has threads, and must outlive the server, whose last act
 //! is to kill everything in the namespaces.
 
-use crate::{Context, Outcome, down, output::remark};
+use crate::{Context, Outcome, leftover_pods::end_pods, output::remark};
 use luthier::{
     DataDir, ErrorKind,
     env::Env,
@@ -92,7 +92,7 @@ fn purge(data_dir: &Path, grace_limit: Duration) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(down::end_pods(&Env::real(), &data, grace_limit))?;
+    runtime.block_on(end_pods(&Env::real(), &data, grace_limit))?;
     // A thread may be stuck on a dead mount.
     runtime.shutdown_background();
     Ok(data.destroy_namespaces()?)

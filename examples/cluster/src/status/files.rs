@@ -63,7 +63,7 @@ pub(super) fn snapshots(data_dir: Option<&Path>, now: WallTime) -> Outcome<Secti
 
 pub(super) fn defaults(data_dir: &Path) -> Outcome<Section> {
     let mut section = Section::new(format!("those of {}", luthier::Defaults::of(data_dir)?));
-    section.details = crate::node_flags::NodeFlags::read(data_dir, &[])?.words();
+    section.details = crate::args::node_flags::NodeFlags::read(data_dir, &[])?.words();
     Ok(section)
 }
 

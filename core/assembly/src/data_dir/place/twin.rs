@@ -3,7 +3,10 @@
 //! The pod network tells clusters apart by their CA, so it takes the two for nodes of one cluster.
 
 use super::{authority, record::Record, users::Users};
-use crate::{DataDir, Error, data_dir::read_id, machine::name_in, server::peers};
+use crate::{
+    DataDir, Error,
+    data_dir::{PEER_ADDRESS_FILE, node_name::name_in, read_id},
+};
 use luthier_net_linux::NodeId;
 use std::path::{Path, PathBuf};
 
@@ -20,7 +23,7 @@ impl DataDir {
             return Ok(None);
         }
 
-        let is_sole_server = self.has_store() && peers::address(&self.path).is_none();
+        let is_sole_server = self.has_store() && !self.join(PEER_ADDRESS_FILE).exists();
         let is_twin = |other: &Path| {
             let theirs = Record::read(other).ok().flatten();
             let is_copy = theirs.is_some_and(|theirs| theirs.derived_at.is_some());

@@ -130,5 +130,5 @@ impl VolumeRoots {
 
 /// Returns whether a restore has filled a directory in which no pod has run yet.
 pub(super) fn is_newly_restored(dir: &Path) -> bool {
-    dir.join(crate::machine::node_name::TAKEOVER_FILE).exists() && !dir.join(PODS_DIR).exists()
+    dir.join(crate::data_dir::node_name::TAKEOVER_FILE).exists() && !dir.join(PODS_DIR).exists()
 }

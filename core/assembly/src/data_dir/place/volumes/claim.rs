@@ -10,6 +10,7 @@ use crate::{
     DataDir, Error,
     data_dir::{
         create_private_dir, explain,
+        node_name::name_in,
         place::{
             RETIREMENT,
             record::Record,
@@ -17,7 +18,6 @@ use crate::{
         },
         write_atomically,
     },
-    machine::name_in,
 };
 use std::path::{Path, PathBuf};
 

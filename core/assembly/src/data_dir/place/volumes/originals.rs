@@ -3,8 +3,8 @@
 use super::VolumeRoots;
 use crate::{
     Error, ErrorKind,
+    data_dir::node_name::name_in,
     data_dir::place::{RETIREMENT, authority, is_same_file, record::Record, users::Users},
-    machine::name_in,
 };
 use std::{
     path::{Path, PathBuf},

@@ -14,7 +14,7 @@ pub(crate) const TAKEOVER_FILE: &str = "node-takeover";
 const IDENTITY_FILE: &str = "agent/agent-id";
 
 /// Returns the hostname, converted to a valid node name.
-pub(super) fn of_host() -> String {
+pub(crate) fn of_host() -> String {
     let name = nix::unistd::gethostname()
         .ok()
         .and_then(|n| n.into_string().ok());
@@ -36,6 +36,11 @@ pub(super) fn of_host() -> String {
     } else {
         name.to_owned()
     }
+}
+
+/// Returns the name of the directory's Node, or else the hostname.
+pub(crate) fn name_in(dir: impl AsRef<Path>) -> String {
+    remembered(dir.as_ref()).unwrap_or_else(of_host)
 }
 
 /// Returns the name for a node that was given none, and logs if that is not the hostname.

@@ -70,7 +70,7 @@ pub(crate) fn available_name(name: &str) -> Result<String, &'static str> {
 }
 
 /// Returns the plugins of the API server that must not run.
-pub(super) fn disabled(args: &KubeApiserver) -> Outcome<Vec<&'static str>> {
+pub(crate) fn disabled(args: &KubeApiserver) -> Outcome<Vec<&'static str>> {
     let enabled = names(&args.enable_admission_plugins, "--enable-admission-plugins")?;
     let disabled = names(
         &args.disable_admission_plugins,
