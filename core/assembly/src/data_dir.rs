@@ -18,6 +18,7 @@ pub(crate) use place::check_unshared;
 pub use defaults::Defaults;
 pub(crate) use defaults::Record as RecordedDefaults;
 
+#[cfg(any(feature = "server", feature = "docker", feature = "net-linux"))]
 pub(crate) use layout::Part;
 #[cfg(all(feature = "oci", feature = "server"))]
 pub(crate) use ownership::check_image_store;
