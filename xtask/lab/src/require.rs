@@ -1,7 +1,11 @@
 //! The prerequisites of system tests. A test that lacks one fails, and names it.
 
 use crate::{Runtime, containerd::Containerd, dockerd::Dockerd, find_program};
-use std::path::PathBuf;
+use nix::sys::statvfs::statvfs;
+use std::path::{Path, PathBuf};
+
+/// The free share of a disk below which a node with default settings runs no pods.
+const EVICTION_THRESHOLD_PERCENT: u64 = 5;
 
 /// Requires that the process runs as root.
 ///
@@ -33,6 +37,21 @@ pub fn programs(names: &[&str]) {
     for name in names {
         program(name);
     }
+}
+
+/// Requires that a node with its data below `dir` is not under disk pressure from its start.
+///
+/// # Panics
+/// Panics if the disk is too full. Each wait for a pod would otherwise run into its time limit.
+#[track_caller]
+pub fn free_disk(dir: &Path) {
+    let disk = statvfs(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
+    assert!(
+        disk.blocks_available() * 100 >= disk.blocks() * EVICTION_THRESHOLD_PERCENT,
+        "this test needs {EVICTION_THRESHOLD_PERCENT} % of the disk of {} free, or its node \
+         evicts all pods: free some space, or set TMPDIR",
+        dir.display()
+    );
 }
 
 /// Requires what the daemon of a container runtime needs, if it has one.

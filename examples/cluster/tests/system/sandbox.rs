@@ -59,6 +59,7 @@ impl Sandbox {
         static NEXT: AtomicU8 = AtomicU8::new(1);
         require::root();
         require::programs(&["bash", "helm", "ip", "kubectl"]);
+        require::free_disk(&env::temp_dir());
         isolate_once();
         let (pid, index) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let address = format!("127.{}.{}.{index}", 1 + pid / 256 % 254, pid % 256);
