@@ -45,6 +45,7 @@ mod hash;
 mod health;
 #[cfg(target_os = "linux")]
 mod linux;
+mod os;
 mod panics;
 mod rng;
 mod search_path;
@@ -72,8 +73,8 @@ pub use text::decode_text;
 // Shared by Luthier's crates, and no part of the public API.
 #[doc(hidden)]
 pub use {
-    cancel::CancelOnDrop, format_version::refuse_newer_format, search_path::program_candidates,
-    sync::lock, text::hex, time_slice::TimeSlice,
+    cancel::CancelOnDrop, format_version::refuse_newer_format, os::Os,
+    search_path::program_candidates, sync::lock, text::hex, time_slice::TimeSlice,
 };
 
 #[doc(hidden)]

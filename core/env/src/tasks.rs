@@ -4,7 +4,7 @@ mod background;
 mod timeout;
 
 use crate::{
-    Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime,
+    Check, Clock, Health, Impact, MonotonicTime, Rng, SystemClock, VirtualClock, WallTime, os::Os,
     sync::lock,
 };
 use background::IdleThread;
@@ -245,6 +245,13 @@ impl Env {
     /// simulated (threads, sockets), never to change behaviour.
     pub fn is_simulated(&self) -> bool {
         self.simulated
+    }
+
+    /// Returns the operating system, which a simulation lacks.
+    #[doc(hidden)]
+    pub fn os(&self) -> Option<Os<'_>> {
+        let clock = &*self.clock;
+        (!self.simulated).then_some(Os { clock })
     }
 
     /// Spawns `work` as a task of this node.

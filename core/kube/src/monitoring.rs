@@ -4,7 +4,7 @@ use crate::Informers;
 use hyper::{Request, Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use luthier_core::MetricSet;
-use luthier_env::{Env, Task, lock};
+use luthier_env::{Env, Os, Task, lock};
 use luthier_macros::compiled_once;
 use std::{
     fmt,
@@ -125,11 +125,19 @@ impl Monitoring {
     /// Fails if the address cannot be bound, and in a simulation, which has no sockets.
     #[compiled_once]
     pub async fn listen(&self, address: SocketAddr) -> io::Result<MonitoringServer> {
-        if self.env.is_simulated() {
+        let Some(os) = self.env.os() else {
             let cause = "a simulation has no sockets; call Monitoring::respond";
             return Err(io::Error::new(io::ErrorKind::Unsupported, cause));
-        }
-        let listener = TcpListener::bind(address).await?;
+        };
+        self.listen_on(os, address)
+    }
+
+    pub(crate) fn listen_on(
+        &self,
+        os: Os<'_>,
+        address: SocketAddr,
+    ) -> io::Result<MonitoringServer> {
+        let listener = TcpListener::from_std(os.listen(address)?)?;
         Ok(MonitoringServer {
             address: listener.local_addr()?,
             task: Some(self.env.spawn("metrics", self.clone().accept(listener))),

@@ -213,10 +213,12 @@ impl Operator {
         }
         let elector = self.elector()?;
         let mut servers = vec![];
-        for &address in self.addresses.iter().filter(|_| !self.env.is_simulated()) {
-            let server = self.monitoring.listen(address).await;
-            let failed = |e| Error::new(ErrorKind::Listen, "serve metrics on", address, e);
-            servers.push(server.map_err(failed)?);
+        if let Some(os) = self.env.os() {
+            for &address in &self.addresses {
+                let server = self.monitoring.listen_on(os, address);
+                let failed = |e| Error::new(ErrorKind::Listen, "serve metrics on", address, e);
+                servers.push(server.map_err(failed)?);
+            }
         }
         let cancel = Cancel::new();
         let mut running = pin!(self.operate(elector, cancel.clone()));

@@ -42,10 +42,7 @@ pub fn check_clock(now: WallTime) -> Result<()> {
 /// # Errors
 /// As [`check_clock`].
 pub fn check_clock_of(env: &Env) -> Result<()> {
-    if env.is_simulated() {
-        return Ok(());
-    }
-    check_clock(env.wall())
+    env.os().map_or(Ok(()), |os| check_clock(os.wall()))
 }
 
 /// A time that displays as in RFC 3339, in whole seconds.

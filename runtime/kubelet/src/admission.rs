@@ -48,7 +48,6 @@ pub(crate) struct PodChecks<'a> {
     pub(crate) pods: &'a PodManager,
     pub(crate) policy: &'a Policy,
     pub(crate) dns: &'a ClusterDns,
-    pub(crate) is_simulated: bool,
 }
 
 /// Checks what depends only on the pod and on this node's settings. Ephemeral containers are left
@@ -77,7 +76,7 @@ pub(crate) fn check_spec(checks: PodChecks<'_>, pod: &Pod) -> Result<Vec<String>
     if let Some(why) = sandbox_refusal(pod, &checks.dns.domain) {
         return Err(Rejection::new(UNSUPPORTED, why));
     }
-    bandwidth::limits(checks.handlers, checks.network, checks.is_simulated, pod)
+    bandwidth::limits(checks.handlers, checks.network, pod)
         .map_err(|why| Rejection::new(UNSUPPORTED, why))?;
     fields::check_pod(checks, pod)
 }

@@ -31,7 +31,9 @@ pub(crate) mod write_limit;
 use crate::{
     agent::{capacity::ResourceTracker, node_state::NodeState, stats_cache::StatsCache},
     settings::{
-        addresses::NodeAddresses, credentials::ImageCredentials, machine::Machine,
+        addresses::NodeAddresses,
+        credentials::ImageCredentials,
+        machine::{Host, Machine},
         options::KubeletOptions,
     },
     spec::quantity::ResourceList,
@@ -68,8 +70,7 @@ pub(crate) struct Agent {
     pub(crate) client: Client,
     pub(crate) runtime: Arc<dyn ContainerRuntime>,
     pub(crate) handlers: RuntimeHandlers,
-    /// Whether there are no sockets to containers, in this runtime or in this environment.
-    pub(crate) is_simulated: bool,
+    pub(crate) host: Option<Host>,
     /// The pod network, used if the runtime leaves networking to the agent.
     pub(crate) network: Arc<PodNetwork>,
     pub(crate) events: Events,

@@ -51,7 +51,6 @@ pub(crate) struct Networking<'a> {
     pub(crate) events: &'a Events,
     pub(crate) addresses: &'a NodeAddresses,
     pub(crate) pods: &'a PodManager,
-    pub(crate) is_simulated: bool,
 }
 
 /// Returns the addresses of a sandbox, or `None` if it has to be attached first.
@@ -115,12 +114,7 @@ pub(crate) async fn attach(
         .with_label("uid", &pod_uid);
     let ports = host_ports(pod).into_iter();
     let mut request = ports.fold(request, AttachRequest::with_host_port);
-    match bandwidth::limits(
-        networking.handlers,
-        networking.network,
-        networking.is_simulated,
-        pod,
-    ) {
+    match bandwidth::limits(networking.handlers, networking.network, pod) {
         Ok(limits) => request.bandwidth = limits,
         // Annotations can change after admission, which must not break a running pod.
         Err(why) if is_in_use => networking

@@ -37,7 +37,10 @@ use crate::{
     },
     containers::logs::LogThreads,
     node::stats::{StatsCollector, cadvisor, metrics, probes, summary},
-    settings::{machine::Machine, options::KubeletOptions},
+    settings::{
+        machine::{Host, Machine},
+        options::KubeletOptions,
+    },
 };
 use auth::Reviewer;
 use bytes::Bytes;
@@ -54,7 +57,7 @@ use luthier_runtime::ContainerRuntime;
 use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
 use rustls::ServerConfig;
-use std::{convert::Infallible, io, path::Path, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -81,7 +84,7 @@ pub(crate) struct ServerContext {
     pub(crate) resolv_conf: ResolvConf,
     pub(crate) pages: Pages,
     pub(crate) started: WallTime,
-    pub(crate) is_simulated: bool,
+    pub(crate) host: Option<Host>,
     pub(crate) stats_collector: StatsCollector,
 }
 
@@ -158,8 +161,6 @@ const KEEPALIVE_SECONDS: u32 = 30;
 /// The time without a write after which a stream sends a heartbeat. While a pod does not read its
 /// input, neither the client's pings nor its departure are read, and only a write notices the latter.
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(20);
-/// The directory that `/logs/` serves.
-const NODE_LOG_DIRECTORY: &str = "/var/log";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl KubeletServer {
@@ -315,8 +316,7 @@ impl KubeletServer {
                 request.headers(),
             )),
             ["logs", ..] if reads => {
-                // A simulated node is not the machine that it runs on.
-                let root = (!context.is_simulated).then(|| Path::new(NODE_LOG_DIRECTORY));
+                let root = context.host.map(Host::log_directory);
                 node_logs::handle(&self.log_threads, root, &path, request.headers()).await
             }
             ["debug", "pprof", ..] => Err(not_allowed("profiling endpoint is disabled.")),

@@ -98,8 +98,8 @@ impl TestNode {
             client,
             runtime: Arc::new(runtime.clone()),
             handlers: RuntimeHandlers::new(Arc::new(runtime.clone())),
-            is_simulated: true,
-            network: Arc::new(PodNetwork::new(plugin.clone())),
+            host: None,
+            network: Arc::new(PodNetwork::new(plugin.clone()).with_runtime_bandwidth(true)),
             resolv_conf: ResolvConf::Empty,
             pages: Default::default(),
             id_ranges: Arc::default(),
@@ -154,7 +154,7 @@ impl TestNode {
             records: Arc::new(RecordStore::open(self.disk.path()).unwrap()),
             pods: pod_manager(self.pods.clone(), &self.agent.machine, config),
             tracker: Arc::default(),
-            network: Arc::new(PodNetwork::new(self.plugin.clone())),
+            network: Arc::new(PodNetwork::new(self.plugin.clone()).with_runtime_bandwidth(true)),
             ..(*self.agent).clone()
         });
         self.start();

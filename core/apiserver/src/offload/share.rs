@@ -52,12 +52,7 @@ pub(crate) struct Pool {
 impl Pool {
     /// Creates a pool in which one user gets half of the machine's cores.
     pub(crate) fn new(env: &Env) -> Self {
-        // The history of a simulation must not depend on the machine.
-        let cores = if env.is_simulated() {
-            1
-        } else {
-            std::thread::available_parallelism().map_or(1, usize::from)
-        };
+        let cores = env.os().map_or(1, |os| os.cores());
         Self::with_threads_per_user(cores.div_ceil(2))
     }
 

@@ -259,7 +259,7 @@ impl Builder {
     ) -> Result<ControlPlane, Error> {
         let metrics = Metrics::default();
         let mut recorder = MetricRecorder::default();
-        if !self.env.is_simulated() {
+        if self.env.os().is_some() {
             recorder = MetricRecorder::enabled();
             recorder.add_source(MetricSet::with_process);
         }

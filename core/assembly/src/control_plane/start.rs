@@ -47,7 +47,7 @@ const ETCD_CLIENT_PORT: u16 = 2379;
 
 /// Starts the control plane of a builder on which `data_dir` or `listen` was called.
 pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
-    if builder.env.is_simulated() {
+    if builder.env.os().is_none() {
         // The seed would determine the encryption key and the join tokens.
         return Err(Error::message(
             ErrorKind::Config,

@@ -539,7 +539,7 @@ impl Builder {
         if let Some(mistake) = self.mistake.0 {
             return Err(invalid(mistake));
         }
-        if env.is_simulated() {
+        if env.os().is_none() {
             return Err(invalid(
                 "a Worker opens sockets, so it needs `Env::real()`: in a simulation use \
                  `TestCluster` or `ControlPlane::kubelet`",

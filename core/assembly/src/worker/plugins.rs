@@ -18,7 +18,7 @@ pub(super) async fn open_csi(
     runtime: &dyn ContainerRuntime,
     metrics: MetricRecorder,
 ) -> Result<Option<Arc<Csi>>, Error> {
-    if cx.env.is_simulated() || runtime.capabilities().simulated {
+    if runtime.capabilities().simulated {
         return Ok(None);
     }
 

@@ -22,6 +22,8 @@ pub(crate) struct PodNetwork {
     pub(crate) plugin: Option<Arc<dyn NetworkPlugin>>,
     /// Whether the plugin stays ready once it is, and its attachments stay intact.
     pub(crate) is_stable: bool,
+    /// Whether bandwidth limits hold for pods whose network is the runtime's.
+    pub(crate) runtime_limits_bandwidth: bool,
     /// An entry exists from the first `attach` until `detach` succeeds.
     pub(crate) entries: Mutex<BTreeMap<SandboxId, Entry>>,
     /// Shared by `attach` and `detach`, and exclusive for `gc`, whose list of live sandboxes would
@@ -53,6 +55,13 @@ impl PodNetwork {
 
     pub(crate) fn with_stable(self, is_stable: bool) -> Self {
         Self { is_stable, ..self }
+    }
+
+    pub(crate) fn with_runtime_bandwidth(self, runtime_limits_bandwidth: bool) -> Self {
+        Self {
+            runtime_limits_bandwidth,
+            ..self
+        }
     }
 
     /// Returns an error if pods cannot be attached now.

@@ -8,11 +8,13 @@ mod http;
 mod origin;
 mod route;
 mod tls;
+mod transport;
 mod url;
 
 pub(crate) use grpc::grpc;
 pub(crate) use http::{Purpose, http};
 pub(crate) use origin::{Dialer, Origin};
+pub(crate) use transport::transport;
 
 use k8s_openapi::{api::core::v1::Container, apimachinery::pkg::util::intstr::IntOrString};
 use std::{fmt, time::Duration};

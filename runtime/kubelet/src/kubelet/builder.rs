@@ -14,7 +14,7 @@ use crate::{
     server::AccessPolicy,
     settings::{
         addresses::NodeAddresses,
-        machine::Machine,
+        machine::{Host, Machine},
         options::{KubeletOptions, policies::SwapBehavior},
     },
 };
@@ -31,7 +31,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
 };
 use tokio::net::TcpListener;
@@ -98,6 +98,7 @@ pub struct Builder {
     pub(super) unsafe_sysctls: Vec<String>,
     pub(super) max_pods: Option<u32>,
     pub(super) selinux: bool,
+    pub(super) host: Option<Host>,
     pub(super) metrics: MetricRecorder,
 }
 
@@ -117,24 +118,21 @@ pub(super) struct Server {
 
 impl Builder {
     pub(super) fn new(env: Env, client: Client, runtime: Arc<dyn ContainerRuntime>) -> Self {
-        let machine = env
-            .is_simulated()
-            .then(|| Machine::simulated(4000, 16 << 30, 110));
-        let simulated = env.is_simulated() || runtime.capabilities().simulated;
-        let resolv_conf = if simulated {
-            ResolvConf::Empty
-        } else {
-            ResolvConf::System
+        let (machine, host) = match env.os() {
+            None => (Some(Machine::simulated(4000, 16 << 30, 110)), None),
+            Some(_) if runtime.capabilities().simulated => (None, None),
+            Some(_) => (None, Some(Host::LOCAL)),
         };
-        // A process may have thousands of simulated nodes.
-        let metrics = if simulated {
-            MetricRecorder::default()
-        } else {
-            MetricRecorder::enabled()
+        let (resolv_conf, metrics) = match host {
+            Some(_) => (ResolvConf::System, MetricRecorder::enabled()),
+            // A process may have thousands of such nodes.
+            None => (ResolvConf::Empty, MetricRecorder::default()),
         };
+
         Self {
+            host,
             metrics,
-            selinux: !simulated && Path::new("/sys/fs/selinux/enforce").exists(),
+            selinux: host.is_some_and(Host::has_selinux),
             resolv_conf,
             pages: Pages::new(),
             env,

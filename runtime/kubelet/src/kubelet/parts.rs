@@ -44,7 +44,7 @@ impl Agent {
             node_state: self.node_state.clone(),
             stats: self.stats.clone(),
             started: self.started,
-            is_simulated: self.is_simulated,
+            host: self.host,
         }
     }
 
@@ -82,7 +82,7 @@ impl Agent {
             options: self.options.clone(),
             pods: self.pods.clone(),
             node_state: self.node_state.clone(),
-            is_simulated: self.is_simulated,
+            host: self.host,
             stats_collector: self.stats_collector(),
             image_collector: self.image_collector(),
         }
@@ -121,7 +121,7 @@ impl Agent {
             resolv_conf: self.resolv_conf.clone(),
             pages: self.pages.clone(),
             started: self.started,
-            is_simulated: self.is_simulated,
+            host: self.host,
             stats_collector: self.stats_collector(),
         }
     }

@@ -66,7 +66,6 @@ impl Builder {
             informers,
             server,
         } = self.assemble()?;
-        let simulated = agent.is_simulated;
         let port = node_manager.port;
 
         // Static pods are admitted by the Node's labels before the API is reachable.
@@ -76,7 +75,7 @@ impl Builder {
         let static_pods = StaticPods::start(&agent);
         let connect = async {
             runtime_health::refresh(&agent.runtime_monitor()).await;
-            let eviction = if !simulated || *agent.options != KubeletOptions::default() {
+            let eviction = if agent.host.is_some() || *agent.options != KubeletOptions::default() {
                 Some(EvictionManager::new(Arc::new(agent.eviction_context())).await)
             } else {
                 None
@@ -186,8 +185,7 @@ impl Builder {
             .machine
             .unwrap_or_else(|| Machine::detect(self.root.as_deref().unwrap_or(Path::new("/"))));
         machine.pods = self.max_pods.unwrap_or(machine.pods);
-        let simulated = self.env.is_simulated() || self.runtime.capabilities().simulated;
-        let allocatable = machine.allocatable(&self.options, !simulated)?;
+        let allocatable = machine.allocatable(&self.options, self.host.is_some())?;
         let mut pod_config = self.pod_config;
         self.options.configure_pods(&mut pod_config);
         pod_config.metrics = self.metrics.clone();
@@ -225,6 +223,10 @@ impl Builder {
         let watches = self
             .volume_watches
             .unwrap_or_else(|| VolumeWatches::new(self.env.clone(), self.client.clone()));
+        // Pods without a host send no traffic, and so keep every limit.
+        let network = PodNetwork::new(self.network)
+            .with_stable(self.is_network_stable)
+            .with_runtime_bandwidth(self.host.is_none());
         let agent = Arc::new(Agent {
             started: self.env.wall(),
             pods: Arc::new(PodManager::new(
@@ -241,8 +243,8 @@ impl Builder {
             client: self.client,
             handlers: RuntimeHandlers::new(self.runtime.clone()),
             runtime: self.runtime,
-            is_simulated: simulated,
-            network: Arc::new(PodNetwork::new(self.network).with_stable(self.is_network_stable)),
+            host: self.host,
+            network: Arc::new(network),
             resolv_conf: self.resolv_conf,
             pages: self.pages,
             id_ranges: Arc::new(id_ranges),
@@ -307,7 +309,7 @@ fn add_maintenance(runner: &mut Runner, agent: &Arc<Agent>, eviction: Option<Evi
             runtime_health::monitor(&monitor).await;
         });
     }
-    if agent.options.shutdown.is_set() && !agent.is_simulated {
+    if agent.options.shutdown.is_set() && agent.host.is_some() {
         let agent = agent.clone();
         add_loop(runner, "logind", async move {
             logind::run(agent.node_shutdown()).await;

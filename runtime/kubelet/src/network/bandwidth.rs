@@ -24,7 +24,6 @@ const BITS_PER_SECOND: RangeInclusive<u64> = 1_000..=1_000_000_000_000_000;
 pub(crate) fn limits(
     handlers: &RuntimeHandlers,
     network: &PodNetwork,
-    is_simulated: bool,
     pod: &Pod,
 ) -> Result<Option<Bandwidth>, String> {
     let (ingress, egress) = (rate(pod, INGRESS)?, rate(pod, EGRESS)?);
@@ -36,7 +35,7 @@ pub(crate) fn limits(
     let plugin = network.plugin.as_ref();
     let is_supported = match handlers.capabilities(pod).network {
         NetworkOwner::Agent => plugin.is_some_and(|plugin| plugin.capabilities().bandwidth),
-        _ => is_simulated, // simulated pods send no traffic
+        _ => network.runtime_limits_bandwidth,
     };
     let fault = if !mode::has_own_network(handlers.capabilities(pod), pod) {
         "the pod shares the node's network, whose bandwidth cannot be limited"

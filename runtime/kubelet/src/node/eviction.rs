@@ -23,7 +23,7 @@ use crate::{
         stats::{FileSystems, StatsCollector},
     },
     settings::{
-        machine::{Machine, procfs::Level},
+        machine::{Host, Machine, procfs::Level},
         options::KubeletOptions,
         thresholds::{Pressure, Signal, Threshold, Thresholds},
     },
@@ -57,7 +57,7 @@ pub(crate) struct EvictionContext {
     pub(crate) options: Arc<KubeletOptions>,
     pub(crate) pods: Arc<PodManager>,
     pub(crate) node_state: Arc<NodeState>,
-    pub(crate) is_simulated: bool,
+    pub(crate) host: Option<Host>,
     pub(crate) stats_collector: StatsCollector,
     pub(crate) image_collector: ImageCollector,
 }

@@ -1,6 +1,6 @@
 //! The resource usage of the node and its pods, measured on demand.
 //!
-//! A simulated node reads nothing from the machine: its usage is the sum of its containers'.
+//! The usage of a node without a [`Host`] is the sum of its containers'.
 
 pub(crate) mod cadvisor;
 mod file_systems;
@@ -17,7 +17,10 @@ use crate::{
         directories::Directories, local_node::LocalNode, node_state::NodeState,
         pod_manager::PodManager, runtime_calls, stats_cache::StatsCache,
     },
-    settings::{machine::Machine, options::KubeletOptions},
+    settings::{
+        machine::{Host, Machine},
+        options::KubeletOptions,
+    },
 };
 use luthier_env::{Env, WallTime};
 use luthier_runtime::{ContainerRuntime, PodStats};
@@ -42,7 +45,7 @@ pub(crate) struct StatsCollector {
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) stats: Arc<StatsCache>,
     pub(crate) started: WallTime,
-    pub(crate) is_simulated: bool,
+    pub(crate) host: Option<Host>,
 }
 
 /// Returns the usage of all running containers.

@@ -54,7 +54,6 @@ pub(crate) struct PodFiles<'a> {
     pub(crate) watches: &'a VolumeWatches,
     pub(crate) addresses: &'a NodeAddresses,
     pub(crate) allocatable: &'a ResourceList,
-    pub(crate) is_simulated: bool,
     pub(crate) storage: Storage<'a>,
 }
 
@@ -248,9 +247,7 @@ async fn refresh(
     all: bool,
 ) -> Result<Option<String>, String> {
     if !pod_files.directories.has_files(pod_files.runtime) {
-        if pod_files.is_simulated {
-            volumes::simulated::check_sources(pod_files.api, pod_files.node, pod).await?;
-        }
+        volumes::simulated::check_sources(pod_files.api, pod_files.node, pod).await?;
         return Ok(None);
     }
 

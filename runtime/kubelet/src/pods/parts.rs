@@ -4,7 +4,10 @@ use crate::{
     admission::PodChecks,
     agent::{Agent, qos::Sizing},
     containers::{
-        hooks::HookRunner, images::ImagePuller, launch::Launcher, network_check::Dialer,
+        hooks::HookRunner,
+        images::ImagePuller,
+        launch::Launcher,
+        network_check::{self, Dialer},
         sandbox::SandboxSources,
     },
     network::{Networking, dns::Resolver},
@@ -36,7 +39,6 @@ impl Agent {
             events: &self.events,
             addresses: &self.addresses,
             pods: &self.pods,
-            is_simulated: self.is_simulated,
         }
     }
 
@@ -70,7 +72,6 @@ impl Agent {
             pods: &self.pods,
             policy: &self.policy,
             dns: &self.dns,
-            is_simulated: self.is_simulated,
         }
     }
 
@@ -81,7 +82,7 @@ impl Agent {
             network: &self.network,
             directories: &self.directories,
             addresses: &self.addresses,
-            is_simulated: self.is_simulated,
+            transport: network_check::transport(self.host),
         }
     }
 
@@ -151,7 +152,6 @@ impl Agent {
             watches: &self.watches,
             addresses: &self.addresses,
             allocatable: &self.allocatable,
-            is_simulated: self.is_simulated,
             storage: self.storage(),
         }
     }

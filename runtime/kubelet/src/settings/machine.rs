@@ -2,7 +2,10 @@
 //!
 //! Source: `MachineInfo` in `pkg/kubelet/nodestatus/setters.go`.
 
+mod host;
 pub(crate) mod procfs;
+
+pub(crate) use host::Host;
 
 use crate::{
     error::Result,
@@ -84,7 +87,7 @@ impl Machine {
             .lines()
             .find_map(|l| l.strip_prefix("PRETTY_NAME="))
             .map(|name| name.trim_matches('"').to_owned());
-        let memory = procfs::memory();
+        let memory = Host::LOCAL.memory();
         Self {
             cpu: cpus as u64 * 1000,
             memory: memory.level.capacity,
@@ -172,7 +175,7 @@ impl Machine {
             0
         };
         if is_real {
-            left("pid", procfs::pids().capacity, 0)?;
+            left("pid", Host::LOCAL.pids().capacity, 0)?;
         }
         let for_pods = Self {
             cpu: left("cpu", self.cpu, 0)?,

@@ -33,8 +33,8 @@ pub(crate) async fn grpc(
         })?;
 
     let call = async {
-        if origin.is_simulated {
-            return Ok(()); // simulated servers have no HTTP/2, so connecting counts as success
+        if origin.transport.is_plain_http_only() {
+            return Ok(()); // connecting counts as success
         }
         let spawn = EnvExecutor(origin.env.clone());
         let (mut send, connection) =

@@ -47,7 +47,7 @@ pub(crate) async fn http(
 ) -> Result<Response, CheckError> {
     let env = origin.env;
     let url = Url::new(
-        get.scheme.as_deref() == Some("HTTPS") && !origin.is_simulated,
+        get.scheme.as_deref() == Some("HTTPS") && !origin.transport.is_plain_http_only(),
         origin.host(get.host.as_deref()),
         port,
         get.path.as_deref().unwrap_or_default(),

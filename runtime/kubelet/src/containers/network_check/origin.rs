@@ -4,10 +4,9 @@
 //! there, a check that names another `host` connects from the pod's network namespace, so that it
 //! reaches nothing that the pod could not. So does a check of a pod to which the node has no route.
 
-use super::{CheckError, Duplex, check_error, route};
+use super::{CheckError, Duplex, check_error, route, transport::Transport};
 use crate::{
     agent::{directories::Directories, pod_network::PodNetwork},
-    containers::checkpoint,
     network,
     settings::addresses::NodeAddresses,
     spec::uid_of,
@@ -40,7 +39,7 @@ pub(crate) struct Dialer<'a> {
     pub(crate) network: &'a PodNetwork,
     pub(crate) directories: &'a Directories,
     pub(crate) addresses: &'a NodeAddresses,
-    pub(crate) is_simulated: bool,
+    pub(crate) transport: &'static dyn Transport,
 }
 
 /// The source of the connections of one probe or hook.
@@ -48,8 +47,7 @@ pub(crate) struct Dialer<'a> {
 pub(crate) struct Origin<'a> {
     pub(super) env: &'a Env,
     runtime: &'a dyn ContainerRuntime,
-    /// Whether there are no sockets to containers.
-    pub(super) is_simulated: bool,
+    pub(super) transport: &'static dyn Transport,
     sandbox: SandboxStatus,
     pod_ip: IpAddr,
     /// All addresses of the pod.
@@ -74,20 +72,14 @@ impl<'a> Origin<'a> {
 
         let addresses = match network::last_addresses(dialer.network, dialer.addresses, &sandbox) {
             Some(addresses) => addresses,
-            // A simulated connection uses no address.
-            None if dialer.is_simulated => network::reported_addresses(pod),
-            // A restarted agent has not attached the sandbox yet, and never does if the pod is ending.
-            None => {
-                let saved = checkpoint::load_pod(dialer.env, dialer.directories, uid_of(pod)).await;
-                saved.map(|(_, addresses)| addresses).unwrap_or_default()
-            }
+            None => dialer.transport.former_addresses(dialer, pod).await,
         };
 
         let pod_ip = addresses.first().copied();
         Ok(Self {
             env: dialer.env,
             runtime: dialer.runtime,
-            is_simulated: dialer.is_simulated,
+            transport: dialer.transport,
             sandbox,
             pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
             addresses,
@@ -107,10 +99,15 @@ impl<'a> Origin<'a> {
 
     /// Connects to an address, or to a name, which the node resolves.
     pub(super) async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
-        if self.is_simulated {
-            return self.forward(port).await;
-        }
+        self.transport.dial(self, host, port).await
+    }
 
+    /// Opens a TCP connection to the first address of `host` that accepts one.
+    pub(super) async fn open_socket(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<Box<dyn Duplex>, CheckError> {
         let addresses = lookup_host((host, port)).await;
         let addresses = addresses.map_err(|e| check_error(format!("lookup {host}: {e}")))?;
         let mut failure = format!("lookup {host}: no address");
@@ -178,7 +175,7 @@ impl<'a> Origin<'a> {
         matches!(is_missing.await, Ok(Ok(true)))
     }
 
-    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
+    pub(super) async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         let sandbox = self.sandbox.id.clone();
         let request = StreamRequest::PortForward { sandbox, port };
         let session = self.runtime.open(request).await.map_err(check_error)?;

@@ -12,7 +12,7 @@ use crate::{
         stats::{self, FileSystems},
     },
     settings::{
-        machine::procfs::{self, Level},
+        machine::procfs::Level,
         thresholds::{Observations, Pressure, Signal, Thresholds},
     },
     spec::is_critical,
@@ -32,10 +32,10 @@ pub(super) async fn signals(
     let mut observed = Observations::new();
     let limit = stats::pods_memory_limit(&context.machine, &context.options);
     let mut pods_may_exceed = true;
-    if !context.is_simulated {
-        let memory = procfs::memory();
+    if let Some(host) = context.host {
+        let memory = host.memory();
         observed.insert(Signal::Memory, memory.level);
-        observed.insert(Signal::Pids, procfs::pids());
+        observed.insert(Signal::Pids, host.pids());
         let least = Level::after_using(limit, memory.max_cgroup_working_set);
         pods_may_exceed = thresholds.would_meet(Signal::AllocatableMemory, least);
     }

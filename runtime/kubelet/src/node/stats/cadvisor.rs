@@ -8,7 +8,7 @@ mod families;
 use super::{FileSystems, SCRAPE_TIMEOUT, StatsCollector, file_systems::FileSystem, pod_files};
 use crate::{
     agent::runtime_calls,
-    settings::machine::{Machine, procfs},
+    settings::machine::{Host, Machine},
 };
 use luthier_core::MetricSet;
 use luthier_env::WallTime;
@@ -80,11 +80,11 @@ pub(crate) async fn render(collector: &StatsCollector) -> String {
 
     let has_failed = !has_views || counters.has_failed;
     let machine = collector.machine.clone();
-    let is_simulated = collector.is_simulated;
+    let host = collector.host;
     let now = env.wall();
     let encode = move || {
-        if !is_simulated {
-            groups.push(of_machine(&disks));
+        if let Some(host) = host {
+            groups.push(of_machine(host, &disks));
         }
         let set = families::encode(&groups, now).with_gauge(
             "container_scrape_error",
@@ -171,9 +171,9 @@ fn of_pod(
 }
 
 /// Returns the group `/`. It is read from `/proc`, as the root of cgroup v2 counts no memory.
-fn of_machine(disks: &FileSystems) -> Group {
-    let (cpu_nanos, booted) = procfs::cpu();
-    let memory = procfs::memory();
+fn of_machine(host: Host, disks: &FileSystems) -> Group {
+    let (cpu_nanos, booted) = host.cpu();
+    let memory = host.memory();
     let mut stats = CgroupStats::default();
     stats.path = "/".to_owned();
     stats.cpu_nanos = Some(cpu_nanos);
@@ -181,7 +181,7 @@ fn of_machine(disks: &FileSystems) -> Group {
     stats.working_set_bytes = Some(memory.level.used());
     stats.rss_bytes = Some(memory.rss);
     stats.swap_bytes = Some(memory.swap.used());
-    [stats.page_faults, stats.major_page_faults] = procfs::page_faults();
+    [stats.page_faults, stats.major_page_faults] = host.page_faults();
 
     // The first entry of a device is the node's, which counts all files and not only images.
     let mut file_systems: Vec<(FileSystem, u64)> = Vec::new();
@@ -196,7 +196,7 @@ fn of_machine(disks: &FileSystems) -> Group {
     Group {
         started: booted,
         stats,
-        interfaces: procfs::interfaces(),
+        interfaces: host.interfaces(),
         file_systems,
         ..Group::default()
     }

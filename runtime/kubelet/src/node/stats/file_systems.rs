@@ -72,7 +72,7 @@ pub(crate) struct FileSystems {
 impl FileSystems {
     pub(crate) async fn measure(collector: &StatsCollector) -> Self {
         let reported = image_usage(collector).await;
-        let measured = if collector.is_simulated {
+        let measured = if collector.host.is_none() {
             let bytes = Level::after_using(collector.machine.storage, 0);
             Self {
                 node: Some(FileSystem {

@@ -47,7 +47,7 @@ pub(super) async fn recent(
     views: &[PodStatus],
     wanted: Wanted,
 ) -> BTreeMap<String, Arc<PodFiles>> {
-    if collector.is_simulated {
+    if collector.host.is_none() {
         return BTreeMap::new();
     }
 

@@ -1,11 +1,7 @@
 //! One measurement of the CPU and memory of the node, its pods and their containers.
 
 use super::RUNTIME_TIMEOUT;
-use crate::{
-    agent::runtime_calls,
-    node::stats::StatsCollector,
-    settings::machine::procfs::{self, Level},
-};
+use crate::{agent::runtime_calls, node::stats::StatsCollector, settings::machine::procfs::Level};
 use luthier_core::ProcessUsage;
 use luthier_env::{WallTime, lock};
 use luthier_runtime::{SandboxStatus, State};
@@ -128,9 +124,9 @@ impl Snapshot {
             all_pods,
             pods,
         };
-        if !collector.is_simulated {
-            let (cpu_nanos, booted) = procfs::cpu();
-            let memory = procfs::memory();
+        if let Some(host) = collector.host {
+            let (cpu_nanos, booted) = host.cpu();
+            let memory = host.memory();
             let own = ProcessUsage::read().unwrap_or_default();
             snapshot.node = Sample {
                 working_set: memory.level.used(),

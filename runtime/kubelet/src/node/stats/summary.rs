@@ -13,7 +13,7 @@ use crate::{
         volume_plugin::VolumeStats,
     },
     node::stats::StatsCollector,
-    settings::machine::procfs::{self, Level},
+    settings::machine::procfs::Level,
     spec::{claim_name, containers::pod_container, quantity::whole, uid_of},
     volumes::{
         in_use::{self, PluginStats},
@@ -107,15 +107,15 @@ fn node(collector: &StatsCollector, snapshot: &Snapshot, disks: Option<&FileSyst
     let images = disks.images.first().map(|fs| whole_file_system(at, *fs));
     stats["runtime"] = json!({"imageFs": images, "containerFs": images});
     let mut pids = Level::after_using(1 << 22, snapshot.all_pods.pids); // Linux's PID_MAX_LIMIT
-    if !collector.is_simulated {
-        pids = procfs::pids();
-        let default = procfs::default_interface();
-        stats["network"] = network(at, &procfs::interfaces(), default.as_deref());
-        let [faults, major_faults] = procfs::page_faults();
+    if let Some(host) = collector.host {
+        pids = host.pids();
+        let default = host.default_interface();
+        stats["network"] = network(at, &host.interfaces(), default.as_deref());
+        let [faults, major_faults] = host.page_faults();
         stats["memory"]["pageFaults"] = json!(faults);
         stats["memory"]["majorPageFaults"] = json!(major_faults);
         for resource in ["cpu", "memory", "io"] {
-            if let Some(stalls) = procfs::stalls(resource) {
+            if let Some(stalls) = host.stalls(resource) {
                 stats[resource]["time"] = time(at);
                 stats[resource]["psi"] = stalls;
             }
@@ -261,7 +261,7 @@ async fn volumes(
     let usage = usage.clone();
     let pod = pod.clone();
     let directory = collector.directories.pod_dir(uid_of(&pod));
-    let directory = directory.filter(|_| !collector.is_simulated);
+    let directory = collector.host.and(directory);
 
     let measure = move || {
         let file_system = |path: &Path| directory.as_ref().and_then(|_| FileSystem::of(path));

@@ -1,5 +1,6 @@
 //! The machine's usage, from `/proc`. These reads wait for no device. A missing value is zero.
 
+use super::Host;
 use luthier_env::WallTime;
 use luthier_runtime::InterfaceStats;
 use serde_json::{Map, Value};
@@ -20,8 +21,65 @@ pub(crate) struct Memory {
     pub(crate) max_cgroup_working_set: u64,
 }
 
-pub(crate) fn memory() -> Memory {
-    parse_memory(&read("meminfo"))
+impl Host {
+    pub(crate) fn memory(self) -> Memory {
+        parse_memory(&self.read("meminfo"))
+    }
+
+    /// Returns the number of processes and threads that can still be created.
+    pub(crate) fn pids(self) -> Level {
+        let limits = ["sys/kernel/pid_max", "sys/kernel/threads-max"];
+        let limit = limits
+            .iter()
+            .filter_map(|file| numbers(&self.read(file)).next())
+            .min();
+        let load = self.read("loadavg");
+        let tasks = load
+            .split_once('/')
+            .and_then(|(_, rest)| numbers(rest).next());
+        Level::after_using(limit.unwrap_or(0), tasks.unwrap_or(0))
+    }
+
+    /// Returns the nanoseconds for which all CPUs were busy, and the boot time.
+    pub(crate) fn cpu(self) -> (u64, WallTime) {
+        parse_cpu(&self.read("stat"))
+    }
+
+    /// Returns the numbers of all page faults and of major ones.
+    pub(crate) fn page_faults(self) -> [Option<u64>; 2] {
+        let text = self.read("vmstat");
+        ["pgfault ", "pgmajfault "].map(|name| field(&text, name))
+    }
+
+    /// Returns the Summary API's `PSIStats` for `cpu`, `memory` or `io`, if the kernel has them.
+    pub(crate) fn stalls(self, resource: &str) -> Option<Value> {
+        let mut all = Map::new();
+        for line in self.read(&format!("pressure/{resource}")).lines() {
+            let (kind, values) = line.split_once(' ')?;
+            let values = values.split(' ').filter_map(|pair| {
+                let (name, number) = pair.split_once('=')?;
+                Some((name.to_owned(), Value::Number(number.parse().ok()?)))
+            });
+            all.insert(kind.to_owned(), Value::Object(values.collect()));
+        }
+        (!all.is_empty()).then_some(Value::Object(all))
+    }
+
+    pub(crate) fn interfaces(self) -> Vec<InterfaceStats> {
+        InterfaceStats::parse_all(&self.read("thread-self/net/dev"))
+    }
+
+    /// Returns the name of the interface of the default route.
+    pub(crate) fn default_interface(self) -> Option<String> {
+        self.read("thread-self/net/route").lines().find_map(|line| {
+            let (name, destination) = line.split_once('\t')?;
+            destination.starts_with("00000000").then(|| name.to_owned())
+        })
+    }
+
+    fn read(self, file: &str) -> String {
+        fs::read_to_string(format!("{}/{file}", self.procfs)).unwrap_or_default()
+    }
 }
 
 fn parse_memory(text: &str) -> Memory {
@@ -46,25 +104,6 @@ fn parse_memory(text: &str) -> Memory {
     }
 }
 
-/// Returns the number of processes and threads that can still be created.
-pub(crate) fn pids() -> Level {
-    let limits = ["sys/kernel/pid_max", "sys/kernel/threads-max"];
-    let limit = limits
-        .iter()
-        .filter_map(|file| numbers(&read(file)).next())
-        .min();
-    let load = read("loadavg");
-    let tasks = load
-        .split_once('/')
-        .and_then(|(_, rest)| numbers(rest).next());
-    Level::after_using(limit.unwrap_or(0), tasks.unwrap_or(0))
-}
-
-/// Returns the nanoseconds for which all CPUs were busy, and the boot time.
-pub(crate) fn cpu() -> (u64, WallTime) {
-    parse_cpu(&read("stat"))
-}
-
 fn parse_cpu(text: &str) -> (u64, WallTime) {
     let columns = numbers(text.lines().next().unwrap_or_default()).enumerate();
     // User, nice, system, irq and softirq. User time includes that of guests.
@@ -75,42 +114,6 @@ fn parse_cpu(text: &str) -> (u64, WallTime) {
         ticks.wrapping_mul(NANOS_PER_TICK),
         WallTime(boot * 1_000_000_000),
     )
-}
-
-/// Returns the numbers of all page faults and of major ones.
-pub(crate) fn page_faults() -> [Option<u64>; 2] {
-    let text = read("vmstat");
-    ["pgfault ", "pgmajfault "].map(|name| field(&text, name))
-}
-
-/// Returns the Summary API's `PSIStats` for `cpu`, `memory` or `io`, if the kernel has them.
-pub(crate) fn stalls(resource: &str) -> Option<Value> {
-    let mut all = Map::new();
-    for line in read(&format!("pressure/{resource}")).lines() {
-        let (kind, values) = line.split_once(' ')?;
-        let values = values.split(' ').filter_map(|pair| {
-            let (name, number) = pair.split_once('=')?;
-            Some((name.to_owned(), Value::Number(number.parse().ok()?)))
-        });
-        all.insert(kind.to_owned(), Value::Object(values.collect()));
-    }
-    (!all.is_empty()).then_some(Value::Object(all))
-}
-
-pub(crate) fn interfaces() -> Vec<InterfaceStats> {
-    InterfaceStats::parse_all(&read("thread-self/net/dev"))
-}
-
-/// Returns the name of the interface of the default route.
-pub(crate) fn default_interface() -> Option<String> {
-    read("thread-self/net/route").lines().find_map(|line| {
-        let (name, destination) = line.split_once('\t')?;
-        destination.starts_with("00000000").then(|| name.to_owned())
-    })
-}
-
-fn read(file: &str) -> String {
-    fs::read_to_string(format!("/proc/{file}")).unwrap_or_default()
 }
 
 fn numbers(text: &str) -> impl Iterator<Item = u64> {
