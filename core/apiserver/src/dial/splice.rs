@@ -10,6 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// After the backend's end, a client that sends nothing in one such period is disconnected.
 const LINGER_PERIOD: Duration = Duration::from_secs(300);
+/// The time that a backend gets to read the rest from a client whose connection has failed.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The reason why a copy has ended.
@@ -23,7 +25,8 @@ enum End {
 /// Copies both directions, with half-closes, until the client has left.
 ///
 /// The client's socket outlives the backend's. A slow client may have megabytes left to read, and
-/// the kernel would discard them if one of its pings arrived at a closed socket.
+/// the kernel would discard them if one of its pings arrived at a closed socket. Likewise the
+/// backend's socket outlives the client's, so that its output does not cost it the end of an upload.
 pub(super) async fn splice(
     env: &Env,
     client: impl AsyncRead + AsyncWrite,
@@ -34,19 +37,23 @@ pub(super) async fn splice(
     let is_active = AtomicBool::new(false);
     let note_activity = || is_active.store(true, Relaxed);
     let backend_ended = luthier_env::Cancel::new();
+    let client_failed = luthier_env::Cancel::new();
 
     let up = async {
         let mut end = copy(&mut from_client, &mut to_backend, note_activity).await;
         if end == End::WriteFailed {
             end = copy(&mut from_client, &mut tokio::io::sink(), note_activity).await;
         }
-        if end == End::Closed {
-            let _ = to_backend.shutdown().await;
-            backend_ended.cancelled().await;
+        if end == End::ReadFailed {
+            client_failed.cancel();
         }
+        let _ = to_backend.shutdown().await;
+        backend_ended.cancelled().await;
     };
     let down = async {
         if copy(&mut from_backend, &mut to_client, || ()).await == End::WriteFailed {
+            client_failed.cancel();
+            copy(&mut from_backend, &mut tokio::io::sink(), || ()).await;
             return;
         }
         let _ = to_client.shutdown().await;
@@ -63,7 +70,12 @@ pub(super) async fn splice(
             }
         }
     };
+    let undelivered = async {
+        client_failed.cancelled().await;
+        env.sleep(DELIVERY_TIMEOUT).await;
+    };
     luthier_env::select! {
+        () = undelivered => {}
         () = down => {}
         () = up => {}
         () = silence => {}
@@ -132,5 +144,24 @@ mod tests {
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert_eq!(response, "late");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backend_that_writes_to_a_departed_client_gets_all_input_and_is_dropped_in_time() {
+        let env = Env::simulated(1);
+        let (mut client, near) = duplex(100);
+        let (far, mut backend) = duplex(10);
+        client.write_all(&[7; 100]).await.unwrap();
+        drop(client);
+
+        let begun = env.now();
+        let mut input = Vec::new();
+        let write_then_read = async {
+            backend.write_all(&[0; 100]).await.unwrap();
+            backend.read_to_end(&mut input).await.unwrap();
+        };
+        futures::join!(splice(&env, near, far), write_then_read);
+        assert_eq!(input, [7; 100]);
+        assert!(env.now() - begun < 2 * DELIVERY_TIMEOUT);
     }
 }

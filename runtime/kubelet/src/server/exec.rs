@@ -2,6 +2,7 @@
 //!
 //! Source: `k8s.io/cri-streaming/pkg/streaming/remotecommand`.
 
+mod abandoned;
 mod relay;
 
 use super::{
@@ -243,21 +244,23 @@ async fn over_websocket(
             StreamOptions { stderr: true, .. } => Channel::Stderr,
             _ => Channel::Error,
         };
-        client.write(first, Bytes::new()).await?;
+        // A client that has left already may still have input to deliver.
+        let _ = client.write(first, Bytes::new()).await;
         let outcome = copy_output(env, &mut output, options, &mut client, &detached).await?;
         if let Some(report) = protocol.report(&outcome) {
             client.write(Channel::Error, report.into()).await?;
         }
         client.finish().await
     };
-    // If the client has disconnected, dropping the session ends its process.
-    let finished = luthier_env::select! {
-        finished = down => finished,
-        () = up => return,
+    let has_client_left = luthier_env::select! {
+        finished = down => finished.is_err(),
+        () = up => true,
     };
 
-    drop((input, output));
-    if finished.is_ok() {
+    if has_client_left {
+        abandoned::finish(env, Session { input, output }, options);
+    } else {
+        drop((input, output));
         linger(env, receive).await;
     }
 }
@@ -338,13 +341,15 @@ async fn over_spdy(
             .await?;
         client.finish().await
     };
-    let finished = luthier_env::select! {
-        finished = down => finished,
-        () = up => return, // the client disconnected
+    let has_client_left = luthier_env::select! {
+        finished = down => finished.is_err(),
+        () = up => true,
     };
 
-    drop((input, output));
-    if finished.is_ok() {
+    if has_client_left {
+        abandoned::finish(env, Session { input, output }, options);
+    } else {
+        drop((input, output));
         linger(env, events.into_activity()).await;
     }
 }

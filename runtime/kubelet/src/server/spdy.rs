@@ -106,7 +106,10 @@ impl<S: AsyncRead + AsyncWrite> Events<S> {
         }
         let events = self.writer.lock().receive(&self.buffer[..n]);
         self.waiting.extend(events.ok()?);
-        self.writer.flush().await.ok() // ping replies and window updates
+
+        // Ping replies and window updates. The data of a peer that has left still counts.
+        let _ = self.writer.flush().await;
+        Some(())
     }
 
     /// Discards all further events, and yields an item whenever the peer has sent something.

@@ -1,5 +1,7 @@
 //! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
+mod departure_tests;
+
 use super::{KubeletServer, Peer, linger::LINGER_TIMEOUT};
 use crate::{agent::directories::Directories, test_node::TestNode};
 use bytes::Bytes;

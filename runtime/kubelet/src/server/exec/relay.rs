@@ -1,6 +1,6 @@
 //! Copies between a session of exec or attach and its client, whatever the protocol.
 
-use super::{Kind, StreamOptions};
+use super::{Kind, StreamOptions, abandoned};
 use crate::server::{HEARTBEAT_PERIOD, spdy, websocket};
 use bytes::Bytes;
 use futures::{SinkExt, stream::SplitSink};
@@ -51,8 +51,25 @@ pub(super) async fn handle_input(
 /// Copies the process's output to the client until it exits or the client is detached.
 ///
 /// # Errors
-/// The connection to the client is broken.
+/// The connection to the client is broken. The error is returned only after
+/// [`abandoned::DELIVERY_TIMEOUT`] or the process's exit, so that the caller can meanwhile pass on
+/// the input that it has received.
 pub(super) async fn copy_output(
+    env: &Env,
+    output: &mut Outputs,
+    options: StreamOptions,
+    client: &mut impl Client,
+    detached: &Cancel,
+) -> io::Result<Outcome> {
+    let written = write_output(env, output, options, client, detached).await;
+    if written.is_err() {
+        let discarded = abandoned::discard_output(env, output, options.kind);
+        let _ = env.timeout(abandoned::DELIVERY_TIMEOUT, discarded).await;
+    }
+    written
+}
+
+async fn write_output(
     env: &Env,
     output: &mut Outputs,
     options: StreamOptions,
