@@ -27,6 +27,7 @@ use luthier_env::{Cancel, Env, lock};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, NetworkPlugin};
 use luthier_runtime::{ContainerRuntime, SandboxId, SandboxNetwork, SandboxStatus};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use tokio::sync::RwLockWriteGuard;
 
 const NETWORK_NAME: &str = "pods";
 const INTERFACE_NAME: &str = "eth0";
@@ -35,6 +36,8 @@ const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
 /// The bounds of the delay before `gc` is retried.
 const MIN_GC_RETRY: Duration = Duration::from_millis(100);
 const MAX_GC_RETRY: Duration = MAINTENANCE_PERIOD;
+/// The time for which `gc` gives way to attaches and detaches.
+const MAX_GC_POSTPONEMENT: Duration = Duration::from_secs(300);
 /// A failed `gc` also waits this multiple of the time that it took, since it blocks every attach.
 const GC_PAUSE_FACTOR: u32 = 10;
 /// The bounds of the time between two calls of `status`.
@@ -231,11 +234,7 @@ async fn collect_until_done(
     let mut delay = MIN_GC_RETRY;
     loop {
         network.until_ready().await;
-        // A queued writer would make every attach wait behind the slowest one.
-        let Ok(exclusive) = network.gc_lock.try_write() else {
-            env.sleep(MIN_GC_RETRY).await;
-            continue;
-        };
+        let exclusive = lock_for_gc(env, network).await;
         let begun = env.now();
         let collected = collect(env, runtime, network, plugin).await;
         drop(exclusive);
@@ -247,6 +246,19 @@ async fn collect_until_done(
         env.sleep(delay.max(pause)).await;
         delay = (delay * 2).min(MAX_GC_RETRY);
     }
+}
+
+/// Waits for a moment without an attach or detach. It queues for the lock only if none comes,
+/// because a queued writer makes every attach wait behind the slowest one.
+async fn lock_for_gc<'a>(env: &Env, network: &'a PodNetwork) -> RwLockWriteGuard<'a, ()> {
+    let deadline = env.now() + MAX_GC_POSTPONEMENT;
+    while env.now() < deadline {
+        if let Ok(exclusive) = network.gc_lock.try_write() {
+            return exclusive;
+        }
+        env.sleep(MIN_GC_RETRY).await;
+    }
+    network.gc_lock.write().await
 }
 
 async fn collect(

@@ -399,3 +399,23 @@ async fn maintenance_of_a_stable_network_ends_once_it_is_ready_and_collected() {
     assert!(node.env.timeout(limit, &mut maintained).await.is_ok());
     assert!(network.is_ready());
 }
+
+#[tokio::test(start_paused = true)]
+async fn overlapping_attaches_postpone_gc_only_for_a_bounded_time() {
+    let env = Env::simulated(1);
+    let network = PodNetwork::new(None);
+    let attach_forever = async |seconds: u64| {
+        loop {
+            let _attaching = network.gc_lock.read().await;
+            env.sleep(Duration::from_secs(seconds)).await;
+        }
+    };
+
+    let limit = super::MAX_GC_POSTPONEMENT + Duration::from_secs(4);
+    let is_locked = luthier_env::select! {
+        () = attach_forever(2) => false,
+        () = attach_forever(3) => false,
+        locked = env.timeout(limit, super::lock_for_gc(&env, &network)) => locked.is_ok(),
+    };
+    assert!(is_locked);
+}
