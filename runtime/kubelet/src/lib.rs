@@ -110,6 +110,7 @@
 //!   every 5 min.
 //! - Killing the agent never leaks or changes a pod's address. The plugin's `gc` runs at start and
 //!   every minute, never concurrently with `attach`. A pod that fails `check` is attached again.
+//!   Overlapping attaches postpone `gc` by at most 5 min, after which new ones wait for it.
 //!   A [stable network](Builder::stable_network) is collected once, and is not checked.
 //! - Volumes whose files come from the API are read-only in containers, and follow a change as soon
 //!   as a watch reports it.
@@ -119,7 +120,8 @@
 //! - No link in a directory that a container can write to is followed, and no mount there is
 //!   entered to measure or remove it.
 //! - A claim is mounted only if its volume's `claimRef` names it.
-//! - A Node that is deleted while its agent runs is registered again.
+//! - A Node that is deleted or replaced while its agent runs is registered again. Each heartbeat
+//!   undoes changes to the agent's part of the status, and to the labels for OS and architecture.
 //!
 //! # Bounds
 //! | quantity | bound | when exceeded |

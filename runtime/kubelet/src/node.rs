@@ -5,6 +5,7 @@
 //! `k8s.io/component-helpers/apimachinery/lease/controller.go`.
 
 pub(crate) mod disk_usage;
+mod drift;
 pub(crate) mod eviction;
 pub(crate) mod image_gc;
 pub(crate) mod runtime_health;
@@ -101,13 +102,21 @@ pub(crate) struct NodeManager {
     pub(crate) port: Option<u16>,
 }
 
+/// The last write of the Node's status.
+pub(crate) struct Report {
+    status: NodeStatus,
+    /// The Node that the write returned, or a later version in which nothing has drifted.
+    stored: Arc<Node>,
+    at: MonotonicTime,
+}
+
 impl NodeManager {
-    /// Claims the node name and writes the first status. Returns the Node and that status. Retries
-    /// for as long as the API server is unreachable.
+    /// Claims the node name and writes the first status. Retries for as long as the API server is
+    /// unreachable.
     ///
     /// # Errors
     /// [`ErrorKind::NameTaken`] unless it `takes_over`, or a permanent rejection by the API server.
-    pub(crate) async fn register(&self, takes_over: bool) -> Result<(Node, NodeStatus), Error> {
+    pub(crate) async fn register(&self, takes_over: bool) -> Result<Report, Error> {
         let mut wait = Duration::from_millis(50);
         let check = self.check("registration", Impact::Unready);
         let mut denied_since = None;
@@ -139,7 +148,7 @@ impl NodeManager {
             .check(name, &*self.context.node.name, impact)
     }
 
-    async fn claim(&self, takes_over: bool) -> Result<(Node, NodeStatus), RegisterError> {
+    async fn claim(&self, takes_over: bool) -> Result<Report, RegisterError> {
         let api = Api::<Node>::all(self.context.client.clone());
         let name = &self.context.node.name;
         let fails = |e: kube::Error| {
@@ -171,8 +180,7 @@ impl NodeManager {
                 Err(e) => return Err(fails(e)),
             },
         };
-        let annotations = node.metadata.annotations.as_ref();
-        let holder = annotations.and_then(|a| a.get(AGENT_ANNOTATION));
+        let holder = holder_of(&node);
         if !takes_over && holder.is_some_and(|h| *h != self.identity) {
             let e = Error::new(ErrorKind::NameTaken, "register", name);
             return Err(RegisterError::Permanent(e));
@@ -200,11 +208,9 @@ impl NodeManager {
             context.network.await_start(&context.env).await;
         }
         let status = status::compute(context, self.port).await;
-        self.write(&status, node.status.as_ref())
+        self.write(status, node.status.as_ref())
             .await
-            .map_err(fails)?;
-        context.node.set_last_read(Arc::new(node.clone()));
-        Ok((node, status))
+            .map_err(fails)
     }
 
     pub(crate) fn initial_node(&self) -> Node {
@@ -237,25 +243,18 @@ impl NodeManager {
     }
 
     /// Renews the Lease every 10 s, or more often if the cluster shortened its duration. Writes the
-    /// status when it changes, and at least every 5 minutes. Registers a deleted Node again.
-    pub(crate) async fn run(self, uid: String, mut written: NodeStatus, cancel: Cancel) {
-        let mut at = self.context.env.now();
+    /// status when it changes or the stored one differs, and at least every 5 minutes. Registers
+    /// again if the Node was deleted or replaced.
+    pub(crate) async fn run(self, mut last: Report, cancel: Cancel) {
         let heartbeat = self.check("heartbeat", Impact::Unhealthy);
         let reported = self.check("node-status", Impact::Unhealthy);
-        let mut owner = OwnerReference {
-            api_version: "v1".to_owned(),
-            kind: "Node".to_owned(),
-            name: self.context.node.name.clone(),
-            uid,
-            ..OwnerReference::default()
-        };
         let rounds = async {
             let mut first = INITIAL_RENEW_PERIODS.into_iter();
             let mut expires = None;
-            let mut distrusted_until = at;
+            let mut distrusted_until = last.at;
             loop {
                 let begun = self.context.env.now();
-                let duration = self.renew(&owner, &heartbeat).await;
+                let duration = self.renew(&last.stored, &heartbeat).await;
                 let now = self.context.env.now();
                 if duration.is_none() || expires.is_some_and(|expires| now > expires) {
                     distrusted_until = now + WATCH_RECOVERY_TIME;
@@ -266,7 +265,7 @@ impl NodeManager {
                 let next = begun + period.unwrap_or(RENEW_RETRY_DELAY);
                 loop {
                     let trusts_watch = now >= distrusted_until;
-                    let report = self.report(&mut written, &mut at, &mut owner, trusts_watch);
+                    let report = self.report(&mut last, trusts_watch);
                     match Box::pin(report).await {
                         Ok(()) => reported.passed(),
                         Err(cause) => reported.failed(cause),
@@ -282,13 +281,7 @@ impl NodeManager {
         luthier_env::select! { () = rounds => {}, () = cancel.cancelled() => {} }
     }
 
-    async fn report(
-        &self,
-        written: &mut NodeStatus,
-        at: &mut MonotonicTime,
-        owner: &mut OwnerReference,
-        trusts_watch: bool,
-    ) -> Result<(), String> {
+    async fn report(&self, last: &mut Report, trusts_watch: bool) -> Result<(), String> {
         let context = &self.context;
         let now = context.env.now();
         if !runtime_health::is_monitored(&*context.runtime) {
@@ -297,62 +290,77 @@ impl NodeManager {
         // The status below includes every change so far.
         context.node_state.changed.notified().now_or_never();
         let status = status::compute(context, self.port).await;
-        let is_recent = status == *written && now - *at < STATUS_REPORT_PERIOD;
+        let is_recent = status == last.status && now - last.at < STATUS_REPORT_PERIOD;
 
         // An idle node needs no request (`tryUpdateNodeStatus` in pkg/kubelet/kubelet_node_status.go).
         if let Some(node) = context.node.watched().filter(|_| trusts_watch && is_recent)
-            && node.metadata.uid.as_ref() == Some(&owner.uid)
-            && !needs_repair(&node, &status)
+            && is_registered(&node, last)
+            && !drift::has_status_drifted(&status, &last.stored, &node)
+            && drift::wrong_labels(self.all_labels(), &node).is_empty()
         {
+            // One copy in place of three.
             if version_of(&*node) >= version_of(&*context.node.last_read()) {
-                context.node.set_last_read(node); // one copy in place of two
+                context.node.set_last_read(node.clone());
             }
+            last.stored = node;
             return Ok(());
         }
 
         let api = Api::<Node>::all(context.client.clone());
-        let node = match context
+        let params = GetParams::any();
+        let found = context
             .api()
-            .call(api.get_with(&context.node.name, &GetParams::any()))
-            .await
-        {
-            Ok(node) => Arc::new(node),
-            Err(e) if e.is_not_found() => {
-                tracing::warn!(
-                    node = context.node.name,
-                    "the Node was deleted: registering it again"
-                );
-                let claimed = self.claim(false).await;
-                let (node, status) = claimed.map_err(
-                    |(RegisterError::Permanent(e)
-                     | RegisterError::Denied(e)
-                     | RegisterError::Transient(e))| describe(&e),
-                )?;
-                (*written, *at) = (status, now);
-                owner.uid = node.metadata.uid.unwrap_or_default();
-                return Ok(());
+            .call(api.get_with(&context.node.name, &params))
+            .await;
+        let report = match found {
+            Ok(node) if is_registered(&node, last) => {
+                let node = Arc::new(node);
+                context.node.set_last_read(node.clone());
+                if is_recent && !drift::has_status_drifted(&status, &last.stored, &node) {
+                    return self.repair_labels(&node).await.map_err(|e| describe(&e));
+                }
+                let written = self.write(status, node.status.as_ref()).await;
+                written.map_err(|e| describe(&e))?
             }
-            Err(e) => return Err(describe(&e)),
+            Err(e) if !e.is_not_found() => return Err(describe(&e)),
+            _ => self.register_again().await.map_err(|e| describe(&e))?,
         };
-        owner.uid = node.metadata.uid.clone().unwrap_or_default();
-        context.node.set_last_read(node.clone());
-        if is_recent && !needs_repair(&node, &status) {
+
+        context.node_state.written.notify_waiters();
+        status::record_transitions(&context.events, &context.node, &last.status, &report.status);
+        *last = report;
+        self.repair_labels(&last.stored)
+            .await
+            .map_err(|e| describe(&e))
+    }
+
+    async fn register_again(&self) -> Result<Report, Error> {
+        tracing::warn!(
+            node = self.context.node.name,
+            "the Node was deleted or replaced: registering it again"
+        );
+        self.claim(false).await.map_err(|error| match error {
+            RegisterError::Permanent(e)
+            | RegisterError::Denied(e)
+            | RegisterError::Transient(e) => e,
+        })
+    }
+
+    async fn repair_labels(&self, node: &Node) -> Result<(), kube::Error> {
+        let labels = drift::wrong_labels(self.all_labels(), node);
+        if labels.is_empty() {
             return Ok(());
         }
-        let done = self
-            .write(&status, node.status.as_ref().or(Some(written)))
-            .await;
-        context
-            .node
-            .set_last_read(Arc::new(done.map_err(|e| describe(&e))?));
-        context.node_state.written.notify_waiters();
-        status::record_transitions(&context.events, &context.node, written, &status);
-        (*written, *at) = (status, now);
-        Ok(())
+
+        let api = Api::<Node>::all(self.context.client.clone());
+        let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+        let params = PatchParams::default();
+        let request = api.patch(&self.context.node.name, &params, &patch);
+        self.context.api().call(request).await.map(drop)
     }
 
     /// Renews or creates the Lease. Returns its duration, or `None` after a failure.
-    async fn renew(&self, owner: &OwnerReference, check: &Check) -> Option<Duration> {
+    async fn renew(&self, node: &Node, check: &Check) -> Option<Duration> {
         let api = Api::<Lease>::namespaced(self.context.client.clone(), LEASE_NAMESPACE);
         let name = &self.context.node.name;
         let now = MicroTime(luthier_kube::time(self.context.env.wall()).0);
@@ -365,11 +373,18 @@ impl NodeManager {
             .await
         {
             Err(e) if e.is_not_found() => {
+                let owner = OwnerReference {
+                    api_version: "v1".to_owned(),
+                    kind: "Node".to_owned(),
+                    name: name.clone(),
+                    uid: node.metadata.uid.clone().unwrap_or_default(),
+                    ..OwnerReference::default()
+                };
                 let lease = Lease {
                     metadata: ObjectMeta {
                         name: Some(name.clone()),
                         namespace: Some(LEASE_NAMESPACE.to_owned()),
-                        owner_references: Some(vec![owner.clone()]),
+                        owner_references: Some(vec![owner]),
                         ..ObjectMeta::default()
                     },
                     spec: Some(LeaseSpec {
@@ -398,6 +413,17 @@ impl NodeManager {
     }
 
     async fn write(
+        &self,
+        status: NodeStatus,
+        before: Option<&NodeStatus>,
+    ) -> Result<Report, kube::Error> {
+        let at = self.context.env.now();
+        let stored = Arc::new(self.patch_status(&status, before).await?);
+        self.context.node.set_last_read(stored.clone());
+        Ok(Report { status, stored, at })
+    }
+
+    async fn patch_status(
         &self,
         status: &NodeStatus,
         before: Option<&NodeStatus>,
@@ -446,14 +472,14 @@ impl NodeManager {
     }
 }
 
-/// Returns whether another client has changed a Node so that its `own` status must be written again.
-///
-/// After missed heartbeats the node controller sets Ready to Unknown, which only a write resets.
-fn needs_repair(node: &Node, own: &NodeStatus) -> bool {
-    node.status.as_ref().is_some_and(|stored| {
-        find_condition(Some(stored), "Ready").is_some_and(|ready| ready.status == "Unknown")
-            || !status::extended_resource_changes(own, stored).is_empty()
-    })
+/// Returns the identity of the agent that has claimed a Node.
+fn holder_of(node: &Node) -> Option<&String> {
+    node.metadata.annotations.as_ref()?.get(AGENT_ANNOTATION)
+}
+
+/// Returns whether a Node is the one that was registered, and not a version from before its claim.
+fn is_registered(node: &Node, last: &Report) -> bool {
+    node.metadata.uid == last.stored.metadata.uid && holder_of(node).is_some()
 }
 
 /// A failed registration attempt.

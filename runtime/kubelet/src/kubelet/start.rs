@@ -84,7 +84,7 @@ impl Builder {
             agent.services.ready().await; // needed for Service variables
             Ok((registered, eviction))
         };
-        let ((node, status), eviction) = luthier_env::select! {
+        let (report, eviction) = luthier_env::select! {
             registered = connect => registered?,
             never = offline::restart_containers(&agent) => match never {},
         };
@@ -94,8 +94,7 @@ impl Builder {
             .with_workers(16)
             .with_limit(Duration::from_secs(10));
         runner.add(PodWorkers::new(agent.clone(), pods), options);
-        let uid = node.metadata.uid.unwrap_or_default();
-        runner.service("node", |_, cancel| node_manager.run(uid, status, cancel));
+        runner.service("node", |_, cancel| node_manager.run(report, cancel));
         runner.service("static pods", |_, cancel| static_pods.run(cancel));
         if let Some((Server { listener, tls }, access)) = server {
             let api = KubeletServer::new(Arc::new(agent.server_context()));

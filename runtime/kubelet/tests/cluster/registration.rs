@@ -137,3 +137,70 @@ async fn registration_outlasts_a_short_denial_and_fails_after_a_long_one() {
         assert_eq!(started.err().map(|e| e.kind), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_was_created_again_gets_its_labels_and_status() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").max_pods(7).start().await.unwrap();
+    let nodes = Api::<Node>::all(c.admin.clone());
+    c.after(15).await;
+    let before = nodes.get("n1").await.unwrap();
+
+    nodes.delete("n1", &DeleteParams::default()).await.unwrap();
+    c.create(nodes.clone(), json!({"metadata": {"name": "n1"}}))
+        .await;
+    c.after(11).await;
+
+    let after = nodes.get("n1").await.unwrap();
+    assert_eq!(after.metadata.labels, before.metadata.labels);
+    assert_eq!(after.status.unwrap().allocatable.unwrap()["pods"].0, "7");
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_of_a_field_that_the_node_owns_is_undone_at_the_next_heartbeat() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").start().await.unwrap();
+    let nodes = Api::<Node>::all(c.admin.clone());
+    let params = PatchParams::default();
+    c.after(15).await;
+
+    for (pointer, wrong) in [
+        ("/metadata/labels/kubernetes.io~1os", "plan9"),
+        ("/status/conditions/0/status", "True"),
+        ("/status/allocatable/pods", "1"),
+        ("/status/addresses/0/address", "192.0.2.9"),
+        ("/status/nodeInfo/kubeletVersion", "v1.0.0"),
+    ] {
+        let mut node = json!(nodes.get("n1").await.unwrap());
+        let right = std::mem::replace(node.pointer_mut(pointer).unwrap(), json!(wrong));
+        let patch = Patch::Merge(node);
+        let changed = if pointer.starts_with("/status") {
+            nodes.patch_status("n1", &params, &patch).await
+        } else {
+            nodes.patch("n1", &params, &patch).await
+        };
+        assert_eq!(
+            json!(changed.unwrap()).pointer(pointer),
+            Some(&json!(wrong))
+        );
+
+        c.after(10).await;
+        let node = json!(nodes.get("n1").await.unwrap());
+        assert_eq!(node.pointer(pointer), Some(&right), "{pointer}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn condition_of_another_component_causes_no_write() {
+    let c = Cluster::new().await;
+    let _kubelet = c.node("n1").start().await.unwrap();
+    let nodes = Api::<Node>::all(c.admin.clone());
+    c.after(15).await;
+
+    let condition = json!({"type": "KernelDeadlock", "status": "False"});
+    let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+    let params = PatchParams::default();
+    let changed = nodes.patch_status("n1", &params, &patch).await.unwrap();
+    c.after(200).await;
+    assert_eq!(nodes.get("n1").await.unwrap(), changed);
+}
