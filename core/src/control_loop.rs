@@ -92,6 +92,9 @@ pub struct Ctx {
     pub cancel: Cancel,
     /// The number of consecutive failures of this key before this attempt.
     pub attempt: u32,
+    /// The time for which the key was due before this reconcile began: a measure of the loop's
+    /// backlog. At startup it includes the time that the caches took to sync.
+    pub waited: Duration,
     pub(crate) name: String,
     pub(crate) slot: u32,
     pub(crate) children: Arc<Children>,

@@ -432,18 +432,19 @@ impl<K: Key> LoopState<K> {
         let key = self.keys[slot as usize]
             .clone()
             .expect("a queued slot should have a key");
+        let started_at = self.env.now();
+        let waited = started_at - self.queue.ready_since(slot);
         let cx = Ctx {
             env: self.env.clone(),
             cancel: self.cancel.clone(),
             attempt,
+            waited,
             name: format!("{}/{key:?}/{attempt}", self.control.name()),
             slot,
             children: self.children.clone(),
         };
         let control = self.control.clone();
         let limit = self.options.limit;
-        let started_at = self.env.now();
-        let waited = started_at - self.queue.ready_since(slot);
         let measured = self.recorder.start(waited);
 
         // No parent: a reconcile is not part of whatever started the runner.

@@ -15,7 +15,6 @@ use crate::{
     pacing::Pacing,
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::{self, phase, replica_changed},
-    progress::STATUS_INTERVAL,
     stateful_set::REVISION,
     template,
     time::{add_seconds, now, requeue, until},
@@ -126,7 +125,7 @@ impl DaemonSetController {
             return Ok(None);
         }
         if !plan::is_urgent(set, status)
-            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+            && let Some(wait) = self.pacing.hold(cx, key)
         {
             return Ok(Some(wait));
         }
@@ -136,7 +135,7 @@ impl DaemonSetController {
             true
         });
         self.expectations.record_write(key, written.await?);
-        self.pacing.record_write(cx, key);
+        self.pacing.end_hold(key);
         Ok(None)
     }
 

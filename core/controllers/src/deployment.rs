@@ -12,9 +12,8 @@ use crate::{
     changes, conditions, controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
-    pacing::{MAX_LOAD_DELAY, Pacing},
+    pacing::Pacing,
     pod_status::is_terminal,
-    progress::STATUS_INTERVAL,
     time::{now, requeue, until},
     writer::{DeleteOptions, Kind, Writer},
 };
@@ -93,6 +92,7 @@ impl ControlLoop for DeploymentController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        self.pacing.record_wait(cx);
         self.sets.observed(self.expectations.0.last(key).0).await;
         self.deployments
             .observed(self.expectations.1.last(key).0)
@@ -247,15 +247,11 @@ impl DeploymentController {
             return Ok(None);
         }
 
-        let mut wait = None;
-        if !renumbered && !status::is_urgent(d, &plan.status) {
-            wait = self.pacing.write_delay(cx, key, STATUS_INTERVAL);
-        }
-        if (!renumbered || has.is_none()) && status::is_interim(d, &plan.status) {
-            wait = wait.max(self.pacing.load_delay(cx, key, MAX_LOAD_DELAY));
-        }
-        if wait.is_some() {
-            return Ok(wait);
+        if (!renumbered || has.is_none())
+            && status::is_interim(d, &plan.status)
+            && let Some(wait) = self.pacing.hold(cx, key)
+        {
+            return Ok(Some(wait));
         }
 
         let write = |live: &mut Deployment| {
@@ -269,7 +265,7 @@ impl DeploymentController {
         };
         let written = self.writer.update_status_returning_version(d, write);
         self.expectations.1.record_write(key, written.await?);
-        self.pacing.record_write(cx, key);
+        self.pacing.end_hold(key);
         Ok(None)
     }
 

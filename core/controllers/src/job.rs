@@ -19,7 +19,6 @@ use crate::{
     pacing::Pacing,
     pod_control::{Parent, PodControl},
     pod_status::{is_active, replica_changed},
-    progress::STATUS_INTERVAL,
     time::{now, requeue, until},
     writer::{Writer, subject},
 };
@@ -276,7 +275,7 @@ impl JobController {
     ) -> Result<Option<Duration>> {
         if job.status.as_ref() != Some(&plan.status) {
             if !progress::is_urgent(job, plan)
-                && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+                && let Some(wait) = self.pacing.hold(cx, key)
             {
                 return Ok(Some(wait));
             }
@@ -288,7 +287,7 @@ impl JobController {
             };
             let written = self.writer.update_status_if(job, write).await?;
             self.expectations.record_write(key, version_of(&written));
-            self.pacing.record_write(cx, key);
+            self.pacing.end_hold(key);
             self.record_events(job, &written);
         }
 

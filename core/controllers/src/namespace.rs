@@ -50,6 +50,8 @@ const STEP_TIME: Duration = Duration::from_secs(5);
 const MAX_UNTHROTTLED_PODS: usize = 100;
 /// The interval at which a namespace that waits asks the [`Throttle`] again.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which a namespace ignores the [`Throttle`], which others can keep closed.
+const MAX_THROTTLE_TIME: Duration = Duration::from_secs(300);
 
 const PODS: &str = "pods.";
 
@@ -129,7 +131,8 @@ impl ControlLoop for NamespaceController {
             Pass::Running(since) => since,
         };
         let is_large = self.pods.count("namespace", &key.name) > MAX_UNTHROTTLED_PODS;
-        let throttle = is_large.then_some(&self.throttle);
+        let is_overdue = start - deletion.propagated_at >= MAX_THROTTLE_TIME;
+        let throttle = (is_large && !is_overdue).then_some(&self.throttle);
         if throttle.is_some_and(|throttle| deletion.progress.waits_for(throttle, start)) {
             return Ok(Next::After(THROTTLE_INTERVAL));
         }

@@ -1,12 +1,12 @@
-//! Bounds on the rate of one key's reconciles and writes.
+//! The delays by which a controller saves work. No event extends one.
 //!
-//! A reconcile visits all pods of its object, so N pod changes would cost N² visits. A pause in
-//! proportion to the visits lets changes accumulate, and keeps the total near linear. Kubernetes
-//! uses fixed delays, such as the Job controller's `SyncJobBatchPeriod`, which also slow down small
-//! objects.
+//! A controller has a *backlog* while keys wait in its queue for a worker. Only then does it
+//! [hold](Pacing::hold) a write that it expects to replace soon, for a time in proportion to that
+//! wait. A controller that keeps up writes every state that it computes.
 //!
-//! A controller that writes many objects is busy. It then holds back the states that it expects to
-//! replace soon, most of which are never written.
+//! One object can also outrun its controller. A reconcile visits all its pods, so N pod changes
+//! would cost N² visits. A key that keeps a worker busy for more than about a twentieth of the time
+//! therefore [pauses](Pacing::pause) between reconciles. A change after a quiet time does not wait.
 
 use crate::time::debounce;
 use luthier_core::Ctx;
@@ -18,21 +18,21 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 const PAUSE_PER_VISIT: Duration = Duration::from_micros(40);
 /// A shorter pause is carried over to later reconciles, so a small object seldom waits.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
-const MAX_PAUSE: Duration = Duration::from_secs(15);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// The visits that are free with each write of a child, which costs about as much. A workload that
 /// makes progress is therefore not held back.
 const VISITS_PER_WRITE: usize = 200;
 
-/// The time for which a write counts as load. A controller can write five objects a second without
-/// ever being busy.
-const LOAD_PER_WRITE: Duration = Duration::from_millis(200);
-/// The load above which a controller is busy: a burst of 50 writes.
-const QUIET_LOAD: Duration = Duration::from_secs(10);
-/// The longest time for which a busy controller holds back a write.
-pub(crate) const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
+/// The wait in the queue from which a controller has a backlog.
+const MIN_BACKLOG_WAIT: Duration = Duration::from_millis(100);
+/// The time for which such a wait counts. Keys with priority pass the backlog and do not show it.
+const BACKLOG_LIFETIME: Duration = Duration::from_millis(500);
+/// A write is held for this many waits in the queue, because its successor passes several queues.
+const WAITS_PER_HOLD: u32 = 4;
+const MAX_HOLD: Duration = Duration::from_secs(10);
 
 /// The queue priority of a key that is settling. It passes the backlog of the largest cluster.
-const SETTLING_PRIORITY: i32 = 500;
+pub(crate) const SETTLING_PRIORITY: i32 = 500;
 /// The queue priority of the first reconcile of an object that seems to be at rest. A new leader
 /// has one for nearly every object, and other work passes up to 25,000 of them.
 const REVIEW_PRIORITY: i32 = -25;
@@ -43,8 +43,31 @@ const REVIEW_PRIORITY: i32 = -25;
 #[derive(Debug)]
 pub(crate) struct Pacing<K = ObjectKey> {
     records: Mutex<BTreeMap<K, Record>>,
-    /// The time at which the writes of all keys no longer count as load.
-    unloaded_at: Mutex<MonotonicTime>,
+    backlog: Mutex<Backlog>,
+}
+
+/// The latest long wait in a controller's queue.
+#[derive(Debug, Default)]
+struct Backlog {
+    /// The time of the first reconcile. Until then, keys waited for caches and not for a worker.
+    started_at: Option<MonotonicTime>,
+    wait: Duration,
+    expires_at: MonotonicTime,
+}
+
+impl Backlog {
+    fn record(&mut self, waited: Duration, now: MonotonicTime) {
+        let wait = waited.min(now - *self.started_at.get_or_insert(now));
+        if wait >= MIN_BACKLOG_WAIT {
+            self.wait = wait;
+            self.expires_at = now + BACKLOG_LIFETIME;
+        }
+    }
+
+    /// Returns the length of a hold that begins now, or `None` if the controller keeps up.
+    fn hold_time(&self, now: MonotonicTime) -> Option<Duration> {
+        (now < self.expires_at).then(|| self.wait.saturating_mul(WAITS_PER_HOLD).min(MAX_HOLD))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,9 +77,8 @@ struct Record {
     resume_at: MonotonicTime,
     /// The end of the pauses for all reconciles.
     idle_at: MonotonicTime,
-    written_at: Option<MonotonicTime>,
-    /// The time at which the next write was first held back because of the load.
-    held_since: Option<MonotonicTime>,
+    /// The end of the hold on the next write.
+    held_until: Option<MonotonicTime>,
     /// Whether the controller has scaled the object, and its status has yet to report the result.
     is_settling: bool,
 }
@@ -65,14 +87,20 @@ impl<K> Default for Pacing<K> {
     fn default() -> Self {
         Self {
             records: Mutex::default(),
-            unloaded_at: Mutex::default(),
+            backlog: Mutex::default(),
         }
     }
 }
 
 impl<K: Ord + Clone> Pacing<K> {
+    /// Measures the backlog. Each reconcile begins with this or with [`pause`](Self::pause).
+    pub(crate) fn record_wait(&self, cx: &Ctx) {
+        lock(&self.backlog).record(cx.waited, cx.env.now());
+    }
+
     /// Returns the time after which to requeue `key`, if it must not be reconciled now.
     pub(crate) async fn pause(&self, cx: &Ctx, key: &K) -> Option<Duration> {
+        self.record_wait(cx);
         let resume_at = lock(&self.records).get(key)?.resume_at;
         if cx.attempt > 0 || resume_at - cx.env.now() < MIN_PAUSE {
             return None;
@@ -96,45 +124,24 @@ impl<K: Ord + Clone> Pacing<K> {
         record.idle_at = record.resume_at + pause.min(MAX_PAUSE);
     }
 
-    /// Returns the time until `interval` has passed since the last write of `key`, if any.
-    pub(crate) fn write_delay(&self, cx: &Ctx, key: &K, interval: Duration) -> Option<Duration> {
-        let wait = (lock(&self.records).get(key)?.written_at? + interval) - cx.env.now();
-        (cx.attempt == 0 && !wait.is_zero()).then_some(wait)
+    /// Returns the time for which to hold an interim write of `key`, if there is a backlog.
+    pub(crate) fn hold(&self, cx: &Ctx, key: &K) -> Option<Duration> {
+        self.hold_at(cx.env.now(), key).filter(|_| cx.attempt == 0)
     }
 
-    /// Returns the time for which to hold back a write of `key` because the controller is busy.
-    /// The delays of one write add up to at most `limit`.
-    pub(crate) fn load_delay(&self, cx: &Ctx, key: &K, limit: Duration) -> Option<Duration> {
-        let now = cx.env.now();
-        let excess = (*lock(&self.unloaded_at) - now).saturating_sub(QUIET_LOAD);
-        if cx.attempt > 0 || excess.is_zero() {
-            return None;
-        }
-
+    fn hold_at(&self, now: MonotonicTime, key: &K) -> Option<Duration> {
+        let time = lock(&self.backlog).hold_time(now)?;
         let mut records = lock(&self.records);
         let record = records.entry(key.clone()).or_default();
-        let wait = (*record.held_since.get_or_insert(now) + excess.min(limit)) - now;
+        let wait = *record.held_until.get_or_insert(now + time) - now;
         (!wait.is_zero()).then_some(wait)
     }
 
-    /// Ends a [`load_delay`](Self::load_delay) that may not be followed by a write.
-    pub(crate) fn end_load_delay(&self, key: &K) {
+    /// Records that `key` is written, so that its next write may be held again.
+    pub(crate) fn end_hold(&self, key: &K) {
         if let Some(record) = lock(&self.records).get_mut(key) {
-            record.held_since = None;
+            record.held_until = None;
         }
-    }
-
-    /// Records a write for [`write_delay`](Self::write_delay) and [`load_delay`](Self::load_delay).
-    pub(crate) fn record_write(&self, cx: &Ctx, key: &K) {
-        let now = cx.env.now();
-        let mut records = lock(&self.records);
-        let record = records.entry(key.clone()).or_default();
-        record.written_at = Some(now);
-        record.held_since = None;
-
-        let mut unloaded_at = lock(&self.unloaded_at);
-        let latest = now + QUIET_LOAD + MAX_LOAD_DELAY;
-        *unloaded_at = latest.min(now.max(*unloaded_at) + LOAD_PER_WRITE);
     }
 
     /// Records that `key` is known, so that its later events do not yield to others. A reconcile
@@ -182,6 +189,35 @@ impl<K: Ord + Clone> Pacing<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the hold of a reconcile at `now` that has `waited`. All are in milliseconds.
+    fn hold(pacing: &Pacing<()>, now: u64, waited: u64) -> Option<u128> {
+        let now = MonotonicTime(Duration::from_millis(now));
+        lock(&pacing.backlog).record(Duration::from_millis(waited), now);
+        pacing.hold_at(now, &()).map(|time| time.as_millis())
+    }
+
+    #[test]
+    fn write_is_held_only_while_keys_wait_for_a_worker() {
+        let pacing = Pacing::default();
+        assert_eq!(hold(&pacing, 5000, 5000), None, "the caches were syncing");
+        assert_eq!(hold(&pacing, 6000, 99), None);
+        assert_eq!(hold(&pacing, 7000, 1000), Some(4000));
+        assert_eq!(hold(&pacing, 7100, 0), Some(3900));
+        assert_eq!(hold(&pacing, 7500, 0), None);
+    }
+
+    #[test]
+    fn growing_backlog_does_not_extend_a_hold() {
+        let pacing = Pacing::default();
+        assert_eq!(hold(&pacing, 0, 0), None);
+        assert_eq!(hold(&pacing, 9000, 100), Some(400));
+        assert_eq!(hold(&pacing, 9300, 9000), Some(100));
+        assert_eq!(hold(&pacing, 9400, 9000), None);
+
+        pacing.end_hold(&());
+        assert_eq!(hold(&pacing, 9500, 9000), Some(10_000));
+    }
 
     #[test]
     fn key_has_priority_only_while_it_settles() {

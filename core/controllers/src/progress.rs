@@ -1,12 +1,7 @@
 //! The choice of the status changes that a workload controller writes at once.
 //!
 //! Clients wait for a new generation to be observed, and for all pods to exist, to be ready or to
-//! be gone. The counts on the way there are written at a bounded rate.
-
-use std::time::Duration;
-
-/// The least time between a write of a status and the next one that is not urgent.
-pub(crate) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+//! be gone. The counts on the way there may be held by a controller that has a backlog.
 
 /// The counts in the status of a workload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,12 +21,14 @@ impl Progress {
     pub(crate) fn is_urgent_after(&self, old: &Self) -> bool {
         let milestones = self.milestones();
         self.observed_generation != old.observed_generation
+            || self.ready < old.ready
+            || self.available < old.available
             || milestones != old.milestones()
             || milestones.iter().all(|reached| *reached)
     }
 
-    /// Returns whether a busy controller may hold back the change from `old`: no pod was lost, and
-    /// some have yet to become ready or to go.
+    /// Returns whether the change from `old` is only a step on the way: no pod was lost, and some
+    /// have yet to become ready or to go.
     pub(crate) fn is_interim_after(&self, old: &Self) -> bool {
         let [_, all_ready, ..] = self.milestones();
         self.ready >= old.ready
@@ -72,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn only_reaching_or_losing_a_milestone_is_urgent() {
+    fn only_a_milestone_or_a_lost_pod_is_urgent() {
         for (old, new, is_urgent) in [
             ([1, 0, 0, 0], [8, 0, 0, 0], false),
             ([8, 0, 0, 0], [9, 0, 0, 0], true),
@@ -80,6 +77,7 @@ mod tests {
             ([9, 8, 0, 0], [9, 9, 0, 0], true),
             ([9, 9, 8, 0], [9, 9, 9, 0], true),
             ([9, 9, 9, 0], [9, 8, 8, 0], true),
+            ([9, 8, 8, 0], [9, 7, 7, 0], true),
             ([9, 9, 9, 3], [9, 9, 9, 1], false),
             ([9, 9, 9, 1], [9, 9, 9, 0], true),
         ] {

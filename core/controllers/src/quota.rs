@@ -1,20 +1,24 @@
 //! The ResourceQuota controller: computes each quota's `status.used`.
 //!
+//! A change of a counted object queues the quotas that count it. Their usage is that of the cached
+//! objects, plus the [`reservations`] for those that admission has just let in.
+//!
 //! Source: `pkg/controller/resourcequota/resource_quota_controller.go`.
 
 mod claims;
+mod kinds;
+mod monitor;
 mod pod_counts;
 mod reservations;
 mod usage;
 
 use crate::{
-    discovery::{self, DiscoveryResult},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     pacing::Pacing,
-    time::now,
+    time::{now, requeue, until},
     writer::Writer,
 };
-use jiff::Timestamp;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::{
     api::core::v1::{
         PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
@@ -22,37 +26,49 @@ use k8s_openapi::{
     api::resource::v1::{DeviceClass, ResourceClaim},
     apimachinery::pkg::api::resource::Quantity,
 };
+use kinds::{Counted, DISCOVERY_INTERVAL, Kinds};
 use kube::ResourceExt;
+use luthier_apimachinery::quantity::Quantity as Amount;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::lock;
 use luthier_kube::{
-    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, key_of, version_of,
+    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity,
+    rules::EXTENDED_CLAIM_ANNOTATION, version_of,
 };
 use luthier_macros::async_impl;
-use pod_counts::PodCounts;
+use monitor::{Keys, Monitor};
+use pod_counts::PodCount;
 use reservations::Reservations;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, slice, sync::Mutex, time::Duration};
 
-/// The interval between recounts of the kinds whose changes do not enqueue a quota.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
+/// The longest wait for the cache of a resource that has no usage yet. A later sync queues the
+/// quota again.
+const MAX_CACHE_WAIT: Duration = Duration::from_millis(500);
 
-/// The maximum time that a count waits for the cache of a newly watched kind to sync.
-const MAX_CACHE_WAIT: Duration = Duration::from_secs(5);
-
-/// The cost of a discovery, in the visits that [`Pacing`] counts.
-const VISITS_PER_DISCOVERY: usize = 2000;
+/// The end of the name of a resource that counts the devices of a class.
+const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 
 /// The controller that recomputes the usage of ResourceQuotas.
 #[derive(Debug)]
 pub(crate) struct ResourceQuotaController {
-    pub(crate) quotas: Objects<ResourceQuota>,
-    pub(crate) pods: Objects<Pod>,
-    pub(crate) services: Objects<Service>,
-    pub(crate) claims: Objects<PersistentVolumeClaim>,
-    pub(crate) informers: Informers,
-    pub(crate) writer: Writer,
-    pub(crate) pod_counts: PodCounts,
-    pub(crate) reservations: Reservations,
-    pub(crate) pacing: Pacing,
+    quotas: Objects<ResourceQuota>,
+    pods: Objects<Pod>,
+    services: Objects<Service>,
+    claims: Objects<PersistentVolumeClaim>,
+    informers: Informers,
+    writer: Writer,
+    monitor: Monitor,
+    kinds: Kinds,
+    ledgers: Mutex<BTreeMap<ObjectKey, Ledger>>,
+    pacing: Pacing,
+}
+
+/// The state of one quota between reconciles. Losing it delays a release by one reservation.
+#[derive(Debug, Default)]
+struct Ledger {
+    uid: Option<String>,
+    pods: Option<PodCount>,
+    reservations: BTreeMap<String, Reservations>,
 }
 
 #[async_impl]
@@ -65,31 +81,36 @@ impl ControlLoop for ResourceQuotaController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
+        lock(&self.ledgers).clear();
+        s.objects(&self.quotas);
+        s.stream(self.kinds.source());
+
         let quotas = self.quotas.clone();
         let pods = self.pods.when(move |old, new| {
             let namespace = new.metadata.namespace.as_deref().unwrap_or_default();
             quotas.count("namespace", namespace) > 0 && usage::has_changed(old, new)
         });
-        let quotas_of = self.in_same_namespace(limits_pods);
-        let pod_counts = self.pod_counts.clone();
-        s.objects(&self.quotas)
-            .watch(&*pods, move |pod: &Pod| {
-                let keys = quotas_of(pod);
-                keys.iter().for_each(|key| pod_counts.forget(key));
-                keys
-            })
-            .watch(&*self.services, self.in_same_namespace(|_| true))
-            .watch(&*self.claims, self.in_same_namespace(|_| true));
+        s.stream(self.monitor.watch(&pods, |spec, name, pod| {
+            usage::of_pod(pod, name).filter(|_| usage::matches_scopes(spec, pod))
+        }));
+        s.stream(self.monitor.watch(&self.services, |_, name, service| {
+            service_usage(service, name)
+        }));
+        s.stream(self.monitor.watch(&self.claims, |spec, name, claim| {
+            claims::volume_claim_usage(spec, name, slice::from_ref(claim))
+        }));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        self.pods.ready().await;
+        self.services.ready().await;
+        self.claims.ready().await;
         let Some(quota) = self.quotas.get(key) else {
-            self.pod_counts.forget(key);
-            self.reservations.forget(key);
+            self.monitor.take(key);
+            lock(&self.ledgers).remove(key);
             self.pacing.forget(key);
             return Ok(Next::Done);
         };
-        let reserved_for = self.reservations.remaining(&quota, cx.env.now());
 
         // Admission enforces the limits in the status, so new ones must not wait.
         let enforced = quota.status.as_ref().and_then(|s| s.hard.as_ref());
@@ -98,159 +119,197 @@ impl ControlLoop for ResourceQuotaController {
             return Ok(Next::After(wait));
         }
 
-        let spec = quota.spec.clone().unwrap_or_default();
-        let hard = spec.hard.clone().unwrap_or_default();
-        let are_pods_counted = self
-            .pod_counts
-            .begin(key, version_of(&*quota), cx.env.now());
-        let mut pods = if limits_pods(&quota) && !are_pods_counted {
-            self.pods.by_index("namespace", &key.namespace)
-        } else {
-            vec![]
-        };
-        let cached = pods.len()
-            + self.services.count("namespace", &key.namespace)
-            + self.claims.count("namespace", &key.namespace);
-        pods.retain(|p| usage::matches_scopes(&spec, p));
-        let at = now(&cx.env);
-        let mut kinds = None;
-        let mut used = BTreeMap::new();
-        let old = quota.status.clone().unwrap_or_default();
-        for name in hard.keys() {
-            let amount = match pod_usage(name, &pods, at) {
-                Some(_) if are_pods_counted => None,
-                Some(a) if includes_devices(&spec, name) => self
-                    .claimed(cx, key, name, &pods)
-                    .await
-                    .map(|claimed| a + claimed),
-                Some(a) => Some(a),
-                None => self.other_usage(cx, key, &spec, name, &mut kinds).await?,
-            };
-            // A resource that cannot be counted now keeps its value. Without a value, admission
-            // rejects requests for it.
-            let previous = || old.used.as_ref()?.get(name).cloned();
-            let quantity = amount.map(|a| usage::quantity(a, name)).or_else(previous);
-            used.extend(quantity.map(|quantity| (name.clone(), quantity)));
-        }
-
-        let discoveries = usize::from(kinds.is_some());
-        let visits = cached * hard.len() + discoveries * VISITS_PER_DISCOVERY;
-        self.pacing.record_work(cx, key, visits, 0);
-
-        let lowers = old.used.iter().flatten().any(|(name, was)| {
-            used.get(name)
-                .is_some_and(|is| ParsedQuantity::of(is) < ParsedQuantity::of(was))
-        });
-        if lowers && old.hard.as_ref() == Some(&hard) && !reserved_for.is_zero() {
-            return Ok(Next::After(reserved_for));
-        }
-        let is_outdated = old.hard.as_ref() != Some(&hard) || !same_usage(old.used.as_ref(), &used);
-        if is_outdated {
-            // Admission adds the usage of new objects, and a status computed from an older version
-            // would undo that.
-            let version = quota.metadata.resource_version.clone();
-            let written = self.writer.update_status_if(&*quota, |q| {
-                q.status = Some(ResourceQuotaStatus {
-                    hard: Some(hard.clone()),
-                    used: Some(used.clone()),
-                });
-                q.metadata.resource_version == version
-            });
-            written.await?;
-        }
-        let only_pods = hard
-            .keys()
-            .all(|n| pod_usage(n, &[], at).is_some() && !includes_devices(&spec, n));
-        // A terminating pod stops counting when its grace period ends, which causes no event.
-        let terminating = pods
-            .iter()
-            .any(|p| p.metadata.deletion_timestamp.is_some() && usage::is_charged(p, at));
-        if !is_outdated && !terminating && !hard.keys().any(|n| includes_devices(&spec, n)) {
-            self.pod_counts.confirm(key, cx.env.now());
-        }
-        Ok(if only_pods && !terminating {
-            Next::Done
-        } else {
-            Next::After(RESYNC_INTERVAL)
-        })
-    }
-}
-
-/// Returns whether a quota limits a resource that pods use.
-fn limits_pods(quota: &ResourceQuota) -> bool {
-    let mut hard = quota.spec.iter().flat_map(|spec| &spec.hard).flatten();
-    hard.any(|(name, _)| pod_usage(name, &[], Timestamp::MIN).is_some())
-}
-
-/// Returns whether `name` is an extended resource, which ResourceClaims can use too.
-fn includes_devices(spec: &ResourceQuotaSpec, name: &str) -> bool {
-    name.starts_with("requests.")
-        && name.contains('/')
-        && !name.contains(".storageclass.")
-        && usage::scopes(spec).next().is_none()
-}
-
-/// Returns whether two usages are numerically equal, regardless of notation.
-fn same_usage(old: Option<&BTreeMap<String, Quantity>>, new: &BTreeMap<String, Quantity>) -> bool {
-    let amounts = |m: &BTreeMap<String, Quantity>| -> Vec<_> {
-        m.iter()
-            .map(|(k, q)| (k.clone(), ParsedQuantity::of(q)))
-            .collect()
-    };
-    old.is_some_and(|o| amounts(o) == amounts(new))
-}
-
-/// Returns the pods' usage of the resource `name`, or `None` if it is not a pod resource.
-fn pod_usage(name: &str, pods: &[Arc<Pod>], at: Timestamp) -> Option<ParsedQuantity> {
-    let number = |n: usize| ParsedQuantity::whole(i64::try_from(n).unwrap_or(i64::MAX));
-    match name {
-        "count/pods" => Some(number(pods.len())),
-        "pods" => Some(number(
-            pods.iter().filter(|p| usage::is_charged(p, at)).count(),
-        )),
-        _ => {
-            usage::compute_usage(
-                &Pod {
-                    spec: Some(Default::default()),
-                    ..Default::default()
-                },
-                name,
-            )?;
-            let live = pods.iter().filter(|p| usage::is_charged(p, at));
-            Some(live.filter_map(|p| usage::compute_usage(p, name)).sum())
-        }
+        let known = lock(&self.ledgers).remove(key);
+        let mut ledger = known
+            .filter(|ledger| ledger.uid == quota.metadata.uid)
+            .unwrap_or_default();
+        ledger.uid = quota.uid();
+        let next = self.sync(cx, key, &quota, &mut ledger).await;
+        lock(&self.ledgers).insert(key.clone(), ledger);
+        next
     }
 }
 
 impl ResourceQuotaController {
-    /// Returns a function from an object to the quotas of its namespace that `counts` accepts.
-    fn in_same_namespace<K: ResourceExt>(
-        &self,
-        counts: fn(&ResourceQuota) -> bool,
-    ) -> impl Fn(&K) -> Vec<ObjectKey> + use<K> {
-        let quotas = self.quotas.clone();
-        move |object| {
-            let candidates = quotas.by_index("namespace", &object.namespace().unwrap_or_default());
-            candidates
-                .iter()
-                .filter(|q| counts(q))
-                .map(|q| key_of(&**q))
-                .collect()
+    pub(crate) fn new(informers: &Informers, writer: Writer) -> Self {
+        let monitor = Monitor::new(informers.all());
+        Self {
+            quotas: informers.all(),
+            pods: informers.all(),
+            services: informers.all(),
+            claims: informers.all(),
+            informers: informers.clone(),
+            writer,
+            kinds: Kinds::new(informers.clone(), monitor.clone()),
+            monitor,
+            ledgers: Mutex::default(),
+            pacing: Pacing::default(),
         }
     }
 
-    /// Returns the ResourceClaims' usage of an extended resource, or `None` if they cannot be read.
-    async fn claimed(
+    async fn sync(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        quota: &ResourceQuota,
+        ledger: &mut Ledger,
+    ) -> Result<Next> {
+        let spec = quota.spec.clone().unwrap_or_default();
+        let hard = spec.hard.clone().unwrap_or_default();
+        let old = quota.status.clone().unwrap_or_default();
+        let old_used = old.used.unwrap_or_default();
+        ledger
+            .reservations
+            .retain(|name, _| hard.contains_key(name));
+
+        // Taken before the count, so that no reservation ends for an object that the count lacks.
+        let arrivals = self.monitor.take(key);
+        let at = now(&cx.env);
+        let have_pods_changed = arrivals.keys().any(|name| usage::is_pod_resource(name));
+        let pods = match ledger.pods.take() {
+            Some(count) if !have_pods_changed && count.is_valid(&spec, at) => count,
+            _ => self.count_pods(cx, key, &spec),
+        };
+
+        let mut used = BTreeMap::new();
+        for name in hard.keys() {
+            let previous = old_used.get(name);
+            let stored = previous.map(nano);
+            let counted = match pods.used.get(name).copied() {
+                Some(own) if includes_devices(&spec, name) => {
+                    let claimed = self.device_usage(cx, key, name, stored).await;
+                    claimed.map(|claimed| own.plus(&claimed))
+                }
+                Some(own) => Some(own),
+                None => self.other_usage(cx, key, &spec, name, stored).await?,
+            };
+            // A resource that cannot be counted now keeps its value. Without a value, admission
+            // rejects requests for it.
+            let Some(counted) = counted else {
+                ledger.reservations.remove(name);
+                used.extend(previous.map(|quantity| (name.clone(), quantity.clone())));
+                continue;
+            };
+
+            let arrived = arrivals.get(name).copied().unwrap_or(0);
+            let reservations = ledger.reservations.entry(name.clone()).or_default();
+            let total =
+                reservations.settle(stored.unwrap_or(0), counted.nano(), arrived, cx.env.now());
+            used.insert(name.clone(), formatted(total, counted, previous));
+        }
+        let grace_end = pods.expires_at.and_then(|end| until(end, at));
+        let resync = (pods.used.len() < hard.len()).then_some(DISCOVERY_INTERVAL);
+        ledger.pods = Some(pods);
+
+        if old.hard.unwrap_or_default() != hard || old_used != used {
+            let status = ResourceQuotaStatus {
+                hard: Some(hard),
+                used: Some(used),
+            };
+            self.write(quota, &status, ledger).await?;
+        }
+
+        let expiry = ledger
+            .reservations
+            .values()
+            .filter_map(Reservations::next_expiry)
+            .min();
+        Ok(requeue([
+            expiry.map(|end| end - cx.env.now()),
+            grace_end,
+            resync,
+        ]))
+    }
+
+    async fn write(
+        &self,
+        quota: &ResourceQuota,
+        status: &ResourceQuotaStatus,
+        ledger: &mut Ledger,
+    ) -> Result<()> {
+        // Admission adds the usage of new objects, and a status computed from an older version
+        // would undo that.
+        let written = self.writer.update_status_returning_version(quota, |live| {
+            live.status = Some(status.clone());
+            version_of(&*live) == version_of(quota)
+        });
+        let version = match written.await {
+            // The newer version queues the quota. A backoff would grow with every admission.
+            Err(e) if e.kind() == ErrorKind::Conflict => return Ok(()),
+            result => result?,
+        };
+
+        for (name, quantity) in status.used.iter().flatten() {
+            if let Some(reservations) = ledger.reservations.get_mut(name) {
+                reservations.record_write(nano(quantity));
+            }
+        }
+        // The usage before this write would look like a new charge.
+        self.quotas.observed(version).await;
+        Ok(())
+    }
+
+    fn count_pods(&self, cx: &Ctx, key: &ObjectKey, spec: &ResourceQuotaSpec) -> PodCount {
+        let resources = usage::limited(spec)
+            .filter(|name| usage::is_pod_resource(name))
+            .count();
+        let pods = if resources > 0 {
+            self.pods.by_index("namespace", &key.namespace)
+        } else {
+            vec![]
+        };
+        self.pacing.record_work(cx, key, pods.len() * resources, 0);
+        PodCount::new(spec, pods, now(&cx.env))
+    }
+
+    /// Returns the ResourceClaims' usage of a device class or an extended resource, or `None` if
+    /// they cannot be read.
+    async fn device_usage(
         &self,
         cx: &Ctx,
         key: &ObjectKey,
         name: &str,
-        pods: &[Arc<Pod>],
-    ) -> Option<ParsedQuantity> {
-        let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await?;
+        stored: Option<i128>,
+    ) -> Option<Amount> {
+        let all = self.informers.optional::<ResourceClaim>();
         let classes = self.informers.optional::<DeviceClass>();
-        cx.env.timeout(MAX_CACHE_WAIT, classes.ready()).await.ok()?;
-        Some(claims::extended_usage(name, &all, &classes.list(), pods))
+        self.kinds
+            .watch("devices", "", || self.device_changes())
+            .await;
+        if !is_synced(cx, &all, stored).await || !is_synced(cx, &classes, stored).await {
+            return None;
+        }
+
+        let all = all.by_index("namespace", &key.namespace);
+        let total = match name.strip_suffix(DEVICES_SUFFIX) {
+            Some(class) => all.iter().map(|claim| claims::devices(claim, class)).sum(),
+            None if all.is_empty() => ParsedQuantity::default(),
+            None => {
+                let pods = self.pods.by_index("namespace", &key.namespace);
+                claims::extended_usage(name, &all, &classes.list(), &pods)
+            }
+        };
+        Some(decimal(total))
+    }
+
+    fn device_changes(&self) -> Keys {
+        let classes = self.informers.optional::<DeviceClass>();
+        let quotas = self.quotas.clone();
+        let of_classes = classes.subscribe().map(move |_| quotas.keys());
+
+        let all = self.informers.optional::<ResourceClaim>();
+        let of_claims = self.monitor.watch(&all, move |spec, name, claim| {
+            if let Some(class) = name.strip_suffix(DEVICES_SUFFIX) {
+                return Some(claims::devices(claim, class));
+            }
+            includes_devices(spec, name).then(|| {
+                if claim.annotations().contains_key(EXTENDED_CLAIM_ANNOTATION) {
+                    return ParsedQuantity::default(); // Its pod was charged.
+                }
+                claims::extended_usage(name, slice::from_ref(claim), &classes.list(), &[])
+            })
+        });
+        futures::stream::select(of_classes, of_claims).boxed()
     }
 
     /// Returns the usage of a resource other than a pod resource, or `None` if its kind cannot be
@@ -261,66 +320,97 @@ impl ResourceQuotaController {
         key: &ObjectKey,
         spec: &ResourceQuotaSpec,
         name: &str,
-        discovery: &mut Option<DiscoveryResult>,
-    ) -> Result<Option<ParsedQuantity>> {
-        let number = |n: usize| ParsedQuantity::whole(i64::try_from(n).unwrap_or(i64::MAX));
-        let volume_claims = self.claims.by_index("namespace", &key.namespace);
-        if let Some(amount) = claims::volume_claim_usage(spec, name, &volume_claims) {
-            return Ok(Some(amount));
+        stored: Option<i128>,
+    ) -> Result<Option<Amount>> {
+        if claims::volume_claim_usage(spec, name, &[]).is_some() {
+            let all = self.claims.by_index("namespace", &key.namespace);
+            self.pacing.record_work(cx, key, all.len(), 0);
+            return Ok(claims::formatted_usage(spec, name, &all));
         }
         // Scopes select only pods and volume claims.
         if usage::scopes(spec).next().is_some() {
-            return Ok(Some(ParsedQuantity::default()));
+            return Ok(Some(decimal(usage::number(0))));
         }
-        if let Some(class) = name.strip_suffix(".deviceclass.resource.k8s.io/devices") {
-            let all = in_namespace(cx, &self.informers.optional::<ResourceClaim>(), key).await;
-            return Ok(all.map(|all| all.iter().map(|c| claims::devices(c, class)).sum()));
+        if name.ends_with(DEVICES_SUFFIX) {
+            return Ok(self.device_usage(cx, key, name, stored).await);
         }
-        if let Some(of) = name.strip_prefix("services.") {
+        if service_usage(&Service::default(), name).is_some() {
             let all = self.services.by_index("namespace", &key.namespace);
-            return Ok(Some(all.iter().map(|s| number(service_usage(s, of))).sum()));
+            self.pacing.record_work(cx, key, all.len(), 0);
+            let each = all.iter().filter_map(|s| service_usage(s, name));
+            return Ok(Some(decimal(each.sum())));
         }
-        let discovery = match discovery {
-            Some(discovery) => discovery,
-            None => discovery.insert(discovery::discover(self.writer.client()).await?),
-        };
-        let wanted = name.strip_prefix("count/").unwrap_or(name);
-        let wanted = if wanted.contains('.') {
-            wanted.to_owned()
-        } else {
-            format!("{wanted}.")
-        };
-        let Some(kind) = discovery
+
+        let is_used = stored.is_some_and(|amount| amount > 0);
+        let kind = self
             .kinds
-            .iter()
-            .find(|k| k.namespaced && k.supports(&["list", "watch"]) && k.name() == wanted)
-        else {
-            let group = wanted.split_once('.').map_or("", |(_, group)| group);
-            return Ok((!discovery.is_incomplete(group)).then(ParsedQuantity::default));
+            .find(cx, self.writer.client(), name, is_used)
+            .await?;
+        let count = match kind {
+            Counted::Cached(objects) => {
+                let is_complete = is_synced(cx, &objects, stored).await;
+                is_complete.then(|| objects.count("namespace", &key.namespace))
+            }
+            Counted::NotServed => Some(0),
+            Counted::Unknown => None,
         };
-        let all = in_namespace(cx, &self.informers.metadata(&kind.resource), key).await;
-        Ok(all.map(|all| number(all.len())))
+        Ok(count.map(|count| decimal(usage::number(count))))
     }
 }
 
-/// Returns the objects in a quota's namespace, or `None` if their cache does not sync in time.
-async fn in_namespace<K>(cx: &Ctx, objects: &Objects<K>, quota: &ObjectKey) -> Option<Vec<Arc<K>>> {
-    let filled = cx.env.timeout(MAX_CACHE_WAIT, objects.ready()).await;
-    filled
-        .is_ok()
-        .then(|| objects.by_index("namespace", &quota.namespace))
+/// Returns whether `name` is an extended resource, which ResourceClaims can use too.
+fn includes_devices(spec: &ResourceQuotaSpec, name: &str) -> bool {
+    name.starts_with("requests.")
+        && name.contains('/')
+        && !name.contains(".storageclass.")
+        && usage::scopes(spec).next().is_none()
 }
 
-/// Returns a Service's usage of `loadbalancers` or `nodeports`.
-fn service_usage(service: &Service, of: &str) -> usize {
-    let spec = service.spec.clone().unwrap_or_default();
-    let balanced = spec.type_.as_deref() == Some("LoadBalancer");
-    match of {
-        "loadbalancers" => usize::from(balanced),
-        "nodeports" if balanced || spec.type_.as_deref() == Some("NodePort") => {
-            let all = spec.ports.iter().flatten();
+/// Returns whether a cache has synced. It waits only for a resource without `stored` usage, for
+/// which admission would reject requests.
+async fn is_synced<K>(cx: &Ctx, objects: &Objects<K>, stored: Option<i128>) -> bool {
+    if stored.is_some() {
+        // Otherwise a task that has used up its budget would find a synced cache pending.
+        return tokio::task::coop::unconstrained(objects.ready())
+            .now_or_never()
+            .is_some();
+    }
+    cx.env
+        .timeout(MAX_CACHE_WAIT, objects.ready())
+        .await
+        .is_ok()
+}
+
+/// Formats `total` billionths like the objects that were counted. The format of `previous` stays
+/// if the value does, or if all of it is reserved.
+fn formatted(total: i128, counted: Amount, previous: Option<&Quantity>) -> Quantity {
+    let format = match previous {
+        Some(previous) if nano(previous) == total => return previous.clone(),
+        _ if counted.nano() == 0 => usage::in_format_of(previous, ParsedQuantity::default()),
+        _ => counted,
+    };
+    Quantity(format.with_nano(total).to_string())
+}
+
+fn nano(quantity: &Quantity) -> i128 {
+    ParsedQuantity::of(quantity).unwrap_or_default().to_nano()
+}
+
+fn decimal(amount: ParsedQuantity) -> Amount {
+    usage::in_format_of(None, amount)
+}
+
+/// Returns a Service's usage of `name`, or `None` if Services do not use that resource.
+fn service_usage(service: &Service, name: &str) -> Option<ParsedQuantity> {
+    let service_type = service.spec.as_ref().and_then(|s| s.type_.as_deref());
+    let count = match (name, service_type) {
+        ("services" | "count/services", _) | ("services.loadbalancers", Some("LoadBalancer")) => 1,
+        ("services.nodeports", Some("LoadBalancer" | "NodePort")) => {
+            let all = service.spec.iter().flat_map(|s| &s.ports).flatten();
             all.filter(|p| p.node_port.is_some_and(|n| n != 0)).count()
         }
-        _ => 0,
-    }
+        ("services.loadbalancers" | "services.nodeports", _) => 0,
+        _ => return None,
+    };
+    Some(usage::number(count))
 }

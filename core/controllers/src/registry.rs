@@ -127,6 +127,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 nodes: i.all(),
                 slices: SliceControl::new(i.all(), cx.writer()),
                 batching: Default::default(),
+                hinted: Default::default(),
             },
         );
     }),
@@ -423,20 +424,9 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         add(runner, Provisioner::new(i, cx.writer(), cx.recorder(name)));
     }),
     ("resourcequota-controller", |cx, runner, _| {
-        let i = &cx.informers;
         add(
             runner,
-            ResourceQuotaController {
-                quotas: i.all(),
-                pods: i.all(),
-                services: i.all(),
-                claims: i.all(),
-                informers: i.clone(),
-                writer: cx.writer(),
-                pod_counts: Default::default(),
-                reservations: Default::default(),
-                pacing: Default::default(),
-            },
+            ResourceQuotaController::new(&cx.informers, cx.writer()),
         );
     }),
     ("replicaset-controller", |cx, runner, name| {

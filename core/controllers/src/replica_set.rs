@@ -9,10 +9,10 @@ use crate::{
     changes, conditions, controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    pacing::{MAX_LOAD_DELAY, Pacing},
+    pacing::Pacing,
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::{is_active, is_terminating, replica_changed},
-    progress::{Progress, STATUS_INTERVAL},
+    progress::Progress,
     template,
     time::{api_time, debounce, now, requeue, until},
     writer::{Kind, Writer},
@@ -35,10 +35,6 @@ use luthier_kube::{
 };
 use luthier_macros::async_impl;
 use std::{fmt::Debug, sync::Arc, time::Duration};
-
-/// The least time between two status writes that report more available pods during a rollout. Each
-/// lets the Deployment take a step.
-const ROLLOUT_STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A kind that maintains a number of identical pods.
 pub(crate) trait Replicated: Kind + Selects {
@@ -176,7 +172,8 @@ impl<K: Replicated> ReplicaSetController<K> {
             return Ok(None);
         }
         if object.has_failure() == failure.is_some()
-            && let Some(wait) = self.status_delay(cx, key, object, counts)
+            && self.is_interim(object, counts)
+            && let Some(wait) = self.pacing.hold(cx, key)
         {
             debounce(cx).await;
             return Ok(Some(wait));
@@ -188,18 +185,14 @@ impl<K: Replicated> ReplicaSetController<K> {
             true
         });
         self.expectations.record_write(key, written.await?);
-        self.pacing.record_write(cx, key);
+        self.pacing.end_hold(key);
+        // The endpoints controllers wait as long after a write, and must not be overtaken.
+        debounce(cx).await;
         Ok(None)
     }
 
-    /// Returns the time that must pass before `counts` are written, if any.
-    fn status_delay(
-        &self,
-        cx: &Ctx,
-        key: &ObjectKey,
-        set: &K,
-        counts: &Counts,
-    ) -> Option<Duration> {
+    /// Returns whether a controller with a backlog may hold back `counts`.
+    fn is_interim(&self, set: &K, counts: &Counts) -> bool {
         let old = set.progress();
         let new = Progress {
             observed_generation: set.meta().generation,
@@ -210,22 +203,9 @@ impl<K: Replicated> ReplicaSetController<K> {
             available: counts.available,
             leaving: counts.terminating,
         };
-        let is_urgent = new.is_urgent_after(&old);
-        let paced = |interval| {
-            self.pacing
-                .write_delay(cx, key, interval)
-                .filter(|_| !is_urgent)
-        };
 
-        if new.available != old.available && self.is_in_rollout(set) {
-            // A rollout that counted on a lost pod would take too many others down.
-            return paced(ROLLOUT_STATUS_INTERVAL).filter(|_| new.available > old.available);
-        }
-
-        if !new.is_interim_after(&old) {
-            return paced(STATUS_INTERVAL);
-        }
-        paced(STATUS_INTERVAL).max(self.pacing.load_delay(cx, key, MAX_LOAD_DELAY))
+        // Each available pod lets a rollout take a step.
+        new.is_interim_after(&old) && (new.available == old.available || !self.is_in_rollout(set))
     }
 }
 

@@ -14,7 +14,6 @@ use crate::{
     pacing::Pacing,
     pod_control::{Parent, PodControl},
     pod_status::replica_changed,
-    progress::STATUS_INTERVAL,
     template,
     time::{now, requeue, until},
     writer::Writer,
@@ -256,7 +255,7 @@ impl StatefulSetController {
             return Ok(None);
         }
         if !plan::is_urgent(set, status)
-            && let Some(wait) = self.pacing.write_delay(cx, key, STATUS_INTERVAL)
+            && let Some(wait) = self.pacing.hold(cx, key)
         {
             return Ok(Some(wait));
         }
@@ -266,7 +265,7 @@ impl StatefulSetController {
             true
         });
         self.expectations.record_write(key, written.await?);
-        self.pacing.record_write(cx, key);
+        self.pacing.end_hold(key);
         Ok(None)
     }
 

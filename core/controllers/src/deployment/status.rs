@@ -126,17 +126,7 @@ pub(crate) fn is_at_rest(d: &Deployment) -> bool {
     !is_paused && counts.is_some_and(|counts| counts.is_final(d.metadata.generation))
 }
 
-/// Returns whether `new` must replace the stored status at once.
-pub(crate) fn is_urgent(d: &Deployment, new: &DeploymentStatus) -> bool {
-    let Some(old) = &d.status else {
-        return true;
-    };
-
-    progress(d, new).is_urgent_after(&progress(d, old))
-        || condition_states(new) != condition_states(old)
-}
-
-/// Returns whether a busy controller may hold back `new`.
+/// Returns whether a controller with a backlog may hold back `new`.
 ///
 /// That excludes the start of any rollout but the first: its deadline depends on a condition that
 /// only the reconcile which creates the ReplicaSet sets.

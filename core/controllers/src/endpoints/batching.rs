@@ -1,14 +1,13 @@
 //! The pod changes that wake the endpoints controllers, and the batching of their writes.
 //!
-//! While some pods of a Service are starting or terminating, more changes will follow, and those
-//! that do no harm by waiting are published together. Kubernetes has one fixed delay for all
-//! changes, `--endpoint-updates-batch-period`, which is off by default.
+//! A newly ready endpoint never waits, because workload controllers report the same pod as
+//! available, and clients then connect. Only changes that move no traffic are held under a backlog.
 
 use super::backends::{self, addresses, has_managed_endpoints};
 use crate::{
     changes,
-    pacing::Pacing,
-    pod_status::{is_ready, is_terminal, is_terminating, node, phase},
+    pacing::{Pacing, SETTLING_PRIORITY},
+    pod_status::{is_ready, is_terminal, node},
 };
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, Service};
@@ -17,15 +16,10 @@ use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, key_of};
 use std::{
     collections::BTreeMap,
-    ops::ControlFlow,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// The least time between a write and the next one that is not urgent.
-const BATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest time for which a busy controller holds back such a write.
-const BUSY_BATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The cost of building and comparing one endpoint, in the visits that [`Pacing`] counts.
 const VISITS_PER_ENDPOINT: usize = 5;
 
@@ -33,9 +27,24 @@ const VISITS_PER_ENDPOINT: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
     pub(super) pacing: Pacing,
-    /// For each Service without an urgent change, whether a ready endpoint has been published. It
-    /// is `None` while the batch after such a change is being read.
-    has_ready: Arc<Mutex<BTreeMap<ObjectKey, Option<bool>>>>,
+    /// The most urgent change of each Service since its last reconcile began.
+    pending: Arc<Mutex<BTreeMap<ObjectKey, Urgency>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// A change of an endpoint that neither was nor is ready.
+    Interim,
+    /// A change of the Service, or the loss of a ready endpoint.
+    Normal,
+    /// A ready endpoint to publish.
+    Ready,
+}
+
+fn raise(pending: &Mutex<BTreeMap<ObjectKey, Urgency>>, key: &ObjectKey, urgency: Urgency) {
+    let mut pending = lock(pending);
+    let highest = pending.entry(key.clone()).or_insert(urgency);
+    *highest = urgency.max(*highest);
 }
 
 impl Batching {
@@ -46,14 +55,14 @@ impl Batching {
         services: &Objects<Service>,
         pods: &Objects<Pod>,
     ) {
-        let has_ready = self.has_ready.clone();
+        let pending = self.pending.clone();
         sources.watch(&**services, move |service: &Service| {
             let key = key_of(service);
-            lock(&has_ready).remove(&key);
+            raise(&pending, &key, Urgency::Normal);
             vec![key]
         });
 
-        let has_ready = self.has_ready.clone();
+        let pending = self.pending.clone();
         let all = services.clone();
         let to_keys = move |delta: Delta<Pod>| {
             let (old, new) = match &delta {
@@ -62,19 +71,22 @@ impl Batching {
                 _ => return Delta::Synced,
             };
 
-            let old = old.filter(|old| backends::is_backend(old));
-            let mut keys = old.map(|old| services_of(old, &all)).unwrap_or_default();
-            // Traffic must leave a pod that fails or terminates without delay.
-            if old.is_some_and(gets_traffic) {
-                for key in &keys {
-                    lock(&has_ready).remove(key);
+            let mut keys = vec![];
+            for (pod, with_traffic) in [(old, Urgency::Normal), (new, Urgency::Ready)] {
+                let Some(pod) = pod.filter(|pod| backends::is_backend(pod)) else {
+                    continue;
+                };
+                let selecting = all.selecting(pod);
+                for service in selecting.iter().filter(|s| has_managed_endpoints(s)) {
+                    let key = key_of(&**service);
+                    let urgency = if gets_traffic(service, pod) {
+                        with_traffic
+                    } else {
+                        Urgency::Interim
+                    };
+                    raise(&pending, &key, urgency);
+                    keys.push(key);
                 }
-            }
-
-            if let Some(new) = new
-                && old.is_none_or(|old| old.metadata.labels != new.metadata.labels)
-            {
-                keys.extend(services_of(new, &all));
             }
             Delta::Upsert {
                 old: None,
@@ -87,64 +99,55 @@ impl Batching {
         sources.deltas(changes.map(to_keys).boxed(), Vec::clone);
     }
 
-    /// Returns the pods to publish now, or the time for which to wait for further changes.
-    pub(super) fn next_batch(
+    /// Begins a reconcile. Returns the time after which to requeue `key`, if it has to wait.
+    pub(super) async fn delay(&self, cx: &Ctx, key: &ObjectKey) -> Option<Duration> {
+        self.pacing.record_wait(cx);
+        let urgency = lock(&self.pending).get(key).copied();
+        let wait = match urgency {
+            Some(Urgency::Ready) => None,
+            Some(Urgency::Normal) | None => self.pacing.pause(cx, key).await,
+            Some(Urgency::Interim) => {
+                let pause = self.pacing.pause(cx, key).await;
+                pause.max(self.pacing.hold(cx, key))
+            }
+        };
+
+        if wait.is_none() {
+            // The caches are read after this, so they have every change that is dropped here.
+            lock(&self.pending).remove(key);
+            self.pacing.end_hold(key);
+        }
+        wait
+    }
+
+    /// Returns the queue priority of `key`. A ready endpoint passes a backlog, as the status of its
+    /// workload does.
+    pub(super) fn priority(&self, key: &ObjectKey) -> i32 {
+        let is_ready = lock(&self.pending).get(key) == Some(&Urgency::Ready);
+        if is_ready { SETTLING_PRIORITY } else { 0 }
+    }
+
+    /// Returns the pods to publish.
+    pub(super) fn backends(
         &self,
         cx: &Ctx,
         key: &ObjectKey,
         service: &Service,
         pods: &Objects<Pod>,
-    ) -> ControlFlow<Duration, Vec<Arc<Pod>>> {
-        // The entry exists before the pods are read, so that a later urgent change can remove it.
-        let had_ready = *lock(&self.has_ready).entry(key.clone()).or_default();
+    ) -> Vec<Arc<Pod>> {
         let mut selected = pods.selected_by(service);
-        let has_ready = selected.iter().any(|pod| gets_traffic(pod));
-        let is_changing = |pod: &Arc<Pod>| phase(pod) == "Pending" || is_terminating(pod);
-
-        let wait = if had_ready.is_none_or(|had_ready| had_ready && !has_ready) {
-            None
-        } else if had_ready == Some(has_ready) && selected.iter().any(is_changing) {
-            let paced = self.pacing.write_delay(cx, key, BATCH_INTERVAL);
-            paced.max(self.pacing.load_delay(cx, key, BUSY_BATCH_INTERVAL))
-        } else {
-            self.pacing.load_delay(cx, key, BATCH_INTERVAL)
-        };
-        if let Some(wait) = wait {
-            self.pacing.record_work(cx, key, selected.len(), 0);
-            return ControlFlow::Break(wait);
-        }
-
-        self.pacing.end_load_delay(key);
-        if let Some(published) = lock(&self.has_ready).get_mut(key) {
-            *published = Some(has_ready);
-        }
         let visits = selected.len() * VISITS_PER_ENDPOINT;
         self.pacing.record_work(cx, key, visits, 0);
 
         selected.retain(|pod| backends::is_backend(pod));
-        ControlFlow::Continue(selected)
-    }
-
-    /// Drops the state of a Service that was deleted or no longer selects pods.
-    pub(super) fn forget(&self, key: &ObjectKey) {
-        self.pacing.forget(key);
-        lock(&self.has_ready).remove(key);
+        selected
     }
 }
 
-fn gets_traffic(pod: &Pod) -> bool {
-    is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && backends::is_backend(pod)
-}
-
-/// Returns the Services of which a pod is an endpoint.
-fn services_of(pod: &Pod, services: &Objects<Service>) -> Vec<ObjectKey> {
-    if !backends::is_backend(pod) {
-        return vec![];
-    }
-
-    let selecting = services.selecting(pod);
-    let managed = selecting.iter().filter(|s| has_managed_endpoints(s));
-    managed.map(|service| key_of(&**service)).collect()
+/// Returns whether a backend may get traffic. A terminating one does if no other is ready.
+fn gets_traffic(service: &Service, pod: &Pod) -> bool {
+    let spec = service.spec.as_ref();
+    is_ready(pod) || spec.is_some_and(|spec| spec.publish_not_ready_addresses == Some(true))
 }
 
 /// Returns whether an update of a pod can change its endpoints, like `podEndpointsChanged` in

@@ -26,7 +26,7 @@ use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{ObjectKey, Objects, key_of, version_of};
 use luthier_macros::async_impl;
-use std::{collections::BTreeMap, net::IpAddr, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 pub(super) const MANAGER: &str = "endpoint-controller";
@@ -80,14 +80,18 @@ impl ControlLoop for EndpointsController {
         });
     }
 
+    fn priority(&self, key: &ObjectKey) -> i32 {
+        self.batching.priority(key)
+    }
+
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.batching.pacing.pause(cx, key).await {
+        if let Some(wait) = self.batching.delay(cx, key).await {
             return Ok(Next::After(wait));
         }
 
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
-            self.batching.forget(key);
+            self.batching.pacing.forget(key);
             self.expectations.forget(key);
             if let Some(e) = existing {
                 // The cache may be missing a new Service with the same name.
@@ -104,10 +108,7 @@ impl ControlLoop for EndpointsController {
         if !has_managed_endpoints(&service) {
             return Ok(Next::Done);
         }
-        let pods = match self.batching.next_batch(cx, key, &service, &self.pods) {
-            ControlFlow::Continue(pods) => pods,
-            ControlFlow::Break(wait) => return Ok(Next::After(wait)),
-        };
+        let pods = self.batching.backends(cx, key, &service, &self.pods);
 
         let mut subsets = subsets(&service, &pods);
         let truncated = truncate(&mut subsets, MAX_ADDRESSES);
@@ -136,7 +137,7 @@ impl ControlLoop for EndpointsController {
                 .create_returning_version(&new, "the Service has no Endpoints")
                 .await
             {
-                Ok(version) => self.observe(cx, key, version).await,
+                Ok(version) => self.observe(key, version).await,
                 // Another client created it, and only this controller's own objects enqueue the
                 // key.
                 Err(e) if e.has_code(409) => Ok(Next::After(CACHE_RETRY_DELAY)),
@@ -162,7 +163,7 @@ impl ControlLoop for EndpointsController {
                     true
                 },
             );
-            let next = self.observe(cx, key, put.await?).await;
+            let next = self.observe(key, put.await?).await;
             // Wait after the write, so that a single change is published at once and the rest of a
             // burst is batched.
             debounce(cx).await;
@@ -174,8 +175,7 @@ impl ControlLoop for EndpointsController {
 
 impl EndpointsController {
     /// Waits until the cache has a write, so that the next reconcile does not conflict with it.
-    async fn observe(&self, cx: &Ctx, key: &ObjectKey, version: u64) -> Result<Next> {
-        self.batching.pacing.record_write(cx, key);
+    async fn observe(&self, key: &ObjectKey, version: u64) -> Result<Next> {
         self.expectations.record_write(key, version);
         self.endpoints.observed(version).await;
         Ok(Next::Done)

@@ -58,12 +58,6 @@ pub(crate) struct SliceChanges {
     pub(crate) delete: Vec<Arc<EndpointSlice>>,
 }
 
-impl SliceChanges {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.create.is_empty() && self.update.is_empty() && self.delete.is_empty()
-    }
-}
-
 struct PlannedSlice {
     old: Option<Arc<EndpointSlice>>,
     new: EndpointSlice,

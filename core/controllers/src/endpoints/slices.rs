@@ -27,14 +27,17 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, controller_of, owned_by};
+use luthier_env::lock;
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, controller_of, owned_by};
 use luthier_macros::async_impl;
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 /// The maximum number of endpoints in one slice.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
-/// The interval at which topology-aware hints are recomputed from the nodes.
-const HINT_PERIOD: Duration = Duration::from_secs(30);
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// The controller that publishes the pods of each Service in EndpointSlices.
@@ -45,6 +48,8 @@ pub(crate) struct EndpointSliceController {
     pub(crate) nodes: Objects<Node>,
     pub(crate) slices: SliceControl,
     pub(crate) batching: Batching,
+    /// The Services whose topology-aware hints were computed from the current nodes.
+    pub(crate) hinted: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
 
 #[async_impl]
@@ -59,24 +64,32 @@ impl ControlLoop for EndpointSliceController {
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         self.batching.sources(s, &self.services, &self.pods);
         self.slices.source(s, MANAGER);
+
+        let hinted = self.hinted.clone();
+        let nodes = self.nodes.when(topology::node_changed);
+        s.watch(&*nodes, move |_: &Node| {
+            Vec::from_iter(std::mem::take(&mut *lock(&hinted)))
+        });
+    }
+
+    fn priority(&self, key: &ObjectKey) -> i32 {
+        self.batching.priority(key)
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.batching.pacing.pause(cx, key).await {
+        if let Some(wait) = self.batching.delay(cx, key).await {
             return Ok(Next::After(wait));
         }
 
         let existing = self.slices.of(key, MANAGER).await;
         let Some(service) = self.services.get(key).filter(|s| has_managed_endpoints(s)) else {
             // The Service was deleted or no longer selects pods.
-            self.batching.forget(key);
+            self.batching.pacing.forget(key);
+            lock(&self.hinted).remove(key);
             return self.slices.clear(key, existing).await;
         };
         self.nodes.ready().await;
-        let pods = match self.batching.next_batch(cx, key, &service, &self.pods) {
-            ControlFlow::Continue(pods) => pods,
-            ControlFlow::Break(wait) => return Ok(Next::After(wait)),
-        };
+        let pods = self.batching.backends(cx, key, &service, &self.pods);
 
         let zone = |p: &Pod| {
             let name = node(p).unwrap_or("");
@@ -100,6 +113,7 @@ impl ControlLoop for EndpointSliceController {
                 && controller_of(&**s).is_none_or(|o| Some(&o.uid) == service.metadata.uid.as_ref())
         });
         let zones = topology::is_requested(&service).then(|| {
+            lock(&self.hinted).insert(key.clone());
             let nodes = self.nodes.list();
             self.batching.pacing.record_work(cx, key, nodes.len(), 0);
             topology::cpu_by_zone(&nodes)
@@ -125,9 +139,6 @@ impl ControlLoop for EndpointSliceController {
         let updated = changes_by_family
             .iter()
             .any(|changes| !changes.update.is_empty());
-        if changes_by_family.iter().any(|changes| !changes.is_empty()) {
-            self.batching.pacing.record_write(cx, key);
-        }
         for changes in changes_by_family {
             self.slices.write(key, &*service, changes).await?;
         }
@@ -141,7 +152,7 @@ impl ControlLoop for EndpointSliceController {
         // pod will be too.
         let all_placed = placed.len() == pods.len();
         Ok(if all_placed {
-            zones.map_or(Next::Done, |_| Next::After(HINT_PERIOD))
+            Next::Done
         } else {
             Next::After(Duration::from_secs(1))
         })

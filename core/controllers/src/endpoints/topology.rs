@@ -41,17 +41,10 @@ pub(super) fn cpu_by_zone(nodes: &[Arc<Node>]) -> ZoneCpu {
     let mut zones = ZoneCpu::new();
     for node in nodes {
         let labels = node.labels();
-        let status = node.status.as_ref();
-        let mut conditions = status
-            .into_iter()
-            .flat_map(|s| s.conditions.iter().flatten());
-        if !conditions.any(|c| c.type_ == "Ready" && c.status == "True")
-            || CONTROL_PLANE_LABELS.iter().any(|l| labels.contains_key(*l))
-        {
+        if !is_ready(node) || CONTROL_PLANE_LABELS.iter().any(|l| labels.contains_key(*l)) {
             continue;
         }
-        let cpu = status.and_then(|s| ParsedQuantity::of(s.allocatable.as_ref()?.get("cpu")?));
-        match (labels.get(ZONE_LABEL), cpu.map(ParsedQuantity::to_milli)) {
+        match (labels.get(ZONE_LABEL), millicores(node)) {
             (Some(zone), Some(cpu)) if !zone.is_empty() && cpu > 0 => {
                 *zones.entry(zone.clone()).or_default() += i128::from(cpu);
             }
@@ -59,6 +52,23 @@ pub(super) fn cpu_by_zone(nodes: &[Arc<Node>]) -> ZoneCpu {
         }
     }
     zones
+}
+
+/// Returns whether an update of a node can change [`cpu_by_zone`].
+pub(super) fn node_changed(old: &Node, new: &Node) -> bool {
+    is_ready(old) != is_ready(new)
+        || millicores(old) != millicores(new)
+        || old.labels() != new.labels()
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|s| &s.conditions).flatten();
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+fn millicores(node: &Node) -> Option<i64> {
+    let cpu = node.status.as_ref()?.allocatable.as_ref()?.get("cpu")?;
+    ParsedQuantity::of(cpu).map(ParsedQuantity::to_milli)
 }
 
 /// Replaces the hints of one IP family's endpoints. An endpoint serves its own zone unless that has

@@ -35,7 +35,7 @@ const QUARANTINE_TIME: Duration = Duration::from_secs(40);
 /// The retry delay when the API server contradicts the cache.
 const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which terminal pods are counted.
-const GC_INTERVAL: Duration = Duration::from_secs(60);
+const GC_INTERVAL: Duration = Duration::from_secs(20);
 /// A reconcile starts no further deletion of a terminal pod after this time.
 const STEP_TIME: Duration = Duration::from_secs(10);
 /// The pause after such a step, in which the cache catches up with it.

@@ -3,13 +3,14 @@
 //! Sources: `pkg/quota/v1/evaluator/core/persistent_volume_claims.go` and
 //! `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
-use super::usage::{compute_usage, scopes, selects};
+use super::usage::{compute_usage, in_format_of, scopes, selects};
 use crate::volumes::class_of;
 use k8s_openapi::api::{
     core::v1::{PersistentVolumeClaim, Pod, ResourceQuotaSpec},
     resource::v1::{DeviceClass, ResourceClaim},
 };
 use kube::ResourceExt;
+use luthier_apimachinery::quantity::Quantity as Amount;
 use luthier_kube::{ParsedQuantity, VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,6 +34,22 @@ pub(super) fn volume_claim_usage(
         .iter()
         .filter(|claim| covers(quota, claim) && class.is_none_or(|class| class_of(claim) == class));
     Some(counted.map(|claim| each(claim)).sum())
+}
+
+/// Returns [`volume_claim_usage`] in the format of the requests that it adds up.
+pub(super) fn formatted_usage(
+    quota: &ResourceQuotaSpec,
+    name: &str,
+    claims: &[Arc<PersistentVolumeClaim>],
+) -> Option<Amount> {
+    let total = volume_claim_usage(quota, name, claims)?;
+    let terms = claims.iter().filter_map(|claim| {
+        let own = volume_claim_usage(quota, name, std::slice::from_ref(claim))?;
+        let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
+        let is_term = own.to_nano() > 0 && name.ends_with("requests.storage");
+        requests.get("storage").filter(|_| is_term)
+    });
+    Some(in_format_of(terms, total))
 }
 
 fn size(claim: &PersistentVolumeClaim) -> ParsedQuantity {

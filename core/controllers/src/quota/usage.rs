@@ -2,12 +2,13 @@
 //!
 //! Source: `pkg/quota/v1/evaluator/core/pods.go`.
 
-use crate::pod_status::is_terminal;
+use crate::{pod_status::is_terminal, time::add_seconds};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Pod, PodSpec, ResourceQuotaSpec, ScopedResourceSelectorRequirement},
     apimachinery::pkg::api::resource::Quantity,
 };
+use luthier_apimachinery::quantity::{self, Quantity as Amount};
 use luthier_kube::{
     ParsedQuantity, generation_changed,
     rules::{QosClass, Side, Totals, pod_totals, qos_class},
@@ -16,17 +17,70 @@ use luthier_kube::{
 /// Returns whether a pod counts against quota: it is not terminal or past its deletion grace
 /// period.
 pub(crate) fn is_charged(pod: &Pod, at: Timestamp) -> bool {
-    !is_terminal(pod)
-        && pod
-            .metadata
-            .deletion_timestamp
-            .as_ref()
-            .is_none_or(|t| t.0 >= at)
+    !is_terminal(pod) && charged_until(pod).is_none_or(|end| at < end)
+}
+
+/// Returns the time at which a terminating pod stops counting. `QuotaV1Pod` adds the grace period
+/// to the deletion timestamp, although that includes it already.
+pub(super) fn charged_until(pod: &Pod) -> Option<Timestamp> {
+    let deleted_at = pod.metadata.deletion_timestamp.as_ref()?.0;
+    let grace = pod.metadata.deletion_grace_period_seconds?;
+    Some(add_seconds(deleted_at, grace))
+}
+
+/// Returns the names of the resources that a quota limits.
+pub(super) fn limited(spec: &ResourceQuotaSpec) -> impl Iterator<Item = &str> {
+    spec.hard.iter().flatten().map(|(name, _)| name.as_str())
+}
+
+pub(super) fn number(count: usize) -> ParsedQuantity {
+    ParsedQuantity::whole(i64::try_from(count).unwrap_or(i64::MAX))
+}
+
+pub(super) fn is_pod_resource(name: &str) -> bool {
+    matches!(name, "pods" | "count/pods") || compute_resource(name).is_some()
+}
+
+/// Returns what admission charges for a pod, or `None` if pods do not use the resource `name`.
+pub(super) fn of_pod(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
+    match name {
+        "pods" | "count/pods" => Some(number(1)),
+        _ => compute_usage(pod, name),
+    }
 }
 
 /// Returns a pod's usage of `name`, such as `cpu`, `limits.memory` or `requests.example.com/gpu`.
 /// Returns `None` if `name` is not a compute resource of pods.
 pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
+    let (side, resource) = compute_resource(name)?;
+    let totals = pod_totals(pod, Totals::QUOTA, side);
+    Some(totals.get(resource).copied().unwrap_or_default())
+}
+
+/// Returns the quantities in a pod's spec that make up its usage of `name`.
+pub(super) fn terms<'a>(pod: &'a Pod, name: &str) -> Vec<&'a Quantity> {
+    let (Some(spec), Some((side, resource))) = (&pod.spec, compute_resource(name)) else {
+        return vec![];
+    };
+    let containers = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
+    let all = spec
+        .resources
+        .iter()
+        .chain(containers.flat_map(|c| &c.resources));
+    let lists = all.filter_map(|resources| {
+        if matches!(side, Side::Limits) {
+            resources.limits.as_ref()
+        } else {
+            resources.requests.as_ref()
+        }
+    });
+    lists.filter_map(|list| list.get(resource)).collect()
+}
+
+fn compute_resource(name: &str) -> Option<(Side, &str)> {
     let (side, resource) = match name.split_once('.') {
         Some(("requests", r)) => (Side::Requests, r),
         Some(("limits", r)) => (Side::Limits, r),
@@ -37,12 +91,7 @@ pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
         }
         _ => return None,
     };
-    if resource == "storage" {
-        return None;
-    }
-
-    let totals = pod_totals(pod, Totals::QUOTA, side);
-    Some(totals.get(resource).copied().unwrap_or_default())
+    (resource != "storage").then_some((side, resource))
 }
 
 /// Returns whether an update of a pod can change its usage or its scopes.
@@ -146,23 +195,18 @@ fn has_cross_namespace_affinity(spec: Option<&PodSpec>) -> bool {
     })
 }
 
-/// Formats an amount of the resource `name` compactly: `1500m`, `2Gi`, `7`.
-pub(crate) fn quantity(amount: ParsedQuantity, name: &str) -> Quantity {
-    if amount != ParsedQuantity::whole(amount.to_whole()) {
-        return Quantity(format!("{}m", amount.to_milli()));
-    }
-    let whole = amount.to_whole();
-    let bytes = ["memory", "storage", "hugepages"]
-        .iter()
-        .any(|w| name.contains(w));
-    let units = [("Ti", 40), ("Gi", 30), ("Mi", 20), ("Ki", 10)];
-    let fits = units
-        .iter()
-        .find(|(_, bits)| bytes && whole != 0 && whole % (1 << bits) == 0);
-    Quantity(match fits {
-        Some((unit, bits)) => format!("{}{unit}", whole >> bits),
-        None => whole.to_string(),
-    })
+/// Returns `total` in the format of its first term that is not zero, as `Quantity.Add` does.
+pub(super) fn in_format_of<'a>(
+    terms: impl IntoIterator<Item = &'a Quantity>,
+    total: ParsedQuantity,
+) -> Amount {
+    let mut terms = terms
+        .into_iter()
+        .filter_map(|term| quantity::parse(&term.0));
+    let first = terms.find(|term| term.nano() != 0);
+    first
+        .unwrap_or(Amount::decimal(0, 0))
+        .with_nano(total.to_nano())
 }
 
 #[cfg(test)]
@@ -221,13 +265,18 @@ mod tests {
     }
 
     #[test]
-    fn quantities_are_formatted_compactly() {
-        assert_eq!(quantity(ParsedQuantity::milli(1500), "cpu").0, "1500m");
-        assert_eq!(quantity(ParsedQuantity::whole(2), "cpu").0, "2");
-        assert_eq!(
-            quantity(ParsedQuantity::whole(3 << 29), "limits.memory").0,
-            "1536Mi"
-        );
-        assert_eq!(quantity(ParsedQuantity::default(), "memory").0, "0");
+    fn total_has_the_format_of_its_first_term_that_is_not_zero() {
+        for (terms, expected) in [
+            (["1", "500m"], "1500m"),
+            (["1", "1"], "2"),
+            (["1Gi", "512Mi"], "1536Mi"),
+            (["64M", "64M"], "128M"),
+            (["0", "1Gi"], "1Gi"),
+            (["0", "0"], "0"),
+        ] {
+            let terms = terms.map(|term| Quantity(term.into()));
+            let total = terms.iter().filter_map(ParsedQuantity::of).sum();
+            assert_eq!(in_format_of(&terms, total).to_string(), expected);
+        }
     }
 }

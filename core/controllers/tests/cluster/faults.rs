@@ -28,6 +28,8 @@ pub struct Faults {
     pub failing: Option<&'static str>,
     /// Whether discovery lists a group whose server is down.
     pub stale_group: bool,
+    /// The time that each request takes.
+    pub latency: Option<Duration>,
     /// The controllers' write requests.
     pub writes: Vec<String>,
     /// The paths of their other requests, except watches.
@@ -115,6 +117,10 @@ impl FaultyCluster {
                 };
                 if fails {
                     return Ok(whole(503, json!({ "status": "Failure", "code": 503 })));
+                }
+                let latency = faults.lock().unwrap().latency;
+                if let Some(latency) = latency {
+                    env.sleep(latency).await;
                 }
                 let response = client.send(request).await?;
                 if stale_group && path == "/apis" {

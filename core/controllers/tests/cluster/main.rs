@@ -13,6 +13,7 @@ mod nodes;
 mod outages;
 mod ownership;
 mod proportion;
+mod quotas;
 mod reclaiming;
 mod storage;
 mod workload_faults;
