@@ -63,6 +63,20 @@ impl MountTable {
         self.0.iter().rfind(|mount| mount.point == path)
     }
 
+    /// Returns the mount point that `path` needs, unless `base` needs it too. Both are canonical.
+    ///
+    /// A program with its state in `base` records it, to tell an absent disk from an empty directory.
+    pub fn separate_disk(&self, path: &Path, base: &Path) -> Option<&Path> {
+        let point = self.enclosing(path)?.point.as_path();
+        (!base.starts_with(point)).then_some(point)
+    }
+
+    /// Returns whether the canonical `path` leads to a mount at `point` or below it.
+    pub fn is_on_disk(&self, path: &Path, point: &Path) -> bool {
+        self.enclosing(path)
+            .is_some_and(|mount| mount.point.starts_with(point))
+    }
+
     /// Returns the mount that `path` leads to.
     pub fn enclosing(&self, path: &Path) -> Option<&Mount> {
         let around = Vec::from_iter(self.0.iter().filter(|m| path.starts_with(&m.point)));

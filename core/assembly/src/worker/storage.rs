@@ -1,6 +1,6 @@
 //! The node-side controller of the `local-path` StorageClass.
 
-use super::Context;
+use super::{Context, KUBELET_DIR};
 use crate::{Error, ErrorKind, data_dir::VolumeRoots};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
@@ -48,9 +48,33 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     let disks = Mutex::new(roots.clone());
     let directories = directories
         .with_root_check(move |root| lock(&disks).check_disk(root).map_err(io::Error::other));
+    let kubelet_root = cx.data.join(KUBELET_DIR);
+    let directories =
+        directories.with_deletion_check(move |path| check_deletion(&kubelet_root, path));
     let directories = directories.on_created(cx.data.recorder());
     runner.add(directories, Options::default());
     Ok(roots)
+}
+
+/// Fails if removing the volume at `path` would leave its files behind a link or on an absent disk.
+fn check_deletion(kubelet_root: &Path, path: &Path) -> io::Result<()> {
+    let shown = path.display();
+    if path.is_symlink() {
+        return Err(io::Error::other(format!(
+            "{shown} is a link, which a deletion does not follow: erase the volume's files \
+             yourself, and remove the link"
+        )));
+    }
+    if !path.try_exists()? {
+        return Ok(());
+    }
+
+    luthier_kubelet::check_volume_disk(kubelet_root, path).map_err(|error| {
+        io::Error::other(format!(
+            "the volume's files would stay on its disk: erase them yourself, and remove the empty \
+             directory ({error})"
+        ))
+    })
 }
 
 /// Returns whether any user can reach the volumes in `root`, which are world-writable.
@@ -94,6 +118,32 @@ mod tests {
         fs::{self, Permissions},
         os::unix::fs::PermissionsExt,
     };
+
+    #[test]
+    fn volume_on_an_absent_disk_or_behind_a_link_is_not_deleted_until_its_entry_is_removed() {
+        let temp = tempfile::tempdir().unwrap();
+        let root = temp.path().canonicalize().unwrap();
+        let volume = root.join("pvc-1_a_b");
+        fs::create_dir(&volume).unwrap();
+        check_deletion(&root, &volume).unwrap();
+
+        let record = serde_json::json!({ "point": volume });
+        fs::create_dir(root.join("disks")).unwrap();
+        fs::write(
+            root.join("disks/uid"),
+            format!("luthier-pod-record 1\n{record}"),
+        )
+        .unwrap();
+        let error = check_deletion(&root, &volume).unwrap_err().to_string();
+        assert!(error.contains("is not mounted"), "{error}");
+
+        fs::remove_dir(&volume).unwrap();
+        check_deletion(&root, &volume).unwrap();
+
+        std::os::unix::fs::symlink("absent", &volume).unwrap();
+        let error = check_deletion(&root, &volume).unwrap_err().to_string();
+        assert!(error.contains("remove the link"), "{error}");
+    }
 
     #[test]
     fn storage_is_open_to_others_only_if_they_can_search_its_whole_path() {

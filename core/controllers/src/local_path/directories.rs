@@ -77,25 +77,24 @@ pub struct LocalDirectories {
     _informers: Informers,
 }
 
-/// The functions of [`LocalDirectories::with_root_of`] and [`LocalDirectories::with_root_check`].
+/// The embedder's functions that find and check the places of volumes.
 #[derive(Clone)]
 struct Roots {
     find: Arc<dyn Fn(&Path) -> Option<PathBuf> + Send + Sync>,
     check: Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>,
+    check_deletion: Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>,
 }
 
 impl Roots {
     /// Does the work in `root`, or deletes a volume that has moved where it is now.
-    fn perform(
-        &self,
-        root: &Path,
-        volume: &str,
-        work: &Work,
-    ) -> std::result::Result<String, String> {
+    fn perform(&self, root: &Path, volume: &str, work: &Work) -> io::Result<String> {
         let (root, work) = self
             .redirect(work)
             .unwrap_or_else(|| (root.to_owned(), work.clone()));
-        (self.check)(&root).map_err(|error| error.to_string())?;
+        (self.check)(&root)?;
+        if let Work::Delete(given) = &work {
+            (self.check_deletion)(&root.join(given))?;
+        }
         disk::perform(&root, volume, &work)
     }
 
@@ -135,6 +134,7 @@ impl LocalDirectories {
             roots: Roots {
                 find: Arc::new(|_| None),
                 check: Arc::new(|_| Ok(())),
+                check_deletion: Arc::new(|_| Ok(())),
             },
             simulated: false,
             on_created: Observer(Arc::new(|_| {})),
@@ -164,6 +164,17 @@ impl LocalDirectories {
         check: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
         self.roots.check = Arc::new(check);
+        self
+    }
+
+    /// Calls `check` with a volume's directory, which may be missing, before it is deleted. It may
+    /// block. Its error fails the task, which is retried: use it for files that would stay elsewhere.
+    #[must_use]
+    pub fn with_deletion_check(
+        mut self,
+        check: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.roots.check_deletion = Arc::new(check);
         self
     }
 
@@ -255,9 +266,10 @@ impl ControlLoop for LocalDirectories {
                     })
                 })
                 .await;
-            let outcome = Some(match result.unwrap_or_else(|gone| Err(gone.to_string())) {
-                Ok(path) => Outcome::Done(path),
-                Err(cause) => Outcome::Failed(cause),
+            let outcome = Some(match result {
+                Ok(Ok(path)) => Outcome::Done(path),
+                Ok(Err(cause)) => Outcome::Failed(cause.to_string()),
+                Err(gone) => Outcome::Failed(gone.to_string()),
             });
             if let Some(Outcome::Failed(cause)) = &outcome
                 && outcome != task.outcome

@@ -10,18 +10,19 @@ use std::{
 };
 
 /// Does the work for a volume and returns the directory's path. Each kind of work is idempotent.
-pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, String> {
+pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> io::Result<String> {
     if matches!(work, Work::Delete(_)) && !root.exists() {
-        return Err(format!(
+        let why = format!(
             "{} is missing: mount its disk, or create it if its volumes are gone for good",
             root.display()
-        ));
+        );
+        return Err(io::Error::new(ErrorKind::NotFound, why));
     }
 
     // Only the owner may enter the root, because the volumes in it are world-writable.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(root);
     let resolved = made.and_then(|()| root.canonicalize());
-    let root = resolved.map_err(|error| format!("{}: {error}", root.display()))?;
+    let root = resolved.map_err(|error| with_path(root, &error))?;
 
     let (Work::Create(given) | Work::Discard(given) | Work::Delete(given)) = work;
     let path = root.join(given);
@@ -33,12 +34,13 @@ pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, 
         Some(name) if own && path.parent() == Some(&root) => root.join(name),
         _ => {
             let root = root.display();
-            return Err(format!("{given} is not a directory of {volume} in {root}"));
+            let why = format!("{given} is not a directory of {volume} in {root}");
+            return Err(io::Error::new(ErrorKind::InvalidInput, why));
         }
     };
     let text = path
         .to_str()
-        .ok_or_else(|| format!("{path:?} is not UTF-8"))?;
+        .ok_or_else(|| io::Error::other(format!("{path:?} is not UTF-8")))?;
     let done = match work {
         Work::Create(_) => create(&path),
         Work::Discard(_) => fs::remove_dir(&path).or_else(ignore(ErrorKind::NotFound)),
@@ -46,7 +48,11 @@ pub(super) fn perform(root: &Path, volume: &str, work: &Work) -> Result<String, 
     };
     done.and_then(|()| File::open(&root)?.sync_all())
         .map(|()| text.to_owned())
-        .map_err(|error| format!("{text}: {error}"))
+        .map_err(|error| with_path(&path, &error))
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 fn create(path: &Path) -> io::Result<()> {
@@ -108,7 +114,9 @@ mod tests {
         ];
         for path in paths {
             for work in [Work::Create, Work::Discard, Work::Delete] {
-                let error = perform(&root, "v", &work(path.clone())).unwrap_err();
+                let error = perform(&root, "v", &work(path.clone()))
+                    .unwrap_err()
+                    .to_string();
                 assert!(error.contains("is not a directory of v in"), "{error}");
             }
         }
@@ -120,7 +128,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("storage");
 
-        let error = perform(&root, "v", &Work::Delete("v_a_b".into())).unwrap_err();
+        let error = perform(&root, "v", &Work::Delete("v_a_b".into()))
+            .unwrap_err()
+            .to_string();
 
         assert!(error.contains("mount its disk"), "{error}");
         assert!(!root.exists());

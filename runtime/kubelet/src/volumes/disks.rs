@@ -28,7 +28,7 @@ struct Disk {
 /// Checks that the `local` volume at `path` is not the empty directory that an unmounted disk leaves.
 ///
 /// A kubelet records in its [root directory](crate::Builder::root_dir) on which disks its pods have
-/// had volumes. Call this before copying a volume. It blocks, and changes nothing.
+/// had volumes. Call this before copying or deleting one. It blocks, and changes nothing.
 ///
 /// # Errors
 /// The disk is not mounted, or `path` cannot be read.
@@ -67,8 +67,7 @@ pub(super) fn check_and_record(root: &Path, uid: &str, path: &Path) -> io::Resul
 
     // The root directory's own disk is there whenever the agent runs.
     let real_root = fs::canonicalize(root)?;
-    let point = table.enclosing(&path).map(|mount| &mount.point);
-    let point = point.filter(|point| !real_root.starts_with(point));
+    let point = table.separate_disk(&path, &real_root);
 
     let own_file = root.join(DISKS).join(uid);
     if let Err(damage) = record::read_optional::<Disk>(&own_file) {
@@ -81,7 +80,7 @@ pub(super) fn check_and_record(root: &Path, uid: &str, path: &Path) -> io::Resul
     }
 
     let disks = Disk::read_all(root)?;
-    let new_point = point.filter(|point| disks.iter().all(|disk| disk.point != **point));
+    let new_point = point.filter(|point| disks.iter().all(|disk| disk.point.as_path() != *point));
     for disk in &disks {
         // Files in the place of a disk were copied or restored there.
         let is_replaced = !is_empty && disk.is_missing_at(&path, &table);
@@ -89,7 +88,7 @@ pub(super) fn check_and_record(root: &Path, uid: &str, path: &Path) -> io::Resul
             luthier_fstree::remove(&disk.file)?;
         }
     }
-    match new_point.and_then(|point| point.to_str()) {
+    match new_point.and_then(Path::to_str) {
         Some(point) => record::write(&own_file, &json!({"point": point})),
         None => Ok(()),
     }
@@ -118,11 +117,7 @@ impl Disk {
         if name.as_encoded_bytes().starts_with(b"pvc-") && self.point.ends_with(name) {
             return table.at(path).is_none();
         }
-        let is_on_disk = || {
-            let mount = table.enclosing(path);
-            mount.is_some_and(|mount| mount.point.starts_with(&self.point))
-        };
-        path.starts_with(&self.point) && !is_on_disk()
+        path.starts_with(&self.point) && !table.is_on_disk(path, &self.point)
     }
 
     /// Returns whether the mount point was removed. One that left with its parent may have moved.

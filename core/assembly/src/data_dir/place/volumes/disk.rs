@@ -46,7 +46,7 @@ pub(super) fn check(record: &mut Record, dir: &Path, root: &Path) -> Result<(), 
     let recorded = record.disks.iter().find(|(stored, _)| is_root(stored));
     if let Some(point) = recorded.map(|(_, point)| dir.join(point))
         && is_empty
-        && mounts.at(&point).is_none()
+        && !mounts.is_on_disk(&point, &point)
     {
         let text = format!(
             "the disk at {} is not mounted: mount it, or, if it is gone for good, create any file \
@@ -59,10 +59,9 @@ pub(super) fn check(record: &mut Record, dir: &Path, root: &Path) -> Result<(), 
 
     record.disks.retain(|stored, _| !is_root(stored));
     let existing = root.ancestors().find_map(|path| path.canonicalize().ok());
-    let mount = existing.and_then(|path| mounts.enclosing(&path));
-    if let Some(mount) = mount.filter(|mount| !dir.starts_with(&mount.point)) {
+    if let Some(point) = existing.and_then(|path| mounts.separate_disk(&path, dir)) {
         let stored = |path: &Path| path.strip_prefix(dir).unwrap_or(path).to_owned();
-        record.disks.insert(stored(root), stored(&mount.point));
+        record.disks.insert(stored(root), stored(point));
     }
     Ok(())
 }
