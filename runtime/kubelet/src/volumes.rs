@@ -103,7 +103,8 @@ pub(crate) async fn prepare(
     if let Some(disk) = storage.runtime.memory_disk() {
         return simulated::prepare(storage.events, disk, pod, (fetched, refs), all);
     }
-    let Some(directory) = storage.directories.lock_pod(uid_of(pod)).await else {
+    let locked = responsiveness::lock_pod(storage.directories, uid_of(pod)).await;
+    let Some(directory) = locked.map_err(|e| e.to_string())? else {
         return Ok(None);
     };
     let (pod_bytes, warnings, mut errors) = (Mutex::default(), Mutex::default(), Vec::new());
@@ -230,7 +231,8 @@ async fn after_teardown(
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
-    let Some(directory) = directories.lock_pod(uid).await else {
+    let locked = responsiveness::lock_pod(directories, uid).await;
+    let Some(directory) = locked.map_err(|e| e.to_string())? else {
         return Ok(());
     };
     plugin::tear_down_all(&pods.config, &directory, uid)
@@ -246,7 +248,8 @@ pub(crate) async fn in_pod_directory(
     uid: &str,
     work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
-    match directories.lock_pod(uid).await {
+    let locked = responsiveness::lock_pod(directories, uid).await;
+    match locked.map_err(|e| e.to_string())? {
         Some(directory) => directory.run(work).await.map_err(|e| e.to_string()),
         None => Ok(()),
     }

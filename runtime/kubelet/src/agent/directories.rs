@@ -18,7 +18,7 @@ pub(crate) type VolumeLocator =
 /// The directories of the node's pods and their logs.
 #[derive(Clone)]
 pub(crate) struct Directories {
-    env: Env,
+    pub(crate) env: Env,
     /// The root directory for volumes and logs. Nothing is written to disk without it.
     pub(crate) root: Option<PathBuf>,
     /// The path under which drivers see `root`, if that is another.

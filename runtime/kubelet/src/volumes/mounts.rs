@@ -77,13 +77,16 @@ pub(crate) async fn prepare_mounts(
         checked.map_err(|e| ConfigError(format!("volume {:?}: {e}", volume.name)))?;
     }
 
-    let guard = storage.directories.lock(uid).await;
-    let work = move || {
-        let _guard = guard;
-        work.apply()
+    let applied = async {
+        let guard = storage.directories.lock(uid).await;
+        let work = move || {
+            let _guard = guard;
+            work.apply()
+        };
+        storage.env.blocking(work).await.map_err(io::Error::other)?
     };
-    let done = storage.env.blocking(work).await;
-    done.map_err(|e| ConfigError(e.to_string()))?
+    let done = responsiveness::bounded(storage.env, Box::pin(applied)).await;
+    done.unwrap_or_else(Err)
         .map_err(|e| ConfigError(format!("mounting volumes: {e}")))
 }
 

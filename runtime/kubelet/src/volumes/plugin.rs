@@ -49,7 +49,9 @@ impl VolumeContext<'_> {
 
         let path = self.path.to_owned();
         let apply = move |_: &Path| group.apply(&fs::canonicalize(path)?);
-        self.directory.run(apply).await
+        let directory = self.directory;
+        let work = directory.run(apply);
+        responsiveness::watch(directory.env, directory.directories, self.path, work).await
     }
 
     /// Ends the pod as Failed, for a volume that this node will not be able to set up. Its
@@ -154,7 +156,12 @@ pub(super) async fn set_up(config: &PodConfig, context: &VolumeContext<'_>) -> i
     // The built-in plugin also reports a claim that cannot be used.
     let is_resolved = !context.fetched.failures.contains_key(&source.volume.name);
     let Some(plugin) = added_plugin(config, source).filter(|_| is_resolved) else {
-        return built_in::BuiltIn.set_up(context).await;
+        let work = built_in::BuiltIn.set_up(context);
+        let Some(path) = path_on_host(source) else {
+            return work.await;
+        };
+        let watched = responsiveness::watch(directory.env, directory.directories, path, work);
+        return Box::pin(watched).await;
     };
     if !plugin.sets_up_unused_volumes() && !is_volume_used(context.pod, &source.volume.name) {
         return Ok(());
@@ -195,6 +202,17 @@ pub(super) async fn set_up(config: &PodConfig, context: &VolumeContext<'_>) -> i
         Ok(())
     };
     directory.run(note_mount).await
+}
+
+/// Returns the path of a `hostPath` or `local` volume.
+fn path_on_host(source: VolumeSource<'_>) -> Option<&Path> {
+    let Some(bound) = source.persistent_volume else {
+        return Some(Path::new(&source.volume.host_path.as_ref()?.path));
+    };
+    let spec = bound.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|local| &local.path);
+    let host = spec.host_path.as_ref().map(|host| &host.path);
+    local.or(host).map(Path::new)
 }
 
 /// The place from which containers get a volume.

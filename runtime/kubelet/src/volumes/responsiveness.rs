@@ -3,11 +3,14 @@
 //! A call on a frozen FUSE or network mount cannot be cancelled. Under the lock of the pod's
 //! directory, or in the runtime, it would keep the pod from being torn down. So the first call is
 //! made here, where it holds up nothing but the next check of the same path.
+//!
+//! A mount may also freeze after that. The hanging call then keeps the pod's lock, since it may yet
+//! change the directory, but whoever waits for the call or the lock gets an error.
 
 #[cfg(not(target_os = "linux"))]
 use super::without_linux::clone_mount;
 use super::{host_path, layout, plugin};
-use crate::agent::directories::Directories;
+use crate::agent::directories::{Directories, LockedDirectory};
 use k8s_openapi::api::core::v1::Volume;
 use luthier_env::Env;
 use luthier_fstree::MountTable;
@@ -15,6 +18,8 @@ use nix::sys::statvfs::{fstatvfs, statvfs};
 use std::{fs, io, path::Path, time::Duration};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait for a pod's lock, or for short work under it.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Fails if a volume that is set up in `pod_dir` does not respond in time.
 pub(super) async fn check_volume(
@@ -54,6 +59,46 @@ pub(super) async fn check(env: &Env, directories: &Directories, path: &Path) -> 
         );
         io::Error::new(io::ErrorKind::TimedOut, why)
     })?
+}
+
+/// Awaits `work`, however long it takes, while the file system at `path` responds.
+pub(super) async fn watch(
+    env: &Env,
+    directories: &Directories,
+    path: &Path,
+    work: impl Future<Output = io::Result<()>>,
+) -> io::Result<()> {
+    let frozen = async {
+        loop {
+            env.sleep(RESPONSE_TIMEOUT).await;
+            if let Err(error) = check(env, directories, path).await {
+                return error;
+            }
+        }
+    };
+    luthier_env::select! {
+        done = work => done,
+        error = frozen => Err(error),
+    }
+}
+
+/// Awaits a pod's lock, or short work under it, with a time limit.
+pub(super) async fn bounded<T>(env: &Env, work: impl Future<Output = T>) -> io::Result<T> {
+    env.timeout(DIRECTORY_TIMEOUT, work).await.map_err(|_| {
+        let why = format!(
+            "an operation on the pod's volumes has not ended within {DIRECTORY_TIMEOUT:?}; check \
+             the drivers or servers of their file systems"
+        );
+        io::Error::new(io::ErrorKind::TimedOut, why)
+    })
+}
+
+/// Waits for the lock of a pod's directory, with a time limit. Returns `None` without a root.
+pub(super) async fn lock_pod<'a>(
+    directories: &'a Directories,
+    uid: &str,
+) -> io::Result<Option<LockedDirectory<'a>>> {
+    bounded(&directories.env, directories.lock_pod(uid)).await
 }
 
 /// Reads the attributes of `path`, and since those may be cached, also those of its file system.

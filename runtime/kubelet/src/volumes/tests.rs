@@ -396,3 +396,31 @@ fn copied_content_of_a_former_mount_point_does_not_pass_for_the_volume() {
     local::expose(&node.volume("v"), &entry, false).unwrap();
     assert!(entry.join("part").exists() && !entry.join("copied").exists());
 }
+
+#[tokio::test(start_paused = true)]
+async fn long_work_on_a_volume_fails_only_if_its_file_system_freezes() {
+    let root = tempfile::tempdir().unwrap();
+    let env = Env::simulated(1);
+    let directories = Directories::new(env.clone(), Some(root.path().to_owned()));
+    let work = || async {
+        env.sleep(std::time::Duration::from_secs(300)).await;
+        io::Result::Ok(())
+    };
+    let watch = || responsiveness::watch(&env, &directories, root.path(), work());
+    watch().await.unwrap();
+
+    let key = format!("response/{}", root.path().display());
+    let _hanging = directories.lock(&key).await;
+    assert_eq!(watch().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_whose_lock_is_held_by_a_hanging_call_reports_the_cause() {
+    let root = tempfile::tempdir().unwrap();
+    let directories = Directories::new(Env::simulated(1), Some(root.path().to_owned()));
+    let _hanging = directories.lock("uid").await;
+
+    let done = super::in_pod_directory(&directories, "uid", |_| Ok(())).await;
+
+    assert!(done.unwrap_err().contains("has not ended within"));
+}
