@@ -4,6 +4,8 @@
 
 #[path = "cluster/addresses.rs"]
 mod addresses;
+#[path = "cluster/claims.rs"]
+mod claims;
 #[path = "cluster/daemon.rs"]
 mod daemon;
 #[path = "cluster/network.rs"]

@@ -8,9 +8,10 @@ use crate::{
 use kube::{Client, client::Body};
 use luthier_core::Runner;
 use luthier_csi::Csi;
-use luthier_env::Env;
+use luthier_devices::DraDrivers;
+use luthier_env::{Env, error_chain};
 use luthier_kubelet::Kubelet;
-use luthier_plugins::{CSI_PLUGIN, Watcher};
+use luthier_plugins::{CSI_PLUGIN, DRA_PLUGIN, Watcher};
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Result<(), Error> {
@@ -28,23 +29,38 @@ pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Res
     let options = luthier_csi::Options::new(&name, &root).with_visible_root_dir(&visible_root);
     let csi = Csi::open(env.clone(), client.clone(), options).await;
     let csi = csi.map_err(|e| Error::caused(ErrorKind::DataDir, &e))?;
+    let csi = Arc::new(csi);
 
+    // The address is for the HTTP hooks of pods on the host's network.
+    let mut kubelet = Kubelet::builder(env.clone(), client.clone(), reopened.runtime)
+        .node_name(name.clone())
+        .addresses([std::net::IpAddr::from([127, 0, 0, 1])])
+        .root_dir(root.clone())
+        .visible_root_dir(visible_root.clone())
+        .volume_plugin(csi.clone());
+
+    let mut runner = Runner::new(env.clone());
     let mut watcher = Watcher::new(env.clone(), visible_root.join("plugins_registry"));
-    // No driver may take a volume from a container whose state is unknown.
+    // No driver may take a volume or a device from a container whose state is unknown.
     if reopened.is_complete {
         watcher = watcher.with_handler(CSI_PLUGIN, csi.teardown_handler());
+        let metrics = kubelet.metrics().clone();
+        match DraDrivers::open(env.clone(), client, name, &root, metrics) {
+            Ok(drivers) => {
+                watcher = watcher.with_handler(DRA_PLUGIN, Arc::new(drivers.clone()));
+                kubelet = kubelet.device_manager(Arc::new(drivers.clone()));
+                // Without an API there are no slices to follow, so it only ends the connections.
+                runner.service("dra drivers", |_, stop| async move {
+                    stop.cancelled().await;
+                    drivers.run(stop).await;
+                });
+            }
+            Err(error) => warn!("cannot unprepare the pods' claims: {}", error_chain(&error)),
+        }
     }
-    let mut runner = Runner::new(env.clone());
     runner.service("plugin registration", |_, stop| watcher.run(stop));
     let plugins = Loops::spawn(env, "plugins", runner);
 
-    // The address is for the HTTP hooks of pods on the host's network.
-    let kubelet = Kubelet::builder(env.clone(), client, reopened.runtime)
-        .node_name(name)
-        .addresses([std::net::IpAddr::from([127, 0, 0, 1])])
-        .root_dir(root)
-        .visible_root_dir(visible_root)
-        .volume_plugin(Arc::new(csi));
     let terminated = kubelet.terminate_pods(limit).await;
     plugins.stop().await;
     terminated.map_err(|e| Error::caused(ErrorKind::Node, &e))

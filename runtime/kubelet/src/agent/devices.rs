@@ -48,6 +48,12 @@ impl DeviceManagers {
         self.0.iter().any(|manager| manager.prepares_claims())
     }
 
+    /// Returns only the managers that prepare claims.
+    pub(crate) fn of_claims(&self) -> Self {
+        let managers = self.0.iter().filter(|manager| manager.prepares_claims());
+        Self(managers.cloned().collect())
+    }
+
     pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), DeviceError> {
         for manager in &self.0 {
             manager.prepare(pod).await?;

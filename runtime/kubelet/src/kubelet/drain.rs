@@ -1,4 +1,4 @@
-//! Ends all pods of a node and their volumes, while no pod worker runs. It needs no API.
+//! Ends all pods of a node, their volumes and claims, while no pod worker runs. It needs no API.
 
 use crate::{
     agent::{Agent, runtime_calls},
@@ -37,9 +37,10 @@ pub(super) enum Sandboxes {
     Keep,
 }
 
-/// Ends the pods. Possible drivers end after the pods that have volumes of added plugins.
+/// Ends the pods. Possible drivers end after the pods that have claims or volumes of added plugins.
 pub(super) async fn run(agent: &Agent, grace: Grace, sandboxes: Sandboxes) {
     let known = agent.pods.all();
+    let claims = agent.pods.config.devices.of_claims();
 
     let mut users = Vec::new();
     let mut drivers = Vec::new();
@@ -51,7 +52,9 @@ pub(super) async fn run(agent: &Agent, grace: Grace, sandboxes: Sandboxes) {
             pod = saved.map(|(pod, _)| Arc::new(pod));
         }
 
-        let group = if volumes::in_use::uses_plugins(&agent.env, &agent.directories, &uid).await {
+        let needs_driver = claims.holds(&uid)
+            || volumes::in_use::uses_plugins(&agent.env, &agent.directories, &uid).await;
+        let group = if needs_driver {
             &mut users
         } else if pod.as_deref().is_none_or(has_host_path) {
             &mut drivers
@@ -73,9 +76,9 @@ pub(super) async fn run(agent: &Agent, grace: Grace, sandboxes: Sandboxes) {
     join(in_order, join_all(others)).await;
 }
 
-/// Returns the pods that have a sandbox or a directory. Volumes are set up before the sandbox.
+/// Returns the pods that have a sandbox, or a directory or claims, which come before the sandbox.
 async fn pod_uids(agent: &Agent) -> BTreeSet<String> {
-    let mut uids = BTreeSet::new();
+    let mut uids = BTreeSet::from_iter(agent.pods.config.devices.of_claims().held_pods());
     let views = runtime_calls::views(&agent.env, &*agent.runtime);
     if let Ok(views) = agent.env.timeout(LIST_TIMEOUT, views).await {
         uids.extend(views.into_iter().map(|view| view.pod_uid));
@@ -118,7 +121,7 @@ async fn end_pod(agent: &Agent, pod: Option<&Pod>, uid: &str, grace: Grace, sand
         }
         // A driver must not take a volume from a container that still runs.
         exit_of_all(env, &*agent.runtime, uid).await;
-        unmount(agent, uid).await;
+        join(unmount(agent, uid), unprepare(agent, uid)).await;
     };
     let limit = (deadline - env.now()) + CLEAN_UP_TIMEOUT;
     if env.timeout(limit, ended).await.is_err() {
@@ -161,6 +164,19 @@ async fn unmount(agent: &Agent, uid: &str) {
     while let Err(e) = volumes::unmount(&agent.directories, &agent.pods, uid).await {
         if agent.env.now() >= last_attempt {
             tracing::warn!(pod = uid, "cannot unmount the volumes: {e}");
+            return;
+        }
+        agent.env.sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Unprepares a pod's claims. It keeps the devices of device plugins, which have nothing to undo.
+async fn unprepare(agent: &Agent, uid: &str) {
+    let claims = agent.pods.config.devices.of_claims();
+    let last_attempt = agent.env.now() + RETRY_PERIOD;
+    while let Err(e) = claims.release(uid).await {
+        if agent.env.now() >= last_attempt {
+            tracing::warn!(pod = uid, "cannot release the claims: {}", e.message);
             return;
         }
         agent.env.sleep(RETRY_DELAY).await;
