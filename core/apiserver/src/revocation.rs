@@ -4,6 +4,10 @@
 //! valid. A signing request gets its generation when it is created, so one that was pending at a
 //! revocation yields a revoked certificate.
 
+mod stream;
+
+pub(crate) use stream::UntilRevoked;
+
 use crate::{
     request::Identity,
     storage::{Object, Scope, Storage, View, key_of},

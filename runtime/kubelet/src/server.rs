@@ -14,6 +14,7 @@ mod logs;
 mod node_logs;
 mod port_forward;
 mod query;
+mod revocable;
 mod spdy;
 mod websocket;
 
@@ -56,6 +57,7 @@ use luthier_pki::ServerTls;
 use luthier_runtime::ContainerRuntime;
 use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
+use revocable::Granted;
 use rustls::ServerConfig;
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 use tokio::{
@@ -230,9 +232,47 @@ impl KubeletServer {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         peer: Peer,
     ) {
+        let granted = Granted::default();
+        if !matches!(&peer, Peer::Certified(user) if auth::is_node(user)) {
+            return self.serve_http(stream, peer, granted).await;
+        }
+
+        let serve = |relayed| {
+            self.clone()
+                .serve_http(relayed, peer.clone(), granted.clone())
+        };
+        let is_allowed = || self.is_still_allowed(&peer, &granted);
+        Box::pin(revocable::relay(
+            &self.context.env,
+            stream,
+            serve,
+            is_allowed,
+        ))
+        .await;
+    }
+
+    /// Reviews a connection's last request again. As for a new one, a failed review denies it.
+    async fn is_still_allowed(&self, peer: &Peer, granted: &Granted) -> bool {
+        let Some(head) = granted.get() else {
+            return true;
+        };
+        let context = &self.context;
+        self.reviewer
+            .check(context.api(), &context.node.name, peer, &head)
+            .await
+            .is_ok()
+    }
+
+    async fn serve_http(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        peer: Peer,
+        granted: Granted,
+    ) {
         let service = service_fn(move |request| {
             let (api, peer) = (self.clone(), peer.clone());
-            async move { Ok::<_, Infallible>(api.handle(request, &peer).await) }
+            let granted = granted.clone();
+            async move { Ok::<_, Infallible>(api.handle(request, &peer, &granted).await) }
         });
         let connection = http1::Builder::new()
             .max_buf_size(MAX_BUFFER_BYTES)
@@ -243,14 +283,22 @@ impl KubeletServer {
         }
     }
 
-    async fn handle(&self, request: Request<Incoming>, peer: &Peer) -> Response<Body> {
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        peer: &Peer,
+        granted: &Granted,
+    ) -> Response<Body> {
         let (head, body) = request.into_parts();
         let access = self
             .reviewer
             .check(self.context.api(), &self.context.node.name, peer, &head)
             .await;
         let response = match access {
-            Ok(()) => self.route(Request::from_parts(head, body)).await,
+            Ok(()) => {
+                granted.set(&head);
+                self.route(Request::from_parts(head, body)).await
+            }
             Err(rejection) => self
                 .respond_without_access(peer, &head)
                 .unwrap_or(Err(rejection)),

@@ -222,10 +222,9 @@ impl Reviewer {
             http_error(StatusCode::INTERNAL_SERVER_ERROR, why)
         })?;
         let allowed = review.status.is_some_and(|status| status.allowed);
-        let name = user.username.as_deref().unwrap_or_default();
         let ttl = if !allowed {
             DENIED_TTL
-        } else if name.starts_with("system:node:") {
+        } else if is_node(user) {
             ALLOWED_NODE_TTL
         } else {
             ALLOWED_TTL
@@ -247,6 +246,11 @@ impl Reviewer {
             )),
         }
     }
+}
+
+pub(super) fn is_node(user: &UserInfo) -> bool {
+    let name = user.username.as_deref().unwrap_or_default();
+    name.starts_with("system:node:")
 }
 
 fn unauthorized() -> HttpError {

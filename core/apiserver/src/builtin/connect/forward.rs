@@ -16,6 +16,7 @@ use crate::{
         ApiResponse, Body, Incoming,
         websocket::{self, Handshake, Message},
     },
+    revocation::UntilRevoked,
     validation::Field,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -326,8 +327,14 @@ impl Connection<'_> {
             let why = "this server was given no way to reach nodes";
             return Err(Status::new(503, "ServiceUnavailable", why));
         };
+        let storage = self.cx.storage.clone();
+        let start = storage.view();
+        let name = node.name.clone();
+
         let stream = dialer.dial(node).await;
-        stream.map_err(|e| Status::internal(format!("error dialing node {}: {e}", node.name)))
+        let stream =
+            stream.map_err(|e| Status::internal(format!("error dialing node {name}: {e}")))?;
+        Ok(Box::new(UntilRevoked::new(stream, name, storage, start)))
     }
 }
 
