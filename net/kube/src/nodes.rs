@@ -1,7 +1,7 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use crate::{
-    foreign_ranges,
+    foreign_ranges::{self, APPROVAL_LABEL, has_approval, is_approved},
     mesh::{MeshView, is_server},
     objects::{DEFAULT_SERVICE_CIDR, annotated_route, route, service_ranges},
     occupied,
@@ -143,6 +143,8 @@ impl Ranges {
 
     /// Sets the cluster's pod ranges. Another node's range outside them is left out, with a warning,
     /// if it has a node's address, or is wider than both this node's and a /24 (/64 in IPv6).
+    /// While this node's own range is inside them, the other Node also needs the label
+    /// `node-restriction.kubernetes.io/former-pod-range=true`.
     pub fn with_cluster_ranges(mut self, cluster: Vec<IpNet>) -> Self {
         self.cluster = cluster;
         self
@@ -181,12 +183,16 @@ impl Ranges {
     }
 
     fn remove_foreign_ranges(&self, own: &NodeRoute, peers: &mut [NodeRoute]) {
-        let removed = foreign_ranges::remove(&self.cluster, Some(own), peers);
+        let removed = foreign_ranges::remove(&self.cluster, Some(own), peers, |name| {
+            is_approved(&self.nodes, name)
+        });
         let mut logged = lock(&self.foreign);
         for (node, range) in removed.difference(&logged) {
             tracing::warn!(
                 "the pod range {range} of the node {node} is not routed, because it is outside the \
-                 cluster's: delete that Node, and it gets another when it registers again"
+                 cluster's: delete that Node, and it gets another when it registers again. If the \
+                 cluster's range has changed, restart this node, and label each Node that has a \
+                 former range with {APPROVAL_LABEL}=true"
             );
         }
         *logged = removed;
@@ -259,7 +265,7 @@ impl ControlLoop for Ranges {
 
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, |node| {
-            (route(node), occupied::of_node(node))
+            (route(node), occupied::of_node(node), has_approval(node))
         });
         sources.watch(&*self.service_cidrs, |_| vec![()]);
         if let Some(slices) = &self.slices {
@@ -411,7 +417,12 @@ impl ControlLoop for Routes {
 
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, |node| {
-            (annotated_route(node), is_lost(node), is_server(node))
+            (
+                annotated_route(node),
+                is_lost(node),
+                is_server(node),
+                has_approval(node),
+            )
         });
         if let Some(slices) = self.mesh.as_ref().and_then(MeshView::slices) {
             sources.watch(&**slices, |slice: &EndpointSlice| {
@@ -422,7 +433,9 @@ impl ControlLoop for Routes {
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
         let (own, mut peers) = self.routes();
-        foreign_ranges::remove(&self.cluster, own.as_ref(), &mut peers);
+        foreign_ranges::remove(&self.cluster, own.as_ref(), &mut peers, |name| {
+            is_approved(&self.nodes, name)
+        });
         let changes = match own {
             Some(own) => {
                 let wanted = self.overlay.configure(&own).await;
