@@ -105,6 +105,33 @@ fn is_open(address: IpAddr, port: u16) -> bool {
 }
 
 #[test]
+fn node_of_0_1_0_on_docker_lets_pods_through_forward_until_down() {
+    require::runtime(Runtime::Docker);
+    let mut machines = Machines::new(1, Topology::Link, &["curl"]);
+    let namespace = machines.cluster.network.path(0);
+    let mirror = machines.cluster.registry.address();
+    machines.on_host(0, "echo 0 >/proc/sys/net/ipv4/ip_forward");
+    let dockerd = Dockerd::start(&machines.path().join("docker"), namespace, mirror).unwrap();
+    let before = machines.on_host(0, "iptables -S FORWARD");
+    assert!(before.contains("-P FORWARD DROP"), "{before}");
+    machines.create_data_dir_of_0_1_0(0);
+
+    let flags = dockerd.flags();
+    let flags = Vec::from_iter(flags.iter().map(String::as_str));
+    machines.cluster.start_with_defaults(0, &flags).unwrap();
+    machines.kubectl("wait --for=create serviceaccount/default --timeout=2m");
+    machines.deploy();
+
+    machines.assert_node_ports_work(&[machines.cluster.network.ipv4(0).into()]);
+    machines.on_host(
+        0,
+        "iptables -S FORWARD | grep -e '-i l.*--comment.*luthier-'",
+    );
+    machines.cluster.down(0).unwrap();
+    assert_eq!(machines.on_host(0, "iptables -S FORWARD"), before);
+}
+
+#[test]
 fn application_works_beside_dockerd_whose_firewall_is_as_it_was_after_down() {
     require::runtime(Runtime::Docker);
     let mut machines = Machines::new(1, Topology::Link, &["curl"]);
