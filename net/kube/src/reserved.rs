@@ -9,11 +9,11 @@ use crate::{
 };
 use ipnet::IpNet;
 use k8s_openapi::api::{
-    core::v1::{Node, Service},
+    core::v1::{Node, Pod, Service},
     discovery::v1::EndpointSlice,
 };
 use kube::ResourceExt;
-use luthier_kube::{ObjectKey, key_of};
+use luthier_kube::{ObjectKey, Objects, key_of};
 use luthier_net::{Endpoint, Frontend, FrontendKind, Protocol, Service as Target};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,6 +36,8 @@ pub struct Reservations {
     addresses: BTreeSet<IpAddr>,
     service_ranges: Vec<IpNet>,
     sockets: Option<Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>>,
+    pods: Option<Objects<Pod>>,
+    pod_ports: Option<Arc<dyn Fn() -> BTreeSet<Port> + Send + Sync>>,
 }
 
 impl Reservations {
@@ -56,6 +58,20 @@ impl Reservations {
         ports: impl Fn() -> Vec<(Protocol, u16)> + Send + Sync + 'static,
     ) -> Self {
         self.ports = Some(Arc::new(ports));
+        self
+    }
+
+    /// Passes outside clients to this machine only at the `ports` of one of its `pods`. Use it with a
+    /// userspace proxy, whose own connections pass the machine's firewall.
+    pub fn with_only_pod_ports(
+        mut self,
+        pods: Objects<Pod>,
+        ports: impl Fn(&Pod) -> Vec<(Protocol, u16)> + Send + Sync + 'static,
+    ) -> Self {
+        self.pods = Some(pods.clone());
+        self.pod_ports = Some(Arc::new(move || {
+            BTreeSet::from_iter(pods.list().iter().flat_map(|pod| ports(pod)))
+        }));
         self
     }
 
@@ -128,6 +144,8 @@ pub(crate) struct Reserved {
     given: Reservations,
     ports: Vec<Port>,
     sockets: Vec<SocketAddr>,
+    /// The only ports of this machine to which outside clients are passed, if they are restricted.
+    pod_ports: Option<BTreeSet<Port>>,
     /// All addresses of this machine, also those that its Node does not publish.
     machine: BTreeSet<IpAddr>,
     hosts: BTreeMap<String, Host>,
@@ -226,6 +244,24 @@ impl Reserved {
         self.ports = ports;
         self.sockets = sockets;
         self.machine = machine;
+
+        let pod_ports = self.given.pod_ports.as_ref().map(|read| read());
+        self.has_changed |= pod_ports != self.pod_ports;
+        self.pod_ports = pod_ports;
+    }
+
+    /// Returns the pods whose changes call for a [`refresh`](Self::refresh).
+    pub(crate) fn pods(&self) -> Option<Objects<Pod>> {
+        self.given.pods.clone()
+    }
+
+    /// Returns whether an endpoint is a port of this machine that is closed because no pod has it.
+    pub(crate) fn is_closed(&self, address: IpAddr, port: Port) -> bool {
+        let is_at = |own: &Host| own.addresses().any(|other| other == address);
+        self.pod_ports
+            .as_ref()
+            .is_some_and(|open| !open.contains(&port))
+            && (self.is_local(address) || self.hosts.get(&self.node).is_some_and(is_at))
     }
 
     /// Returns whether the cluster uses `port` on this machine.
@@ -292,6 +328,7 @@ impl Reserved {
                 || self.has_socket(address, port)
                 || (self.is_local(address) && self.has_local_port(port))
                 || self.is_cluster_ip(address)
+                || self.is_closed(address, port)
         };
         let first = target.serving_endpoints().copied().find(is_reserved)?;
 

@@ -305,6 +305,13 @@ impl ControlLoop for Services {
             let changed = move |delta| lock(&tracker).reserve_node(delta).then_some(SyncKey);
             sources.stream(nodes.subscribe().map(changed).map(Vec::from_iter));
         }
+        let pods = lock(&self.tracker)
+            .reserved
+            .as_ref()
+            .and_then(Reserved::pods);
+        if let Some(pods) = pods {
+            sources.stream(pods.subscribe().map(|_| vec![SyncKey]));
+        }
         if let Some(routed) = &self.routed {
             let tracker = self.tracker.clone();
             sources.stream(routed.service_cidrs.subscribe().map(move |delta| {

@@ -320,9 +320,10 @@ impl ChangeTracker {
             self.exposed.remove(key);
         }
 
-        let mut refuse = |part: String| {
-            let why = "is not served, because the cluster uses it: choose another address or port";
-            refusal.get_or_insert_with(|| format!("{part} {why}"));
+        let in_use = "the cluster uses it: choose another address or port";
+        let closed = "no pod has that port of the machine: create the Service in kube-system";
+        let mut refuse = |part: String, why: &str| {
+            refusal.get_or_insert_with(|| format!("{part} is not served, because {why}"));
         };
         frontends.retain(|frontend, target| {
             // The node's firewall admits whatever is translated from an address of its DNS.
@@ -331,16 +332,22 @@ impl ChangeTracker {
                     .address
                     .is_some_and(|ip| self.cluster_dns.contains(&ip));
             if is_at_dns || reserved.has_frontend(key, frontend, target.kind) {
-                refuse(frontend.to_string());
+                refuse(frontend.to_string(), in_use);
                 return false;
             }
             if let Some(endpoint) = reserved.remove_endpoints(key, frontend.protocol, target) {
-                refuse(format!("the endpoint {endpoint} of {frontend}"));
+                let port = (frontend.protocol, endpoint.port());
+                let why = if reserved.is_closed(endpoint.ip(), port) {
+                    closed
+                } else {
+                    in_use
+                };
+                refuse(format!("the endpoint {endpoint} of {frontend}"), why);
             }
             true
         });
         if let Some(port) = check.filter(|port| reserved.has_local_port((Protocol::Tcp, *port))) {
-            refuse(format!("the health check node port {port}"));
+            refuse(format!("the health check node port {port}"), in_use);
             self.health_checks.remove(key);
         }
     }

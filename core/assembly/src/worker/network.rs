@@ -356,8 +356,8 @@ impl Network {
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
             let mode = proxy_mode(settings, pods.as_ref());
             let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
-            let mesh = pods.as_ref().and_then(|pods| pods.mesh.clone());
-            runner.add(reserved::guard(cx, services, mesh), Options::default());
+            let services = reserved::guard(cx, services, pods.as_ref());
+            runner.add(services, Options::default());
         }
         add_announcements(cx, is_built_in, &mut runner);
         let on_host = Some("its pods share the machine's network");

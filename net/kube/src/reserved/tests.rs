@@ -177,3 +177,24 @@ fn external_ip_leads_to_a_program_on_a_node_but_not_to_another_service() {
         assert_eq!(served(&mut tracker, at("192.0.2.9", 80)), Some(expected));
     }
 }
+
+#[test]
+fn outside_clients_reach_a_restricted_machine_only_at_the_ports_of_its_pods() {
+    for (address, port, endpoints) in [
+        ("192.0.2.2", 5432, 0),
+        ("198.51.100.2", 5432, 0),
+        ("10.42.0.1", 5432, 0),
+        ("192.0.2.2", 9100, 1),
+        ("10.42.0.7", 5432, 1),
+    ] {
+        let mut tracker = cluster();
+        let reserved = tracker.reserved.as_mut().unwrap();
+        reserved.given.pod_ports = Some(Arc::new(|| BTreeSet::from([(Protocol::Tcp, 9100)])));
+        reserved.refresh(reserved.machine.clone());
+        tracker.service(external("192.0.2.9", 80));
+        tracker.slice(slice("web-1", "web", address, port));
+
+        let found = served(&mut tracker, at("192.0.2.9", 80));
+        assert_eq!(found, Some(endpoints), "{address}:{port}");
+    }
+}

@@ -11,7 +11,7 @@ use kube::ResourceExt;
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// Returns whether a pod has one of the node's addresses and has not ended.
-pub(super) fn is_on_host(pod: &Pod, own: &BTreeSet<IpAddr>) -> bool {
+pub(in crate::worker::network) fn is_on_host(pod: &Pod, own: &BTreeSet<IpAddr>) -> bool {
     pod.status.as_ref().is_some_and(|status| {
         let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
         let address = status.pod_ip.as_deref().unwrap_or_default();
