@@ -75,6 +75,7 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
             data,
             skip_volumes,
             no_pause,
+            allow_incomplete,
         } => {
             let mut target = with_progress(&env, &backup);
             if no_pause {
@@ -90,6 +91,14 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
             print_fixed_volumes(&report)?;
             outln!("Keep it on another machine, and secret: it has the cluster's keys.")?;
             remark_on_gaps(&report);
+            if !report.is_complete() && !allow_incomplete {
+                return Err(format!(
+                    "{} is incomplete, as listed above. It is kept, and restores all that it has. \
+                     To accept such a backup, pass --allow-incomplete",
+                    backup.display()
+                )
+                .into());
+            }
         }
         args::Backup::Verify { backup } => {
             let report = with_progress(&env, &backup).verify(&env).await?;

@@ -42,6 +42,9 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
             outln!("{dir} is the only member of a new cluster: {summary}")?;
+            if args.bump_revision == Some(0) {
+                remark("revisions will repeat: restart every client of the old cluster");
+            }
             if let Some(keys) = restored.missing_keys {
                 outln!(
                     "Before starting a server, copy the old cluster's keys to {}: it cannot start \

@@ -92,6 +92,12 @@ pub struct BackupReport {
 }
 
 impl BackupReport {
+    /// Returns whether nothing is [`omitted`](Self::omitted) or kept [`changing`](Self::changing).
+    /// An incomplete backup still restores all that it has.
+    pub fn is_complete(&self) -> bool {
+        self.omitted.is_empty() && self.changing.is_empty()
+    }
+
     fn new(summary: &Summary, items: &[Item]) -> Self {
         let fixed = items.iter().flat_map(|item| &item.volumes);
         Self {
@@ -143,6 +149,8 @@ impl Backup {
 
     /// Backs up the running or stopped server whose data directory is `dir`. The backup's directory
     /// is created with mode 0700, and removed after a failure.
+    ///
+    /// Volumes out of the node's reach are no error here, so check [`BackupReport::is_complete`].
     ///
     /// # Errors
     /// Fails if that directory exists, `dir` has no server's keys, a volume is missing, a file

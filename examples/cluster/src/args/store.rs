@@ -151,6 +151,9 @@ pub(crate) enum Backup {
         /// Do not pause the containers of a volume that changes. A database's copy may be unusable
         #[arg(long)]
         no_pause: bool,
+        /// Succeed even if the backup lacks volumes or images, or a volume kept changing
+        #[arg(long)]
+        allow_incomplete: bool,
     },
     /// Compare every file of a backup with the size and digest in its index
     Verify {
@@ -199,9 +202,8 @@ pub(crate) struct Restore {
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// Advance the revision by N and compact all earlier ones, so that clients of the old cluster
-    /// relist; 0 keeps the revision and history, and a billion or more is a minimum [default: to an
-    /// unused revision for Kubernetes objects, otherwise 0]
+    /// Advance the revision by at least N, to one that no client has seen. 0 keeps the revision and
+    /// history, and is safe only if no client of the old cluster returns
     #[arg(long, value_name = "N")]
     pub(crate) bump_revision: Option<u64>,
 }

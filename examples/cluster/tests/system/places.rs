@@ -132,3 +132,28 @@ fn pod_with_claim() -> String {
     });
     format!("{claim}{pod}")
 }
+
+#[test]
+fn backup_without_a_csi_volume_fails_unless_that_is_accepted_and_still_restores() {
+    let sandbox = Sandbox::new();
+    let _server = sandbox.server(&[]);
+    let volume = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolume",
+        "metadata": { "name": "cloud" },
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": { "storage": "1Mi" },
+            "csi": { "driver": "example.test", "volumeHandle": "h" },
+        },
+    });
+    sandbox.file("volume.json", volume.to_string());
+    sandbox.sh("kubectl create --validate=false -f volume.json");
+
+    let failure = sandbox.fails("luthier backup save saved -d data");
+
+    assert!(failure.contains("volume cloud"), "{failure}");
+    sandbox.sh("luthier backup restore saved -d trial
+        luthier backup save accepted -d data --allow-incomplete
+        luthier backup save skipped -d data --skip-volumes");
+}

@@ -38,8 +38,7 @@ impl Sources {
             if path.is_symlink() && !path.try_exists().map_err(unreadable)? {
                 self.omitted.push(format!("{name}: the link leads nowhere"));
             } else if name.starts_with("node-") && path.exists() && !DataDir::has_own(dir, name) {
-                self.omitted
-                    .push(format!("{name}: it is not known to be Luthier's"));
+                warn!("{name} is not saved, because it is not known to be Luthier's");
             } else if !is_vacant(&path).map_err(unreadable)? {
                 self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
             }

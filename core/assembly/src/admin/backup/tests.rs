@@ -78,6 +78,19 @@ impl Lab {
         self.backup.save(&self.env, self.path("data")).await
     }
 
+    /// Builds a backup of version 1: plain copies that carry their own metadata, and a snapshot.
+    async fn save_version_1(&self) {
+        self.write("saved/index", INDEX_1);
+        let copied = std::process::Command::new("cp")
+            .args(["-a", "pki", "node-name", "storage", "../saved"])
+            .current_dir(self.path("data"))
+            .status();
+        assert!(copied.unwrap().success());
+        Snapshot::save(&self.env, self.path("data"), self.path("saved/snapshot.db"))
+            .await
+            .unwrap();
+    }
+
     async fn restore(&self, name: &str) -> Result<BackupReport, Error> {
         self.backup.restore(&self.env, self.path(name)).await
     }
@@ -199,8 +212,7 @@ async fn each_volume_is_copied_or_named_and_another_path_gets_its_own() {
 async fn backup_of_version_1_restores_at_a_later_revision_each_time() {
     let lab = Lab::new();
     lab.create_server(&[]).await;
-    lab.save().await.unwrap();
-    lab.write("saved/index", INDEX_1);
+    lab.save_version_1().await;
 
     let mut last = 0;
     for name in ["first", "second"] {
@@ -298,8 +310,7 @@ async fn restore_carries_the_defaults_and_the_flags() {
 async fn link_in_a_backup_of_version_1_does_not_lead_another_path_to_the_original() {
     let lab = Lab::new();
     lab.create_server(&[]).await;
-    lab.save().await.unwrap();
-    lab.write("saved/index", INDEX_1);
+    lab.save_version_1().await;
     symlink(
         lab.path("data/storage/v"),
         lab.path("saved/storage/pvc-1_a_b"),
@@ -324,8 +335,7 @@ async fn backup_of_version_1_names_the_volumes_that_it_lacks() {
         .await;
     lab.write("disk/table", "row");
     fs::create_dir(lab.path("data/storage/m")).unwrap();
-    lab.save().await.unwrap();
-    lab.write("saved/index", INDEX_1);
+    lab.save_version_1().await;
 
     let omitted = lab.backup.verify(&lab.env).await.unwrap().omitted;
 
@@ -351,5 +361,42 @@ async fn archive_or_parent_of_a_backup_is_not_reported_as_damaged() {
         let verified = Backup::at(lab.path(name)).verify(&lab.env).await;
         let error = verified.unwrap_err().to_string();
         assert!(error.contains(remedy), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn backup_of_version_1_restores_keys_and_the_metadata_that_its_files_carry() {
+    let lab = Lab::new();
+    lab.create_server(&[]).await;
+    let old = lab.path("data/storage/v");
+    fs::set_permissions(old.join("table"), Permissions::from_mode(0o640)).unwrap();
+    symlink("table", old.join("link")).unwrap();
+    lab.save_version_1().await;
+
+    lab.restore("new").await.unwrap();
+
+    let new = lab.path("new/storage/v");
+    assert_eq!(new.join("table").metadata().unwrap().mode() & 0o777, 0o640);
+    assert_eq!(fs::read_link(new.join("link")).unwrap(), Path::new("table"));
+    for key in keys::SHARED_FILES {
+        assert_eq!(lab.read(&format!("new/pki/{key}")), key);
+    }
+}
+
+#[tokio::test]
+async fn restores_of_a_store_without_kubernetes_share_no_revision_also_with_a_small_bump() {
+    let lab = Lab::new();
+    let mut last = 0;
+    for (name, bump) in [("a", None), ("b", None), ("c", Some(1)), ("d", Some(1))] {
+        let mut snapshot = Snapshot::new(State::new());
+        if let Some(count) = bump {
+            snapshot.bump_revision(count).unwrap();
+        }
+
+        let restored = snapshot.restore(&lab.env, lab.path(name)).await.unwrap();
+
+        let revision = restored.status.revision.0;
+        assert!(revision > last + 10, "{revision} after {last}");
+        last = revision;
     }
 }

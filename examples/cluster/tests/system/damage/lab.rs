@@ -100,7 +100,7 @@ impl Lab {
         self.kill(self.host);
         if self.host == SERVER && ["pki", "store"].contains(&top) {
             self.sandbox
-                .sh("rm -rf backup; luthier backup save backup -d h0");
+                .sh("rm -rf backup; luthier backup save backup -d h0 --allow-incomplete");
         }
         case.apply(&self.victim_dir());
         let remedies = self.start_with_remedies();
@@ -136,7 +136,7 @@ impl Lab {
             kubectl exec own-0 -- sh -c 'until [ -e /volume/log ]; do :; done'
             export disk=$(echo h0/storage/pvc-*)/disk
             unshare --mount sh -ec 'mkdir $disk; mount -t tmpfs disk $disk; echo nested >$disk/file
-                luthier backup save backup -d h0 2>&1'
+                luthier backup save backup -d h0 --allow-incomplete 2>&1'
             kubectl exec own-0 -- sh -c 'echo >/volume/end'
             wait $!
             luthier backup verify backup");
