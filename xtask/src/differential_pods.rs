@@ -3,6 +3,7 @@
 //!
 //! No container acts on its own. Its process, hooks and probes connect to this program, which
 //! takes one step at a time on both nodes, and waits until they agree before it takes the next.
+//! The suite in [`servers`] is the exception: it compares times, so its pods run freely.
 
 mod api;
 mod compare;
@@ -12,6 +13,7 @@ mod nodes;
 mod observation;
 mod options;
 mod processes;
+mod servers;
 mod session;
 mod steps;
 
@@ -22,7 +24,7 @@ use crate::{
 };
 use luthier_lab::kubelet::RootCgroup;
 use nodes::Nodes;
-use options::Options;
+use options::{Options, Suite};
 use session::{Report, Session};
 use std::{
     collections::BTreeMap,
@@ -30,10 +32,13 @@ use std::{
     process::Command,
     sync::{Mutex, PoisonError},
     thread,
+    time::Duration,
 };
 
 /// The name of the kubelet's cgroup. It is set only inside the namespaces of the run.
 const CGROUP_ENV_VAR: &str = "LUTHIER_KUBELET_CGROUP";
+/// The time between the starts of the first servers. In a crowd, the kubelet would be slow.
+const SERVER_START_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(words: &[String]) -> Outcome {
     let options = Options::parse(words)?;
@@ -83,24 +88,51 @@ fn compare_pods(options: &Options, cgroup: &str) -> luthier_lab::Outcome {
     let minor = nodes.minor;
     println!("the reference is the kubelet 1.{minor}");
 
-    let queue = Mutex::new(options.indices().into_iter());
-    let reports = Mutex::new(Vec::new());
+    match options.suite {
+        Suite::Steps => summarize(&for_each_pod(options, Duration::ZERO, |index| {
+            let report = Session::new(sides, minor, options.seed, index).run(&histories);
+            if let Err(why) = &report.result {
+                println!("pod {index}: {why}\n");
+            }
+            report
+        })),
+        Suite::Servers => {
+            #[expect(clippy::disallowed_methods, reason = "the kubelet ages in real time")]
+            thread::sleep(servers::MAX_PROBE_PERIOD);
+            servers::summarize(&for_each_pod(options, SERVER_START_INTERVAL, |index| {
+                servers::compare(sides, options.seed, index, &histories)
+                    .inspect_err(|why| println!("pod {index}: {why}\n"))
+            }))
+        }
+    }
+}
+
+/// Calls `run` with the number of each pod, on threads that start `interval` apart.
+fn for_each_pod<T: Send>(
+    options: &Options,
+    interval: Duration,
+    run: impl Fn(u64) -> T + Sync,
+) -> Vec<T> {
+    let indices = options.indices();
+    let threads = options.parallel().min(indices.len() as u64);
+    let queue = Mutex::new(indices.into_iter());
+    let results = Mutex::new(Vec::new());
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+
     thread::scope(|scope| {
-        for _ in 0..options.parallel {
+        for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(index) = next() {
-                    let report = Session::new(sides, minor, options.seed, index).run(&histories);
-                    if let Err(why) = &report.result {
-                        println!("pod {index}: {why}\n");
-                    }
-                    let mut reports = reports.lock().unwrap_or_else(PoisonError::into_inner);
-                    reports.push(report);
+                    let result = run(index);
+                    let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
+                    results.push(result);
                 }
             });
+            #[expect(clippy::disallowed_methods, reason = "the nodes use real time")]
+            thread::sleep(interval);
         }
     });
-    summarize(&reports.into_inner().unwrap_or_else(PoisonError::into_inner))
+    results.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn summarize(reports: &[Report]) -> luthier_lab::Outcome {

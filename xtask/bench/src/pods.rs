@@ -21,7 +21,7 @@ use luthier_lab::{
     find_program,
     kubelet::{RootCgroup, protect_machine},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{fs, path::Path, thread, time::Duration};
 
 const IMAGE: &str = "lab.test/idle:1";
@@ -33,6 +33,7 @@ const KUBELET: usize = 3;
 const SINGLE_ROUND_PODS: u16 = 50;
 /// The period with which the kubelet polls its runtime.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
+const DEFAULT_PROBE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Sizes {
@@ -154,6 +155,17 @@ fn with_daemon(agent: Option<u32>, daemon: &Containerd) -> Vec<u32> {
         .collect()
 }
 
+/// Returns a container that listens after 0.2 s, so that a probe at its very start fails.
+fn probed_server() -> Value {
+    let script = "trap 'exit 0' TERM; sleep 0.2; echo > /tmp/index.html; httpd -f -h /tmp & wait";
+    json!({
+        "name": "server",
+        "image": IMAGE,
+        "command": ["sh", "-c", script],
+        "readinessProbe": { "httpGet": { "port": 80 } },
+    })
+}
+
 /// The client that puts the same load on each node.
 struct Driver<'a> {
     env: Env,
@@ -169,32 +181,32 @@ impl Driver<'_> {
             .await
             .map_err(|_| "the node is not Ready")??;
         let mut pods = Pods::watch(env, &self.client, node).await?;
+        let joined = env.now();
+        let idle = json!({ "name": "idle", "image": IMAGE });
+
         // The first pod pulls the image and warms the caches.
-        self.apply(node, 1, &mut pods).await?;
+        self.apply(node, 1, &idle, &mut pods).await?;
         self.delete(node, &mut pods).await?;
         for &count in &self.sizes.pods {
-            let rounds = if count < SINGLE_ROUND_PODS {
-                self.sizes.rounds
-            } else {
-                1
-            };
-            let (mut starts, mut deletions) = (vec![], vec![]);
-            for round in 0..rounds {
-                // Each step ends at a poll. Without this, all would begin at the kubelet's worst time.
-                let offset = RELIST_PERIOD * (2 * round + 1) / (2 * rounds);
-                env.sleep(offset).await;
-                starts.push(self.apply(node, count, &mut pods).await?);
-                env.sleep(RELIST_PERIOD + offset).await;
-                deletions.push(self.delete(node, &mut pods).await?);
-            }
-            for (step, times) in [("apply to Ready", starts), ("deletion", deletions)] {
-                let time = median(times).as_secs_f64() * 1e3;
-                figures.push((format!("{step}, pods: {count}"), time, "ms"));
-            }
+            let [start, deletion] = self.time_rounds(node, count, &idle, &mut pods).await?;
+            figures.push((format!("apply to Ready, pods: {count}"), start, "ms"));
+            figures.push((format!("deletion, pods: {count}"), deletion, "ms"));
         }
+
+        // A kubelet that is younger than a probe's period delays the first probe at random.
+        env.sleep_until(joined + DEFAULT_PROBE_PERIOD).await;
+        let [start, _] = self
+            .time_rounds(node, 1, &probed_server(), &mut pods)
+            .await?;
+        figures.push((
+            "apply to Ready, default readiness probe".to_owned(),
+            start,
+            "ms",
+        ));
+
         let sample = Duration::from_secs(self.sizes.idle_seconds);
         for &count in &self.sizes.idle_pods {
-            self.apply(node, count, &mut pods).await?;
+            self.apply(node, count, &idle, &mut pods).await?;
             env.sleep(sample / 4).await;
             let pids = processes();
             if pids.len() <= count.into() {
@@ -214,13 +226,41 @@ impl Driver<'_> {
         Ok(figures)
     }
 
+    /// Returns the median milliseconds of the start and of the deletion of `count` pods.
+    async fn time_rounds(
+        &self,
+        node: &str,
+        count: u16,
+        container: &Value,
+        pods: &mut Pods,
+    ) -> Outcome<[f64; 2]> {
+        let rounds = if count < SINGLE_ROUND_PODS {
+            self.sizes.rounds
+        } else {
+            1
+        };
+        let mut starts = Vec::new();
+        let mut deletions = Vec::new();
+        for round in 0..rounds {
+            // Each step ends at a poll. Without this, all would begin at the kubelet's worst time.
+            let offset = RELIST_PERIOD * (2 * round + 1) / (2 * rounds);
+            self.env.sleep(offset).await;
+            starts.push(self.apply(node, count, container, pods).await?);
+            self.env.sleep(RELIST_PERIOD + offset).await;
+            deletions.push(self.delete(node, pods).await?);
+        }
+        Ok([starts, deletions].map(|times| median(times).as_secs_f64() * 1e3))
+    }
+
     /// Creates a Deployment for the node, and returns the time until all its pods are Ready.
-    async fn apply(&self, node: &str, count: u16, pods: &mut Pods) -> Outcome<Duration> {
-        let mut new = deployment(
-            node,
-            count.into(),
-            &json!({ "name": "idle", "image": IMAGE }),
-        );
+    async fn apply(
+        &self,
+        node: &str,
+        count: u16,
+        container: &Value,
+        pods: &mut Pods,
+    ) -> Outcome<Duration> {
+        let mut new = deployment(node, count.into(), container);
         let pod = new
             .spec
             .get_or_insert_default()

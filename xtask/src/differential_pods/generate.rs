@@ -29,7 +29,7 @@ impl Random {
         values[self.below(values.len())]
     }
 
-    fn one_in(&mut self, count: usize) -> bool {
+    pub(super) fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == 0
     }
 

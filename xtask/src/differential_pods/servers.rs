@@ -1,0 +1,242 @@
+//! Servers that take up to 40 s to listen, under probes, in real time on both nodes.
+//!
+//! A server that runs under the kubelet must not restart on Luthier, nor be Ready later.
+
+use super::{
+    generate::{IMAGES, Random},
+    nodes::Side,
+};
+use luthier_lab::Outcome;
+use serde_json::{Value, json};
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+/// The longest period of a probe. A kubelet that is younger delays first probes at random.
+pub(super) const MAX_PROBE_PERIOD: Duration = Duration::from_secs(15);
+/// The pods share their node's network, so each has its own port.
+const FIRST_PORT: u64 = 20_000;
+const PORTS: u64 = 10_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The error of measurement: polling, and a proxy and a watch for each node.
+const READY_TOLERANCE: Duration = Duration::from_millis(250);
+/// The time that a probe which fails just before the server listens needs to show in the status.
+const KILL_MARGIN: Duration = Duration::from_secs(5);
+const MAX_OBSERVATION_TIME: Duration = Duration::from_secs(150);
+
+/// The times from a pod's creation until its status first showed each state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Timeline {
+    running: Option<Duration>,
+    ready: Option<Duration>,
+    killed: Option<Duration>,
+}
+
+impl Timeline {
+    fn record(&mut self, status: &Value, now: Duration) {
+        let container = &status["containerStatuses"][0];
+        if container["state"]["running"].is_object() {
+            self.running.get_or_insert(now);
+        }
+
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        if conditions.any(|c| c["type"] == "Ready" && c["status"] == "True") {
+            self.ready.get_or_insert(now);
+        }
+
+        let has_ended = |state: &str| container[state]["terminated"].is_object();
+        if has_ended("state")
+            || has_ended("lastState")
+            || container["restartCount"].as_u64() > Some(0)
+        {
+            self.killed.get_or_insert(now);
+        }
+    }
+
+    fn is_complete(&self, listen_delay: Duration, now: Duration) -> bool {
+        let has_survived = self
+            .running
+            .is_some_and(|start| now > start + listen_delay + KILL_MARGIN);
+        self.killed.is_some() || (has_survived && self.ready.is_some())
+    }
+}
+
+/// Runs one server on both nodes, and writes its history into `directory`. Fails if Luthier does
+/// worse than the kubelet.
+pub(super) fn compare(
+    sides: &[Side; 2],
+    seed: u64,
+    index: u64,
+    directory: &Path,
+) -> Outcome<[Timeline; 2]> {
+    let mut random = Random::new(seed, index);
+    let max_millis = random.pick(&[1_000, 5_000, 40_000, 40_000]);
+    let listen_delay = Duration::from_millis(random.below(max_millis + 1) as u64);
+    let container = container(&mut random, listen_delay, FIRST_PORT + index % PORTS);
+    let name = format!("server-{index}");
+
+    let timelines = observe(sides, &name, &container, listen_delay)?;
+    let [theirs, ours] = &timelines;
+    let history = format!("  {container}\n  kubelet: {theirs:.2?}\n  luthier: {ours:.2?}");
+    fs::write(directory.join(format!("{name}.txt")), &history)?;
+    match fault(theirs, ours) {
+        Some(fault) => Err(format!("{fault}\n{history}").into()),
+        None => Ok(timelines),
+    }
+}
+
+pub(super) fn summarize(results: &[Outcome<[Timeline; 2]>]) -> Outcome {
+    let passed = Vec::from_iter(results.iter().flatten());
+    for (side, name) in ["kubelet", "luthier"].into_iter().enumerate() {
+        let killed = passed
+            .iter()
+            .filter(|pair| pair[side].killed.is_some())
+            .count();
+        println!("{name}: {killed} of the passing servers restart");
+    }
+
+    let failed = results.len() - passed.len();
+    println!("{} servers pass, {failed} fail", passed.len());
+    if failed > 0 {
+        return Err("the nodes differ; `--suite servers --only N` repeats a pod".into());
+    }
+    Ok(())
+}
+
+fn fault(theirs: &Timeline, ours: &Timeline) -> Option<&'static str> {
+    if theirs.killed.is_some() {
+        return None;
+    }
+    let Some(reference) = theirs.ready else {
+        return Some("it is never Ready under the kubelet, so nothing was compared");
+    };
+
+    if ours.killed.is_some() {
+        return Some("it restarts only on Luthier");
+    }
+    let is_late = ours
+        .ready
+        .is_none_or(|ready| ready > reference + READY_TOLERANCE);
+    is_late.then_some("it is Ready later on Luthier")
+}
+
+/// Creates the pod on both nodes, follows it until its fate is certain, and deletes it.
+#[expect(clippy::disallowed_methods, reason = "the nodes use real time")]
+fn observe(
+    sides: &[Side; 2],
+    name: &str,
+    container: &Value,
+    listen_delay: Duration,
+) -> Outcome<[Timeline; 2]> {
+    let mut created = Vec::new();
+    for side in sides {
+        let pod = json!({
+            "metadata": {"name": name},
+            "spec": {
+                "containers": [container],
+                "nodeName": side.node,
+                "terminationGracePeriodSeconds": 1,
+                "hostNetwork": true,
+                "serviceAccountName": "lab",
+                "automountServiceAccountToken": false,
+                "tolerations": [{"operator": "Exists"}],
+            }
+        });
+        created.push(Instant::now());
+        side.api.send("POST", &side.api.path("pods"), &pod)?;
+    }
+
+    let mut timelines = [Timeline::default(); 2];
+    let mut is_complete = false;
+    while !is_complete && created[0].elapsed() < MAX_OBSERVATION_TIME {
+        thread::sleep(POLL_INTERVAL);
+        is_complete = true;
+        for ((side, timeline), created) in sides.iter().zip(&mut timelines).zip(&created) {
+            let now = created.elapsed();
+            if let Some(pod) = side.api.versions(name).last() {
+                timeline.record(&pod["status"], now);
+            }
+            is_complete &= timeline.is_complete(listen_delay, now);
+        }
+    }
+
+    for side in sides {
+        let path = side.api.path(&format!("pods/{name}"));
+        side.api.send("DELETE", &path, &Value::Null)?;
+    }
+    Ok(timelines)
+}
+
+fn container(random: &mut Random, listen_delay: Duration, port: u64) -> Value {
+    let seconds = listen_delay.as_secs_f64();
+    let serve = format!("sleep {seconds:.3}; touch /tmp/up; exec httpd -f -p {port} -h /tmp");
+    let script = format!("trap 'exit 0' TERM; ({serve}) & wait");
+    let mut container =
+        json!({"name": "server", "image": IMAGES[0], "command": ["sh", "-c", script]});
+
+    // One bit for each type of probe, with at least one set.
+    let chosen = 1 + random.below(7);
+    let has_defaults = random.one_in(3);
+    for (bit, field) in [
+        (1, "startupProbe"),
+        (2, "livenessProbe"),
+        (4, "readinessProbe"),
+    ] {
+        if chosen & bit == 0 {
+            continue;
+        }
+
+        let mut probe = match random.below(6) {
+            0 => json!({"exec": {"command": ["test", "-e", "/tmp/up"]}}),
+            1 | 2 => json!({"tcpSocket": {"port": port}}),
+            _ => json!({"httpGet": {"port": port, "path": "/up"}}),
+        };
+        if !has_defaults {
+            let period = random.pick(&[1, 2, 5, 10, 10, MAX_PROBE_PERIOD.as_secs()]);
+            probe["periodSeconds"] = json!(period);
+            probe["initialDelaySeconds"] = json!(random.pick(&[0, 0, 0, 1, 5, 12, 20]));
+            probe["failureThreshold"] = json!(random.pick(&[1, 2, 3, 5, 30]));
+            if field == "readinessProbe" {
+                probe["successThreshold"] = json!(random.pick(&[1, 1, 2, 3]));
+            }
+        }
+        container[field] = probe;
+    }
+    container
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_fails_only_if_it_runs_under_the_kubelet_and_does_worse_on_luthier() {
+        let ready_after = |seconds| Timeline {
+            ready: Some(Duration::from_secs(seconds)),
+            ..Timeline::default()
+        };
+        // Without a readiness probe, a server is Ready before its liveness probe fails.
+        let killed = Timeline {
+            killed: Some(Duration::from_secs(10)),
+            ..ready_after(1)
+        };
+        for (theirs, ours, fails) in [
+            (ready_after(2), ready_after(1), false),
+            (ready_after(2), ready_after(3), true),
+            (ready_after(2), Timeline::default(), true),
+            (ready_after(2), killed, true),
+            (killed, killed, false),
+            (killed, ready_after(20), false),
+            (Timeline::default(), Timeline::default(), true),
+        ] {
+            assert_eq!(
+                fault(&theirs, &ours).is_some(),
+                fails,
+                "{theirs:?} {ours:?}"
+            );
+        }
+    }
+}
