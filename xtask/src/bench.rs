@@ -3,8 +3,15 @@
 //! Most benchmarks are in the crate `xtask/bench`, so that running tests never builds them. Those
 //! in `STANDALONE` build only their own crate, which is quicker.
 
-use crate::{Outcome, process::root, tools};
-use std::process::Command;
+use crate::{
+    Outcome,
+    process::{root, succeed},
+    tools,
+};
+use std::{env, fs, path::PathBuf, process::Command};
+
+/// The variable that names the binary which `luthier-bench` starts.
+pub(crate) const BINARY_ENV_VAR: &str = "LUTHIER";
 
 /// Benchmarks that are examples of another crate: name, package and example.
 pub(crate) const STANDALONE: &[(&str, &str, &str)] = &[
@@ -24,28 +31,55 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     // A package of its own, because an example is built with the libraries of all tests.
     if args == ["wireguard"] {
         let mut run = cargo(&["run", "--release", "--package", "luthier-bench-wireguard"]);
-        return crate::process::succeed(&mut run);
+        return succeed(&mut run);
     }
 
-    let standalone = args.split_first().and_then(|(first, rest)| {
-        let (_, package, example) = STANDALONE.iter().find(|(name, ..)| name == first)?;
+    if let Some((first, rest)) = args.split_first()
+        && let Some((_, package, example)) = STANDALONE.iter().find(|(name, ..)| name == first)
+    {
         let mut run = cargo(&["run", "--release", "--package", package]);
-        run.args(["--example", example, "--"]).args(rest);
-        Some(vec![run])
-    });
-    let mut steps = standalone.unwrap_or_else(|| {
-        let both = ["--package", "luthier-cli", "--package", "luthier-bench"];
-        // Not `cargo run`: for a single package, cargo would select other features and rebuild
-        // everything.
-        let mut run = Command::new(root().join("target/release/luthier-bench"));
-        run.args(args);
-        if args.iter().any(|name| WITH_TOOLS.contains(&name.as_str())) {
-            run.env("LUTHIER_TOOLS", tools::install());
+        return succeed(run.args(["--example", example, "--"]).args(rest));
+    }
+
+    let (luthier, args) = split_binary(args)?;
+    let mut build = release_build();
+    let mut run = Command::new(root().join("target/release/luthier-bench"));
+    if let Some(luthier) = luthier {
+        build.args(["--bin", "luthier-bench"]);
+        run.env(BINARY_ENV_VAR, luthier);
+    }
+    if args.iter().any(|name| WITH_TOOLS.contains(&name.as_str())) {
+        run.env("LUTHIER_TOOLS", tools::install());
+    }
+    succeed(&mut build)?;
+    succeed(run.args(args))
+}
+
+/// Returns the build of `luthier` and `luthier-bench`. For a single package, as in `cargo run`,
+/// cargo would select other features and rebuild everything.
+pub(crate) fn release_build() -> Command {
+    let mut build = crate::cargo();
+    build.args(["build", "--release"]).current_dir(root());
+    build.args(["--package", "luthier-cli", "--package", "luthier-bench"]);
+    build
+}
+
+/// Returns the prebuilt binary that `--luthier` or the environment names, and the other arguments.
+pub(crate) fn split_binary(args: &[String]) -> Result<(Option<PathBuf>, Vec<String>), String> {
+    let mut binary = env::var_os(BINARY_ENV_VAR).map(PathBuf::from);
+    let mut others = Vec::new();
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        if arg == "--luthier" {
+            binary = Some(args.next().ok_or("--luthier: expected a file")?.into());
+        } else if let Some(file) = arg.strip_prefix("--luthier=") {
+            binary = Some(file.into());
+        } else {
+            others.push(arg.clone());
         }
-        vec![
-            cargo(&[&["build", "--release"][..], &both[..]].concat()),
-            run,
-        ]
-    });
-    steps.iter_mut().try_for_each(crate::process::succeed)
+    }
+
+    let binary =
+        binary.map(|file| fs::canonicalize(&file).map_err(|e| format!("{}: {e}", file.display())));
+    Ok((binary.transpose()?, others))
 }

@@ -8,6 +8,7 @@ mod contract;
 #[cfg(test)]
 mod cycles;
 mod differential;
+mod differential_controllers;
 mod differential_pods;
 mod dist;
 #[cfg(test)]
@@ -106,13 +107,18 @@ const COMMANDS: &[Command] = &[
         differential::run,
     ),
     Command(
+        "differential-controllers",
+        "compare the controllers with Kubernetes' on generated histories: differential-controllers [--count N] [--seed N] [--luthier FILE]",
+        differential_controllers::run,
+    ),
+    Command(
         "differential-pods",
-        "compare a node with the kubelet on generated pods: differential-pods [--count N] [--seed N]",
+        "compare a node with the kubelet on generated pods: differential-pods [--suite servers] [--count N] [--seed N]",
         differential_pods::run,
     ),
     Command(
         "bench",
-        "run benchmarks in a release build: bench [NAME..] [--json FILE]",
+        "run benchmarks in a release build: bench [NAME..] [--json FILE] [--luthier FILE]",
         bench::run,
     ),
     Command(

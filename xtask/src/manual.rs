@@ -157,6 +157,9 @@ fn reduce(invocation: &Invocation) -> Reduced {
                 }
             }
         }
+        ["xtask", "differential-controllers", ..] => {
+            with(built("luthier-bench"), &words[2..], &["--count", "2"])
+        }
         ["xtask", "differential-pods", ..] => with(built("xtask"), &words[2..], &["--count", "2"]),
         ["xtask", "fuzz", target, _] => match luthier_lab::find_program("cargo-fuzz") {
             Some(_) => with(built("xtask"), &["fuzz", target, "2", "--keep-corpus"], &[]),

@@ -133,7 +133,8 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
     }
 }
 
-/// The arguments of `simulate` and of most benchmarks are parsed by tests of their own programs.
+/// The arguments of `simulate`, `differential-controllers` and most benchmarks are parsed by tests
+/// of their own programs.
 #[test]
 fn xtask_commands_name_existing_subcommands_flags_and_targets() {
     let workspace = Workspace::load();
@@ -157,7 +158,7 @@ fn xtask_commands_name_existing_subcommands_flags_and_targets() {
                 assert!(target.is_file(), "{command:?}");
                 continue;
             }
-            "simulate" => continue,
+            "differential-controllers" | "simulate" => continue,
             "bench" => {
                 let Some((_, package, example)) = STANDALONE.iter().find(|b| b.0 == first) else {
                     continue;

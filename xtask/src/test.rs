@@ -10,7 +10,7 @@ pub(crate) use selection::SYSTEM_TARGET;
 use crate::{
     Outcome,
     background::{Background, when_idle},
-    changes, differential, features, golden, lowest_versions,
+    changes, differential, differential_controllers, features, golden, lowest_versions,
     outside::Project,
     process::{LINTS_DIR, is_root, root, succeed},
     release_checks, scripts, semver, tools,
@@ -154,6 +154,11 @@ impl Run {
             });
         }
         if is_full {
+            // It compares times, so it follows the checks that run in the background.
+            report.step(
+                "generated histories beside Kubernetes' controllers",
+                differential_controllers::check,
+            );
             check_promises(&mut report);
         }
         report

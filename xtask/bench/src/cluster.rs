@@ -15,6 +15,7 @@
 
 mod client;
 mod comparison;
+pub(crate) mod differential;
 mod driver;
 mod latencies;
 mod manifests;
@@ -150,11 +151,7 @@ pub(crate) fn run(measurements: &mut Measurements, options: &Options) -> Outcome
     for plan in &plans {
         eprintln!("  {} nodes, {} pods", plan.nodes, plan.pods());
         for &product in &products {
-            // Dropping the runtime ends the nodes and watches of this system.
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .on_thread_park(pause)
-                .build()?;
+            let runtime = runtime()?;
             let mut report = Report::new(product, plan.nodes, plan.pods());
             if let Err(why) = runtime.block_on(measure(&mut report, plan, &phases, limit)) {
                 let why = luthier::core::error_chain(&*why);
@@ -181,6 +178,14 @@ async fn measure(report: &mut Report, plan: &Plan, phases: &[Phase], limit: Dura
     }
     report.finish();
     Ok(())
+}
+
+/// Returns the driver's runtime for one system. Dropping it ends the nodes and watches.
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(pause)
+        .build()
 }
 
 #[expect(

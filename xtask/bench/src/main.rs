@@ -124,10 +124,13 @@ const API_PEER: (&str, &str) = (
     "CPU time of gets, writes and lists, and memory of a pod, beside kube-apiserver with etcd",
 );
 
-/// Run benchmarks on this machine. Set LUTHIER to measure another `luthier` binary
+/// Run benchmarks on this machine. LUTHIER, or xtask's `--luthier FILE`, selects another binary
 #[derive(Debug, Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 #[command(bin_name = "cargo xtask bench", after_long_help = cluster::DESCRIPTION)]
 struct Args {
+    #[command(subcommand)]
+    test: Option<Test>,
     /// Benchmarks to run; by default, all that do not need root, except `cluster` and `api-peer`
     #[arg(value_parser = names())]
     names: Vec<String>,
@@ -147,6 +150,12 @@ struct Args {
     churn: churn::Length,
     #[command(flatten)]
     cluster: cluster::Options,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Test {
+    /// Compare the controllers with Kubernetes' on generated histories
+    DifferentialControllers(cluster::differential::Options),
 }
 
 fn names() -> Vec<PossibleValue> {
@@ -177,6 +186,13 @@ fn main() -> ExitCode {
             code = ExitCode::FAILURE;
         }
     };
+    if let Some(Test::DifferentialControllers(options)) = &args.test {
+        ended(
+            "differential-controllers",
+            cluster::differential::run(options),
+        );
+        return code;
+    }
     for Bench(name, about, run) in BENCHES {
         if args.names.is_empty() || named(name) {
             eprintln!("{name}: {about} ...");
@@ -233,6 +249,17 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn differential_commands_in_the_manual_parse() {
+        let commands = luthier_lab::manual::invocations("cargo xtask differential-controllers");
+        assert!(!commands.is_empty());
+        for command in commands {
+            let start = ["", "differential-controllers"].map(str::to_owned);
+            let args = Args::try_parse_from(start.into_iter().chain(command.words)).unwrap();
+            assert!(args.test.is_some());
+        }
+    }
 
     #[test]
     fn bench_commands_in_the_manual_parse() {

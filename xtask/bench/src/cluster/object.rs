@@ -4,10 +4,10 @@ use super::plan::Kind;
 use serde::{Deserialize, de::IgnoredAny};
 
 #[derive(Debug, Deserialize)]
-pub(super) struct List {
+pub(super) struct List<T = Object> {
     pub(super) metadata: Metadata,
     /// Go encodes an empty list of metadata as null.
-    pub(super) items: Option<Vec<Object>>,
+    pub(super) items: Option<Vec<T>>,
 }
 
 #[derive(Debug, Default, Deserialize)]

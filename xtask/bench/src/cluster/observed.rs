@@ -15,8 +15,8 @@ use std::{
 pub(super) const PROBE_PREFIX: &str = "probe-";
 
 /// A change that a watch has seen.
-pub(super) enum Change {
-    Applied(Box<Object>),
+pub(super) enum Change<T = Object> {
+    Applied(Box<T>),
     Deleted { uid: String },
 }
 

@@ -11,10 +11,42 @@ use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use luthier::core::error_chain;
-use serde::{Deserialize, de::IgnoredAny};
-use std::{collections::BTreeSet, io::BufRead, mem};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::Value;
+use std::{collections::BTreeSet, io::BufRead, marker::PhantomData, mem};
 
 const MANAGED_FIELDS: &str = r#""managedFields":["#;
+
+/// A type into which a watch decodes its objects.
+pub(super) trait Watched: DeserializeOwned + Default {
+    fn uid(&self) -> &str;
+    /// Returns the resource version, which the object need not keep.
+    fn take_version(&mut self) -> String;
+}
+
+impl Watched for Object {
+    fn uid(&self) -> &str {
+        &self.metadata.uid
+    }
+
+    fn take_version(&mut self) -> String {
+        mem::take(&mut self.metadata.resource_version)
+    }
+}
+
+impl Watched for Value {
+    fn uid(&self) -> &str {
+        self["metadata"]["uid"].as_str().unwrap_or_default()
+    }
+
+    fn take_version(&mut self) -> String {
+        let version = self["metadata"]["resourceVersion"].as_str();
+        version.unwrap_or_default().to_owned()
+    }
+}
 
 #[derive(Deserialize)]
 struct Event<T> {
@@ -34,12 +66,12 @@ enum EventKind {
 }
 
 /// Passes each change of a collection to `handle`, without end. `query` is empty or a selector.
-pub(super) async fn follow(
+pub(super) async fn follow<T: Watched>(
     client: &Client,
     resource: &'static str,
     path: &str,
     query: &str,
-    handle: impl FnMut(Change),
+    handle: impl FnMut(Change<T>),
 ) -> Outcome {
     let mut position = Position::new(handle);
     let mut failures = 0;
@@ -77,8 +109,9 @@ pub(super) async fn follow(
 }
 
 /// The progress of a watch.
-struct Position<F> {
+struct Position<T, F> {
     handle: F,
+    object_type: PhantomData<fn(T)>,
     /// The version from which to resume, or `None` if a list is needed.
     version: Option<String>,
     /// The objects that exist, so that a new list shows which were deleted meanwhile.
@@ -87,20 +120,21 @@ struct Position<F> {
     line: Vec<u8>,
 }
 
-impl<F: FnMut(Change)> Position<F> {
+impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
     fn new(handle: F) -> Self {
         Self {
             handle,
+            object_type: PhantomData,
             version: None,
             uids: BTreeSet::new(),
             line: Vec::new(),
         }
     }
 
-    fn replace(&mut self, list: List) {
+    fn replace(&mut self, list: List<T>) {
         let mut missing = mem::take(&mut self.uids);
         for object in list.items.unwrap_or_default() {
-            missing.remove(&object.metadata.uid);
+            missing.remove(object.uid());
             self.apply(object);
         }
         for uid in missing {
@@ -141,13 +175,13 @@ impl<F: FnMut(Change)> Position<F> {
     }
 
     fn handle_event(&mut self, line: &[u8]) -> Outcome {
-        let Event { kind, mut object } = decode(str::from_utf8(line)?)?;
+        let Event { kind, mut object } = decode::<T>(str::from_utf8(line)?)?;
 
-        self.version = Some(mem::take(&mut object.metadata.resource_version));
+        self.version = Some(object.take_version());
         match kind {
             EventKind::Added | EventKind::Modified => self.apply(object),
             EventKind::Deleted => {
-                let uid = object.metadata.uid;
+                let uid = object.uid().to_owned();
                 self.uids.remove(&uid);
                 (self.handle)(Change::Deleted { uid });
             }
@@ -157,15 +191,15 @@ impl<F: FnMut(Change)> Position<F> {
         Ok(())
     }
 
-    fn apply(&mut self, object: Object) {
-        if !self.uids.contains(&object.metadata.uid) {
-            self.uids.insert(object.metadata.uid.clone());
+    fn apply(&mut self, object: T) {
+        if !self.uids.contains(object.uid()) {
+            self.uids.insert(object.uid().to_owned());
         }
         (self.handle)(Change::Applied(Box::new(object)));
     }
 }
 
-fn decode(line: &str) -> Outcome<Event<Object>> {
+fn decode<T: Watched>(line: &str) -> Outcome<Event<T>> {
     let shortened = without_managed_fields(line);
     if let Some(event) = shortened.and_then(|text| serde_json::from_str(&text).ok()) {
         return Ok(event);
@@ -177,7 +211,7 @@ fn decode(line: &str) -> Outcome<Event<Object>> {
         Err(why) => match serde_json::from_str::<Event<IgnoredAny>>(line)?.kind {
             EventKind::Error => Ok(Event {
                 kind: EventKind::Error,
-                object: Object::default(),
+                object: T::default(),
             }),
             _ => Err(why.into()),
         },
@@ -201,7 +235,8 @@ mod tests {
         for key in ["f:spec", "f:a]b", "f:a]"] {
             let fields = format!(r#""managedFields":[{{"fieldsV1":{{"{key}":{{}}}}}}]"#);
             let object = format!(r#"{{"metadata":{{"name":"a",{fields},"uid":"b"}}}}"#);
-            let event = decode(&format!(r#"{{"type":"ADDED","object":{object}}}"#)).unwrap();
+            let event =
+                decode::<Object>(&format!(r#"{{"type":"ADDED","object":{object}}}"#)).unwrap();
             assert_eq!(event.object.metadata.name, "a");
             assert_eq!(event.object.metadata.uid, "b");
         }
@@ -221,7 +256,7 @@ mod tests {
 
         for frame_bytes in [1, 50, events.len()] {
             let mut seen = Vec::new();
-            let mut position = Position::new(|change| match change {
+            let mut position = Position::new(|change: Change| match change {
                 Change::Applied(object) => seen.push(format!("+{}", object.metadata.uid)),
                 Change::Deleted { uid } => seen.push(format!("-{uid}")),
             });
