@@ -44,6 +44,7 @@ impl ImportedFiles {
     fn list(content: &ContentStore) -> io::Result<Self> {
         let catalog = content.catalog(content.lock(File::lock)?)?;
         let unreadable = catalog.damaged.iter().chain(&catalog.unknown);
+        let unreadable = unreadable.filter(|(path, _)| has_name_of_record(path));
         let mut incomplete = Vec::from_iter(unreadable.map(|(path, _)| path.display().to_string()));
         let is_inside = |name: &String| {
             fs::symlink_metadata(content.root.join("layers").join(name))
@@ -76,4 +77,11 @@ impl ImportedFiles {
             _lease: lease,
         })
     }
+}
+
+/// Returns whether a file may be an image's record, and not a user's file or an interrupted write.
+fn has_name_of_record(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.strip_suffix(".json")
+        .is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
