@@ -15,6 +15,9 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
+//! [`entries`], [`is_vacant`] and the like inspect one trusted path, on any system. The rest of this
+//! page is about trees.
+//!
 //! # Guarantees
 //! - Each step is relative to an open directory, so paths may exceed `PATH_MAX`.
 //! - No symbolic link is followed, and no FIFO or device is opened.
@@ -48,7 +51,9 @@ mod directory;
 mod event;
 #[cfg(target_os = "linux")]
 mod group;
+mod inspect;
 mod mounts;
+mod prune;
 #[cfg(target_os = "linux")]
 mod remove;
 #[cfg(test)]
@@ -63,7 +68,9 @@ mod without_linux;
 
 pub use amount::Usage;
 pub use event::{Entry, Event, Next};
+pub use inspect::{entries, is_generated_name, is_same_file, is_vacant, names, readable_entries};
 pub use mounts::{Mount, MountTable};
+pub use prune::remove_matching;
 #[cfg(not(target_os = "linux"))]
 pub use without_linux::{
     attributes, copy, copy_data, is_mount_point, is_shared_with_group, remove, share_with_group,
