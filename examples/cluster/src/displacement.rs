@@ -9,13 +9,17 @@ use luthier::{
 };
 use std::{
     fs::{self, File},
-    io::ErrorKind,
+    io::{self, ErrorKind},
     os::unix::fs::MetadataExt,
     path::Path,
     time::Duration,
 };
+use tokio::net::unix::pipe::Receiver;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of checks for what inotify does not report, such as a new mount over the path.
+const WATCHED_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval of checks where inotify is not available.
+const UNWATCHED_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq)]
 enum Displacement {
@@ -32,12 +36,9 @@ pub(crate) fn watch(env: &Env, data: &DataDir, shutdown: &Cancel) -> Outcome {
     let shutdown = shutdown.clone();
 
     let task = async move {
-        let mut is_stopping = false;
-        while !is_stopping {
-            is_stopping = clock
-                .timeout(CHECK_INTERVAL, shutdown.cancelled())
-                .await
-                .is_ok();
+        let events = subscribe(&path).ok();
+        loop {
+            let is_stopping = shutdown.is_cancelled();
             match find(&directory, &path) {
                 None => {}
                 Some(Displacement::Moved) => exit(&path),
@@ -47,10 +48,52 @@ pub(crate) fn watch(env: &Env, data: &DataDir, shutdown: &Cancel) -> Outcome {
                     return;
                 }
             }
+            if is_stopping {
+                return;
+            }
+            luthier::env::select! {
+                () = shutdown.cancelled() => {}
+                () = next_check(&clock, events.as_ref()) => {}
+            }
         }
     };
     env.spawn("data directory", task).detach();
     Ok(())
+}
+
+/// Returns an inotify descriptor that is readable once `path` may have been moved or deleted.
+#[cfg(target_os = "linux")]
+fn subscribe(path: &Path) -> io::Result<Receiver> {
+    use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+    use std::os::fd::AsFd;
+
+    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
+    for directory in path.ancestors() {
+        let mut events = AddWatchFlags::IN_MOVE_SELF;
+        // An open directory does not report its own deletion.
+        events.set(AddWatchFlags::IN_DELETE, Some(directory) == path.parent());
+        inotify.add_watch(directory, events)?;
+    }
+    Receiver::from_owned_fd_unchecked(inotify.as_fd().try_clone_to_owned()?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn subscribe(_: &Path) -> io::Result<Receiver> {
+    Err(ErrorKind::Unsupported.into())
+}
+
+async fn next_check(env: &Env, events: Option<&Receiver>) {
+    let Some(events) = events else {
+        return env.sleep(UNWATCHED_INTERVAL).await;
+    };
+    if env
+        .timeout(WATCHED_INTERVAL, events.readable())
+        .await
+        .is_ok()
+    {
+        // The events only prompt a check, so they are not parsed.
+        while events.try_read(&mut [0; 4096]).is_ok_and(|bytes| bytes > 0) {}
+    }
 }
 
 /// Skips the shutdown, which would write to the old path. All state survives a crash.
@@ -95,5 +138,26 @@ mod tests {
         fs::remove_dir(&old).unwrap();
         std::os::unix::fs::symlink(&new, &old).unwrap();
         assert_eq!(find(&directory, &old), None);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "moves a directory")]
+    async fn move_of_a_parent_and_deletion_of_the_open_directory_are_reported() {
+        for is_moved in [true, false] {
+            let temp = tempfile::tempdir().unwrap();
+            let path = temp.path().join("old/data");
+            fs::create_dir_all(&path).unwrap();
+            let _open = File::open(&path).unwrap();
+            let events = subscribe(&path).unwrap();
+
+            if is_moved {
+                fs::rename(temp.path().join("old"), temp.path().join("new")).unwrap();
+            } else {
+                fs::remove_dir(&path).unwrap();
+            }
+
+            assert!(nix::unistd::read(&events, &mut [0; 4096]).unwrap() > 0);
+        }
     }
 }
