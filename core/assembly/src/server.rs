@@ -49,6 +49,7 @@ pub(crate) mod certificate_files;
 pub(crate) mod datastore;
 pub(crate) mod etcd;
 pub(crate) mod identity;
+pub(crate) mod inherited_disks;
 pub(crate) mod inherited_nodes;
 mod keyring;
 pub(crate) mod keys;

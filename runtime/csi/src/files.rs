@@ -325,12 +325,7 @@ fn is_listed(path: &Path) -> Result<bool> {
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
-    let listed: io::Result<Vec<_>> =
-        fs::read_dir(directory).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    match listed {
-        Err(e) if is_missing(&e) => Ok(Vec::new()),
-        other => other.map_err(disk_error(directory)),
-    }
+    luthier_fstree::entries(directory).map_err(disk_error(directory))
 }
 
 fn is_missing(error: &io::Error) -> bool {

@@ -7,7 +7,7 @@ use luthier_env::{Env, lock, replace_file};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
 };
 
@@ -28,11 +28,7 @@ struct Shared<T> {
 impl<T: Default + Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
     /// Reads the file. If there is none, the state is the default.
     pub(crate) fn open(path: PathBuf) -> Result<Self, Error> {
-        let state = match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).map_err(|error| Error::new(&path, error))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
-            Err(error) => return Err(Error::new(&path, error)),
-        };
+        let state: T = read(&path).map_err(|error| Error::new(&path, error))?;
         let saved = serde_json::to_string(&state).map_err(|error| Error::new(&path, error))?;
         Ok(Self(Arc::new(Shared {
             path,
@@ -53,6 +49,10 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
             let mut saved = lock(&shared.saved);
             let json = serde_json::to_string(&*lock(&shared.state))?;
             if json != *saved {
+                if *saved == serde_json::to_string(&T::default())? {
+                    // The path may have been free until now, and must not have a foreign file.
+                    read::<T>(&shared.path)?;
+                }
                 replace_file(
                     &shared.path,
                     format!("{MAGIC} {VERSION}\n{json}\n").as_bytes(),
@@ -74,6 +74,13 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         if let Err(error) = self.save(env).await {
             tracing::warn!("{error}");
         }
+    }
+}
+
+fn read<T: Default + DeserializeOwned>(path: &Path) -> io::Result<T> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        text => parse(&text?),
     }
 }
 
@@ -120,5 +127,20 @@ mod tests {
             let error = error_chain(&StateFile::<Vec<u8>>::open(path.clone()).unwrap_err());
             assert!(error.contains(cause), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn foreign_file_that_appears_before_the_first_write_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state");
+        let file = StateFile::<Vec<u8>>::open(path.clone()).unwrap();
+        fs::write(&path, "mine").unwrap();
+
+        file.lock().push(7);
+        file.save(&Env::real()).await.unwrap_err();
+        assert_eq!(fs::read(&path).unwrap(), b"mine");
+
+        fs::remove_file(&path).unwrap();
+        file.save(&Env::real()).await.unwrap();
     }
 }

@@ -4,6 +4,8 @@ mod ledger;
 mod pull;
 mod volumes;
 
+pub(crate) use volumes::is_volume_name;
+
 use crate::{
     DockerOptions,
     client::{Client, if_found},

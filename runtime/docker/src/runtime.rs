@@ -103,7 +103,8 @@ impl DockerRuntime {
                 firewall::sync(&options.owner, &[])?;
             }
             engine.cgroups.remove("")?;
-            luthier_fstree::remove(options.directory.join("volumes"))?;
+            let volumes = options.directory.join("volumes");
+            luthier_fstree::remove_matching(&volumes, crate::images::is_volume_name)?;
             luthier_fstree::remove(options.cdi_nodes())?;
             fs::remove_file(options.directory.join("runtime.json"))
         };

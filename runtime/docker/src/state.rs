@@ -146,7 +146,7 @@ impl Table {
         let mut table = Self::default();
         for file in fs::read_dir(directory)? {
             let file = file?;
-            if !file.file_type()?.is_dir() {
+            if !file.file_type()?.is_dir() || !luthier_fstree::is_generated_name(file.file_name()) {
                 continue;
             }
             let id = file.file_name().to_string_lossy().into_owned();

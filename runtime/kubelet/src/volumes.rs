@@ -103,6 +103,11 @@ pub(crate) async fn prepare(
     if let Some(disk) = storage.runtime.memory_disk() {
         return simulated::prepare(storage.events, disk, pod, (fetched, refs), all);
     }
+    if all && let Some(check) = &storage.directories.host_path_check {
+        for path in volumes(pod).filter_map(|volume| host_path::written_path(pod, volume)) {
+            check(path).map_err(|e| e.to_string())?;
+        }
+    }
     let locked = responsiveness::lock_pod(storage.directories, uid_of(pod)).await;
     let Some(directory) = locked.map_err(|e| e.to_string())? else {
         return Ok(None);

@@ -279,7 +279,9 @@ impl ContentStore {
         for layer in fs::read_dir(&layers)? {
             unused.insert(layer?.file_name());
         }
-        unused.retain(|name| !used.contains(&*name.to_string_lossy()));
+        unused.retain(|name| {
+            luthier_fstree::is_generated_name(name) && !used.contains(&*name.to_string_lossy())
+        });
         // The usual case, after each container, in which reading all the others would be wasted
         if unused.is_empty() {
             return Ok(());
@@ -322,6 +324,11 @@ impl ContentStore {
         let (mut records, mut damaged, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
         for entry in fs::read_dir(self.root.join("images"))? {
             let path = entry?.path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let id = name.split_once(".json").map(|(id, _)| id);
+            if !id.is_some_and(luthier_fstree::is_generated_name) {
+                continue;
+            }
             match fs::read(&path).map(|bytes| Record::decode(&bytes)) {
                 Ok(Ok(record)) if self.record_path(&record.id) == path => records.push(record),
                 Ok(Ok(_)) => damaged.push((path, "an interrupted write".into())),
@@ -405,4 +412,32 @@ fn sync_tree(root: &Path) -> io::Result<()> {
         return Ok(nix::unistd::syncfs(File::open(root)?)?);
     }
     paths.iter().try_for_each(|path| sync(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collection_removes_leftovers_and_keeps_the_users_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ContentStore::open(dir.path().to_owned()).unwrap();
+        let leftover = store.layer(&"a".repeat(24));
+        fs::create_dir(&leftover).unwrap();
+        let foreign = [
+            "images/notes.json",
+            "layers/mine/notes",
+            "volumes/mine/notes",
+        ]
+        .map(|path| dir.path().join(path));
+        for path in &foreign {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "mine").unwrap();
+        }
+
+        store.collect();
+
+        assert!(!leftover.exists());
+        assert!(foreign.iter().all(|path| path.exists()));
+    }
 }

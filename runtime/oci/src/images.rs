@@ -103,7 +103,8 @@ impl Images {
         let all = fs::read_dir(self.content.containers());
         for entry in all.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !containers.contains(&name)
+            if luthier_fstree::is_generated_name(&name)
+                && !containers.contains(&name)
                 && let Err(error) = luthier_fstree::remove(entry.path())
             {
                 tracing::warn!(container = name, %error, "cannot remove a writable layer");

@@ -295,6 +295,6 @@ fn may_run() -> std::result::Result<(), String> {
 pub async fn purge(env: &Env, options: &Options) -> Result<()> {
     ProcessRuntime::purge(env, &options.process).await?;
     let written = options.data_dir.join("containers");
-    luthier_fstree::remove(&written)
+    luthier_fstree::remove_matching(&written, |name| luthier_fstree::is_generated_name(name))
         .map_err(|e| Error::failed("remove", written.display().to_string(), e))
 }

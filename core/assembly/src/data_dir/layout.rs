@@ -1,8 +1,8 @@
 //! The paths at which Luthier creates something in a data directory.
 //!
 //! A path in this table only makes a file a candidate. It is Luthier's if the
-//! [record](super::ownership) lists it, or if it has its [`Proof`]. A directory in the table counts
-//! with all that is in it.
+//! [record](super::ownership) lists it, or if it has its [`Proof`]. In a directory of the table, the
+//! entries that the proof names are Luthier's, with all that is in them.
 
 use super::proof::{
     Pattern,
@@ -43,12 +43,21 @@ pub(super) const KEYS: [&str; 3] = [
     "pki/sealing-key.pem",
     "pki/token-key.pem",
 ];
+/// The files that count with any mode, like the [`KEYS`]: a user may write them, or the umask applies.
+pub(super) const OF_ANY_MODE: [Pattern; 6] = [
+    "*/lock",
+    "lock-gate",
+    "node-name",
+    "node-takeover",
+    "pki/rotate",
+    "store/*",
+];
 /// The default directory of local volumes.
 pub(super) const VOLUMES: &str = "storage";
 
 const BLANK: Proof = Begins(&[]);
 const CREDENTIALS: Proof = Content(is_certificate_with_key);
-const GENERATED: Proof = Holds(&["#", "#.*"]);
+const GENERATED: Proof = Holds(&["##", "##*.new"]);
 const HEADER: Proof = Begins(&["luthier-"]);
 const HEX: Proof = Content(|text| is_hex_or(text, "-"));
 const SNAPSHOT: Proof = Begins(&["LUTHSNAP"]);
@@ -125,7 +134,7 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("agent/device-allocations", Worker, HEADER),
     ("agent/device-claims", Worker, HEADER),
     ("agent/device-plugins", Shared, OF_AGENT),
-    ("agent/disks", Worker, OF_AGENT),
+    ("agent/disks", Worker, GENERATED),
     ("agent/logs", Worker, Holds(&["*_*_#"])),
     ("agent/plugins", Shared, OF_AGENT),
     ("agent/plugins_registry", Shared, OF_AGENT),
@@ -144,18 +153,18 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("storage/pvc-#_*", Shared, Stored),
 
     ("containers/containers", Images, GENERATED),
-    ("containers/images", Images, Holds(&["#.json*"])),
+    ("containers/images", Images, Holds(&["##.json*"])),
     ("containers/ingest", Images, Holds(&["work-*", "trash-*", "probe", "*#*"])),
-    ("containers/layers", Images, Holds(&["*#", TEMPORARY])),
+    ("containers/layers", Images, Holds(&["##", TEMPORARY])),
     ("containers/volumes", Images, GENERATED),
     ("cri.json", Worker, Json("\"confDir\"")),
     ("cri/cdi", Shared, Beside(&["cri.json"], &Holds(&["*"]))),
-    ("cri/pulls-v1.json", Worker, Begins(&["{", "["])),
+    ("cri/pulls-v1.json", Worker, Json("\"private\"")),
     ("docker/runtime.json", Docker, NAMED),
     ("docker/cdi", Docker, OF_DOCKER),
-    ("docker/containers", Docker, OF_DOCKER),
-    ("docker/images.json", Docker, Begins(&["{", "["])),
-    ("docker/volumes", Docker, OF_DOCKER),
+    ("docker/containers", Docker, Beside(&["docker/runtime.json"], &GENERATED)),
+    ("docker/images.json", Docker, Json("\"images\"")),
+    ("docker/volumes", Docker, Beside(&["docker/runtime.json"], &Holds(&["sha*-##", "luthier_*"]))),
 
     ("cni/lock", Shared, BLANK),
     ("cni/options", Network, Json("\"conf_dir\"")),

@@ -4,6 +4,9 @@
 //! later. So a crash before the record is saved loses nothing, and a free path stays the user's to
 //! take. A part checks its paths before it starts, and a later write checks its own again.
 //!
+//! Many proofs are weak, and an empty file has them all. So once there is a record, a new file must
+//! also name Luthier in its content, or have the private mode with which Luthier creates files.
+//!
 //! Paths are relative, so the record holds for a moved or copied directory. Without a record, a
 //! directory that has been used is adopted by the proofs of the [layout](super::layout).
 
@@ -14,7 +17,7 @@ mod volumes;
 
 use super::{
     DataDir, explain,
-    layout::{KEYS, LAYOUT, Part},
+    layout::{KEYS, LAYOUT, OF_ANY_MODE, Part},
     proof::{Proof, beginning, fits, names},
 };
 use crate::{Error, ErrorKind};
@@ -56,6 +59,24 @@ struct Candidate {
     path: String,
     part: Part,
     proof: Proof,
+}
+
+impl Candidate {
+    /// Returns whether this is a regular file that is Luthier's neither by its mode nor by a header.
+    fn is_look_alike(&self, root: &Path) -> bool {
+        let mut exempt = OF_ANY_MODE.into_iter().chain(KEYS);
+        if self.part == Part::Directory || exempt.any(|pattern| fits(pattern, &self.path)) {
+            return false;
+        }
+
+        // The lock shows what `chmod -R`, or a file system without modes, makes of a private file.
+        let path = root.join(&self.path);
+        let shared_bits = |file: &Path| fs::metadata(file).map_or(0, |found| found.mode() & 0o077);
+        let added_bits = shared_bits(&path) & !shared_bits(&root.join(super::LOCK_FILE));
+        added_bits != 0
+            && beginning(&path)
+                .is_some_and(|text| !text.contains("luthier") && !text.contains("LUTH"))
+    }
 }
 
 impl DataDir {
@@ -197,6 +218,9 @@ impl Ownership {
         let Record { owned, foreign, .. } = &mut self.record;
         for found in candidates(&self.root) {
             if owned.contains(&found.path) || foreign.contains(&found.path) {
+                continue;
+            }
+            if self.saved.is_some() && found.is_look_alike(&self.root) {
                 continue;
             }
             let path = self.root.join(&found.path);
@@ -370,10 +394,7 @@ fn matching(root: &Path, pattern: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns whether `path` is missing, an empty directory, or the root of an empty disk.
+/// Returns whether `path` is known to be vacant.
 fn is_vacant(path: &Path) -> bool {
-    match fs::read_dir(path) {
-        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|e| e.file_name() == "lost+found")),
-        Err(error) => error.kind() == io::ErrorKind::NotFound && !path.is_symlink(),
-    }
+    luthier_fstree::is_vacant(path).unwrap_or(false)
 }

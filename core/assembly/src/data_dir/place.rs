@@ -14,6 +14,7 @@ mod copy;
 #[cfg(feature = "server")]
 mod heartbeats;
 mod record;
+mod renamed;
 #[cfg(test)]
 mod tests;
 #[cfg(all(feature = "server", feature = "net-linux"))]
@@ -31,7 +32,6 @@ use crate::{Error, ErrorKind::DataDir as Kind};
 use record::{Original, Record};
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 use users::{NODE_DIR, Use, Users};
@@ -41,7 +41,7 @@ const KERNEL_TRACES: [&str; 3] = ["runtimes", "namespaces", "network/ipam"];
 /// The same for the containers of a daemon, which outlast a reboot.
 const DAEMON_TRACES: [&str; 2] = ["cri.json", "docker/runtime.json"];
 /// The way to take an original out of its copy's sight, which can be undone.
-const RETIREMENT: &str = "rename it (at a disk's root, move its files into a new subdirectory)";
+const RETIREMENT: &str = "give it a name that ends in `.retired` (at a disk's root, move its files into a new subdirectory)";
 
 /// The relation of a directory to the place where it was last used.
 enum Finding {
@@ -214,10 +214,7 @@ fn has_id(dir: &Path, id: &str) -> bool {
     file.is_file() && read_id(&file).is_ok_and(|found| found.as_deref() == Some(id))
 }
 
-/// Returns whether both paths lead to one file, through whatever links and mounts.
+/// Returns whether both paths are known to lead to one file.
 fn is_same_file(a: &Path, b: &Path) -> bool {
-    match (fs::metadata(a), fs::metadata(b)) {
-        (Ok(a), Ok(b)) => a.dev() == b.dev() && a.ino() == b.ino(),
-        _ => false,
-    }
+    luthier_fstree::is_same_file(a, b).unwrap_or(false)
 }

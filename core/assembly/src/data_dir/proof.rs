@@ -1,12 +1,7 @@
 //! The tests by which a file that no record lists is recognized as Luthier's.
 
 use serde::de::IgnoredAny;
-use std::{
-    fs::{self, File},
-    io::Read,
-    os::unix::fs::FileTypeExt,
-    path::Path,
-};
+use std::{fs::File, io::Read, os::unix::fs::FileTypeExt, path::Path};
 
 const MAX_TESTED_BYTES: u64 = 32 << 10;
 const MIN_GENERATED_DIGITS: usize = 8;
@@ -54,6 +49,15 @@ impl Proof {
         }
     }
 
+    /// Returns the names that Luthier gives to the entries of a directory with this proof.
+    pub(super) fn own_entries(self) -> Option<&'static [Pattern]> {
+        match self {
+            Self::Beside(_, proof) => proof.own_entries(),
+            Self::Holds(all) => Some(all),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_of_directory(self) -> bool {
         match self {
             Self::Beside(_, proof) => proof.is_of_directory(),
@@ -74,8 +78,8 @@ pub(super) fn fits(pattern: &str, name: &str) -> bool {
 
 /// Returns the names in a directory. What cannot be listed is not Luthier's to touch.
 pub(super) fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok())
+    let found = luthier_fstree::names(directory).unwrap_or_default();
+    found.into_iter().filter_map(|name| name.into_string().ok())
 }
 
 /// Returns the beginning of a regular file, without the zeros that a power cut leaves at its end.

@@ -3,7 +3,7 @@
 //! Its Nodes list their addresses, and they accept its keys. So it connects to a kubelet only once
 //! that has renewed its Lease in this store. Times are compared for equality, as clocks may differ.
 
-use super::served::Resources;
+use super::{inherited_disks, served::Resources};
 use crate::{DataDir, Error, ErrorKind};
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -43,7 +43,7 @@ pub(crate) struct InheritedNodes {
 }
 
 impl InheritedNodes {
-    /// Returns `None` for a store that was never copied or restored.
+    /// Returns `None` for a store that cannot be a copy. After a reboot, any may be a clone.
     pub(crate) fn of(
         env: &Env,
         data: &DataDir,
@@ -65,7 +65,7 @@ impl InheritedNodes {
         })))
     }
 
-    /// Reads the heartbeats. Call it before any node can reach the API.
+    /// Reads the heartbeats and protects the disks. Call it before any node can reach the API.
     pub(crate) async fn load(
         &self,
         client: Client,
@@ -76,10 +76,12 @@ impl InheritedNodes {
         let leases = Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE);
         let listed = leases.list(&ListParams::default().match_any()).await;
         let listed = listed.map_err(|e| Error::caused(ErrorKind::Request, &e))?;
-        let current = listed
+        let current: BTreeMap<_, _> = listed
             .iter()
-            .filter_map(|lease| lease.metadata.name.clone().zip(heartbeat(lease)));
-        *lock(&self.silent) = data.inherited_heartbeats(current.collect(), own_node)?;
+            .filter_map(|lease| lease.metadata.name.clone().zip(heartbeat(lease)))
+            .collect();
+        *lock(&self.silent) = data.inherited_heartbeats(current, own_node)?;
+        inherited_disks::protect(&self.env, client.clone(), data, resources).await?;
 
         let client = Arc::new(client);
         self.client.get_or_init(|| Arc::downgrade(&client));
@@ -146,8 +148,8 @@ impl<D: NodeDialer> NodeDialer for GuardedDialer<D> {
         let confirming = self.nodes.confirm(node);
         let Ok(confirmed) = self.nodes.env.timeout(REPORT_TIMEOUT, confirming).await else {
             return Err(io::Error::other(format!(
-                "node {} has not reported to this restored or copied server, so the kubelet at its \
-                 address may be the original cluster's",
+                "node {} has not reported to this restored or copied server, or not since the \
+                 server's reboot, so the kubelet at its address may be another cluster's",
                 node.name
             )));
         };

@@ -9,12 +9,16 @@ use luthier_core::{Options, Runner};
 use luthier_env::lock;
 use luthier_kubelet::Builder;
 use std::{
+    fs::{self, Permissions},
     io,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Mutex,
     time::Duration,
 };
+
+/// The mode bit of a directory that all users share, such as `/tmp`.
+const STICKY_BIT: u32 = 0o1000;
 
 /// Adds the controller that creates and removes volume directories, and returns their places.
 pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Error> {
@@ -29,13 +33,11 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     let root = VolumeRoots::claim(&cx.data, &cx.name, wanted)?;
     let roots = VolumeRoots::of(cx.data.path())?;
 
-    // The mode of a directory that the user has created is not the node's to change.
-    if is_open_to_others(&root) {
-        let root = root.display();
-        warn!(
-            "other users of this machine can read and write the volumes in {root}: run \
-             `chmod o-rwx {root}`, or choose another storage path"
-        );
+    // Pods without a claim can run all the same.
+    let default = cx.data.join("storage");
+    let has_volumes = luthier_fstree::readable_entries(&root).any(|path| has_prefix(&path, "pvc-"));
+    if has_volumes && let Err(error) = close_to_others(&root, &default) {
+        warn!("{error}");
     }
 
     let own = roots.clone();
@@ -46,8 +48,10 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     });
     // Tasks run side by side, and each may update the record.
     let disks = Mutex::new(roots.clone());
-    let directories = directories
-        .with_root_check(move |root| lock(&disks).check_disk(root).map_err(io::Error::other));
+    let directories = directories.with_root_check(move |root| {
+        lock(&disks).check_disk(root).map_err(io::Error::other)?;
+        close_to_others(root, &default)
+    });
     let kubelet_root = cx.data.join(KUBELET_DIR);
     let directories =
         directories.with_deletion_check(move |path| check_deletion(&kubelet_root, path));
@@ -77,6 +81,45 @@ fn check_deletion(kubelet_root: &Path, path: &Path) -> io::Result<()> {
     })
 }
 
+/// Takes other users' access to `root` away. Fails if they may need it for something else, which is
+/// never assumed of `default`, the data directory's `storage`.
+fn close_to_others(root: &Path, default: &Path) -> io::Result<()> {
+    if !is_open_to_others(root) {
+        return Ok(());
+    }
+    let shown = root.display();
+    let refusal = |cause: &str| {
+        io::Error::other(format!(
+            "other users of this machine can reach the volumes in {shown} ({cause}): run \
+             `chmod o-rwx {shown}`, or choose another storage path"
+        ))
+    };
+
+    // `storage` may be a link to a directory that has other uses.
+    let is_default = luthier_fstree::is_same_file(root, default).unwrap_or(false)
+        && root.canonicalize()?.ends_with("storage");
+    let has_only_volumes = luthier_fstree::entries(root)?.iter().all(|path| {
+        ["pvc-", ".luthier-", "lost+found"]
+            .iter()
+            .any(|prefix| has_prefix(path, prefix))
+    });
+    let is_for_volumes = is_default || has_only_volumes;
+    let mode = root.metadata()?.mode();
+    if !is_for_volumes || mode & STICKY_BIT != 0 {
+        return Err(refusal("it has other uses, so its mode was kept"));
+    }
+
+    fs::set_permissions(root, Permissions::from_mode(mode & 0o7770))
+        .map_err(|error| refusal(&error.to_string()))?;
+    warn!("closed {shown} to other users, who could read and write the volumes in it");
+    Ok(())
+}
+
+fn has_prefix(path: &Path, prefix: &str) -> bool {
+    let name = path.file_name().unwrap_or_default();
+    name.as_encoded_bytes().starts_with(prefix.as_bytes())
+}
+
 /// Returns whether any user can reach the volumes in `root`, which are world-writable.
 fn is_open_to_others(root: &Path) -> bool {
     let is_searchable = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
@@ -91,6 +134,15 @@ pub(super) fn configure(
     roots: VolumeRoots,
 ) -> Result<Builder, Error> {
     let originals = roots.originals(&cx.name)?;
+    let kubelet = kubelet.check_writable_host_paths({
+        let originals = originals.clone();
+        let roots = roots.clone();
+        move |path: &Path| {
+            originals
+                .check_host_path(&roots, path)
+                .map_err(io::Error::other)
+        }
+    });
     Ok(kubelet.locate_local_volumes(move |volume| {
         let created = volume.creation_timestamp().map_or(0, |at| at.0.as_second());
         let created = Duration::from_secs(created.try_into().unwrap_or(0));
@@ -114,10 +166,6 @@ fn locate(roots: &VolumeRoots, volume: &PersistentVolume) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{
-        fs::{self, Permissions},
-        os::unix::fs::PermissionsExt,
-    };
 
     #[test]
     fn volume_on_an_absent_disk_or_behind_a_link_is_not_deleted_until_its_entry_is_removed() {
@@ -161,6 +209,27 @@ mod tests {
             fs::set_permissions(temp.path(), Permissions::from_mode(outer)).unwrap();
             fs::set_permissions(&root, Permissions::from_mode(inner)).unwrap();
             assert_eq!(is_open_to_others(&root), is_open, "{outer:o} {inner:o}");
+        }
+    }
+
+    #[test]
+    fn open_storage_is_closed_or_refused_if_it_has_other_uses() {
+        let temp = tempfile::tempdir_in("/tmp").unwrap();
+        fs::set_permissions(temp.path(), Permissions::from_mode(0o755)).unwrap();
+        let default = temp.path().join("storage");
+
+        for (name, entry, before, after) in [
+            ("storage", "photos", 0o755, 0o750),
+            ("disk", "pvc-1", 0o755, 0o750),
+            ("srv", "photos", 0o755, 0o755),
+            ("tmp", "pvc-1", 0o1777, 0o1777),
+        ] {
+            let root = temp.path().join(name);
+            fs::create_dir_all(root.join(entry)).unwrap();
+            fs::set_permissions(&root, Permissions::from_mode(before)).unwrap();
+
+            assert_eq!(close_to_others(&root, &default).is_ok(), before != after);
+            assert_eq!(root.metadata().unwrap().mode() & 0o7777, after, "{name}");
         }
     }
 }

@@ -9,13 +9,10 @@ use kube::{Config, config::Kubeconfig};
 use luthier::DataDir;
 use std::{
     fs::{self, File},
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 const LOCK_FILE: &str = "lock";
-/// A server opens its lock before it accepts connections.
-const MAX_EARLY_DESCRIPTORS: usize = 64;
 
 /// Fails if the address in `config` is that of a running copy or original of `dir`.
 pub(super) fn check(dir: &Path, config: &Config) -> Outcome {
@@ -32,10 +29,12 @@ pub(super) fn check(dir: &Path, config: &Config) -> Outcome {
     };
 
     let may_be_in_any_network = holder.is_none() && !address.ip().is_loopback();
-    let servers = processes().filter(|pid| may_be_in_any_network || is_in_this_network(*pid));
+    let is_reachable = |other: &Path| {
+        may_be_in_any_network || DataDir::lock_holder(other).is_some_and(is_in_this_network)
+    };
     let url = format!("https://{address}");
-    let mut others = servers.flat_map(locked_dirs);
-    let Some(twin) = others.find(|other| is_twin(other, dir) && serves(other, &url)) else {
+    let mut twins = DataDir::open_twins(dir).into_iter();
+    let Some(twin) = twins.find(|other| is_reachable(other) && serves(other, &url)) else {
         return Ok(());
     };
 
@@ -52,19 +51,6 @@ pub(super) fn check(dir: &Path, config: &Config) -> Outcome {
     .into())
 }
 
-/// Returns whether `other` has the keys of `dir`, without being another server of its cluster.
-fn is_twin(other: &Path, dir: &Path) -> bool {
-    let both = |name: &str| [other, dir].map(|dir| fs::read_to_string(dir.join(name)).ok());
-    let differs = |name: &str| matches!(both(name), [Some(a), Some(b)] if a != b);
-    let inode = |dir: &Path| fs::metadata(dir).map(|it| (it.dev(), it.ino())).ok();
-
-    let has_same_keys = matches!(both("pki/authority.pem"), [Some(a), Some(b)] if a == b);
-    let has_same_etcd =
-        matches!(both("datastore"), [Some(a), Some(b)] if a == b && a.contains("\"etcd\""));
-    let is_fellow = differs("peer-address") || (has_same_etcd && differs("id"));
-    has_same_keys && !is_fellow && inode(other) != inode(dir)
-}
-
 fn serves(dir: &Path, url: &str) -> bool {
     Kubeconfig::read_from(dir.join(FILE_NAME)).is_ok_and(|file| {
         let mut servers = file
@@ -75,23 +61,6 @@ fn serves(dir: &Path, url: &str) -> bool {
     })
 }
 
-fn processes() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
 fn is_in_this_network(pid: i32) -> bool {
     fs::read_link(format!("/proc/{pid}/ns/net")).ok() == fs::read_link("/proc/self/ns/net").ok()
-}
-
-/// Returns the directories whose lock file a process has open.
-fn locked_dirs(pid: i32) -> impl Iterator<Item = PathBuf> {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten();
-    descriptors.take(MAX_EARLY_DESCRIPTORS).filter_map(|entry| {
-        let file = fs::read_link(entry.ok()?.path()).ok()?;
-        let dir = file.parent()?;
-        file.ends_with(LOCK_FILE).then(|| dir.to_owned())
-    })
 }

@@ -7,13 +7,14 @@ mod tests;
 
 use super::{Key, Zone};
 use format::{Header, Line, push_line};
-use luthier_env::{Cancel, Env, Impact, replace_file};
+use luthier_env::{Cancel, Env, Impact, lock, replace_file};
 use luthier_macros::compiled_once;
 use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{self, BufRead, BufReader, Write},
     path::{Path, PathBuf},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -33,6 +34,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 ///   damage, and gives NXDOMAIN only if those were once a whole zone.
 /// - The last valid [customization](Zone::customize) is kept in a second file, whose name has the
 ///   suffix `.custom`.
+/// - A file that another program later creates at either path, while that is free, is not changed.
 ///
 /// # Caveats
 /// Appended lines are not synced, so a power cut can leave older records.
@@ -40,6 +42,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 pub struct ZoneFile {
     path: PathBuf,
     zone: Zone,
+    /// Those of the two paths at which this zone has no file.
+    free_paths: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 /// The sizes of a file after a write.
@@ -57,9 +61,16 @@ impl ZoneFile {
         let file = Self {
             path: path.into(),
             zone,
+            free_paths: Arc::default(),
         };
         let reader = file.clone();
-        let read = env.blocking(move || reader.read()).await;
+        let read = env
+            .blocking(move || {
+                reader.note_presence(&reader.path);
+                reader.note_presence(&customization::path(&reader.path));
+                reader.read()
+            })
+            .await;
         if let Err(error) = read.unwrap_or_else(|e| Err(io::Error::other(e)))
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -160,9 +171,30 @@ impl ZoneFile {
 
     /// Brings the files up to date. Returns `None` if the zone is not whole yet.
     fn save(&self, previous: Option<Saved>) -> io::Result<Option<Saved>> {
-        let customized = customization::save(&customization::path(&self.path), &self.zone);
-        let saved = self.save_records(previous)?;
+        let custom = customization::path(&self.path);
+        let customized = self.change(&custom, || customization::save(&custom, &self.zone));
+        let saved = self.change(&self.path, || self.save_records(previous))?;
         customized.map(|()| saved)
+    }
+
+    /// Calls `write`, unless a foreign file has appeared at `path`.
+    fn change<T>(&self, path: &Path, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        if lock(&self.free_paths).contains(path) && path.symlink_metadata().is_ok() {
+            let why = format!("another program created {}: move it away", path.display());
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
+        let written = write();
+        self.note_presence(path);
+        written
+    }
+
+    fn note_presence(&self, path: &Path) {
+        let found = path.symlink_metadata();
+        if found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            lock(&self.free_paths).insert(path.to_owned());
+        } else {
+            lock(&self.free_paths).remove(path);
+        }
     }
 
     fn save_records(&self, previous: Option<Saved>) -> io::Result<Option<Saved>> {

@@ -76,6 +76,11 @@ impl Saved {
         if *written == wanted {
             return Ok(());
         }
+        // Without records there is no file, so one that has appeared may be the user's.
+        if written.is_empty() && self.path.try_exists()? {
+            decode(&fs::read(&self.path)?).map_err(io::Error::other)?;
+        }
+
         if !wanted.is_empty() {
             self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
             replace_file(&self.path, &serde_json::to_vec(&(MAGIC, VERSION, &wanted))?)?;

@@ -27,7 +27,8 @@ pub(super) struct Ledger {
     directory: Option<PathBuf>,
     key: hmac::Key,
     pulls: Arc<Mutex<Pulls>>,
-    writing: Arc<Mutex<()>>,
+    /// Held during a write. It is true once the file is known to be this ledger's.
+    writing: Arc<Mutex<bool>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -45,13 +46,17 @@ struct Pulls {
 impl Ledger {
     pub(super) fn open(env: &Env, options: &CriOptions) -> Result<Self> {
         let mut pulls = Pulls::default();
+        let mut has_file = false;
         if let Some(path) = options
             .state_dir
             .as_ref()
             .map(|directory| directory.join(FILE))
         {
             match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-                Ok(saved) => pulls = saved,
+                Ok(saved) => {
+                    pulls = saved;
+                    has_file = true;
+                }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => {
                     let why = format!("{e}; without this file, any pod may use any present image");
@@ -68,7 +73,7 @@ impl Ledger {
             directory: options.state_dir.clone(),
             key: hmac::Key::new(hmac::HMAC_SHA256, options.owner.as_bytes()),
             pulls: Arc::new(Mutex::new(pulls)),
-            writing: Arc::default(),
+            writing: Arc::new(Mutex::new(has_file)),
         })
     }
 
@@ -160,10 +165,19 @@ impl Ledger {
         let pulls = self.pulls.clone();
         let writing = self.writing.clone();
         let write = move || {
-            let _turn = lock(&writing);
+            let file = directory.join(FILE);
+            let mut has_file = lock(&writing);
+            if !*has_file && file.symlink_metadata().is_ok() {
+                return Err(io::Error::other(
+                    "this node did not create the file: move it away",
+                ));
+            }
+
             let text = serde_json::to_vec(&*lock(&pulls))?;
             fs::create_dir_all(&directory)?;
-            replace_file(&directory.join(FILE), &text)
+            let written = replace_file(&file, &text);
+            *has_file = file.exists();
+            written
         };
         blocking(&self.env, write)
             .await
@@ -175,4 +189,23 @@ fn push<T: PartialEq>(list: &mut Vec<T>, new: T, limit: usize) {
     list.retain(|old| *old != new);
     list.push(new);
     list.drain(..list.len().saturating_sub(limit));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn foreign_file_that_appears_before_the_first_pull_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = CriOptions::new("unused", "owner");
+        options.state_dir = Some(directory.path().to_owned());
+        let ledger = Ledger::open(&Env::real(), &options).unwrap();
+        let path = directory.path().join(FILE);
+        fs::write(&path, "mine").unwrap();
+
+        ledger.begin("image", None).await.unwrap_err();
+
+        assert_eq!(fs::read(&path).unwrap(), b"mine");
+    }
 }

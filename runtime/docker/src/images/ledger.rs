@@ -38,6 +38,11 @@ impl Ledger {
 
     /// Applies `change`, and syncs the file if anything differs.
     pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> io::Result<T> {
+        if self.images.is_empty() && self.pending.is_empty() {
+            // The path may have been free until now, and must not have a foreign file.
+            record::load::<Self>(&self.path)?;
+        }
+
         let before = self.clone();
         let result = change(self);
         if *self != before {

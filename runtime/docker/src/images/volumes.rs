@@ -125,7 +125,7 @@ impl Volumes {
         for entry in fs::read_dir(&self.directory).into_iter().flatten() {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !self.is_exporting(&name) && !is_bound(&name)? {
+            if is_volume_name(&name) && !self.is_exporting(&name) && !is_bound(&name)? {
                 luthier_fstree::remove(entry.path())?;
             }
         }
@@ -169,6 +169,14 @@ impl Volumes {
         .or_else(|e| umount2(target, MntFlags::MNT_DETACH).and(Err(e)))?;
         Ok(true)
     }
+}
+
+/// Returns whether `name` is that of an export or of an unpacked image.
+pub(crate) fn is_volume_name(name: &str) -> bool {
+    let id = name
+        .strip_prefix("luthier_export_")
+        .or_else(|| name.strip_prefix("sha256-"));
+    id.is_some_and(luthier_fstree::is_generated_name)
 }
 
 fn is_mount_point(path: &Path) -> io::Result<bool> {

@@ -15,6 +15,9 @@ use tokio::sync::OwnedMutexGuard;
 pub(crate) type VolumeLocator =
     Arc<dyn Fn(&PersistentVolume) -> std::io::Result<Option<PathBuf>> + Send + Sync>;
 
+/// A function that rejects a `hostPath` to which pods must not write.
+pub(crate) type HostPathCheck = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+
 /// The directories of the node's pods and their logs.
 #[derive(Clone)]
 pub(crate) struct Directories {
@@ -25,6 +28,7 @@ pub(crate) struct Directories {
     visible_root: Option<PathBuf>,
     pub(crate) log_links: Option<Arc<LogLinks>>,
     volume_locator: Option<VolumeLocator>,
+    pub(crate) host_path_check: Option<HostPathCheck>,
     locks: Arc<KeyedLocks>,
 }
 
@@ -43,6 +47,7 @@ impl Directories {
             visible_root: None,
             log_links: None,
             volume_locator: None,
+            host_path_check: None,
             locks: Arc::default(),
         }
     }
@@ -57,16 +62,21 @@ impl Directories {
         self
     }
 
+    pub(crate) fn with_host_path_check(mut self, check: Option<HostPathCheck>) -> Self {
+        self.host_path_check = check;
+        self
+    }
+
     /// Replaces the path of each `local` or `hostPath` volume with the one that it has on this node.
-    pub(crate) async fn locate_volumes(&self, mut fetched: Fetched) -> Result<Fetched, String> {
+    pub(crate) async fn locate_volumes(&self, mut fetched: Fetched) -> io::Result<Fetched> {
         let locator = self.volume_locator.clone();
         let Some(locator) = locator.filter(|_| !fetched.claims.is_empty()) else {
             return Ok(fetched);
         };
 
-        let located = self.env.blocking(move || {
+        let located = self.env.blocking(move || -> io::Result<Fetched> {
             for volume in fetched.claims.values_mut() {
-                let found = locator(volume).map_err(|error| error.to_string())?;
+                let found = locator(volume)?;
                 let (Some(found), Some(spec)) = (found, &mut volume.spec) else {
                     continue;
                 };
@@ -78,9 +88,7 @@ impl Directories {
             }
             Ok(fetched)
         });
-        located
-            .await
-            .map_err(|e| format!("locating the local volumes: {e}"))?
+        located.await.map_err(io::Error::other)?
     }
 
     pub(crate) fn with_log_links(mut self, links: Option<LogLinks>) -> Self {

@@ -38,6 +38,7 @@ impl IdRanges {
             .into_iter()
             .flatten()
             .flatten()
+            .filter(|entry| entry.path().is_dir())
         {
             let path = entry.path().join(FILE_NAME);
             luthier_env::refuse_newer_format(&path, RECORD_PREFIX)?;

@@ -5,7 +5,7 @@ use crate::{
     agent::{
         config::{ClusterDns, PodConfig, ResolvConf},
         device_manager::DeviceManager,
-        directories::{LogLinks, VolumeLocator},
+        directories::{HostPathCheck, LogLinks, VolumeLocator},
         pages::Pages,
         volume_plugin::VolumePlugin,
         watches::VolumeWatches,
@@ -75,6 +75,7 @@ pub struct Builder {
     pub(super) root: Option<PathBuf>,
     pub(super) visible_root: Option<PathBuf>,
     pub(super) volume_locator: Option<VolumeLocator>,
+    pub(super) host_path_check: Option<HostPathCheck>,
     pub(super) log_links: Option<LogLinks>,
     pub(super) addresses: NodeAddresses,
     pub(super) labels: BTreeMap<String, String>,
@@ -143,6 +144,7 @@ impl Builder {
             root: None,
             visible_root: None,
             volume_locator: None,
+            host_path_check: None,
             log_links: None,
             addresses: NodeAddresses::new([[127, 0, 0, 1].into()]),
             labels: BTreeMap::new(),
@@ -211,6 +213,17 @@ impl Builder {
         locate: impl Fn(&PersistentVolume) -> std::io::Result<Option<PathBuf>> + Send + Sync + 'static,
     ) -> Self {
         self.volume_locator = Some(Arc::new(locate));
+        self
+    }
+
+    /// Calls `check` with each `hostPath` in a pod's spec that a container mounts for writing, before
+    /// the pod's volumes are set up. It must not block. After an error, which becomes an event, the
+    /// pod waits.
+    pub fn check_writable_host_paths(
+        mut self,
+        check: impl Fn(&std::path::Path) -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.host_path_check = Some(Arc::new(check));
         self
     }
 

@@ -97,7 +97,8 @@ async fn pod_uids(agent: &Agent) -> BTreeSet<String> {
             .into_iter()
             .flatten()
             .flatten();
-        uids.extend(entries.filter_map(|entry| entry.file_name().into_string().ok()));
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        uids.extend(names.filter(|name| luthier_fstree::is_generated_name(name)));
     }
     uids
 }

@@ -237,6 +237,7 @@ impl Builder {
             directories: Directories::new(self.env.clone(), self.root)
                 .with_visible_root(self.visible_root)
                 .with_volume_locator(self.volume_locator)
+                .with_host_path_check(self.host_path_check)
                 .with_log_links(self.log_links),
             env: self.env,
             client: self.client,

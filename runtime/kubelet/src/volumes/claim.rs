@@ -7,13 +7,10 @@
 //! Pods of earlier releases lack that record. Their path must exist, and agree with their bind
 //! mount if they have one. Every function that takes a path blocks.
 
-use super::{
-    disks, host_path, layout, record,
-    sharing::{entries, links_to},
-};
+use super::{disks, host_path, layout, record, sharing::links_to};
 use crate::agent::volume_plugin::VolumeSource;
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
-use luthier_fstree::is_mount_point;
+use luthier_fstree::{entries, is_mount_point};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{

@@ -6,8 +6,8 @@
 //!
 //! Every function blocks.
 
-use super::{record, sharing::entries};
-use luthier_fstree::MountTable;
+use super::record;
+use luthier_fstree::{MountTable, entries};
 use serde::Deserialize;
 use serde_json::json;
 use std::{

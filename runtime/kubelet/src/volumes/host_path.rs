@@ -2,7 +2,8 @@
 //!
 //! Source: `pkg/volume/hostpath/host_path.go`.
 
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Volume};
+use crate::spec::{containers::pod_containers, is_host_program};
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use std::{
     fs::{self, Permissions},
     io,
@@ -84,6 +85,20 @@ pub(super) fn is_root(volume: &Volume) -> bool {
     source.is_some_and(|host| host.path == "/" && host.type_.as_deref() == Some("Directory"))
 }
 
+/// Returns the path of a `hostPath` volume that a container mounts for writing. The root directory
+/// does not count for a host program, which has it in any case.
+pub(super) fn written_path<'a>(pod: &Pod, volume: &'a Volume) -> Option<&'a Path> {
+    let source = volume.host_path.as_ref()?;
+    let is_written = pod_containers(pod).iter().any(|entry| {
+        if is_root(volume) && is_host_program(entry) {
+            return false;
+        }
+        let mut mounts = entry.container.volume_mounts.iter().flatten();
+        mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
+    });
+    is_written.then(|| Path::new(&source.path))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,6 +173,23 @@ mod tests {
             ("../x", "", false),
         ] {
             assert_eq!(check(name, type_), ok, "{name} {type_}");
+        }
+    }
+
+    #[test]
+    fn host_path_is_written_only_through_a_mount_that_is_not_read_only() {
+        for is_read_only in [true, false] {
+            let pod = serde_json::json!({ "spec": {
+                "containers": [{
+                    "name": "main",
+                    "volumeMounts": [{ "name": "v", "mountPath": "/v", "readOnly": is_read_only }],
+                }],
+                "volumes": [{ "name": "v", "hostPath": { "path": "/srv" } }],
+            }});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let volume = crate::spec::volumes(&pod).next().unwrap();
+
+            assert_eq!(written_path(&pod, volume).is_none(), is_read_only);
         }
     }
 }

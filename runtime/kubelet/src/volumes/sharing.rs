@@ -12,6 +12,7 @@ use crate::{
     lifecycle::record::Life,
 };
 use luthier_env::{Env, lock};
+use luthier_fstree::entries;
 use luthier_runtime::ContainerRuntime;
 use std::{
     fs, io,
@@ -135,16 +136,4 @@ fn other_pods_with_link(pod_dir: &Path, target: &Path) -> io::Result<Vec<String>
 
 pub(super) fn links_to(link: &Path, target: &Path) -> bool {
     fs::read_link(link).is_ok_and(|there| there == target)
-}
-
-/// Lists a directory, which its pod's removal may take away at any time.
-pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    use io::ErrorKind::{NotADirectory, NotFound};
-
-    let listed: io::Result<Vec<_>> =
-        fs::read_dir(directory).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    match listed {
-        Err(e) if matches!(e.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
-        other => other,
-    }
 }

@@ -96,8 +96,11 @@ impl ContentStore {
     pub(super) fn abandoned_volumes(&self) -> io::Result<Vec<Lease>> {
         let mut abandoned = Vec::new();
         for volume in fs::read_dir(self.volumes())? {
-            let path = volume?.path();
-            if matches!(fs::exists(path.join("target")), Ok(false)) {
+            let volume = volume?;
+            let path = volume.path();
+            if luthier_fstree::is_generated_name(volume.file_name())
+                && matches!(fs::exists(path.join("target")), Ok(false))
+            {
                 abandoned.push(Lease::trash(&self.ingest(), &path)?);
             }
         }

@@ -6,10 +6,11 @@ use crate::{
     data_dir::{
         explain,
         layout::{INPUTS, LAYOUT, Part, TEMPORARY, VOLUMES},
+        proof::{Pattern, Proof, fits},
     },
 };
 use luthier_env::lock;
-use luthier_fstree::MountTable;
+use luthier_fstree::{MountTable, names};
 use std::{
     collections::BTreeSet,
     fs, io,
@@ -54,7 +55,8 @@ impl DataDir {
         remove(root, FILE)?;
 
         let mut kept = Vec::new();
-        for name in names(root)? {
+        for name in names(root).map_err(|e| explain(root, &e))? {
+            let name = PathBuf::from(name);
             let path = root.join(&name);
             let is_shared = name.to_str().is_some_and(|name| directories.contains(name));
             if !is_shared || path.is_symlink() || !path.is_dir() {
@@ -87,9 +89,10 @@ impl DataDir {
         let used = BTreeSet::from_iter(owned.flat_map(|own| Path::new(own).ancestors()));
         let mut foreign = Vec::new();
         for directory in directories.iter().filter(|name| self.join(name).is_dir()) {
-            for name in names(&self.join(directory))? {
+            let whole = self.join(directory);
+            for name in names(&whole).map_err(|e| explain(&whole, &e))? {
                 let path = Path::new(directory).join(&name);
-                if !used.contains(&*path) && !super::fits(TEMPORARY, &name.to_string_lossy()) {
+                if !used.contains(&*path) && !fits(TEMPORARY, &name.to_string_lossy()) {
                     foreign.push(self.join(path));
                 }
             }
@@ -109,28 +112,35 @@ impl DataDir {
 }
 
 impl Ownership {
-    fn remove_below(&self, directory: &str) -> Result<(), Error> {
+    fn remove_below(&mut self, directory: &str) -> Result<(), Error> {
         // Only paths that were found here, so that no record can point outside the directory.
         let mut found = candidates(&self.root);
         // The ID is last, so that the directory is still recognized after a failure.
         found.sort_by_key(|c| (c.part == Part::Directory, c.path == "id"));
-        let found = found
-            .into_iter()
-            .map(|c| (c.path, c.proof.is_of_directory()));
+        let found = found.into_iter().map(|c| (c.path, c.proof));
         // A restored volume may have any name.
-        let volumes = matching(&self.root, &format!("{VOLUMES}/*"));
-        let volumes = volumes
-            .into_iter()
-            .filter(|path| self.owns(path))
-            .map(|path| (path, true));
+        let mut volumes = matching(&self.root, &format!("{VOLUMES}/*"));
+        volumes.retain(|path| self.owns(path));
+        let volumes = volumes.into_iter().map(|path| (path, Proof::Stored));
 
-        for (path, is_tree) in volumes.chain(found) {
+        for (path, proof) in volumes.chain(found) {
+            let is_tree = proof.is_of_directory();
             let whole = self.root.join(&path);
             if !Path::new(&path).starts_with(directory) || (whole.is_dir() && !is_tree) {
                 continue;
             }
             let is_empty = fs::read_dir(&whole).is_ok_and(|mut entries| entries.next().is_none());
-            if self.owns(&path) || (is_empty && !path.starts_with(VOLUMES)) {
+            // A directory at the top level is a staging area, and is removed whole.
+            let own_entries = proof.own_entries().filter(|_| path.contains('/'));
+            if let Some(patterns) = own_entries
+                && self.owns(&path)
+                && whole.is_dir()
+            {
+                if !is_linked(&whole) {
+                    remove_entries(&whole, patterns).map_err(|e| explain(&whole, &e))?;
+                    self.record.owned.remove(&path);
+                }
+            } else if self.owns(&path) || (is_empty && !path.starts_with(VOLUMES)) {
                 remove(&self.root, &path)?;
             }
         }
@@ -156,17 +166,19 @@ fn check_mounts(root: &Path) -> Result<(), Error> {
 /// Removes a file or a tree, unless it is a link or behind one.
 fn remove(root: &Path, path: &str) -> Result<(), Error> {
     let path = root.join(path);
-    if path.ancestors().take(2).any(Path::is_symlink) {
+    if is_linked(&path) {
         return Ok(());
     }
     luthier_fstree::remove(&path).map_err(|e| explain(&path, &e))
 }
 
-fn names(directory: &Path) -> Result<BTreeSet<PathBuf>, Error> {
-    let listed: io::Result<_> = fs::read_dir(directory).and_then(|entries| {
-        entries
-            .map(|entry| Ok(PathBuf::from(entry?.file_name())))
-            .collect()
-    });
-    listed.map_err(|e| explain(directory, &e))
+fn is_linked(path: &Path) -> bool {
+    path.ancestors().take(2).any(Path::is_symlink)
+}
+
+/// Removes the entries that fit a pattern, and then the directory unless it has others.
+fn remove_entries(directory: &Path, patterns: &[Pattern]) -> io::Result<()> {
+    luthier_fstree::remove_matching(directory, |name| {
+        fits(TEMPORARY, name) || patterns.iter().any(|pattern| fits(pattern, name))
+    })
 }

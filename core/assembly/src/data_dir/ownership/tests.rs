@@ -1,10 +1,13 @@
 use super::*;
 use crate::data_dir::{remove_file, write_atomically};
+use std::os::unix::fs::PermissionsExt;
 
+/// Writes a file with the mode of Luthier's own.
 fn write(root: &Path, path: &str, text: &str) {
     let path = root.join(path);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, text).unwrap();
+    fs::write(&path, text).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
 fn kept_by_removal(root: &Path) -> Vec<String> {
@@ -184,4 +187,37 @@ fn closed_directory_has_its_own_entries_and_not_those_of_the_user() {
     drop(DataDir::open(&dir).unwrap());
     write(dir.path(), "position", "luthier-position 1");
     assert_eq!(names.map(has), [true, true, false, false]);
+}
+
+#[test]
+fn later_empty_or_look_alike_file_with_a_users_mode_is_neither_replaced_nor_removed() {
+    for (path, text) in [
+        ("agent/device-claims", ""),
+        ("cluster", "1234\n"),
+        ("cri/pulls-v1.json", "{}"),
+        ("restored", ""),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(&dir).unwrap();
+        write(dir.path(), path, text);
+        fs::set_permissions(data.join(path), fs::Permissions::from_mode(0o644)).unwrap();
+
+        write_atomically(&data.join(path), "new").unwrap_err();
+        drop(data);
+        assert_eq!(kept_by_removal(dir.path()), [path]);
+    }
+}
+
+#[test]
+fn file_beside_the_directory_of_a_pod_or_container_stays_and_one_inside_is_removed() {
+    for tree in ["agent/pods", "containers/containers", "containers/layers"] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(&dir).unwrap());
+        let path = dir.path().join(tree);
+        write(&path, "0123456789abcdef/notes", "mine");
+        write(&path, "20260101/notes", "mine");
+
+        assert_eq!(kept_by_removal(dir.path()), [tree]);
+        assert_eq!(Vec::from_iter(names(&path)), ["20260101"]);
+    }
 }

@@ -3,6 +3,7 @@
 use super::{
     RETIREMENT, authority, has_id, is_same_file,
     record::{Original, Record, write_for_user},
+    renamed::renamed_from,
     users::{Users, entries},
 };
 use crate::{
@@ -48,6 +49,9 @@ pub(super) fn separate(
     original: Original,
 ) -> Result<String, Error> {
     check_nothing_shared(dir, &original.path)?;
+    for renamed in renamed_from(&original.path, dir) {
+        check_nothing_shared(dir, &renamed)?;
+    }
     forget_machine(dir)?;
     info!(
         "{} is a copy of {}, so it gets an ID and pods of its own",
@@ -71,8 +75,10 @@ pub(super) fn separate(
 
 /// Fails while the original of the cluster member in `dir` could run too.
 pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Error> {
-    let in_place = has_id(&original.path, &original.id).then(|| original.path.clone());
-    let other = in_place.or_else(|| Users::survey_all().other_with_id(dir, &original.id));
+    let mut places = vec![original.path.clone()];
+    places.extend(renamed_from(&original.path, dir));
+    let idle = places.into_iter().find(|place| has_id(place, &original.id));
+    let other = idle.or_else(|| Users::survey_all().other_with_id(dir, &original.id));
     // The path in a backup may be that of another cluster on this machine.
     let Some(other) = other.filter(|other| authority(other) == authority(dir)) else {
         return Ok(());

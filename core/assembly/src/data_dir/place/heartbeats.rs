@@ -1,13 +1,25 @@
-//! The record of the heartbeats that came with a copied or restored store.
+//! The record of the heartbeats and disks that came with a copied or restored store.
 
 use super::record::{Inherited, Record};
 use crate::{DataDir, Error};
 use std::collections::BTreeMap;
 
 impl DataDir {
-    /// Returns whether the store was ever copied or restored.
+    /// Returns whether the store may ever have been copied or restored.
     pub(crate) fn has_inherited_store(&self) -> Result<bool, Error> {
         Ok(Record::read(&self.path)?.is_some_and(|record| record.heartbeats.is_some()))
+    }
+
+    /// Returns whether the store may have CSI volumes whose deletion would take another cluster's disks.
+    pub(crate) fn has_inherited_disks(&self) -> Result<bool, Error> {
+        Ok(Record::read(&self.path)?.is_some_and(|record| record.has_inherited_disks))
+    }
+
+    /// Records that the inherited CSI volumes are retained.
+    pub(crate) fn forget_inherited_disks(&self) -> Result<(), Error> {
+        let mut record = Record::of(self)?;
+        record.has_inherited_disks = false;
+        record.write(&self.path)
     }
 
     /// Records and returns those of the `current` heartbeats, by node, that another server received.

@@ -294,3 +294,54 @@ fn volume_follows_a_storage_link_that_is_replaced_once_its_files_are_copied() {
     disk.copy("large", "a/storage");
     assert_eq!(roots.locate(&written), disk.at("a/storage/pvc-1"));
 }
+
+#[test]
+fn copy_of_a_member_sees_its_idle_original_under_another_name() {
+    let disk = Disk::new();
+    disk.copy("a", "b");
+    disk.rename("a", "renamed");
+
+    let error = disk.open("b").check_start(true).unwrap_err().to_string();
+    assert!(error.contains("/renamed"), "{error}");
+
+    disk.rename("renamed", "a.retired");
+    disk.open("b").check_start(true).unwrap();
+}
+
+#[cfg(feature = "worker")]
+#[test]
+fn copy_writes_to_an_outside_host_path_only_once_its_original_is_gone() {
+    let disk = Disk::new();
+    disk.create("a/pki/authority.pem");
+    fs::write(disk.at("a/pki/authority.pem"), &disk.id).unwrap();
+    disk.copy("a", "b");
+    drop(disk.open("b"));
+    let may_write = |dir: &str, path: &str| {
+        let roots = VolumeRoots::of(&disk.at(dir)).unwrap();
+        let originals = roots.originals("node").unwrap();
+        originals.check_host_path(&roots, &disk.at(path)).is_ok()
+    };
+
+    assert!(may_write("a", "outside"));
+    assert!(may_write("b", "b/inside"));
+    assert!(!may_write("b", "outside"));
+    disk.rename("a", "renamed");
+    assert!(!may_write("b", "outside"));
+    luthier_fstree::remove(disk.at("renamed")).unwrap();
+    assert!(may_write("b", "outside"));
+}
+
+#[cfg(feature = "server")]
+#[test]
+fn heartbeats_from_another_boot_count_as_inherited() {
+    let disk = Disk::new();
+    assert!(!disk.open("a").has_inherited_store().unwrap());
+    let file = disk.at("a").join(record::FILE);
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(file, text.replace(&record::boot_id(), "earlier")).unwrap();
+
+    let data = disk.open("a");
+
+    assert!(data.has_inherited_store().unwrap());
+    assert!(!data.has_inherited_disks().unwrap());
+}

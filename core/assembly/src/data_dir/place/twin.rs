@@ -8,9 +8,27 @@ use crate::{
     data_dir::{PEER_ADDRESS_FILE, node_name::name_in, read_id},
 };
 use luthier_net_linux::NodeId;
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 impl DataDir {
+    /// Returns the copies and originals of the server's directory `path` that are open on this
+    /// machine. They have its keys, so TLS cannot tell their servers from its own. Blocks.
+    pub fn open_twins(path: &Path) -> Vec<PathBuf> {
+        let Some(keys) = authority(path) else {
+            return Vec::new();
+        };
+        let mut found = Vec::from_iter(Users::survey_all().locked());
+        found.retain(|other| {
+            authority(other).as_ref() == Some(&keys)
+                && !is_fellow(other, path)
+                && !super::is_same_file(other, path)
+        });
+        found
+    }
+
     /// Returns a directory that serves the same Service addresses here from another store. `node` is
     /// the name of this directory's node, if it runs one.
     pub(crate) fn twin_with_network(&self, node: Option<&str>) -> Result<Option<PathBuf>, Error> {
@@ -66,6 +84,15 @@ impl DataDir {
             is_related && other.join("store").exists() && is_origin(other) && runs_here(other)
         }))
     }
+}
+
+/// Returns whether two directories with the same keys are different servers of one cluster.
+fn is_fellow(other: &Path, dir: &Path) -> bool {
+    let both = |name: &str| [other, dir].map(|dir| fs::read_to_string(dir.join(name)).ok());
+    let differs = |name: &str| matches!(both(name), [Some(a), Some(b)] if a != b);
+    let has_same_etcd =
+        matches!(both("datastore"), [Some(a), Some(b)] if a == b && a.contains("\"etcd\""));
+    differs(PEER_ADDRESS_FILE) || (has_same_etcd && differs("id"))
 }
 
 fn runs_here(dir: &Path) -> bool {

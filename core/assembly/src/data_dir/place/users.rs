@@ -6,6 +6,7 @@
 use super::{has_id, is_same_file, record::Record};
 use crate::data_dir::LOCK_FILE;
 use luthier_fstree::MountTable;
+pub(super) use luthier_fstree::readable_entries as entries;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -86,6 +87,14 @@ impl Users {
             .collect()
     }
 
+    /// Returns the directories whose lock file is open, whoever owns them.
+    #[cfg(all(feature = "server", feature = "net-linux"))]
+    pub(super) fn locked(self) -> impl Iterator<Item = PathBuf> {
+        self.0
+            .into_iter()
+            .filter_map(|(found, dir)| (found == Use::Lock).then_some(dir))
+    }
+
     pub(super) fn other_with_id(&self, own: &Path, id: &str) -> Option<PathBuf> {
         self.others(own).into_iter().find(|dir| has_id(dir, id))
     }
@@ -149,10 +158,4 @@ fn processes() -> impl Iterator<Item = PathBuf> {
         let name = path.file_name().unwrap_or_default();
         name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
     })
-}
-
-/// Lists a directory. One that is missing or cannot be read has no entries.
-pub(super) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let listed = fs::read_dir(dir).into_iter().flatten();
-    listed.flatten().map(|entry| entry.path())
 }

@@ -408,7 +408,8 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         }
         let sandboxes = data.join(DIRECTORY).join(POLICY_DIRECTORY);
         if result.is_ok() {
-            luthier_fstree::remove(&sandboxes).map_err(|e| explain(&sandboxes, &e))?;
+            luthier_fstree::remove_matching(&sandboxes, |name| name.starts_with("sandboxes.json"))
+                .map_err(|e| explain(&sandboxes, &e))?;
         }
     }
     result.map_err(|e| {

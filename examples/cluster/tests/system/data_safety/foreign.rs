@@ -22,13 +22,23 @@ pub(super) const CLASHES: &[&str] = &[
     "kubeconfig.servers", "lock", "lock-gate", "namespaces", "network/state", "node-address",
     "node-flags.json", "node-name", "node-takeover", "owners", "peer-address", "place.json",
     "position", "pull-flags", "restored", "runtimes", "snapshot-dir", "storage/.partial/",
-    "storage/pvc-0123_other_claim/", "store.restoring/",
+    "storage/pvc-0123_other_claim/", "store.restoring/", "agent/device-allocations",
+    "agent/device-claims", "cri/pulls-v1.json", "network/dns-records.custom", "network/firewalld",
+];
+/// The clashes whose content could be Luthier's.
+const LOOK_ALIKES: &[(&str, &str)] = &[("agent/device-claims", ""), ("cri/pulls-v1.json", "{}")];
+/// The folders in which Luthier removes leftovers. Each gets a file and a folder, if it exists.
+#[rustfmt::skip]
+const SUBTREES: &[&str] = &[
+    "agent/logs", "agent/pods", "agent/records", "containers/containers", "containers/images",
+    "containers/layers", "containers/volumes",
 ];
 const CONTENT: &str = "These are the user's notes.\n";
 const MODE: u32 = 0o640;
 
 struct Planted {
     path: PathBuf,
+    content: &'static str,
     is_clash: bool,
 }
 
@@ -42,6 +52,10 @@ impl ForeignFiles {
         for folder in FOLDERS {
             self.write(host, dir.join(folder).join(&name), false);
         }
+        for tree in SUBTREES.iter().filter(|tree| dir.join(tree).is_dir()) {
+            self.write(host, dir.join(tree).join(&name), true);
+            self.write(host, dir.join(tree).join("mine").join(&name), true);
+        }
         for clash in clashes.iter().filter(|clash| !dir.join(clash).exists()) {
             let mut path = dir.join(clash);
             if clash.ends_with('/') {
@@ -53,22 +67,33 @@ impl ForeignFiles {
 
     fn write(&mut self, host: &Host, path: PathBuf, is_clash: bool) {
         host.create_dirs(path.parent().unwrap());
-        fs::write(&path, CONTENT).unwrap();
+        let alike = LOOK_ALIKES.iter().find(|(name, _)| path.ends_with(name));
+        let content = alike.map_or(CONTENT, |(_, content)| *content);
+        fs::write(&path, content).unwrap();
         host.give_to_account(&path, MODE);
         if host.account == Account::Root {
             chown(&path, Some(User::ID), Some(User::ID)).unwrap();
         }
-        self.0.push(Planted { path, is_clash });
+        self.0.push(Planted {
+            path,
+            content,
+            is_clash,
+        });
     }
 
     pub(super) fn check(&self) {
-        for Planted { path, .. } in &self.0 {
+        for Planted {
+            path,
+            content: planted,
+            ..
+        } in &self.0
+        {
             let found = path.symlink_metadata();
             let found = found.unwrap_or_else(|e| panic!("the user's {path:?} is lost: {e}"));
             let content = fs::read(path).unwrap();
             assert_eq!(
                 String::from_utf8_lossy(&content),
-                CONTENT,
+                *planted,
                 "the user's {path:?}"
             );
             let access = (found.uid(), found.gid(), found.mode() & 0o7777);
@@ -136,7 +161,7 @@ impl ForeignFiles {
     /// Deletes the files that could make the final clean-up refuse.
     pub(super) fn discard(&mut self) {
         for file in self.0.drain(..) {
-            if fs::read(&file.path).is_ok_and(|content| content == CONTENT.as_bytes()) {
+            if fs::read(&file.path).is_ok_and(|content| content == file.content.as_bytes()) {
                 let _ = fs::remove_file(file.path);
             }
         }

@@ -118,3 +118,20 @@ async fn file_that_is_emptied_while_in_use_is_rewritten() {
 
     assert_eq!(names(&restore(&directory).await.zone), ["web"]);
 }
+
+#[tokio::test]
+async fn foreign_file_that_appears_at_a_free_path_is_kept() {
+    for name in ["records", "records.custom"] {
+        let directory = tempfile::tempdir().unwrap();
+        let file = restore(&directory).await;
+        let path = directory.path().join(name);
+        fs::write(&path, "mine").unwrap();
+        file.zone.set_synced();
+
+        file.save(None).unwrap_err();
+        assert_eq!(fs::read(&path).unwrap(), b"mine");
+
+        fs::remove_file(&path).unwrap();
+        file.save(None).unwrap();
+    }
+}

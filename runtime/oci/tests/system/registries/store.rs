@@ -158,15 +158,18 @@ async fn first_format_opens_and_a_newer_one_is_left_alone() {
     );
     node.write(&format!("store/images/{id}.json"), first);
     node.write(&format!("store/layers/{}/file", &diff_id[..24]), "old");
-    node.write("store/layers/unused/file", "unused");
+    node.write(&format!("store/layers/{}/file", "a".repeat(24)), "unused");
     node.write("store/ingest/image.json", "{");
     node.write("store/ingest/interrupted/file", "");
     let old = node.offline().status("old:1").await.unwrap().unwrap();
     assert_eq!((old.size, &*old.user), (4096, "33"));
     assert_eq!(node.unpacked("file"), ["old"]);
     assert_eq!(node.count("store/ingest"), 0);
-    let newer = node.write("store/images/3.json", r#"{"version":3}"#);
-    node.write("store/layers/unknown/file", "newer");
+    let newer = node.write(
+        &format!("store/images/{}.json", "3".repeat(64)),
+        r#"{"version":3}"#,
+    );
+    node.write(&format!("store/layers/{}/file", "b".repeat(24)), "newer");
     assert_eq!(node.offline().list().await.unwrap(), [old]);
     assert!(newer.exists());
     assert_eq!(node.unpacked("file"), ["newer", "old"]);

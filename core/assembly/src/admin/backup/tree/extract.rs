@@ -35,20 +35,7 @@ const OPAQUE: [&CStr; 2] = [c"trusted.overlay.opaque", c"user.overlay.opaque"];
 /// Returns whether `path` is missing, an empty directory or disk, or one that a restore has begun
 /// to fill.
 pub(in crate::admin::backup) fn is_vacant(path: &Path) -> io::Result<bool> {
-    let entries = match fs::read_dir(path) {
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(!path.is_symlink()),
-        Err(e) if e.kind() == ErrorKind::NotADirectory => return Ok(false),
-        entries => entries?,
-    };
-    let mut is_empty = true;
-    for entry in entries {
-        let name = entry?.file_name();
-        if name == STAGING {
-            return Ok(true);
-        }
-        is_empty &= name == "lost+found";
-    }
-    Ok(is_empty)
+    Ok(luthier_fstree::is_vacant(path)? || path.join(STAGING).symlink_metadata().is_ok())
 }
 
 pub(in crate::admin::backup) struct Extraction {

@@ -3,7 +3,7 @@
 //! It uses `SIGSTOP`, because a node without root often has no cgroup to freeze. A writer that is
 //! not found keeps running, so the caller must check that the directory has not changed.
 
-use luthier_fstree::{Mount, MountTable};
+use luthier_fstree::{Mount, MountTable, is_same_file};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -11,7 +11,7 @@ use nix::{
 use std::{
     fs,
     io::{self, Write},
-    os::unix::{fs::MetadataExt, process::CommandExt},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
@@ -156,7 +156,7 @@ impl<'a> Volume<'a> {
         };
         let inside: PathBuf = mount.point.components().skip(1).collect();
         outside.starts_with(self.directory)
-            && is_same_file(&outside, &process.join("root").join(inside)) == Some(true)
+            && is_same_file(&outside, &process.join("root").join(inside)).unwrap_or(false)
     }
 }
 
@@ -165,14 +165,7 @@ fn is_in_container(process: &Path) -> bool {
     let own = Path::new("/proc/self");
     ["ns/pid", "root"]
         .iter()
-        .all(|name| is_same_file(&own.join(name), &process.join(name)) == Some(false))
-}
-
-/// Returns `None` if either cannot be read, as with another user's process.
-fn is_same_file(a: &Path, b: &Path) -> Option<bool> {
-    let a = fs::metadata(a).ok()?;
-    let b = fs::metadata(b).ok()?;
-    Some(a.dev() == b.dev() && a.ino() == b.ino())
+        .all(|name| is_same_file(&own.join(name), &process.join(name)).is_ok_and(|same| !same))
 }
 
 /// Returns whether any thread is neither stopped nor dead. See proc_pid_stat(5).

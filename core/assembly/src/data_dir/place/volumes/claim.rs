@@ -14,6 +14,7 @@ use crate::{
         place::{
             RETIREMENT,
             record::Record,
+            renamed::renamed_from,
             users::{Users, entries},
         },
         write_atomically,
@@ -96,6 +97,8 @@ fn twins_using(root: &Path, dir: &Path, node: &str) -> Vec<PathBuf> {
         _ => is_of_earlier_release,
     };
 
+    let renamed = Vec::from_iter(others.iter().flat_map(|old| renamed_from(old, dir)));
+    others.extend(renamed);
     others.extend(root.ancestors().map(Path::to_owned));
     others.extend(Users::survey().others(dir));
     others.retain(|other| {

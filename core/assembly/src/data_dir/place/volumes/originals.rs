@@ -4,7 +4,9 @@ use super::VolumeRoots;
 use crate::{
     Error, ErrorKind,
     data_dir::node_name::name_in,
-    data_dir::place::{RETIREMENT, authority, is_same_file, record::Record, users::Users},
+    data_dir::place::{
+        RETIREMENT, authority, is_same_file, record::Record, renamed::renamed_from, users::Users,
+    },
 };
 use std::{
     path::{Path, PathBuf},
@@ -13,27 +15,30 @@ use std::{
 
 /// The older directories of a node, as they were at its start. One that is lost later does not
 /// leave its volumes to a rehearsal.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Originals {
     all: Vec<VolumeRoots>,
     derived_at: Option<Duration>,
 }
 
 impl VolumeRoots {
-    /// Finds the originals of the node `node`: those at a former path, and those that are in use.
+    /// Finds the originals of the node `node`: those at or beside a former path, and those in use.
     pub(crate) fn originals(&self, node: &str) -> Result<Originals, Error> {
         let Some(record) = Record::read(&self.dir)?.filter(|own| own.derived_at.is_some()) else {
             return Ok(Originals::default());
         };
         let in_use = Users::survey().others(&self.dir).into_iter();
         let mut found = record.former_paths.clone();
+        for old in &record.former_paths {
+            found.extend(renamed_from(old, &self.dir));
+        }
         found.extend(in_use.filter(|other| name_in(other) == node));
         found.retain(|other| is_of_same_cluster(other, &self.dir) && is_older(other, &record));
 
         for original in &found {
             warn!(
                 "this node is a copy of the one in {}. Its pods get none of that node's \
-                 PersistentVolumes, but a `hostPath` in a pod's own spec is the same for both",
+                 PersistentVolumes, and no writable `hostPath` outside its data directory",
                 original.display()
             );
         }
@@ -48,6 +53,21 @@ impl VolumeRoots {
 }
 
 impl Originals {
+    /// Fails if an original's pods may use `path`, a `hostPath` to which a pod of `own` would write.
+    pub(crate) fn check_host_path(&self, own: &VolumeRoots, path: &Path) -> Result<(), Error> {
+        let Some(original) = self.all.first().filter(|_| !path.starts_with(&own.dir)) else {
+            return Ok(());
+        };
+        let text = format!(
+            "the hostPath {} is shared with {}, of which this node is a copy: mount it read-only, \
+             or give the pod a new claim. If this node replaces that directory, stop its pods, \
+             {RETIREMENT}, and restart this node",
+            path.display(),
+            original.dir.display()
+        );
+        Err(Error::message(ErrorKind::DataDir, text))
+    }
+
     /// Fails if the volume `name`, which was created at this time since the Unix epoch, has the same
     /// files for `own` as for an original. `locate` returns `None` for a volume without a path.
     pub(crate) fn check(
