@@ -132,8 +132,8 @@
 //! | a credential helper; a credential provider | 20 s; 60 s; 1 MiB of output each | it is killed, and the pull goes on without it |
 //! | cached responses of a credential provider | 1,024 | the one that expires first is dropped |
 //! | a static pod's manifest | 1 MiB | it is rejected |
-//! | the delay of a minor change to a pod's status | 2 s | |
-//! | the delay of a new pod's first status while its setup runs | 1 s | it is reported as `ContainerCreating` |
+//! | the delay of a pod's status during a replacement or teardown, or of a minor change behind a backlog of writes | 2 s | it is queued |
+//! | the time in which the steps of a new pod's setup are not reported | 1 s | each is reported |
 //! | the wait of a pod's sync for its teardown, or for the end of a status write that its cache shows | 200 ms | the sync goes ahead |
 //! | cached token and access reviews | 1,024 each | the one that expires first is dropped |
 //! | status writes and deletions of pods in flight | 2, within a shared [`WriteLimit`] if there is one | the others wait their turn, and only a pod's newest status is sent |

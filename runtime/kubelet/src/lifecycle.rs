@@ -8,7 +8,8 @@
 //! # Expected flow
 //! The caller passes the pod's [`PodRecord`] and an [`Input`] to [`step`], saves the new record,
 //! and only then acts and reports. It also records each container before it starts it, and each
-//! hook that has returned.
+//! hook that has returned. [`pacing`] decides when it does so, and its [`Stage`](stage::Stage)
+//! tracks how far it has come.
 //!
 //! # Guarantees
 //! - No container runs more often than its restart policy allows.
@@ -23,21 +24,15 @@
 
 pub(crate) mod actions;
 pub(crate) mod history;
+pub(crate) mod pacing;
 mod planner;
 pub(crate) mod probe_schedule;
 pub(crate) mod record;
+pub(crate) mod stage;
 pub(crate) mod status;
 pub(crate) mod stops;
+pub(crate) mod task;
 mod transitions;
-
-#[cfg(test)]
-mod test_model;
-#[cfg(test)]
-mod test_properties;
-#[cfg(test)]
-mod test_scenario;
-#[cfg(test)]
-mod tests;
 
 use crate::spec::{
     containers::{MAX_BACK_OFF, pod_containers},

@@ -3,24 +3,9 @@
 //! Each sync reads the runtime status, calls [`step`](crate::lifecycle::step), saves the pod's
 //! record, and starts slow operations as child tasks of the key. The end of a child task triggers
 //! the next sync. So a slow pod blocks no other, and a restarted agent resumes where it was.
-//! Changes that a child task causes itself wait briefly for its end, and need no sync of their own.
-//! A worker with nothing to do [rests](crate::agent::worker_state::Rest), without its pod.
 //!
-//! | child task | purpose |
-//! |---|---|
-//! | `work` | reads the RuntimeClass, and sets up devices, sandbox, network, volumes and containers |
-//! | `post-start` | runs a postStart hook |
-//! | `stop <id>` | runs the preStop hook of one container, or sends its stop signal |
-//! | `sandbox` | tears down network, mounts, devices and sandbox once no container runs |
-//! | `probe <type> <id>` | runs a probe until its result changes |
-//! | `status`, `delete` | writes to the API and waits until the cache has the write |
-//! | `refresh` | keeps mounted files up to date while the pod runs |
-//! | `volumes` | lets added plugins refresh their volumes while the pod runs |
-//! | `node` | reads the Node before a pod is rejected because of it |
-//! | `resize` | applies allocated resources to the sandbox and containers; never beside `work` |
-//! | `storage`, `reclaim` | measures disk usage until a limit is exceeded; frees it after the eviction |
-//! | `checkpoint` | removes the checkpoint of a terminating pod |
-//! | `remove` | cleans up a pod that was removed from the API |
+//! [`Task`] lists the child tasks. [`pacing`](crate::lifecycle::pacing) decides when a sync or a
+//! status waits, and when a worker [rests](crate::agent::worker_state::HeldPod).
 //!
 //! Source: `pkg/kubelet/pod_workers.go`.
 
@@ -43,7 +28,17 @@ mod work;
 #[cfg(test)]
 mod device_tests;
 #[cfg(test)]
+mod history_tests;
+#[cfg(test)]
 mod lifecycle_tests;
+#[cfg(test)]
+mod test_properties;
+#[cfg(test)]
+mod test_scenario;
+#[cfg(test)]
+mod test_services;
+#[cfg(test)]
+mod test_world;
 #[cfg(test)]
 mod tests;
 
@@ -56,7 +51,11 @@ use crate::{
         Agent, pod_manager::Source, pod_timings::PodTimings, records::RecordStore, runtime_calls,
         timings, worker_state::PodWorkerState,
     },
-    lifecycle::record::EndCause,
+    lifecycle::{
+        self, Input, Step,
+        record::{EndCause, PodRecord},
+        task::Task,
+    },
     spec::{is_mirror, is_terminal, uid_of},
 };
 use futures::{StreamExt, stream};
@@ -67,8 +66,22 @@ use luthier_kube::{Objects, key_of};
 use luthier_macros::async_impl;
 use luthier_runtime::{Error, Hint};
 use pod_sync::{PodSync, postponement};
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 use tracing::Instrument;
+
+/// The state machine whose steps the workers carry out.
+trait StateMachine: fmt::Debug + Send + Sync {
+    fn step(&self, record: PodRecord, input: &Input<'_>) -> Step;
+}
+
+#[derive(Debug)]
+struct Lifecycle;
+
+impl StateMachine for Lifecycle {
+    fn step(&self, record: PodRecord, input: &Input<'_>) -> Step {
+        lifecycle::step(record, input)
+    }
+}
 
 /// The control loop that syncs the pods of one source. See the [module documentation](self).
 #[derive(Debug)]
@@ -76,6 +89,7 @@ pub(crate) struct PodWorkers {
     agent: Arc<Agent>,
     pods: Objects<Pod>,
     source: Source,
+    machine: Arc<dyn StateMachine>,
 }
 
 impl PodWorkers {
@@ -85,6 +99,7 @@ impl PodWorkers {
             agent,
             pods,
             source: Source::Api,
+            machine: Arc::new(Lifecycle),
         }
     }
 }
@@ -176,7 +191,8 @@ impl ControlLoop for PodWorkers {
         }
 
         let begun = agent.env.now();
-        let is_working = cx.running("work") || cx.running("resize");
+        let is_working = cx.running(&Task::SetUp.name()) || cx.running(&Task::Resize.name());
+        let is_writing = cx.running(&Task::WriteStatus.name());
         let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await?;
         let entry = lock(&pods.entries).entry(uid.clone()).or_default().clone();
         let pod_sync = PodSync {
@@ -184,13 +200,15 @@ impl ControlLoop for PodWorkers {
             cx,
             view,
             is_working,
+            is_writing,
+            machine: &*self.machine,
             state: entry.state,
         };
 
         let name = entry.key.as_ref().map(tracing::field::display);
         let span = tracing::info_span!("pod_sync", pod = name, %uid);
         let current = entry.key.and_then(|key| pods.current(&key, uid));
-        if !lock(&pod_sync.state).try_wake(current.as_ref()) {
+        if !pod_sync.state.try_wake(current.as_ref()) {
             return Ok(Next::Done); // the delta of the change wakes the worker and starts a sync
         }
         let next = match current {
@@ -200,7 +218,7 @@ impl ControlLoop for PodWorkers {
                 Next::Done
             }
             Some(pod) if !is_undeleted(&agent.records, &pod) => {
-                time_start(agent, &mut lock(&pod_sync.state), &pod);
+                time_start(agent, &pod_sync.state, &pod);
                 pod_sync.sync_pod(pod).instrument(span).await
             }
             undeleted => {
@@ -232,13 +250,12 @@ impl ControlLoop for PodWorkers {
 }
 
 /// Measures the time until a pod runs, if the node records metrics.
-fn time_start(agent: &Agent, state: &mut PodWorkerState, pod: &Pod) {
+fn time_start(agent: &Agent, state: &PodWorkerState, pod: &Pod) {
     let recorder = &agent.node_state.metrics;
     if recorder.is_enabled() {
         let now = agent.env.now();
         let new = || Box::new(PodTimings::new(pod, now));
-        state
-            .timings
+        lock(&state.timings)
             .get_or_insert_with(new)
             .follow(recorder, pod, now);
     }

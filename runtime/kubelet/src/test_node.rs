@@ -307,7 +307,11 @@ impl TestNode {
     }
 }
 
-fn pod_manager(pods: Objects<Pod>, machine: &Machine, config: PodConfig) -> Arc<PodManager> {
+pub(crate) fn pod_manager(
+    pods: Objects<Pod>,
+    machine: &Machine,
+    config: PodConfig,
+) -> Arc<PodManager> {
     Arc::new(PodManager::new("node", pods, config, machine.memory))
 }
 
@@ -381,7 +385,7 @@ impl FakeApi {
 }
 
 /// Applies the subset of strategic merge patch that a pod's status needs.
-fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
+pub(crate) fn merge(into: &mut Map<String, Value>, patch: &Map<String, Value>) {
     for (key, value) in patch {
         match value {
             Value::Null => drop(into.remove(key)),

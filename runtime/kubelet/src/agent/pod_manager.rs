@@ -2,12 +2,8 @@
 //! their workers.
 
 use crate::{
-    agent::{
-        config::PodConfig,
-        worker_state::{PodWorkerState, Progress},
-        write_limit::WriteQueue,
-    },
-    lifecycle::record::Termination,
+    agent::{config::PodConfig, worker_state::PodWorkerState, write_limit::WriteQueue},
+    lifecycle::{record::Termination, stage::Stage},
     spec::{self, is_mirror, rejection::Rejection, uid_of},
 };
 use futures::{Stream, stream};
@@ -36,7 +32,7 @@ pub(crate) enum Source {
 pub(crate) struct Entry {
     /// The pod's key in its source. `None` for an orphan that is only in the runtime or on disk.
     pub(crate) key: Option<ObjectKey>,
-    pub(crate) state: Arc<Mutex<PodWorkerState>>,
+    pub(crate) state: Arc<PodWorkerState>,
 }
 
 /// The UIDs that one control loop is asked to sync.
@@ -64,8 +60,6 @@ pub(crate) struct PodManager {
     pub(crate) synced: Notify,
     /// Notified when the active pods or their requests have changed.
     pub(crate) requests_changed: Notify,
-    /// Each pod that is being set up or torn down holds a clone.
-    pub(crate) busy: Arc<()>,
     /// Each status write and deletion waits for its turn here.
     pub(crate) writes: WriteQueue,
 }
@@ -98,7 +92,6 @@ impl PodManager {
             sync_requests: Default::default(),
             synced: Notify::new(),
             requests_changed: Notify::new(),
-            busy: Arc::default(),
             writes,
         }
     }
@@ -115,14 +108,14 @@ impl PodManager {
     pub(crate) fn active(&self) -> Vec<Arc<Pod>> {
         let entries = lock(&self.entries).clone();
         let active = entries.iter().filter_map(|(uid, entry)| {
-            let state = lock(&entry.state);
-            if !state.is_active() {
+            if !entry.state.is_active() {
                 return None;
             }
-            if state.rest.is_none() {
-                return state.pod.clone();
+            let held = lock(&entry.state.held);
+            if !held.is_resting() {
+                return held.pod.clone();
             }
-            drop(state);
+            drop(held);
             self.current(entry.key.as_ref()?, uid)
         });
         active.collect()
@@ -134,8 +127,8 @@ impl PodManager {
         let entries = lock(&self.entries).clone();
         let mut images = BTreeSet::new();
         for (uid, entry) in entries {
-            if let Some(rest) = &lock(&entry.state).rest {
-                images.extend(rest.images.iter().cloned());
+            if let Some(needed) = &lock(&entry.state.held).resting_images {
+                images.extend(needed.iter().cloned());
                 continue;
             }
             let pod = entry.key.and_then(|key| self.current(&key, &uid));
@@ -150,9 +143,9 @@ impl PodManager {
         let entry = lock(&self.entries).get(uid)?.clone();
         let current = entry.key.and_then(|key| self.current(&key, uid));
 
-        let state = lock(&entry.state);
-        let unchanged = current.filter(|pod| state.rest.is_some() && state.is_delivered(pod));
-        unchanged.or_else(|| state.pod.clone())
+        let held = lock(&entry.state.held);
+        let unchanged = current.filter(|pod| held.is_resting() && held.is_delivered(pod));
+        unchanged.or_else(|| held.pod.clone())
     }
 
     /// Wakes the worker of an API pod that has changed, and records the version that is delivered.
@@ -166,27 +159,22 @@ impl PodManager {
         if let Some(old) = old
             && let Some(state) = self.state(uid_of(old))
         {
-            let mut state = lock(&state);
-            state.wake(old);
-            state.delivered = None;
+            state.supersede(old);
         }
         if let Some(new) = new.filter(|new| !is_mirror(new)) {
             let uid = uid_of(new).to_owned();
             let state = lock(&self.entries).entry(uid).or_default().state.clone();
-            lock(&state).delivered = Some(version_of(&**new)).filter(|version| *version > 0);
+            lock(&state.held).delivered = Some(version_of(&**new)).filter(|version| *version > 0);
         }
     }
 
     /// Returns the CPU that the active Burstable pods request.
     pub(crate) fn burstable_millicores(&self) -> i128 {
         let states = Vec::from_iter(lock(&self.entries).values().map(|e| e.state.clone()));
-        let active = states.iter().filter_map(|state| {
-            let state = lock(state);
-            state
-                .is_active()
-                .then_some(state.resize.burstable_millicores)
-        });
-        active.sum()
+        let active = states.iter().filter(|state| state.is_active());
+        active
+            .map(|state| lock(&state.resize).burstable_millicores)
+            .sum()
     }
 
     /// Returns a pod of this node. The name or UID of a mirror pod gives its static pod.
@@ -210,15 +198,13 @@ impl PodManager {
         self.request_termination(uid, termination);
         let uid = uid.to_owned();
         async move {
-            self.until(&uid, |state| state.progress >= Progress::Ended)
-                .await;
+            self.until(&uid, Stage::has_ended).await;
         }
     }
 
     /// Waits until a pod's final status is written and, if it was evicted, its storage is freed.
     pub(crate) async fn settled(&self, uid: &str) {
-        self.until(uid, |state| state.progress == Progress::Settled)
-            .await;
+        self.until(uid, Stage::is_settled).await;
     }
 
     /// Adds a check that each new pod must pass.
@@ -243,8 +229,9 @@ impl PodManager {
             return;
         };
         {
-            let (mut state, grace) = (lock(&state), termination.grace);
-            let first = state.termination.get_or_insert(termination);
+            let grace = termination.grace;
+            let mut requested = lock(&state.termination);
+            let first = requested.get_or_insert(termination);
             first.grace = first.grace.into_iter().chain(grace).min();
         }
         self.request_sync(uid);
@@ -300,17 +287,20 @@ impl PodManager {
         }
     }
 
-    fn state(&self, uid: &str) -> Option<Arc<Mutex<PodWorkerState>>> {
+    fn state(&self, uid: &str) -> Option<Arc<PodWorkerState>> {
         lock(&self.entries)
             .get(uid)
             .map(|entry| entry.state.clone())
     }
 
     /// Waits until `is_done` holds or the pod is gone.
-    async fn until(&self, uid: &str, is_done: fn(&PodWorkerState) -> bool) {
+    async fn until(&self, uid: &str, is_done: fn(&Stage) -> bool) {
         loop {
             let synced = self.synced.notified();
-            if self.state(uid).is_none_or(|state| is_done(&lock(&state))) {
+            if self
+                .state(uid)
+                .is_none_or(|state| is_done(&lock(&state.stage)))
+            {
                 return;
             }
             synced.await;

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, lock, replace_file, replace_file_unsynced};
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fmt, fs, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
@@ -19,10 +19,19 @@ use std::{
 /// The magic and version that precede the JSON of each file.
 const HEADER: &str = "luthier-pod-life 1\n";
 
+/// The storage of saved records. Its methods block.
+pub(crate) trait RecordDisk: fmt::Debug + Send + Sync {
+    /// Replaces a record. Unless it `must_sync`, a power cut can undo that.
+    fn write(&self, uid: &str, record: &PodRecord, must_sync: bool) -> io::Result<()>;
+
+    /// Removes a record, if it exists.
+    fn remove(&self, uid: &str) -> io::Result<()>;
+}
+
 /// The records of a node's pods. The default keeps them only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RecordStore {
-    directory: Option<PathBuf>,
+    disk: Option<Arc<dyn RecordDisk>>,
     entries: Mutex<BTreeMap<String, Arc<Entry>>>,
 }
 
@@ -44,13 +53,10 @@ impl RecordStore {
         if let Err(e) = ensure_directory(&directory) {
             // Only an agent that runs can free a full disk. Each write tries again.
             tracing::warn!("cannot create {}: {e}", directory.display());
-            return Ok(Self {
-                directory: Some(directory),
-                ..Self::default()
-            });
+            return Ok(Self::new(Arc::new(Directory(directory)), Vec::new()));
         }
 
-        let mut entries = BTreeMap::new();
+        let mut records = Vec::new();
         for file in fs::read_dir(&directory)? {
             let file = file?;
             if file
@@ -75,6 +81,15 @@ impl RecordStore {
                 PodRecord::default()
             });
 
+            records.push((uid, saved));
+        }
+        Ok(Self::new(Arc::new(Directory(directory)), records))
+    }
+
+    /// Creates a store from the records that `disk` has, by pod UID.
+    pub(crate) fn new(disk: Arc<dyn RecordDisk>, records: Vec<(String, PodRecord)>) -> Self {
+        let mut entries = BTreeMap::new();
+        for (uid, saved) in records {
             // No controller replaces a static pod, so it runs again after a shutdown or eviction.
             let mut current = saved.clone();
             if is_static_uid(&uid) && current.life.end_cause().is_some() {
@@ -87,10 +102,10 @@ impl RecordStore {
             };
             entries.insert(uid, Arc::new(entry));
         }
-        Ok(Self {
-            directory: Some(directory),
+        Self {
+            disk: Some(disk),
             entries: Mutex::new(entries),
-        })
+        }
     }
 
     pub(crate) fn uids(&self) -> Vec<String> {
@@ -121,7 +136,7 @@ impl RecordStore {
 
     /// Writes a pod's record if it has changed. The future is safe to drop.
     pub(crate) async fn save(&self, env: &Env, pod: &Pod) -> io::Result<()> {
-        let Some((path, entry)) = self.file(uid_of(pod)) else {
+        let Some((disk, entry)) = self.file(uid_of(pod)) else {
             return Ok(());
         };
         let record = lock(&entry.current).to_saved();
@@ -130,21 +145,20 @@ impl RecordStore {
         }
 
         let must_sync = record.must_survive_power_cut(pod);
-        let written = env.blocking(move || entry.write(&path, must_sync));
+        let uid = uid_of(pod).to_owned();
+        let written = env.blocking(move || entry.write(&*disk, &uid, must_sync));
         written.await.map_err(io::Error::other)?
     }
 
     /// Removes a pod's file. It is not written again until the pod is [forgotten](Self::forget).
     pub(crate) async fn remove_file(&self, env: &Env, uid: &str) -> io::Result<()> {
-        let Some((path, entry)) = self.file(uid) else {
+        let Some((disk, entry)) = self.file(uid) else {
             return Ok(());
         };
+        let uid = uid.to_owned();
         let removed = env.blocking(move || {
             *lock(&entry.is_removed) = true;
-            match fs::remove_file(path) {
-                Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-                other => other,
-            }
+            disk.remove(&uid)
         });
         removed.await.map_err(io::Error::other)?
     }
@@ -157,13 +171,13 @@ impl RecordStore {
         lock(&self.entries).get(uid).cloned()
     }
 
-    fn file(&self, uid: &str) -> Option<(PathBuf, Arc<Entry>)> {
-        Some((self.directory.as_ref()?.join(uid), self.entry(uid)?))
+    fn file(&self, uid: &str) -> Option<(Arc<dyn RecordDisk>, Arc<Entry>)> {
+        Some((self.disk.clone()?, self.entry(uid)?))
     }
 }
 
 impl Entry {
-    fn write(&self, path: &Path, must_sync: bool) -> io::Result<()> {
+    fn write(&self, disk: &dyn RecordDisk, uid: &str, must_sync: bool) -> io::Result<()> {
         // The record is read under this lock, so an older one never replaces a newer one.
         let is_removed = lock(&self.is_removed);
         let record = lock(&self.current).to_saved();
@@ -171,15 +185,34 @@ impl Entry {
             return Ok(());
         }
 
-        path.parent().map_or(Ok(()), ensure_directory)?;
-        let text = format!("{HEADER}{}", serde_json::to_string(&record)?);
-        if must_sync {
-            replace_file(path, text.as_bytes())?;
-        } else {
-            replace_file_unsynced(path, text.as_bytes())?;
-        }
+        disk.write(uid, &record, must_sync)?;
         *lock(&self.saved) = record;
         Ok(())
+    }
+}
+
+/// A directory with one file for each record.
+#[derive(Debug)]
+struct Directory(PathBuf);
+
+impl RecordDisk for Directory {
+    fn write(&self, uid: &str, record: &PodRecord, must_sync: bool) -> io::Result<()> {
+        ensure_directory(&self.0)?;
+        let path = self.0.join(uid);
+        let text = format!("{HEADER}{}", serde_json::to_string(record)?);
+        if must_sync {
+            replace_file(&path, text.as_bytes())?;
+        } else {
+            replace_file_unsynced(&path, text.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn remove(&self, uid: &str) -> io::Result<()> {
+        match fs::remove_file(self.0.join(uid)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
     }
 }
 

@@ -3,9 +3,11 @@
 use crate::{
     agent::{pod_timings::PodTimings, watches::Source},
     lifecycle::{
-        actions::PodSyncState,
+        actions::{ProbeResults, StartFailure},
+        pacing::Pacing,
         probe_schedule::{ProbeType, ProbeWorker},
         record::Termination,
+        stage::Stage,
         stops::StopAction,
     },
     spec::{
@@ -15,16 +17,16 @@ use crate::{
     },
 };
 use k8s_openapi::{
-    api::core::v1::{Node, Pod, PodStatus, ResourceClaim, ResourceRequirements},
+    api::core::v1::{Pod, PodStatus, ResourceClaim, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
-use luthier_env::{Check, Env, Impact, MonotonicTime};
+use luthier_env::{Check, Env, Impact, MonotonicTime, lock};
 use luthier_kube::version_of;
 use luthier_runtime::{ContainerId, Resources};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -33,99 +35,120 @@ use tokio::sync::Notify;
 ///
 /// Decisions are in the pod's record. A restarted agent starts without this state, and loses only
 /// image back-offs and the probes' counts of consecutive results.
+///
+/// Each part has its own lock. Where locks nest, the order is `files`, `held`, `resize`, any other.
 #[derive(Debug, Default)]
 pub(crate) struct PodWorkerState {
-    /// The last version of the pod seen in the API, unless the worker rests.
+    pub(crate) stage: Mutex<Stage>,
+    /// The request to fail the pod.
+    pub(crate) termination: Mutex<Option<Termination>>,
+    pub(crate) held: Mutex<HeldPod>,
+    pub(crate) pacing: Mutex<Pacing>,
+    pub(crate) seen: Mutex<Seen>,
+    pub(crate) setup: Mutex<Setup>,
+    pub(crate) resize: Mutex<Resize>,
+    pub(crate) probes: Mutex<Probes>,
+    pub(crate) status: Mutex<StatusWrites>,
+    pub(crate) files: Mutex<Files>,
+    /// Notified when mounted files may be out of date.
+    pub(crate) files_changed: Arc<Notify>,
+    /// `None` if the node records no metrics.
+    pub(crate) timings: Mutex<Option<Box<PodTimings>>>,
+    /// The health checks that the pod is failing, by name.
+    failing: Mutex<BTreeMap<&'static str, Check>>,
+}
+
+/// The worker's version of its pod.
+///
+/// A worker with nothing to do rests: it lets go of the pod, so that a shared cache can store it
+/// compactly. It rests only at the version that was delivered last. So that version is either still
+/// in the cache, or arrives as the old state in the next delta, also if the pod is deleted.
+#[derive(Debug, Default)]
+pub(crate) struct HeldPod {
+    /// The version that was synced last, unless the worker rests.
     pub(crate) pod: Option<Arc<Pod>>,
     /// The resourceVersion that the cache has delivered last, until it delivers a deletion.
     pub(crate) delivered: Option<u64>,
-    pub(crate) rest: Option<Rest>,
-    pub(crate) admission: Admission,
-    /// The generation whose spec this agent admitted.
-    pub(crate) admitted_generation: Option<i64>,
-    /// The request to fail the pod.
-    pub(crate) termination: Option<Termination>,
-    pub(crate) progress: Progress,
-    pub(crate) cleanup: Cleanup,
-    /// The image of the failed attempt to start each container, by container name.
-    pub(crate) tried_images: BTreeMap<String, String>,
-    pub(crate) resize: Resize,
-    pub(crate) sync_state: PodSyncState,
+    /// The images that the pod needs, while the worker rests.
+    pub(crate) resting_images: Option<Box<[String]>>,
+}
+
+impl HeldPod {
+    pub(crate) fn is_resting(&self) -> bool {
+        self.resting_images.is_some()
+    }
+
+    /// Returns whether `pod` is the version that the cache has delivered last.
+    pub(crate) fn is_delivered(&self, pod: &Pod) -> bool {
+        self.delivered == Some(version_of(pod))
+    }
+}
+
+/// The facts that earlier syncs have handled. No task uses them.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    /// The stops that are under way.
+    pub(crate) stops: Vec<StopAction>,
+    /// The termination messages of exited containers.
+    pub(crate) messages: BTreeMap<ContainerId, String>,
     /// The number of runtime notices already recorded as events, by container.
     pub(crate) notices: BTreeMap<ContainerId, usize>,
-    /// The health checks that the pod is failing, by name.
-    failing: BTreeMap<&'static str, Check>,
+    /// The containers whose back-off was recorded as an event.
+    pub(crate) back_off_reported: BTreeSet<ContainerId>,
+    /// Whether the event for an unsupported pod was recorded.
+    pub(crate) refused: bool,
+}
+
+/// The results of setting up the pod.
+#[derive(Debug, Default)]
+pub(crate) struct Setup {
+    /// The generation whose spec this agent admitted.
+    pub(crate) admitted_generation: Option<i64>,
+    /// The last failed start of each container and the image that it tried, by container name.
+    pub(crate) failures: BTreeMap<String, (StartFailure, Option<String>)>,
+    /// The retry time and the current back-off after a sandbox, network or volume failure.
+    pub(crate) back_off: Option<(MonotonicTime, Duration)>,
     /// The addresses of the last sandbox that had a network. They stay in the status after it
     /// stops.
     pub(crate) addresses: Option<Vec<IpAddr>>,
-    /// The stops that are under way.
-    pub(crate) stops: Vec<StopAction>,
-    pub(crate) probe_workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
-    /// `None` if the node records no metrics.
-    pub(crate) timings: Option<Box<PodTimings>>,
-    /// The termination messages of exited containers.
-    pub(crate) messages: BTreeMap<ContainerId, String>,
-    /// The containers whose back-off was recorded as an event.
-    pub(crate) back_off_reported: BTreeSet<ContainerId>,
+}
+
+impl Setup {
+    /// Records a failure. The back-off starts at 1 s and doubles up to 30 s.
+    pub(crate) fn failed(&mut self, now: MonotonicTime) {
+        let wait = self.back_off.map_or(Duration::from_secs(1), |(_, last)| {
+            (last * 2).min(Duration::from_secs(30))
+        });
+        self.back_off = Some((now + wait, wait));
+    }
+}
+
+/// The schedules and results of the pod's probes.
+#[derive(Debug, Default)]
+pub(crate) struct Probes {
+    pub(crate) workers: BTreeMap<(ContainerId, ProbeType), ProbeWorker>,
+    pub(crate) results: BTreeMap<ContainerId, ProbeResults>,
+}
+
+/// The statuses on their way to the API.
+#[derive(Debug, Default)]
+pub(crate) struct StatusWrites {
     /// The status whose write waits for its turn, and the version of the pod that it patches.
     pub(crate) queued: Option<Box<(PodStatus, Arc<Pod>)>>,
     /// The status that was last written, and the pod's resource version after that write, until the
     /// cache shows both.
     pub(crate) sent: Option<Box<(PodStatus, u64)>>,
-    /// The time since which the status in the API has been out of date.
-    pub(crate) stale: Option<MonotonicTime>,
-    /// The time until which the steps of the pod's first setup are neither synced nor reported.
-    pub(crate) quiet_setup_until: Option<MonotonicTime>,
-    /// The brief child task that was started last, and the time until which syncs wait for it.
-    pub(crate) awaited_task: Option<(&'static str, MonotonicTime)>,
+}
+
+/// The content of the pod's volumes and environment.
+#[derive(Debug, Default)]
+pub(crate) struct Files {
     /// The objects from which containers last got their environment.
     pub(crate) environment: Option<Arc<Fetched>>,
     /// Whether this agent has set up all volumes.
     pub(crate) mounted: bool,
     /// `None` until this agent has written the files of the volumes.
     pub(crate) refreshed: Option<Refreshed>,
-    /// Notified when mounted files may be out of date.
-    pub(crate) files_changed: Arc<Notify>,
-    /// Whether the event for an unsupported pod was recorded.
-    pub(crate) refused: bool,
-    /// The retry time and the current back-off after a sandbox, network or volume failure.
-    pub(crate) setup_back_off: Option<(MonotonicTime, Duration)>,
-}
-
-/// The state of a worker that has nothing to do and has let go of its pod, so that a shared cache
-/// can store it compactly.
-///
-/// A worker rests only at the version that was delivered last. So that version is either still in
-/// the cache, or arrives as the old state in the next delta, also if the pod is deleted.
-#[derive(Debug)]
-pub(crate) struct Rest {
-    /// The images that the pod needs.
-    pub(crate) images: Box<[String]>,
-}
-
-/// The milestones of a pod's end that other parts of the kubelet wait for.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Progress {
-    #[default]
-    Live,
-    Ending,
-    /// The containers and the sandbox have stopped.
-    Ended,
-    /// The final status is written, and the storage of an evicted pod is freed.
-    Settled,
-}
-
-/// The last step that this agent has taken to free an ended pod's resources. Each is idempotent.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cleanup {
-    #[default]
-    Pending,
-    /// The network and the mounts are released.
-    TornDown,
-    /// The volumes and containers of an evicted pod are removed.
-    Reclaimed,
-    /// All of the pod's files are removed.
-    Removed,
 }
 
 /// The inputs of the last update of a pod's volumes.
@@ -151,55 +174,48 @@ impl Refreshed {
 impl PodWorkerState {
     /// Returns whether the pod has neither been rejected nor ended.
     pub(crate) fn is_active(&self) -> bool {
-        self.progress < Progress::Ended
-            && !matches!(self.admission, Admission::Rejected(..))
-            && !self.pod.as_deref().is_some_and(is_terminal)
+        let has_terminal_phase = lock(&self.held).pod.as_deref().is_some_and(is_terminal);
+        !has_terminal_phase && lock(&self.stage).is_active()
     }
 
-    /// Returns whether `pod` is the version that the cache has delivered last.
-    pub(crate) fn is_delivered(&self, pod: &Pod) -> bool {
-        self.delivered == Some(version_of(pod))
-    }
-
-    /// Lets go of `pod`, the version just synced, unless it is needed or could not be regained.
-    pub(crate) fn try_rest(&mut self, pod: &Arc<Pod>) {
-        let is_held = |held: &Option<Arc<Pod>>| held.as_ref().is_some_and(|p| Arc::ptr_eq(p, pod));
-        let is_steady = match self.progress {
-            Progress::Live => !is_terminal(pod) && self.probe_workers.is_empty(),
-            Progress::Ending | Progress::Ended => false,
-            Progress::Settled => true,
-        };
-        if is_steady
-            && self.is_delivered(pod)
-            && is_held(&self.pod)
-            && is_held(&self.resize.allocated)
-        {
-            let images = needed_images(pod).into();
-            self.rest = Some(Rest { images });
-            self.pod = None;
-            self.resize.allocated = None;
+    /// Lets go of `pod`, the version just synced, unless it could not be regained.
+    pub(crate) fn try_rest(&self, pod: &Arc<Pod>) {
+        let is_same = |own: &Option<Arc<Pod>>| own.as_ref().is_some_and(|p| Arc::ptr_eq(p, pod));
+        let mut held = lock(&self.held);
+        let mut resize = lock(&self.resize);
+        if held.is_delivered(pod) && is_same(&held.pod) && is_same(&resize.allocated) {
+            held.resting_images = Some(needed_images(pod).into());
+            held.pod = None;
+            resize.allocated = None;
         }
     }
 
-    /// Ends a rest. `pod` must be the version at which it began.
-    pub(crate) fn wake(&mut self, pod: &Arc<Pod>) {
-        if self.rest.take().is_some() {
-            self.pod = Some(pod.clone());
-            self.resize.allocated = Some(pod.clone());
-        }
+    /// Ends a rest, because the cache has replaced or deleted the version `old`.
+    pub(crate) fn supersede(&self, old: &Arc<Pod>) {
+        let mut held = lock(&self.held);
+        self.wake(&mut held, old);
+        held.delivered = None;
     }
 
     /// Ends a rest if `current` is the version at which it began. Returns false if it goes on.
-    pub(crate) fn try_wake(&mut self, current: Option<&Arc<Pod>>) -> bool {
-        if let Some(pod) = current.filter(|pod| self.is_delivered(pod)) {
-            self.wake(pod);
+    pub(crate) fn try_wake(&self, current: Option<&Arc<Pod>>) -> bool {
+        let mut held = lock(&self.held);
+        if let Some(pod) = current.filter(|pod| held.is_delivered(pod)) {
+            self.wake(&mut held, pod);
         }
-        self.rest.is_none()
+        !held.is_resting()
+    }
+
+    fn wake(&self, held: &mut HeldPod, pod: &Arc<Pod>) {
+        if held.resting_images.take().is_some() {
+            held.pod = Some(pod.clone());
+            lock(&self.resize).allocated = Some(pod.clone());
+        }
     }
 
     /// Requests an update of the volumes, because the pod has changed.
-    pub(crate) fn outdate_files(&mut self) {
-        if let Some(refreshed) = &mut self.refreshed {
+    pub(crate) fn outdate_files(&self) {
+        if let Some(refreshed) = &mut lock(&self.files).refreshed {
             refreshed.is_outdated = true;
         }
         self.files_changed.notify_one();
@@ -207,23 +223,24 @@ impl PodWorkerState {
 
     /// Records the outcome of an activity. One that keeps failing is logged, and fails the node's
     /// advisory health check `name`.
-    pub(crate) fn record(&mut self, env: &Env, name: &'static str, failure: Option<&str>) {
-        let pod = self.pod.clone();
+    pub(crate) fn record(&self, env: &Env, name: &'static str, failure: Option<&str>) {
+        let pod = lock(&self.held).pod.clone();
         self.record_about(env, pod.as_deref(), name, failure);
     }
 
     /// Does the same as [`record`](Self::record), for an activity that goes on during a rest.
     pub(crate) fn record_about(
-        &mut self,
+        &self,
         env: &Env,
         pod: Option<&Pod>,
         name: &'static str,
         failure: Option<&str>,
     ) {
+        let mut failing = lock(&self.failing);
         let Some(cause) = failure else {
-            return self.failing.remove(name).iter().for_each(Check::passed);
+            return failing.remove(name).iter().for_each(Check::passed);
         };
-        let check = self.failing.entry(name).or_insert_with(|| {
+        let check = failing.entry(name).or_insert_with(|| {
             let subject = pod.map(crate::lifecycle::actions::format_pod);
             env.check(name, subject.unwrap_or_default(), Impact::Advisory)
         });
@@ -231,36 +248,14 @@ impl PodWorkerState {
     }
 
     pub(crate) fn is_failing(&self, name: &str) -> bool {
-        self.failing.contains_key(name)
+        lock(&self.failing).contains_key(name)
     }
 
     /// Withdraws the failures of activities that end with the pod.
-    pub(crate) fn withdraw_failures(&mut self) {
-        self.failing
+    pub(crate) fn withdraw_failures(&self) {
+        lock(&self.failing)
             .retain(|name, _| ["pod-record", "pod-status", "pod-teardown"].contains(name));
     }
-
-    /// Records a failed pod setup. The back-off starts at 1 s and doubles up to 30 s.
-    pub(crate) fn failed(&mut self, now: MonotonicTime) {
-        let wait = self
-            .setup_back_off
-            .map_or(Duration::from_secs(1), |(_, w)| {
-                (w * 2).min(Duration::from_secs(30))
-            });
-        self.setup_back_off = Some((now + wait, wait));
-    }
-}
-
-/// The progress of a pod's admission.
-#[derive(Clone, Debug, Default)]
-pub(crate) enum Admission {
-    #[default]
-    New,
-    /// The spec is acceptable. Holds the Node once it was read to confirm a rejection.
-    Placing(Option<Arc<Node>>),
-    /// The pod fails at this time.
-    Rejected(Box<Termination>, MonotonicTime),
-    Admitted,
 }
 
 pub(crate) type Requirements = Option<ResourceRequirements>;

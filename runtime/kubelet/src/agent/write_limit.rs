@@ -40,6 +40,12 @@ impl WriteQueue {
         Self { own, shared }
     }
 
+    /// Returns whether a further write would have to wait for its turn.
+    pub(crate) fn has_backlog(&self) -> bool {
+        let mut shared = self.shared.iter();
+        self.own.available_permits() == 0 || shared.any(|limit| limit.0.available_permits() == 0)
+    }
+
     /// Waits for the turn of a write, which lasts until the permits are dropped.
     pub(crate) async fn turn(&self) -> [Option<SemaphorePermit<'_>>; 2] {
         // The node's own comes first, so that a node with many pods cannot crowd out the others.

@@ -175,19 +175,28 @@ mod tests {
             "initialDelaySeconds": 5, "periodSeconds": 2, "failureThreshold": 3, "successThreshold": 2
         }))
         .unwrap();
-        let mut worker = ProbeWorker::new(&probe, at(12), Duration::from_secs(2));
+        let mut worker = ProbeWorker::new(
+            ProbeType::Readiness,
+            &probe,
+            None,
+            at(12),
+            Duration::from_secs(2),
+        );
         assert_eq!(worker.next, at(15));
         let runs = "-++--+---+-++";
         let reported: String = runs
             .chars()
-            .map(|c| match worker.record_result(&probe, c == '+', at(20)) {
-                Some(true) => '+',
-                Some(false) => '-',
-                None => '.',
-            })
+            .zip((20..).step_by(2).map(at))
+            .map(
+                |(c, now)| match worker.record(&probe, Some(c == '+'), now, now) {
+                    Some(true) => '+',
+                    Some(false) => '-',
+                    None => '.',
+                },
+            )
             .collect();
         assert_eq!(reported, "..+.....-...+");
-        assert_eq!(worker.next, at(22));
+        assert_eq!(worker.next, at(46));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::{
     agent::{
         Agent, device_manager::DeviceHost, local_node::LocalNode, node_state::NodeState,
-        pod_manager::PodManager, worker_state::Progress,
+        pod_manager::PodManager,
     },
     spec::is_terminal,
 };
@@ -73,7 +73,6 @@ impl DeviceHost for Host {
         let pod = entry.key.and_then(|key| pods.current(&key, pod_uid));
         let is_wanted =
             pod.is_some_and(|pod| !is_terminal(&pod) && pod.metadata.deletion_timestamp.is_none());
-        let state = lock(&entry.state);
-        is_wanted && state.is_active() && state.progress == Progress::Live
+        is_wanted && entry.state.is_active() && lock(&entry.state.stage).is_live()
     }
 }

@@ -1,6 +1,15 @@
 //! The types of probes, and the schedule and result of each.
 //!
-//! Source: `pkg/kubelet/prober/worker.go`.
+//! Kubernetes' ticker begins with the pod, so a container's first run falls anywhere within one
+//! period. Here the *regular runs* begin at the end of that period, and only their failures count.
+//! A container that waits to be started or ready also gets *extra tries*, from the beginning of
+//! that period. So a starting container fails no sooner than at any phase of the ticker, and within
+//! [`EAGER_PERIOD`] passes at most one try later than at the best.
+//!
+//! Source: `pkg/kubelet/prober/worker.go` and `prober_manager.go`.
+
+#[cfg(test)]
+mod tests;
 
 use crate::{
     lifecycle::{actions::ProbeResults, history::History},
@@ -10,6 +19,17 @@ use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use luthier_env::MonotonicTime;
 use luthier_runtime::ContainerId;
 use std::{fmt, time::Duration};
+
+/// The time that Kubernetes can take to see a container run, and the interval of the two syncs that
+/// follow. Each of those runs the readiness probe of an unready container.
+const RELIST_PERIOD: Duration = Duration::from_secs(1);
+/// The time after the initial delay in which extra tries are frequent.
+const EAGER_PERIOD: Duration = Duration::from_secs(60);
+/// The pause between later extra tries: the shortest interval of Kubernetes' periodic syncs.
+const RESYNC_PERIOD: Duration = Duration::from_secs(60);
+/// The bounds of the pause between frequent tries. They are doubled for a command.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns the probes that should be running (`doProbe` in pkg/kubelet/prober/worker.go).
 pub(super) fn due(pod: &Pod, history: &History) -> Vec<(ContainerId, ProbeType)> {
@@ -94,44 +114,121 @@ impl fmt::Display for ProbeType {
 pub(crate) struct ProbeWorker {
     /// The time of the next run.
     pub(crate) next: MonotonicTime,
-    /// The last result, and the number of consecutive runs that returned it.
-    streak: (bool, u32),
+    /// The time from which the next run is a regular one.
+    regular: MonotonicTime,
+    created: MonotonicTime,
+    /// The end of the initial delay, or `created` if that is later.
+    allowed: MonotonicTime,
+    /// Whether the container waits for a success, and so gets extra tries.
+    is_waiting: bool,
+    /// The numbers of consecutive results that count. One of them is zero.
+    successes: i32,
+    failures: i32,
 }
 
 impl ProbeWorker {
-    /// Schedules the first run for when the container's `age` reaches the initial delay.
-    pub(crate) fn new(probe: &Probe, now: MonotonicTime, age: Duration) -> Self {
+    /// Schedules a probe of a container of this `age`, whose startup probe is `startup`.
+    pub(crate) fn new(
+        probe_type: ProbeType,
+        probe: &Probe,
+        startup: Option<&Probe>,
+        now: MonotonicTime,
+        age: Duration,
+    ) -> Self {
+        let allowed = now + seconds(probe.initial_delay_seconds, 0).saturating_sub(age);
+
+        // Without extra tries, the startup probe might have passed only at its next run.
+        let head_start = match startup {
+            Some(startup) if probe_type == ProbeType::Liveness => {
+                period(startup).max(seconds(startup.timeout_seconds, 1))
+            }
+            _ => Duration::ZERO,
+        };
+        let regular = allowed.max(now + RELIST_PERIOD + head_start) + period(probe);
+
+        let is_waiting = probe_type != ProbeType::Liveness;
         Self {
-            next: now + seconds(probe.initial_delay_seconds, 0).saturating_sub(age),
-            streak: (false, 0),
+            next: if is_waiting { allowed } else { regular },
+            regular,
+            created: now,
+            allowed,
+            is_waiting,
+            successes: 0,
+            failures: 0,
         }
     }
 
-    /// Records the result of the run that began at `started`, and schedules the next. Returns the
-    /// result once it has reached the success or failure threshold.
-    pub(crate) fn record_result(
-        &mut self,
-        probe: &Probe,
-        ok: bool,
-        started: MonotonicTime,
-    ) -> Option<bool> {
-        self.next = started + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
-        self.streak = match self.streak {
-            (same, n) if same == ok => (ok, n.saturating_add(1)),
-            _ => (ok, 1),
-        };
-        let threshold = if ok {
-            probe.success_threshold.unwrap_or(1)
-        } else {
-            probe.failure_threshold.unwrap_or(3)
-        };
-        (self.streak.1 >= threshold.max(1) as u32).then_some(ok)
+    /// Returns whether a failure of the run that began at `started` counts.
+    pub(crate) fn is_regular(&self, started: MonotonicTime) -> bool {
+        started >= self.regular
     }
 
-    /// Schedules the next run after one that had no result.
-    pub(crate) fn skip(&mut self, probe: &Probe, started: MonotonicTime) {
-        self.next = started + seconds(probe.period_seconds, 10).max(Duration::from_secs(1));
+    /// Records a run, which may have no result, and schedules the next. Returns the result once it
+    /// has reached its threshold.
+    pub(crate) fn record(
+        &mut self,
+        probe: &Probe,
+        result: Option<bool>,
+        started: MonotonicTime,
+        ended: MonotonicTime,
+    ) -> Option<bool> {
+        let is_regular = self.is_regular(started);
+        if is_regular || result == Some(true) {
+            self.regular = self.regular.max(started + period(probe));
+        }
+
+        let was_waiting = self.is_waiting;
+        let verdict = result.filter(|has_passed| self.count(probe, *has_passed, is_regular));
+        if let Some(has_passed) = verdict {
+            self.is_waiting = !has_passed;
+        }
+
+        self.next = if !self.is_waiting {
+            self.regular
+        } else if !was_waiting {
+            // The sync that reports a container as unready probes it again.
+            ended + MIN_PAUSE
+        } else if self.successes == 0 {
+            self.regular.min(ended + self.pause(probe, ended))
+        } else if self.successes == 1 && started < self.created + 2 * RELIST_PERIOD {
+            started + RELIST_PERIOD
+        } else {
+            // Frequent tries would defeat `successThreshold`.
+            started + period(probe)
+        };
+        verdict
     }
+
+    /// Counts a result, and returns whether it has reached its threshold.
+    fn count(&mut self, probe: &Probe, has_passed: bool, is_regular: bool) -> bool {
+        if has_passed {
+            self.failures = 0;
+            self.successes = self.successes.saturating_add(1);
+            return self.successes >= probe.success_threshold.unwrap_or(1);
+        }
+
+        self.successes = 0;
+        self.failures = self.failures.saturating_add(i32::from(is_regular));
+        is_regular && self.failures >= probe.failure_threshold.unwrap_or(3)
+    }
+
+    /// Returns the pause before an extra try, which grows with the time that the container takes.
+    fn pause(&self, probe: &Probe, now: MonotonicTime) -> Duration {
+        let waited = now - self.allowed;
+        if waited >= EAGER_PERIOD {
+            return RESYNC_PERIOD;
+        }
+        let pause = (waited / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        if probe.exec.is_some() {
+            pause * 2
+        } else {
+            pause
+        }
+    }
+}
+
+fn period(probe: &Probe) -> Duration {
+    seconds(probe.period_seconds, 10).max(Duration::from_secs(1))
 }
 
 pub(crate) fn seconds(value: Option<i32>, default: u64) -> Duration {

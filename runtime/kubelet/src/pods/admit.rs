@@ -8,9 +8,8 @@ use crate::{
     agent::{
         capacity::{self, Fit, ResourceTracker},
         events::Events,
-        worker_state::Admission,
     },
-    lifecycle::{actions::PodActions, record::Termination},
+    lifecycle::{actions::PodActions, record::Termination, stage::Stage, task::Task},
     spec::{is_critical, rejection::Rejection},
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -37,25 +36,33 @@ pub(super) fn decide(
     let agent = pod_sync.agent;
     let uid = &pod_sync.view.pod_uid;
     loop {
-        let state = lock(&pod_sync.state).admission.clone();
+        let state = lock(&pod_sync.state.stage).clone();
         let next = match state {
-            Admission::Admitted => return Ok(()),
-            Admission::Rejected(verdict, at) => {
+            Stage::Admitted
+            | Stage::Stopping
+            | Stage::Released
+            | Stage::Stopped
+            | Stage::TornDown
+            | Stage::Reclaimed
+            | Stage::Settled => return Ok(()),
+            // The leftovers of this UID were removed before the pod appeared in its source.
+            Stage::Removed => Stage::New,
+            Stage::Rejected(verdict, at) => {
                 lock(&agent.tracker).release(uid);
                 if now < at {
                     return Err(at - now);
                 }
-                lock(&pod_sync.state).termination.get_or_insert(*verdict);
+                lock(&pod_sync.state.termination).get_or_insert(*verdict);
                 return Ok(());
             }
-            Admission::New
+            Stage::New
                 if capacity::was_admitted(pod)
                     || !pod_sync.view.sandboxes.is_empty()
                     || !agent.records.get(uid).runs.is_empty() =>
             {
-                Admission::Admitted
+                Stage::Admitted
             }
-            Admission::New if agent.handlers.name(pod).is_none() => {
+            Stage::New if agent.handlers.name(pod).is_none() => {
                 // With no handler, this goes no further than reading the RuntimeClass.
                 let actions = PodActions {
                     sandbox: Some(0),
@@ -64,21 +71,21 @@ pub(super) fn decide(
                 pod_sync.start_work(pod, &actions, now);
                 return Err(API_RETRY_PERIOD);
             }
-            Admission::New => match admission::check_spec(agent.checks(), pod) {
+            Stage::New => match admission::check_spec(agent.checks(), pod) {
                 Ok(warnings) => {
                     for warning in warnings {
                         agent
                             .events
                             .about_pod(pod, true, "FieldHasNoEffect", warning);
                     }
-                    lock(&pod_sync.state).admitted_generation = pod.metadata.generation;
-                    Admission::Placing(None)
+                    lock(&pod_sync.state.setup).admitted_generation = pod.metadata.generation;
+                    Stage::Placing(None)
                 }
                 Err(rejection) => reject(&agent.env, &agent.events, &agent.tracker, pod, rejection),
             },
-            Admission::Placing(confirmed) => check_placement(pod_sync, pod, confirmed)?,
+            Stage::Placing(confirmed) => check_placement(pod_sync, pod, confirmed)?,
         };
-        lock(&pod_sync.state).admission = next;
+        *lock(&pod_sync.state.stage) = next;
     }
 }
 
@@ -89,21 +96,21 @@ pub(super) fn reject(
     tracker: &Mutex<ResourceTracker>,
     pod: &Pod,
     rejection: Rejection,
-) -> Admission {
+) -> Stage {
     let Rejection { reason, message } = rejection;
     tracing::debug!(reason, "rejecting the pod: {message}");
     events.about_pod(pod, true, &reason, &message);
     let now = env.now();
     let delay = lock(tracker).rejection_delay(pod, now);
     let verdict = Termination::new(reason, format!("Pod was rejected: {message}"));
-    Admission::Rejected(Box::new(verdict), now + delay)
+    Stage::Rejected(Box::new(verdict), now + delay)
 }
 
 fn check_placement(
     pod_sync: &PodSync<'_>,
     pod: &Pod,
     confirmed: Option<Arc<Node>>,
-) -> Result<Admission, Duration> {
+) -> Result<Stage, Duration> {
     let agent = pod_sync.agent;
     if let Err(rejection) = agent.pods.check_gates(pod) {
         return Ok(reject(
@@ -127,7 +134,7 @@ fn check_placement(
             match fit {
                 Fit::Yes => {
                     tracing::debug!("admitting the pod, which fits the node");
-                    return Ok(Admission::Admitted);
+                    return Ok(Stage::Admitted);
                 }
                 Fit::Later => return Err(FIT_RETRY_PERIOD),
                 Fit::No(rejection) => (rejection, false),
@@ -160,22 +167,26 @@ fn check_placement(
         ));
     }
     // The scheduler may have seen a newer Node than this agent's watch has.
-    pod_sync.spawn("node", &rejection.reason, |agent, state| async move {
-        let nodes = Api::<Node>::all(agent.client.clone());
-        match agent.api().call(nodes.get_opt(&agent.node.name)).await {
-            Ok(found) => {
-                if let Admission::Placing(confirmed) = &mut lock(&state).admission {
-                    *confirmed = Some(found.map_or(node, Arc::new));
+    pod_sync.spawn(
+        Task::ReadNode,
+        &rejection.reason,
+        |agent, state| async move {
+            let nodes = Api::<Node>::all(agent.client.clone());
+            match agent.api().call(nodes.get_opt(&agent.node.name)).await {
+                Ok(found) => {
+                    if let Stage::Placing(confirmed) = &mut *lock(&state.stage) {
+                        *confirmed = Some(found.map_or(node, Arc::new));
+                    }
+                }
+                Err(e) => {
+                    tracing::warn!(
+                        node = agent.node.name,
+                        "cannot read the Node to admit a pod: {e}"
+                    );
+                    agent.env.sleep(API_RETRY_PERIOD).await;
                 }
             }
-            Err(e) => {
-                tracing::warn!(
-                    node = agent.node.name,
-                    "cannot read the Node to admit a pod: {e}"
-                );
-                agent.env.sleep(API_RETRY_PERIOD).await;
-            }
-        }
-    });
+        },
+    );
     Err(API_RETRY_PERIOD)
 }

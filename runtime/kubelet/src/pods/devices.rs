@@ -9,12 +9,11 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use luthier_env::lock;
-use std::sync::Mutex;
 
 /// Prepares the devices of a pod that needs a sandbox. Returns false if the pod was rejected.
 pub(super) async fn prepare(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     has_containers: bool,
 ) -> Result<bool, DeviceError> {
@@ -24,7 +23,7 @@ pub(super) async fn prepare(
         Err(error) if error.is_rejection => {
             let rejection = Rejection::new(error.reason, error.message);
             let rejected = admit::reject(&agent.env, &agent.events, &agent.tracker, pod, rejection);
-            lock(state).admission = rejected;
+            lock(&state.stage).decide(rejected);
 
             // The pod may stay Pending for minutes. Its teardown repeats a release that fails.
             if !has_containers {

@@ -24,10 +24,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Service};
 use luthier_env::{Env, WallTime, lock};
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 /// The interval at which files are updated while they are not known to be current.
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
@@ -73,20 +70,20 @@ pub(super) enum RunHistory {
 /// The references lack the pod's addresses, which may not be known yet.
 pub(super) async fn prepare(
     pod_files: PodFiles<'_>,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     history: RunHistory,
 ) -> Result<(References, bool), String> {
     tracing::debug!(reason = "a container is due", "preparing the volumes");
     let mount = async {
-        let is_first = history == RunHistory::Nothing && !lock(state).mounted;
+        let is_first = history == RunHistory::Nothing && !lock(&state.files).mounted;
         // A plugin may have skipped a volume that no container used.
         let is_late = history == RunHistory::OtherContainers
             && volumes::in_use::may_use_plugins(&pod_files.storage.pods.config, pod)
             && has_late_volume(pod);
         if is_first || is_late {
             refresh(pod_files, state, pod, true).await?;
-            lock(state).mounted = true;
+            lock(&state.files).mounted = true;
         }
         Ok::<(), String>(())
     };
@@ -137,10 +134,10 @@ fn resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequirements>> {
 /// Returns the watches of the objects that the pod mounts, for [`follow`].
 pub(super) fn subscribe(
     watches: &VolumeWatches,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
 ) -> Vec<Arc<Watch>> {
-    let changed = lock(state).files_changed.clone();
+    let changed = state.files_changed.clone();
     let sources = fetch::sources(pod).into_iter();
     sources
         .map(|source| watches.subscribe(namespace(pod), source, &changed))
@@ -154,11 +151,11 @@ pub(super) fn subscribe(
 pub(super) async fn follow<'a>(
     pod_files: impl Fn() -> PodFiles<'a>,
     uid: &str,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     watches: &[Arc<Watch>],
 ) {
     let env = pod_files().env;
-    let changed = lock(state).files_changed.clone();
+    let changed = state.files_changed.clone();
     let mut due = env.now() + REFRESH_PERIOD;
     let mut was_current = false;
     changed.notify_one();
@@ -167,12 +164,12 @@ pub(super) async fn follow<'a>(
             () = env.sleep_until(due) => false,
             () = changed.notified() => true,
         };
-        if is_current(&lock(state), watches, env.wall()) {
+        if is_current(state, watches, env.wall()) {
             was_current = true;
-            due = env.now() + rest(&lock(state), watches, env.wall());
+            due = env.now() + rest(state, watches, env.wall());
             continue;
         }
-        if hinted && !was_current && !is_stale(&lock(state), watches) {
+        if hinted && !was_current && !is_stale(state, watches) {
             continue;
         }
 
@@ -185,7 +182,8 @@ pub(super) async fn follow<'a>(
 
 /// Returns the time for which current files need no check, unless a watch asks for one.
 fn rest(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> Duration {
-    let tokens = state.refreshed.iter().flat_map(|last| &last.tokens);
+    let files = lock(&state.files);
+    let tokens = files.refreshed.iter().flat_map(|last| &last.tokens);
     let Some(renew) = tokens.map(|(_, token)| token.renew.0).min() else {
         return MAX_REST;
     };
@@ -199,7 +197,7 @@ fn rest(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> Durati
 
 /// Returns whether the files are known to be out of date.
 fn is_stale(state: &PodWorkerState, watches: &[Arc<Watch>]) -> bool {
-    state.refreshed.as_ref().is_none_or(|last| {
+    lock(&state.files).refreshed.as_ref().is_none_or(|last| {
         let has_changed = |watch: &Arc<Watch>| watch.differs_from(last.version(watch.source()));
         last.is_outdated || watches.iter().any(has_changed)
     })
@@ -207,7 +205,7 @@ fn is_stale(state: &PodWorkerState, watches: &[Arc<Watch>]) -> bool {
 
 /// Returns whether the files are known to be up to date.
 fn is_current(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> bool {
-    state.refreshed.as_ref().is_some_and(|last| {
+    lock(&state.files).refreshed.as_ref().is_some_and(|last| {
         let is_confirmed = |watch: &Arc<Watch>| watch.confirms(last.version(watch.source()));
         !last.is_outdated
             && !state.is_failing("volume-refresh")
@@ -217,7 +215,7 @@ fn is_current(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> 
 }
 
 /// Updates the files of a running pod. Returns the time until they are checked again.
-async fn update(pod_files: PodFiles<'_>, uid: &str, state: &Mutex<PodWorkerState>) -> Duration {
+async fn update(pod_files: PodFiles<'_>, uid: &str, state: &PodWorkerState) -> Duration {
     let Some(pod) = pod_files.storage.pods.last_synced(uid) else {
         return MIN_REFRESH_GAP;
     };
@@ -229,7 +227,7 @@ async fn update(pod_files: PodFiles<'_>, uid: &str, state: &Mutex<PodWorkerState
             (REFRESH_RETRY, Some(e))
         }
     };
-    lock(state).record_about(
+    state.record_about(
         pod_files.env,
         Some(&pod),
         "volume-refresh",
@@ -242,7 +240,7 @@ async fn update(pod_files: PodFiles<'_>, uid: &str, state: &Mutex<PodWorkerState
 /// its old files.
 async fn refresh(
     pod_files: PodFiles<'_>,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     all: bool,
 ) -> Result<Option<String>, String> {
@@ -255,7 +253,10 @@ async fn refresh(
     let in_volume = |(volume, path): &(String, String)| {
         volumes::simulated::read_file(pod_files.runtime.memory_disk()?, pod, volume, path)
     };
-    let tokens = lock(state).refreshed.as_ref().map(|r| r.tokens.clone());
+    let tokens = lock(&state.files)
+        .refreshed
+        .as_ref()
+        .map(|r| r.tokens.clone());
     let tokens = tokens.into_iter().flatten().filter_map(|(key, mut token)| {
         if token.text.is_empty() {
             token.text = in_volume(&key)?;
@@ -296,16 +297,17 @@ async fn refresh(
         tokens.push((key, token));
     }
 
-    let mut state = lock(state);
-    state.refreshed = Some(Refreshed {
+    lock(&state.files).refreshed = Some(Refreshed {
         versions,
         tokens,
         is_outdated: false,
     });
-    let is_newest = match &state.pod {
+    let held = lock(&state.held);
+    let is_newest = match &held.pod {
         Some(newest) => show_the_same(newest, pod),
-        None => state.is_delivered(pod),
+        None => held.is_delivered(pod),
     };
+    drop(held);
     if !is_newest {
         state.outdate_files();
     }
@@ -319,11 +321,11 @@ async fn refresh(
 /// Fetches the objects for the pod's environment. Returns `None` if only the checkpoints have it.
 async fn environment(
     pod_files: PodFiles<'_>,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     history: RunHistory,
 ) -> Result<Option<Arc<Fetched>>, String> {
-    let before = lock(state).environment.clone();
+    let before = lock(&state.files).environment.clone();
     let before = before.filter(|before| before.covers_environment(pod));
     let has_checkpoint =
         history == RunHistory::SameContainer && pod_files.directories.root.is_some();
@@ -337,7 +339,7 @@ async fn environment(
         fetch.await?
     };
     let fetched = Arc::new(fetched);
-    lock(state).environment = Some(fetched.clone());
+    lock(&state.files).environment = Some(fetched.clone());
     Ok(Some(fetched))
 }
 

@@ -448,9 +448,10 @@ async fn back_off_of_a_container_that_fails_its_liveness_probe_counts_from_the_e
     let node = test_node();
     let mut spec = one("never-ready");
     spec["containers"][0]["livenessProbe"] =
-        json!({"httpGet": {"port": 80}, "initialDelaySeconds": 15, "failureThreshold": 1});
+        json!({"httpGet": {"port": 80}, "initialDelaySeconds": 5, "failureThreshold": 1});
     node.add(pod("a", spec));
 
+    // Each run lasts for the initial delay and one period, 15 s.
     // The back-offs are 0, 0, 10 and 20 s, and only the last is longer than a run.
     node.after(55.0).await;
     assert_eq!(node.summary("a"), "Running ready c#3:runs");

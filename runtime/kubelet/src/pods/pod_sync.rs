@@ -4,74 +4,50 @@
 //! Source: `SyncPod` in `pkg/kubelet/kubelet.go`.
 
 use super::{
-    admit, devices, files, probe_workers,
+    StateMachine, admit, devices, files, probe_workers,
     report::{self, StatusSync},
     resize, storage, work,
 };
 use crate::{
     admission,
     agent::{
-        Agent,
-        capacity::{AdmissionState, was_admitted},
-        pod_manager::PodManager,
-        worker_state::PodWorkerState,
+        Agent, capacity::AdmissionState, pod_manager::PodManager, worker_state::PodWorkerState,
     },
     containers::{hooks, termination_message::add_termination_messages},
     lifecycle::{
-        self, Input, Request, Step,
+        Input, Request, Step,
         actions::{PodActions, PodSyncState, format_pod},
+        pacing::{self, Change},
         record::Life,
         status::{StatusContext, with_recursive_read_only},
+        task::Task,
     },
     network,
     spec::{self, containers::pod_container, is_projected, is_terminal, volumes},
     volumes::in_use,
 };
-use k8s_openapi::api::core::v1::{self as api, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{Ctx, Next};
 use luthier_env::{MonotonicTime, lock};
 use luthier_runtime::{ContainerId, Feature, PodStatus};
-use std::{
-    net::IpAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 use tracing::Instrument;
 
 /// The delay before a record that could not be saved is written again.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The time for which a new pod's setup runs without syncs and status writes of its own steps.
-/// Most pods whose images are present run by then.
-const QUIET_SETUP_PERIOD: Duration = Duration::from_secs(1);
-/// The child tasks that end right after the changes that they cause, so that one sync sees both.
-const BRIEF_TASKS: [&str; 3] = ["status", "sandbox", "remove"];
-/// The time for which a sync waits for one of [`BRIEF_TASKS`].
-const MAX_BRIEF_TASK_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns the time for which a pod's sync can wait for a child task, whose end starts one.
 pub(super) fn postponement(cx: &Ctx, pods: &PodManager, uid: &str) -> Option<Duration> {
     let entry = lock(&pods.entries).get(uid)?.clone();
     let pod = entry.key.and_then(|key| pods.current(&key, uid));
 
-    let state = lock(&entry.state);
-    let versions = state.pod.as_ref().zip(pod.as_ref());
-    let is_known = versions.is_some_and(|(old, new)| Arc::ptr_eq(old, new));
-    let setup = state.quiet_setup_until.map(|until| ("work", until));
-    let setup = setup.filter(|_| is_known && state.termination.is_none());
-
-    // A slow API must hold up no container, so only the echo of a status write waits for its end.
-    let is_echo = versions.is_some_and(|(old, new)| {
-        old.metadata.resource_version != new.metadata.resource_version
-            && old.metadata.generation == new.metadata.generation
-            && old.metadata.deletion_timestamp == new.metadata.deletion_timestamp
-    });
-    let brief = state.awaited_task;
-    let brief = brief.filter(|(task, _)| *task != "status" || is_echo);
-
-    let now = cx.env.now();
-    let mut awaited = setup.into_iter().chain(brief);
-    let (_, until) = awaited.find(|(task, until)| *until > now && cx.running(task))?;
-    Some(until - now)
+    let synced = lock(&entry.state.held).pod.clone();
+    let must_fail = lock(&entry.state.termination).is_some();
+    let change = match (synced, pod) {
+        (Some(old), Some(new)) if !must_fail => Change::between(&old, &new),
+        _ => Change::Other,
+    };
+    lock(&entry.state.pacing).postponement(change, |task| cx.running(&task.name()), cx.env.now())
 }
 
 /// The context of one sync of one pod.
@@ -79,17 +55,20 @@ pub(super) struct PodSync<'a> {
     pub(super) agent: &'a Arc<Agent>,
     pub(super) cx: &'a Ctx,
     pub(super) view: PodStatus,
-    /// Whether `work` or `resize` ran when `view` was requested. The view may then lack their
+    /// Whether a setup or resize ran when `view` was requested. The view may then lack their
     /// effects, and starts neither: their end triggers another sync.
     pub(super) is_working: bool,
-    pub(super) state: Arc<Mutex<PodWorkerState>>,
+    /// Whether a status write ran before the pod was read, which may then lack it.
+    pub(super) is_writing: bool,
+    pub(super) machine: &'a dyn StateMachine,
+    pub(super) state: Arc<PodWorkerState>,
 }
 
 impl PodSync<'_> {
     /// Syncs a pod that exists in its source.
     pub(super) async fn sync_pod(mut self, pod: Arc<Pod>) -> Next {
         self.agent.handlers.adopt(&pod, &self.view);
-        let mut messages = std::mem::take(&mut lock(&self.state).messages);
+        let mut messages = std::mem::take(&mut lock(&self.state.seen).messages);
         add_termination_messages(
             &self.agent.env,
             &*self.agent.runtime,
@@ -99,7 +78,7 @@ impl PodSync<'_> {
             &mut messages,
         )
         .await;
-        lock(&self.state).messages = messages;
+        lock(&self.state.seen).messages = messages;
 
         let saved = resize::saved_allocation(&self, &pod).await;
         let now = self.agent.env.now();
@@ -113,7 +92,7 @@ impl PodSync<'_> {
             resize::allocate(&self, &source, saved.as_ref(), self.is_ending(&source));
         let results = self.observe(&pod);
         let changes = resize::changes(&self, &pod);
-        let termination = lock(&self.state).termination.clone();
+        let termination = lock(&self.state.termination).clone();
         let step = self.step(&Input {
             request: termination.as_ref().map(Request::Fail),
             resized: &changes.restarts,
@@ -130,8 +109,10 @@ impl PodSync<'_> {
         // A failed write holds nothing up, because stopping pods is what frees a full disk.
         let saved = self.agent.records.save(&self.agent.env, &pod).await;
         let failure = saved.err().map(|e| e.to_string());
-        lock(&self.state).record(&self.agent.env, "pod-record", failure.as_deref());
+        self.state
+            .record(&self.agent.env, "pod-record", failure.as_deref());
 
+        let has_probes = !step.probes.is_empty();
         let delays = [
             deferred,
             failure.map(|_| SAVE_RETRY_DELAY),
@@ -143,11 +124,9 @@ impl PodSync<'_> {
             return Next::After(delay);
         }
 
-        let is_busy = ["work", "resize", "status"]
-            .iter()
-            .any(|task| self.cx.running(task));
-        if !is_busy && source.metadata.deletion_timestamp.is_none() {
-            lock(&self.state).try_rest(&source);
+        let stage = lock(&self.state.stage).clone();
+        if pacing::may_rest(&source, &stage, has_probes, |task| self.is_running(task)) {
+            self.state.try_rest(&source);
         }
         Next::Done
     }
@@ -170,7 +149,7 @@ impl PodSync<'_> {
     /// Advances the pod's record in memory.
     pub(super) fn step(&self, input: &Input<'_>) -> Step {
         self.agent.records.update(&self.view.pod_uid, |record| {
-            let step = lifecycle::step(record.clone(), input);
+            let step = self.machine.step(record.clone(), input);
             let next = &step.record.life;
             if *next != record.life {
                 tracing::debug!(from = ?record.life, to = ?next, "the pod's stage changes");
@@ -183,19 +162,25 @@ impl PodSync<'_> {
     /// Starts a child task in the span of this sync and logs its reason, unless it is running.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
-        task: &str,
+        task: Task,
         reason: &str,
-        work: impl FnOnce(Arc<Agent>, Arc<Mutex<PodWorkerState>>) -> F,
+        work: impl FnOnce(Arc<Agent>, Arc<PodWorkerState>) -> F,
     ) {
-        if !self.cx.running(task) {
-            tracing::debug!(task, reason, "starting a task");
-            if let Some(brief) = BRIEF_TASKS.into_iter().find(|brief| *brief == task) {
-                let until = self.agent.env.now() + MAX_BRIEF_TASK_WAIT;
-                lock(&self.state).awaited_task = Some((brief, until));
-            }
+        if !self.is_running(&task) {
+            let name = task.name();
+            tracing::debug!(task = &*name, reason, "starting a task");
+            lock(&self.state.pacing).begin_task(task, self.agent.env.now());
             let work = work(self.agent.clone(), self.state.clone());
-            self.cx.child(task, work.in_current_span());
+            self.cx.child(name, work.in_current_span());
         }
+    }
+
+    pub(super) fn is_running(&self, task: &Task) -> bool {
+        self.cx.running(&task.name())
+    }
+
+    pub(super) fn cancel(&self, task: &Task) {
+        self.cx.stop_child(&task.name());
     }
 
     /// Returns whether the pod is known to end, and so needs no admission and no new resources.
@@ -203,27 +188,37 @@ impl PodSync<'_> {
         self.agent.records.end_cause(&self.view.pod_uid).is_some()
             || is_terminal(pod)
             || pod.metadata.deletion_timestamp.is_some()
-            || lock(&self.state).termination.is_some()
+            || lock(&self.state.termination).is_some()
     }
 
     /// Brings the worker's state in line with this version of the pod. Returns the results of its
     /// probes and starts.
     fn observe(&self, pod: &Arc<Pod>) -> PodSyncState {
-        let state = &mut *lock(&self.state);
-        let before = state.pod.replace(pod.clone());
+        let before = lock(&self.state.held).pod.replace(pod.clone());
         if before.is_none_or(|before| !files::show_the_same(&before, pod)) {
-            state.outdate_files();
+            self.state.outdate_files();
             // The task starts again with this version, and refreshes the volumes at once.
-            self.cx.stop_child("volumes");
+            self.cancel(&Task::RefreshVolumes);
         }
 
+        self.prune_state();
+        let probes = lock(&self.state.probes).results.clone();
+
         // As in Kubernetes, a back-off belongs to one image.
-        let tried = &state.tried_images;
-        state.sync_state.failures.retain(|name, _| {
-            pod_container(pod, name).is_some_and(|c| c.container.image.as_ref() == tried.get(name))
+        let mut setup = lock(&self.state.setup);
+        setup.failures.retain(|name, (_, image)| {
+            pod_container(pod, name).is_some_and(|c| c.container.image == *image)
         });
-        self.prune_state(state);
-        state.sync_state.clone()
+        let failures = setup
+            .failures
+            .iter()
+            .map(|(name, (failure, _))| (name.clone(), failure.clone()))
+            .collect();
+        PodSyncState {
+            probes,
+            failures,
+            ..PodSyncState::default()
+        }
     }
 
     /// Starts and stops the child tasks for a step. Returns the time until a failed one is retried.
@@ -239,7 +234,7 @@ impl PodSync<'_> {
                 lock(&self.agent.tracker).set_state(uid, AdmissionState::Active);
                 return self.keep_running(pod, step, changes);
             }
-            Life::Restarting(_) => self.cx.stop_child("work"),
+            Life::Restarting(_) => self.cancel(&Task::SetUp),
             Life::Terminating(_) if !is_terminal(pod) => {
                 self.terminate(Some(pod), life);
                 lock(&self.agent.tracker).set_state(uid, AdmissionState::Terminating);
@@ -266,7 +261,7 @@ impl PodSync<'_> {
         self.follow_files(pod);
         self.refresh_plugin_volumes(pod);
 
-        let back_off = lock(&self.state).setup_back_off;
+        let back_off = lock(&self.state.setup).back_off;
         let setup_retry = back_off
             .map(|(until, _)| until - now)
             .filter(|left| !left.is_zero());
@@ -276,11 +271,11 @@ impl PodSync<'_> {
     /// Runs the postStart hook that is `due`, and cancels that of a container which stops.
     fn sync_post_start(&self, pod: &Arc<Pod>, due: Option<&ContainerId>) {
         let Some(container) = due.and_then(|id| self.view.by_id(id)).cloned() else {
-            return self.cx.stop_child("post-start");
+            return self.cancel(&Task::PostStart);
         };
         let pod = pod.clone();
         self.spawn(
-            "post-start",
+            Task::PostStart,
             "a container has started",
             |agent, _| async move {
                 hooks::post_start(agent.hook_runner(), &pod, &container).await;
@@ -297,9 +292,6 @@ impl PodSync<'_> {
             ..
         } = step;
         self.report_notices(pod);
-        if let Some(left) = self.quiet_setup_left(pod, &status) {
-            return Some(left);
-        }
 
         if status.container_statuses.is_some() {
             resize::report(self, pod, &mut status, record.life.end_cause().is_some());
@@ -329,17 +321,6 @@ impl PodSync<'_> {
         written.delay()
     }
 
-    /// Returns the time for which a pod's first status waits for its setup, unless it has a result.
-    fn quiet_setup_left(&self, pod: &Pod, status: &api::PodStatus) -> Option<Duration> {
-        let until = lock(&self.state).quiet_setup_until?;
-        let now = self.agent.env.now();
-        let is_quiet = now < until
-            && !was_admitted(pod)
-            && status.phase.as_deref() == Some("Pending")
-            && self.cx.running("work");
-        is_quiet.then(|| until - now)
-    }
-
     /// Turns each of the runtime's notices into one event.
     fn report_notices(&self, pod: &Pod) {
         for container in self
@@ -349,7 +330,7 @@ impl PodSync<'_> {
             .filter(|c| !c.notices.is_empty())
         {
             let (id, all) = (container.id.clone(), &container.notices);
-            let reported = lock(&self.state).notices.insert(id, all.len());
+            let reported = lock(&self.state.seen).notices.insert(id, all.len());
             for notice in all.iter().skip(reported.unwrap_or(0)) {
                 if let Some(pod_container) = pod_container(pod, &container.name) {
                     self.agent.events.about_container(
@@ -366,7 +347,7 @@ impl PodSync<'_> {
 
     /// Returns the reason for which a pod without a sandbox would no longer be admitted.
     fn refusal(&self, pod: &Pod) -> Option<String> {
-        let admitted = lock(&self.state).admitted_generation;
+        let admitted = lock(&self.state.setup).admitted_generation;
         if self.view.sandbox().is_some_and(|s| s.ready)
             || (admitted.is_some() && admitted == pod.metadata.generation)
             || self.agent.handlers.name(pod).is_none()
@@ -378,7 +359,7 @@ impl PodSync<'_> {
         let why = admission::check_spec(self.agent.checks(), pod)
             .err()?
             .message;
-        if !std::mem::replace(&mut lock(&self.state).refused, true) {
+        if !std::mem::replace(&mut lock(&self.state.seen).refused, true) {
             self.agent
                 .events
                 .about_pod(pod, true, "FailedCreatePodSandBox", &why);
@@ -387,14 +368,15 @@ impl PodSync<'_> {
     }
 
     fn follow_files(&self, pod: &Arc<Pod>) {
-        let started = !self.view.containers.is_empty() || lock(&self.state).refreshed.is_some();
+        let started =
+            !self.view.containers.is_empty() || lock(&self.state.files).refreshed.is_some();
         let has_files = self.agent.directories.has_files(&*self.agent.runtime)
             && volumes(pod).any(is_projected);
-        if started && has_files && !self.cx.running("refresh") {
+        if started && has_files && !self.is_running(&Task::RefreshFiles) {
             let subscriptions = files::subscribe(&self.agent.watches, &self.state, pod);
             let uid = self.view.pod_uid.clone();
             self.spawn(
-                "refresh",
+                Task::RefreshFiles,
                 "volumes have files from the API",
                 |agent, state| async move {
                     files::follow(|| agent.pod_files(), &uid, &state, &subscriptions).await;
@@ -411,7 +393,7 @@ impl PodSync<'_> {
         if is_set_up && in_use::may_use_plugins(&self.agent.pods.config, pod) {
             let pod = pod.clone();
             self.spawn(
-                "volumes",
+                Task::RefreshVolumes,
                 "a plugin may provide volumes",
                 |agent, _| async move { in_use::keep_refreshed(agent.storage(), &pod).await },
             );
@@ -426,21 +408,20 @@ impl PodSync<'_> {
             && ready.is_none_or(|s| {
                 network::addresses(&self.agent.network, &self.agent.addresses, s).is_some()
             });
-        let setup_back_off = lock(&self.state).setup_back_off;
+        let setup_back_off = lock(&self.state.setup).back_off;
         let waits = nothing || setup_back_off.is_some_and(|(until, _)| until > now);
-        if waits || self.is_working || self.cx.running("resize") {
+        if waits || self.is_working || self.is_running(&Task::Resize) {
             return;
         }
         if self.view.sandboxes.is_empty() {
-            let until = now + QUIET_SETUP_PERIOD;
-            lock(&self.state).quiet_setup_until.get_or_insert(until);
+            lock(&self.state.pacing).begin_setup(now);
         }
 
         let pod = pod.clone();
         let view = self.view.clone();
         let actions = actions.clone();
         self.spawn(
-            "work",
+            Task::SetUp,
             "the runtime differs from the spec",
             |agent, state| async move {
                 work::work(&agent, &state, &pod, &view, &actions).await;
@@ -456,7 +437,9 @@ impl PodSync<'_> {
             let Some(last) = self.view.container(name) else {
                 continue;
             };
-            if lock(&self.state).back_off_reported.insert(last.id.clone())
+            if lock(&self.state.seen)
+                .back_off_reported
+                .insert(last.id.clone())
                 && let Some(pod_container) = pod_container(pod, name)
             {
                 let of = format_pod(pod);
@@ -469,22 +452,25 @@ impl PodSync<'_> {
     }
 
     /// Drops the state of containers that no longer exist, and records the sandbox's addresses.
-    fn prune_state(&self, state: &mut PodWorkerState) {
+    fn prune_state(&self) {
         let exists = |id: &ContainerId| self.view.by_id(id).is_some();
-        state.sync_state.probes.retain(|id, _| exists(id));
-        state.back_off_reported.retain(|id| exists(id));
-        state.notices.retain(|id, _| exists(id));
+        lock(&self.state.probes).results.retain(|id, _| exists(id));
+        let mut seen = lock(&self.state.seen);
+        seen.back_off_reported.retain(|id| exists(id));
+        seen.notices.retain(|id, _| exists(id));
+        drop(seen);
+
         let ready = self.view.sandbox().filter(|s| s.ready);
         if let Some(addresses) =
             ready.and_then(|s| network::addresses(&self.agent.network, &self.agent.addresses, s))
         {
-            state.addresses = Some(addresses);
+            lock(&self.state.setup).addresses = Some(addresses);
         }
     }
 
     /// Returns the pod's addresses, or those in its API status while it has none.
     fn addresses(&self, pod: &Pod) -> Vec<IpAddr> {
-        let now = lock(&self.state).addresses.clone();
+        let now = lock(&self.state.setup).addresses.clone();
         now.unwrap_or_else(|| {
             if spec::uses_host_network(pod) {
                 return self.agent.addresses.get();

@@ -9,17 +9,16 @@ use crate::{
         network_check::Dialer,
         probe::{Outcome, run_once},
     },
-    lifecycle::probe_schedule::{ProbeType, ProbeWorker},
+    lifecycle::{
+        probe_schedule::{ProbeType, ProbeWorker},
+        task::Task,
+    },
     spec::containers::pod_container,
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, lock};
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
-use std::{
-    ops::ControlFlow,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 /// The services that run probes and report their failures.
 #[derive(Copy, Clone)]
@@ -36,17 +35,17 @@ pub(super) fn sync_probes(
     pod: &Arc<Pod>,
     due: &[(ContainerId, ProbeType)],
 ) {
-    let mut workers = Vec::from_iter(lock(&pod_sync.state).probe_workers.keys().cloned());
+    let mut workers = Vec::from_iter(lock(&pod_sync.state.probes).workers.keys().cloned());
     workers.retain(|key| !due.contains(key));
     for key in workers {
-        pod_sync.cx.stop_child(&child_name(&key));
-        lock(&pod_sync.state).probe_workers.remove(&key);
+        pod_sync.cancel(&Task::Probe(key.0.clone(), key.1));
+        lock(&pod_sync.state.probes).workers.remove(&key);
     }
 
     for key in due {
-        let child = child_name(key);
         let (id, probe_type) = key.clone();
-        if !pod_sync.cx.running(&child)
+        let task = Task::Probe(id.clone(), probe_type);
+        if !pod_sync.is_running(&task)
             && let Some(container) = pod_sync.view.by_id(&id)
             && let State::Running { started } = container.state
             && let Some(spec) = pod_container(pod, &container.name)
@@ -54,22 +53,24 @@ pub(super) fn sync_probes(
         {
             let env = &pod_sync.agent.env;
             let age = Duration::from_nanos(env.wall().0.saturating_sub(started.0));
-            let worker = ProbeWorker::new(probe, env.now(), age);
-            lock(&pod_sync.state)
-                .probe_workers
+            let worker = ProbeWorker::new(
+                probe_type,
+                probe,
+                spec.container.startup_probe.as_ref(),
+                env.now(),
+                age,
+            );
+            lock(&pod_sync.state.probes)
+                .workers
                 .entry(key.clone())
                 .or_insert(worker);
 
             let name = container.name.clone();
-            pod_sync.spawn(&child, "the probe is due", |agent, state| async move {
+            pod_sync.spawn(task, "the probe is due", |agent, state| async move {
                 run(agent.prober(), &state, &name, &id, probe_type).await;
             });
         }
     }
-}
-
-fn child_name((id, probe_type): &(ContainerId, ProbeType)) -> String {
-    format!("probe {probe_type} {id}")
 }
 
 /// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
@@ -77,15 +78,15 @@ fn child_name((id, probe_type): &(ContainerId, ProbeType)) -> String {
 /// Between two runs the task holds neither a version of the pod nor the state of a run.
 async fn run(
     prober: Prober<'_>,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     name: &str,
     id: &ContainerId,
     probe_type: ProbeType,
 ) {
     let key = (id.clone(), probe_type);
     loop {
-        let Some(next) = lock(state)
-            .probe_workers
+        let Some(next) = lock(&state.probes)
+            .workers
             .get(&key)
             .map(|worker| worker.next)
         else {
@@ -104,12 +105,12 @@ async fn run(
 /// Runs a probe and records its result. Breaks if that has changed, or the container is gone.
 async fn probe_once(
     prober: Prober<'_>,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     name: &str,
     key: &(ContainerId, ProbeType),
 ) -> ControlFlow<()> {
     let (id, probe_type) = key;
-    let Some(pod) = lock(state).pod.clone() else {
+    let Some(pod) = lock(&state.held).pod.clone() else {
         return ControlFlow::Break(());
     };
     let Some(pod_container) = pod_container(&pod, name) else {
@@ -123,32 +124,36 @@ async fn probe_once(
     // The period counts from the start of a run, like the ticker in pkg/kubelet/prober/worker.go.
     let started = prober.env.now();
     let mut outcome = run_once(prober.runtime, prober.dialer, &pod, container, id, probe).await;
-    let took = prober.env.now() - started;
+    let ended = prober.env.now();
+    let is_regular = lock(&state.probes)
+        .workers
+        .get(key)
+        .is_some_and(|worker| worker.is_regular(started));
+
     // Probes pass through the runtime, whose outage must not get a healthy container killed.
-    if matches!(outcome, Outcome::Failure(_))
+    if is_regular
+        && matches!(outcome, Outcome::Failure(_))
         && !runtime_calls::is_responsive(prober.env, prober.runtime).await
     {
         outcome = Outcome::Skipped;
     }
-    if let Some((reason, note)) = outcome.event(*probe_type) {
-        prober
-            .events
-            .about_container(&pod, &pod_container, true, reason, note);
+    if is_regular || outcome.result() == Some(true) {
+        if let Some((reason, note)) = outcome.event(*probe_type) {
+            prober
+                .events
+                .about_container(&pod, &pod_container, true, reason, note);
+        }
+        if let Some(timings) = &mut *lock(&state.timings) {
+            timings.count_probe(name, *probe_type, outcome.result(), ended - started);
+        }
     }
 
-    let mut state = lock(state);
-    if let Some(timings) = &mut state.timings {
-        timings.count_probe(name, *probe_type, outcome.result(), took);
-    }
-    let Some(worker) = state.probe_workers.get_mut(key) else {
+    let mut probes = lock(&state.probes);
+    let Some(worker) = probes.workers.get_mut(key) else {
         return ControlFlow::Break(()); // the container is gone
     };
-    let Some(has_succeeded) = outcome.result() else {
-        worker.skip(probe, started);
-        return ControlFlow::Continue(());
-    };
-    let result = worker.record_result(probe, has_succeeded, started);
-    let results = state.sync_state.probes.entry(id.clone()).or_default();
+    let result = worker.record(probe, outcome.result(), started, ended);
+    let results = probes.results.entry(id.clone()).or_default();
     let before = probe_type.result_mut(results);
     if result.is_none() || *before == result {
         return ControlFlow::Continue(());

@@ -4,9 +4,13 @@
 
 use super::pod_sync::PodSync;
 use crate::{
-    agent::{api::ApiServer, pod_manager::PodManager, worker_state::Progress},
+    agent::{api::ApiServer, pod_manager::PodManager},
     error::describe,
-    lifecycle::status::{RESTARTING_ALL, has_status, set_transition_times, status_patch},
+    lifecycle::{
+        pacing::Report,
+        status::{has_status, set_transition_times, status_patch},
+        task::Task,
+    },
     spec::environment::namespace,
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -24,11 +28,6 @@ use std::{sync::Arc, time::Duration};
 /// The maximum time to wait for the cache to reflect a write.
 const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for which minor changes are batched, for each pod that the node is setting up or
-/// tearing down. In a burst, writes of intermediate states would slow down the pods themselves.
-const BATCH_PERIOD: Duration = Duration::from_millis(100);
-const MAX_BATCH_PERIOD: Duration = Duration::from_secs(2);
-
 /// The delay before a failed write is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -41,7 +40,7 @@ pub(super) enum StatusSync {
     Synced,
     /// A write is in flight.
     InFlight,
-    /// The write is delayed for batching. Sync again after this time.
+    /// The write is held back. Sync again after this time.
     Delayed(Duration),
 }
 
@@ -60,8 +59,7 @@ impl StatusSync {
 /// that still waits for its turn takes them along. So the API gets the newest state, and a pod's
 /// writes never queue up.
 ///
-/// Kubernetes replaces a container whose spec changed within one sync, and never reports the gap.
-/// So while the pod `is_replacing` one, even its readiness is batched.
+/// [`pacing`](crate::lifecycle::pacing) decides whether the write waits.
 pub(super) fn status(
     pod_sync: &PodSync<'_>,
     pod: &Arc<Pod>,
@@ -71,12 +69,16 @@ pub(super) fn status(
 ) -> StatusSync {
     set_transition_times(pod, &mut status, now);
     if has_status(pod.status.as_ref(), &status) {
-        let mut state = lock(&pod_sync.state);
-        state.stale = None;
-        state.queued = None;
-        state.sent.take_if(|sent| sent.1 <= version_of(&**pod));
+        lock(&pod_sync.state.pacing).end_status_delay();
+        let mut writes = lock(&pod_sync.state.status);
+        writes.queued = None;
+        writes.sent.take_if(|sent| sent.1 <= version_of(&**pod));
+        drop(writes);
+
         if pod.metadata.deletion_timestamp.is_none() {
-            state.record(&pod_sync.agent.env, "pod-status", None);
+            pod_sync
+                .state
+                .record(&pod_sync.agent.env, "pod-status", None);
         }
         return StatusSync::Synced;
     }
@@ -87,51 +89,34 @@ pub(super) fn status(
         pods.update_static(key_of(&**pod), |pod| pod.status = Some(status));
         return StatusSync::InFlight;
     }
-    if pod_sync.cx.running("status") {
-        let mut state = lock(&pod_sync.state);
-        if let Some(queued) = state.queued.as_deref_mut().filter(|_| !is_replacing) {
+    if pod_sync.is_writing {
+        let mut writes = lock(&pod_sync.state.status);
+        if let Some(queued) = writes.queued.as_deref_mut().filter(|_| !is_replacing) {
             status.start_time = queued.0.start_time.take().or(status.start_time);
             *queued = (status, pod.clone());
         }
         return StatusSync::InFlight;
     }
+
+    // The API stores a normalized form. At another version, another client may have overwritten the
+    // status, as the node lifecycle controller does.
+    if let Some((sent, at)) = lock(&pod_sync.state.status).sent.as_deref()
+        && *sent == status
+        && *at == version_of(&**pod)
     {
-        let mut state = lock(&pod_sync.state);
-        // The API stores a normalized form. At another version, another client may have overwritten
-        // the status, as the node lifecycle controller does.
-        if let Some((sent, at)) = state.sent.as_deref()
-            && *sent == status
-            && *at == version_of(&**pod)
-        {
-            return StatusSync::Synced;
-        }
-
-        // Most deleted pods end at once, and the final status follows when the sandbox has stopped.
-        let is_deleted = pod.metadata.deletion_timestamp.is_some();
-        let is_ending = is_deleted && pod_sync.cx.running("sandbox");
-        let awaits_exit = is_deleted && !changes_containers(pod, &status);
-        let period = if is_replacing || is_ending || awaits_exit {
-            MAX_BATCH_PERIOD
-        } else {
-            BATCH_PERIOD * (Arc::strong_count(&pods.busy) as u32 - 1).max(1)
-        };
-
-        let now = pod_sync.agent.env.now();
-        let until = *state.stale.get_or_insert(now) + period.min(MAX_BATCH_PERIOD);
-        let is_urgent = state.progress >= Progress::Ended
-            || (!is_replacing && !is_ending && changes_phase_or_readiness(pod, &status));
-        if now < until && !is_urgent {
-            return StatusSync::Delayed(until - now);
-        }
-        state.stale = None;
-        state.queued = Some(Box::new((status, pod.clone())));
+        return StatusSync::Synced;
     }
+
+    if let Some(delay) = hold_back(pod_sync, pod, &status, is_replacing) {
+        return StatusSync::Delayed(delay);
+    }
+    lock(&pod_sync.state.status).queued = Some(Box::new((status, pod.clone())));
     pod_sync.spawn(
-        "status",
+        Task::WriteStatus,
         "the status has changed",
         |agent, state| async move {
             let turn = agent.pods.writes.turn().await;
-            let queued = lock(&state).queued.take();
+            let queued = lock(&state.status).queued.take();
             let Some((status, pod)) = queued.map(|queued| *queued) else {
                 return; // the API has the status by now, or the pod is gone
             };
@@ -140,14 +125,14 @@ pub(super) fn status(
 
             match written {
                 Ok(version) => {
-                    let sent = lock(&state).sent.as_ref().map(|sent| sent.0.clone());
+                    let sent = lock(&state.status).sent.as_ref().map(|sent| sent.0.clone());
                     let earlier = [pod.status.as_ref(), sent.as_ref()];
                     agent
                         .node_state
                         .counters
                         .count_terminations(&earlier, &status);
-                    lock(&state).sent = Some(Box::new((status, version)));
-                    lock(&state).record(&agent.env, "pod-status", None);
+                    lock(&state.status).sent = Some(Box::new((status, version)));
+                    state.record(&agent.env, "pod-status", None);
                     until_cached(&agent.env, &agent.pods, version).await;
 
                     // After a restore that kept the revisions, the cache is at a later version until
@@ -164,13 +149,41 @@ pub(super) fn status(
                     agent.env.sleep(Duration::from_millis(100)).await;
                 }
                 Err(e) => {
-                    lock(&state).record(&agent.env, "pod-status", Some(&describe(&e)));
+                    state.record(&agent.env, "pod-status", Some(&describe(&e)));
                     agent.env.sleep(RETRY_DELAY).await;
                 }
             }
         },
     );
     StatusSync::InFlight
+}
+
+/// Returns the time for which a changed status waits.
+fn hold_back(
+    pod_sync: &PodSync<'_>,
+    pod: &Pod,
+    status: &PodStatus,
+    is_replacing: bool,
+) -> Option<Duration> {
+    let stage = lock(&pod_sync.state.stage).clone();
+    let devices = &pod_sync.agent.pods.config.devices;
+    let report = Report {
+        pod,
+        status,
+        stage: &stage,
+        is_replacing,
+        awaits_devices: pod_sync.view.sandboxes.is_empty()
+            && !devices.managed_resources(pod).is_empty(),
+        has_backlog: pod_sync.agent.pods.writes.has_backlog(),
+    };
+
+    let now = pod_sync.agent.env.now();
+    let mut pacing = lock(&pod_sync.state.pacing);
+    let delay = pacing.status_delay(report, |task| pod_sync.is_running(task), now);
+    if delay.is_none() {
+        pacing.end_status_delay();
+    }
+    delay
 }
 
 /// Patches a pod's status, and returns its new resource version.
@@ -228,28 +241,6 @@ pub(super) async fn delete_now(api: ApiServer<'_>, pod: &Pod) -> kube::Result<()
     }
 }
 
-fn changes_containers(pod: &Pod, new: &PodStatus) -> bool {
-    pod.status.as_ref().is_none_or(|old| {
-        old.container_statuses != new.container_statuses
-            || old.init_container_statuses != new.init_container_statuses
-            || old.ephemeral_container_statuses != new.ephemeral_container_statuses
-    })
-}
-
-fn changes_phase_or_readiness(pod: &Pod, new: &PodStatus) -> bool {
-    let old = pod.status.as_ref();
-    let phase = old.and_then(|s| s.phase.as_deref()).unwrap_or("Pending");
-    new.phase.as_deref() != Some(phase)
-        || ["Ready", RESTARTING_ALL]
-            .into_iter()
-            .any(|type_| old.is_some_and(|old| is_true(old, type_)) != is_true(new, type_))
-}
-
-fn is_true(status: &PodStatus, type_: &str) -> bool {
-    let mut conditions = status.conditions.iter().flatten();
-    conditions.any(|c| c.type_ == type_ && c.status == "True")
-}
-
 /// Removes a terminating pod from the API, once its containers have stopped.
 ///
 /// A pod that stays in the cache is deleted again after a pause: the watch may only be stale, but
@@ -267,7 +258,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
 
     let pod = pod.clone();
     pod_sync.spawn(
-        "delete",
+        Task::Delete,
         "nothing of the pod runs",
         |agent, state| async move {
             let turn = agent.pods.writes.turn().await;
@@ -280,7 +271,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
                 Err(e) => {
                     let cause = format!("cannot delete the pod: {}", describe(&e));
-                    lock(&state).record(&agent.env, "pod-status", Some(&cause));
+                    state.record(&agent.env, "pod-status", Some(&cause));
                     agent.env.sleep(RETRY_DELAY).await;
                 }
             }

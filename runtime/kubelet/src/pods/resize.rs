@@ -64,7 +64,7 @@ impl Resize {
 /// Returns the pod as an earlier agent last allocated it, if its spec may have changed since.
 pub(super) async fn saved_allocation(pod_sync: &PodSync<'_>, pod: &Pod) -> Option<Pod> {
     let agent = pod_sync.agent;
-    let is_known = lock(&pod_sync.state).resize.allocated.is_some();
+    let is_known = lock(&pod_sync.state.resize).allocated.is_some();
     if is_known || !may_be_resized(&agent.handlers, pod) {
         return None;
     }
@@ -82,7 +82,7 @@ pub(super) fn allocate(
     stops: bool,
 ) -> (Arc<Pod>, Option<Duration>) {
     let agent = pod_sync.agent;
-    let before = lock(&pod_sync.state).resize.allocated.clone();
+    let before = lock(&pod_sync.state.resize).allocated.clone();
     let allocated = before.unwrap_or_else(|| adopt(pod_sync, pod, saved));
     let is_same = containers(pod)
         .zip(containers(&allocated))
@@ -105,8 +105,7 @@ pub(super) fn allocate(
         let of_pod = pod_requirements(&allocated).clone();
         Arc::new(with_requirements(pod, of_pod, |c| of(c)?.resources.clone()))
     };
-    let state = &mut *lock(&pod_sync.state);
-    let resize = &mut state.resize;
+    let resize = &mut *lock(&pod_sync.state.resize);
     if is_granted {
         agent
             .events
@@ -155,7 +154,7 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, saved: Option<&Pod>) -> Arc<Pod
     let millicores = burstable_millicores(&allocated, &requests);
     lock(&agent.tracker).set_requests(uid_of(pod), requests);
 
-    let resize = &mut lock(&pod_sync.state).resize;
+    let resize = &mut *lock(&pod_sync.state.resize);
     resize.burstable_millicores = millicores;
     agent.pods.requests_changed.notify_one();
     resize.record_sandbox(agent.sizing(), &allocated);
@@ -221,7 +220,7 @@ fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
 
 /// Puts the allocated resources, those in force and the resize conditions into `status`.
 pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, terminating: bool) {
-    let resize = &lock(&pod_sync.state).resize;
+    let resize = &*lock(&pod_sync.state.resize);
     let lists = [
         &mut status.container_statuses,
         &mut status.init_container_statuses,

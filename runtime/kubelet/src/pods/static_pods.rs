@@ -35,9 +35,8 @@ impl StaticPods {
         let task = agent.pods.config.static_pod_path.clone().map(|path| {
             let mut runner = Runner::new(agent.env.clone());
             let workers = PodWorkers {
-                agent: agent.clone(),
-                pods: agent.pods.statics.clone(),
                 source: Source::Static,
+                ..PodWorkers::new(agent.clone(), agent.pods.statics.clone())
             };
             runner.add(workers, Options::default());
             let own = agent.clone();

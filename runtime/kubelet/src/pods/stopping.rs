@@ -5,13 +5,14 @@
 
 use super::{pod_sync::PodSync, probe_workers, report, storage, work};
 use crate::{
-    agent::worker_state::{Cleanup, Progress},
     containers::{checkpoint, hooks, termination},
     lifecycle::{
         Input, Request,
         actions::PodSyncState,
         record::{Life, StopCause, Successor},
+        stage::Stage,
         stops::{StopAction, StopStage},
+        task::Task,
     },
     spec::containers::pod_container,
 };
@@ -24,15 +25,15 @@ use std::sync::Arc;
 impl PodSync<'_> {
     /// Terminates and removes a pod that is not in its source. Returns `None` once nothing is left.
     pub(super) fn clean_up(&self) -> Option<Next> {
-        lock(&self.state).queued = None;
+        lock(&self.state.status).queued = None;
 
         let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
-        if !exists && lock(&self.state).cleanup == Cleanup::Removed {
-            self.cx.stop_child("delete");
+        if !exists && matches!(*lock(&self.state.stage), Stage::Removed) {
+            self.cancel(&Task::Delete);
             return None;
         }
 
-        let known = lock(&self.state).pod.clone();
+        let known = lock(&self.state.held).pod.clone();
         if exists || known.is_some() || self.is_working || self.has_devices() {
             let pod = known.clone().unwrap_or_default();
             let results = PodSyncState::default();
@@ -48,10 +49,10 @@ impl PodSync<'_> {
             }
         }
 
-        if !self.cx.running("sandbox") {
+        if !self.is_running(&Task::TearDown) {
             let view = self.view.clone();
             self.spawn(
-                "remove",
+                Task::Remove,
                 "the pod is not in its source",
                 |agent, state| async move {
                     work::remove(&agent, &state, known.as_deref(), &view).await;
@@ -63,37 +64,29 @@ impl PodSync<'_> {
 
     /// Cancels the setup of an ending pod, and tears it down once its containers have exited.
     pub(super) fn terminate(&self, pod: Option<&Arc<Pod>>, life: &Life) {
-        for child in [
-            "work",
-            "post-start",
-            "refresh",
-            "resize",
-            "storage",
-            "volumes",
-        ] {
-            self.cx.stop_child(child);
+        for task in &Task::OF_LIVE_POD {
+            self.cancel(task);
         }
+        self.state.withdraw_failures();
 
-        let has_ended = matches!(life, Life::Terminated(_));
-        let mut worker = lock(&self.state);
-        let before = worker.progress;
-        let is_torn_down = has_ended && worker.cleanup >= Cleanup::TornDown;
-        worker.progress = if has_ended {
-            before.max(Progress::Ended)
-        } else {
-            Progress::Ending
-        };
-        worker.withdraw_failures();
-        drop(worker);
+        let mut stage = lock(&self.state.stage);
+        let before = stage.clone();
+        stage.follow(life);
+        let after = stage.clone();
+        drop(stage);
 
-        if has_ended != (before >= Progress::Ended) {
+        if after.has_ended() != before.has_ended() {
             self.agent.pods.requests_changed.notify_one();
         }
-        if before == Progress::Live && self.agent.directories.root.is_some() {
+        if before.is_live() && self.agent.directories.root.is_some() {
             let uid = self.view.pod_uid.clone();
-            self.spawn("checkpoint", "the pod ends", |agent, _| async move {
-                checkpoint::retire_pod(&agent.directories, &uid).await;
-            });
+            self.spawn(
+                Task::RetireCheckpoint,
+                "the pod ends",
+                |agent, _| async move {
+                    checkpoint::retire_pod(&agent.directories, &uid).await;
+                },
+            );
         }
 
         // A container that the cancelled setup has just started must get its grace period.
@@ -103,11 +96,11 @@ impl PodSync<'_> {
                 .containers
                 .iter()
                 .all(|c| c.state.exit().is_some());
-        if is_quiet && !is_torn_down {
+        if is_quiet && !after.is_torn_down() {
             let pod = pod.cloned();
             let view = self.view.clone();
             self.spawn(
-                "sandbox",
+                Task::TearDown,
                 "all containers have exited",
                 |agent, state| async move {
                     work::tear_down(&agent, &state, pod.as_deref(), &view).await;
@@ -118,15 +111,15 @@ impl PodSync<'_> {
 
     /// Takes the last steps of a pod that has ended.
     pub(super) fn finish(&self, pod: &Arc<Pod>, is_evicted: bool, has_final_status: bool) {
-        if lock(&self.state).cleanup < Cleanup::TornDown {
+        if !lock(&self.state.stage).is_torn_down() {
             return;
         }
 
         // The status cannot come first if the full disk is also the API's.
-        let may_reclaim = has_final_status || lock(&self.state).is_failing("pod-status");
+        let may_reclaim = has_final_status || self.state.is_failing("pod-status");
         let is_freed = !is_evicted || (may_reclaim && storage::reclaim(self));
         if has_final_status && is_freed {
-            lock(&self.state).progress = Progress::Settled;
+            lock(&self.state.stage).settle();
         }
         if has_final_status && pod.metadata.deletion_timestamp.is_some() {
             report::delete(self, pod);
@@ -135,12 +128,12 @@ impl PodSync<'_> {
 
     /// Gives each stop the child task for its stage, and ends the tasks of finished stops.
     pub(super) fn sync_stops(&self, pod: &Arc<Pod>, stops: &[StopAction]) {
-        let earlier = std::mem::replace(&mut lock(&self.state).stops, stops.to_vec());
+        let earlier = std::mem::replace(&mut lock(&self.state.seen).stops, stops.to_vec());
         for old in earlier
             .iter()
             .filter(|old| stops.iter().all(|new| new.id != old.id))
         {
-            self.cx.stop_child(&child_name(old));
+            self.cancel(&Task::Stop(old.id.clone()));
         }
 
         for action in stops {
@@ -166,8 +159,8 @@ impl PodSync<'_> {
     }
 
     fn begin_stage(&self, pod: Arc<Pod>, container: ContainerStatus, action: &StopAction) {
-        let child = child_name(action);
-        self.cx.stop_child(&child);
+        let task = Task::Stop(action.id.clone());
+        self.cancel(&task);
 
         let left = action.stop.grace.left(self.agent.env.wall());
         let deadline = self.agent.env.now() + left;
@@ -175,7 +168,7 @@ impl PodSync<'_> {
         tracing::debug!(container = container.name, reason = ?action.stop.cause, stage = ?action.stage, ?left, "stopping a container");
         match action.stage {
             StopStage::PreStop => {
-                self.spawn(&child, "the preStop hook is due", |agent, _| async move {
+                self.spawn(task, "the preStop hook is due", |agent, _| async move {
                     hooks::pre_stop(agent.hook_runner(), &pod, &container, left).await;
                     agent
                         .records
@@ -184,7 +177,7 @@ impl PodSync<'_> {
             }
             StopStage::AwaitTurn => {}
             StopStage::Signal => {
-                self.spawn(&child, "the stop signal is due", |agent, _| async move {
+                self.spawn(task, "the stop signal is due", |agent, _| async move {
                     termination::signal(&agent.env, &*agent.runtime, &container.id, deadline).await;
                 });
             }
@@ -212,8 +205,4 @@ impl PodSync<'_> {
             .events
             .about_container(pod, &spec, false, "Killing", note);
     }
-}
-
-fn child_name(action: &StopAction) -> String {
-    format!("stop {}", action.id)
 }

@@ -5,9 +5,9 @@ use super::pod_sync::PodSync;
 use crate::{
     agent::{
         directories::Directories, events::Events, pod_manager::PodManager, runtime_calls,
-        stats_cache::PodDiskUsage, worker_state::Cleanup,
+        stats_cache::PodDiskUsage,
     },
-    lifecycle::record::Termination,
+    lifecycle::{record::Termination, task::Task},
     node::disk_usage,
     spec::{
         containers::pod_containers,
@@ -41,7 +41,7 @@ pub(crate) struct StorageMonitor<'a> {
 pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     if pod_sync.agent.directories.root.is_none()
         || pod_sync.view.containers.is_empty()
-        || pod_sync.cx.running("storage")
+        || pod_sync.is_running(&Task::MeasureStorage)
     {
         return;
     }
@@ -49,7 +49,7 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     if let Some(highest) = pod_limit(pod).or(of_volumes.max()) {
         let pod = pod.clone();
         pod_sync.spawn(
-            "storage",
+            Task::MeasureStorage,
             "the pod has a storage limit",
             |agent, _| async move {
                 enforce(agent.storage_monitor(), &pod, highest).await;
@@ -61,13 +61,13 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
 /// Frees the disk space of an evicted pod that has ended. Its logs stay. Returns true once that is
 /// done.
 pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
-    if lock(&pod_sync.state).cleanup >= Cleanup::Reclaimed {
+    if lock(&pod_sync.state.stage).is_reclaimed() {
         return true;
     }
 
     let view = pod_sync.view.clone();
     pod_sync.spawn(
-        "reclaim",
+        Task::Reclaim,
         "the pod was evicted",
         |agent, state| async move {
             let steps = async {
@@ -87,7 +87,7 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
                 Ok::<(), String>(())
             };
             match steps.await {
-                Ok(()) => lock(&state).cleanup = Cleanup::Reclaimed,
+                Ok(()) => lock(&state.stage).finish_reclaim(),
                 Err(e) => {
                     tracing::warn!(
                         pod = view.pod_uid,

@@ -40,10 +40,10 @@ async fn pod_runs_and_is_removed_after_deletion() {
     for reason in ["Pulling", "Pulled", "Created", "Started"] {
         assert!(seen.contains(&format!("{reason}: ")), "{seen}");
     }
-    assert!(
-        node.writes() <= 1,
-        "status writes were not batched: {}",
-        node.writes()
+    assert_eq!(
+        node.writes(),
+        2,
+        "one status before the setup and one after"
     );
     node.delete("a", 30);
     node.after(0.5).await;
@@ -53,16 +53,18 @@ async fn pod_runs_and_is_removed_after_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn setup_is_reported_only_if_it_takes_over_a_second() {
+async fn setup_is_reported_at_once_and_its_steps_are_not() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|c| {
             Program::new().with_start_takes(Duration::from_millis(c.image.parse().unwrap()))
         })
     });
     node.add(pod("quick", one("700")));
+    node.after(0.01).await;
+    assert_eq!(node.summary("quick"), "Pending c#0:ContainerCreating");
     node.after(2.0).await;
     assert_eq!(node.summary("quick"), "Running ready c#0:runs");
-    assert_eq!(node.writes(), 1);
+    assert_eq!(node.writes(), 2);
 
     node.add(pod("slow", one("5000")));
     node.after(2.0).await;
@@ -98,11 +100,11 @@ async fn status_write_that_waits_for_its_turn_sends_the_newest_status() {
     node.after(10.5).await;
     let summary = node.summary("job");
     assert!(summary.starts_with("Succeeded"), "{summary}");
-    assert_eq!(node.writes(), 3);
+    assert_eq!(node.writes(), 4, "two rounds of two writes");
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
+async fn deleted_pod_that_soon_exits_gets_one_status_before_its_final_one() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|_| Program::new().with_stop(Some((Duration::from_secs(1), 0))))
     });
@@ -115,7 +117,7 @@ async fn deleted_pod_that_soon_exits_gets_only_its_final_status() {
     node.update("a", |_| {});
     node.after(1.5).await;
     assert_eq!(node.summary("a"), "gone");
-    assert_eq!(node.writes() - writes, 2, "a status and the deletion");
+    assert_eq!(node.writes() - writes, 3, "two statuses and the deletion");
 }
 
 #[tokio::test(start_paused = true)]
@@ -315,7 +317,7 @@ async fn probes_control_readiness_and_restarts() {
     assert_eq!(node.summary("ready"), "Running c#0:runs");
     assert_eq!(node.summary("started"), "Running c#0:runs");
     assert_eq!(node.summary("dead"), "Running ready c#0:runs");
-    node.after(3.0).await;
+    node.after(5.0).await;
     assert_eq!(node.summary("dead"), "Running ready c#1:runs");
     node.after(20.0).await;
     assert_eq!(node.summary("ready"), "Running ready c#0:runs");
@@ -391,14 +393,15 @@ async fn container_whose_post_start_hook_failed_is_not_ready_while_it_stops() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pod_that_starts_immediately_needs_one_status_write() {
+async fn pod_that_starts_behind_a_backlog_needs_one_status_write() {
     let node = test_node();
+    node.delay_requests(Duration::from_millis(500));
     for i in 0..500 {
         node.add(pod(&format!("p{i}"), one("web")));
     }
-    node.after(10.0).await;
+    node.after(130.0).await;
     assert_eq!(node.summary("p499"), "Running ready c#0:runs");
-    assert_eq!(node.writes(), 500);
+    assert_eq!(node.writes(), 502, "only two pods find no backlog");
 }
 
 #[tokio::test(start_paused = true)]
@@ -489,4 +492,21 @@ async fn resting_pod_is_held_only_by_the_cache_and_stops_gracefully_when_it_vani
     assert!(node.events().last().unwrap().starts_with("Killing: "));
     node.after(60.0).await;
     assert!(node.runtime.views().await.unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn quick_server_is_ready_within_a_second_without_a_failure_or_an_event() {
+    let node = TestNode::new(1, |runtime| {
+        runtime.with_programs(|_| Program::new().with_ready_after(Some(Duration::from_millis(250))))
+    });
+    let mut spec = one("web");
+    for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+        spec["containers"][0][probe] = json!({"httpGet": {"port": 80}, "failureThreshold": 1});
+    }
+    node.add(pod("a", spec));
+    for seconds in [0.7, 60.0] {
+        node.after(seconds).await;
+        assert_eq!(node.summary("a"), "Running ready c#0:runs");
+    }
+    assert!(!node.events().join("\n").contains("Unhealthy"));
 }

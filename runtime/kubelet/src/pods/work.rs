@@ -5,18 +5,13 @@ use super::{
     files::{self, RunHistory},
 };
 use crate::{
-    agent::{
-        Agent,
-        events::Events,
-        runtime_calls, timings,
-        worker_state::{Cleanup, PodWorkerState},
-    },
+    agent::{Agent, events::Events, runtime_calls, timings, worker_state::PodWorkerState},
     containers::{
         checkpoint,
         launch::{SandboxContext, has_run},
         sandbox,
     },
-    lifecycle::actions::PodActions,
+    lifecycle::{actions::PodActions, stage::Stage},
     network::{self, mode},
     spec::containers::pod_container,
     volumes,
@@ -25,7 +20,7 @@ use futures::TryFutureExt;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::lock;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
-use std::{net::IpAddr, path::Path, sync::Mutex, time::Duration};
+use std::{net::IpAddr, path::Path, time::Duration};
 
 /// The time that a pod waits for the node's network before an event is recorded.
 const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
@@ -41,12 +36,11 @@ type SetupError = (&'static str, String);
 /// starts containers.
 pub(super) async fn work(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     view: &PodStatus,
     actions: &PodActions,
 ) {
-    let _busy = agent.pods.busy.clone();
     let begun = agent.env.now();
     let done = steps(agent, state, pod, view, actions).await;
     let operation = if view.containers.is_empty() {
@@ -61,19 +55,19 @@ pub(super) async fn work(
     );
 
     let failure = done.as_ref().err().map(|(_, note)| note.as_str());
-    lock(state).record(&agent.env, "pod-setup", failure);
+    state.record(&agent.env, "pod-setup", failure);
     match done {
-        Ok(()) => lock(state).setup_back_off = None,
+        Ok(()) => lock(&state.setup).back_off = None,
         Err((reason, note)) => {
             agent.events.about_pod(pod, true, reason, note);
-            lock(state).failed(agent.env.now());
+            lock(&state.setup).failed(agent.env.now());
         }
     }
 }
 
 async fn steps(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     view: &PodStatus,
     actions: &PodActions,
@@ -142,7 +136,7 @@ async fn steps(
     refs.pod_ips = addresses;
 
     checkpoint::save_pod(&agent.handlers, &agent.directories, pod, &refs.pod_ips).await;
-    let admitted = lock(state).admitted_generation;
+    let admitted = lock(&state.setup).admitted_generation;
     let context = SandboxContext {
         launcher: agent.launcher(),
         pod,
@@ -155,28 +149,30 @@ async fn steps(
         let Some(pod_container) = pod_container(pod, &start.name) else {
             continue;
         };
-        let before = lock(state).sync_state.failures.get(&start.name).cloned();
+        let before = lock(&state.setup)
+            .failures
+            .get(&start.name)
+            .map(|(failure, _)| failure.clone());
         if view
             .container(&start.name)
             .is_none_or(|c| c.attempt != start.attempt)
         {
-            lock(state)
-                .resize
-                .record_container(pod, &pod_container.container, start.attempt);
+            lock(&state.resize).record_container(pod, &pod_container.container, start.attempt);
         }
         let done = context.start(&pod_container, start, before.as_ref()).await;
-        let mut state = lock(state);
         let awaits_hook = done.is_ok() && pod_container.post_start().is_some();
-        if done.is_err() {
-            let image = pod_container.container.image.clone().unwrap_or_default();
-            state.tried_images.insert(start.name.clone(), image);
-        }
-        let failures = &mut state.sync_state.failures;
-        match done {
-            Ok(()) => drop(failures.remove(&start.name)),
-            Err(failure) => drop(failures.insert(start.name.clone(), failure)),
-        }
-        let failure = failures.values().next().map(|f| f.first.message.clone());
+        let failure = {
+            let failures = &mut lock(&state.setup).failures;
+            let image = pod_container.container.image.clone();
+            match done {
+                Ok(()) => drop(failures.remove(&start.name)),
+                Err(failure) => drop(failures.insert(start.name.clone(), (failure, image))),
+            }
+            failures
+                .values()
+                .next()
+                .map(|(failure, _)| failure.first.message.clone())
+        };
         state.record(&agent.env, "container-start", failure.as_deref());
         if awaits_hook {
             break; // the containers after it start once the hook has returned
@@ -227,7 +223,7 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
 /// for the network it returns without one, so that the pod is checked again.
 async fn create_sandbox(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: &Pod,
     view: &PodStatus,
     attempt: u32,
@@ -271,7 +267,7 @@ async fn create_sandbox(
     let counters = &agent.node_state.counters;
     let config = sandbox::config(agent.sandboxes(), pod, attempt).await;
     let config = config.inspect_err(|_| counters.count_sandbox(pod, true))?;
-    lock(state).resize.record_sandbox(agent.sizing(), pod);
+    lock(&state.resize).record_sandbox(agent.sizing(), pod);
     let created = runtime_calls::write(&agent.env, agent.runtime.create_sandbox(&config)).await;
     counters.count_sandbox(pod, created.is_err());
     created.map(drop).map_err(|e| e.to_string())
@@ -343,11 +339,10 @@ fn has_reported_containers(pod: &Pod) -> bool {
 /// The sandbox stops after the mounts, so an agent that is killed here repeats the teardown.
 pub(super) async fn tear_down(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: Option<&Pod>,
     view: &PodStatus,
 ) {
-    let _busy = agent.pods.busy.clone();
     let steps = async {
         for sandbox in &view.sandboxes {
             network::detach(&agent.env, &agent.network, sandbox).await?;
@@ -362,14 +357,14 @@ pub(super) async fn tear_down(
             let stopped = runtime_calls::write(&agent.env, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
         }
-        lock(state).cleanup = Cleanup::TornDown;
+        lock(&state.stage).finish_teardown();
         Ok::<(), String>(())
     };
     // Neither waits for the other, since each may depend on a driver that hangs.
     let (stopped, released) =
         futures::join!(steps, agent.pods.config.devices.release(&view.pod_uid));
     let failure = stopped.err().or(released.err().map(|e| e.message));
-    lock(state).record(&agent.env, "pod-teardown", failure.as_deref());
+    state.record(&agent.env, "pod-teardown", failure.as_deref());
     if let Some(e) = failure {
         if let Some(pod) = pod {
             agent.events.about_pod(
@@ -386,7 +381,7 @@ pub(super) async fn tear_down(
 /// Removes the sandboxes, volumes and logs of a pod whose containers have all exited.
 pub(super) async fn remove(
     agent: &Agent,
-    state: &Mutex<PodWorkerState>,
+    state: &PodWorkerState,
     pod: Option<&Pod>,
     view: &PodStatus,
 ) {
@@ -410,7 +405,7 @@ pub(super) async fn remove(
         if let Err(e) =
             runtime_calls::write(&agent.env, agent.runtime.remove_sandbox(&sandbox.id)).await
         {
-            lock(state).record(&agent.env, "pod-teardown", Some(&e.to_string()));
+            state.record(&agent.env, "pod-teardown", Some(&e.to_string()));
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
@@ -424,7 +419,7 @@ pub(super) async fn remove(
     )
     .await
     {
-        lock(state).record(&agent.env, "pod-teardown", Some(&e));
+        state.record(&agent.env, "pod-teardown", Some(&e));
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }
     if let Some(disk) = agent.runtime.memory_disk() {
@@ -434,5 +429,5 @@ pub(super) async fn remove(
         tracing::warn!(pod = view.pod_uid, "cannot remove the pod's record: {e}");
     }
     agent.id_ranges.release(&view.pod_uid);
-    lock(state).cleanup = Cleanup::Removed;
+    *lock(&state.stage) = Stage::Removed;
 }

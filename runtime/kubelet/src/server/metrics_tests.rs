@@ -128,7 +128,7 @@ async fn probe_runs_are_counted_by_result_and_vanish_with_their_pod() {
         "name": "c", "image": "x", "livenessProbe": probe("0"), "readinessProbe": probe("1")
     });
     node.add(json!({"metadata": {"name": "a"}, "spec": {"containers": [container]}}));
-    node.after(30.0).await;
+    node.after(40.0).await;
 
     let text = probes::render(&node.agent.pods);
     let runs = |labels: &[&str]| values(&text, "prober_probe_total", labels);

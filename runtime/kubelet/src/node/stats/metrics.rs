@@ -214,7 +214,7 @@ fn with_volumes(set: MetricSet, pods: &PodManager, views: &[PodStatus]) -> Metri
     };
     let is_mounted = |uid: &str| {
         let entry = lock(&pods.entries).get(uid).cloned();
-        entry.is_some_and(|entry| lock(&entry.state).mounted)
+        entry.is_some_and(|entry| lock(&entry.state.files).mounted)
     };
 
     let mut desired = 0;

@@ -10,9 +10,9 @@ pub(crate) fn render(pods: &PodManager) -> String {
     let mut probes = Vec::new();
     let entries = lock(&pods.entries).clone();
     for (uid, entry) in &entries {
-        let state = lock(&entry.state);
         if let Some(key) = &entry.key
-            && let Some(timings) = state.timings.as_ref().filter(|_| state.is_active())
+            && entry.state.is_active()
+            && let Some(timings) = &*lock(&entry.state.timings)
         {
             let all = timings.probes.iter();
             probes.extend(all.map(|runs| (uid, key, runs.probe_type.to_string(), runs.clone())));

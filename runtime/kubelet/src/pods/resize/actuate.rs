@@ -11,7 +11,10 @@ use crate::{
         worker_state::{InForce, PodWorkerState, Requirements, StoredRequirements},
     },
     containers::checkpoint,
-    lifecycle::actions::{PodActions, api_status},
+    lifecycle::{
+        actions::{PodActions, api_status},
+        task::Task,
+    },
     pods::pod_sync::PodSync,
     spec::{quantity::milli, resources::containers, uid_of},
 };
@@ -20,10 +23,7 @@ use luthier_env::{Env, lock};
 use luthier_runtime::{
     ContainerId, ContainerRuntime, ErrorKind, Resources, SandboxId, SandboxStatus,
 };
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 /// The runtime calls of one attempt, in order.
 struct Plan {
@@ -62,7 +62,7 @@ pub(in crate::pods) fn apply(
     let agent = pod_sync.agent;
     let sandbox = idle_sandbox(pod_sync)?;
     let Changes { updates, restarts } = changes;
-    let resize = &mut lock(&pod_sync.state).resize;
+    let resize = &mut *lock(&pod_sync.state.resize);
     let wanted = resizable(NodeLimits::of(agent.sizing(), pod).pod(pod));
     let before = resize.sandbox.resources.clone();
     let raised = highest(&before, &wanted);
@@ -94,14 +94,14 @@ pub(in crate::pods) fn apply(
     }
     let pod = pod.clone();
     pod_sync.spawn(
-        "resize",
+        Task::Resize,
         "other resources are allocated",
         |agent, state| async move {
             let error = plan
                 .run(&agent.env, &*agent.runtime, agent.sizing(), &state, &pod)
                 .await
                 .err();
-            let addresses = lock(&state).addresses.clone();
+            let addresses = lock(&state.setup).addresses.clone();
             if let Some(addresses) = addresses {
                 checkpoint::save_pod(&agent.handlers, &agent.directories, &pod, &addresses).await;
             }
@@ -113,7 +113,7 @@ pub(in crate::pods) fn apply(
                     summary(&pod, "error", error.as_deref()),
                 );
             }
-            lock(&state).resize.error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
+            lock(&state.resize).error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
         },
     );
     None
@@ -135,7 +135,7 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
 
     let mut updates = Vec::new();
     let mut restarts = Vec::new();
-    let resize = &mut lock(&pod_sync.state).resize;
+    let resize = &mut *lock(&pod_sync.state.resize);
     for c in containers(pod) {
         let Some(running) = pod_sync
             .view
@@ -196,7 +196,7 @@ impl Plan {
         env: &Env,
         runtime: &dyn ContainerRuntime,
         sizing: Sizing<'_>,
-        state: &Mutex<PodWorkerState>,
+        state: &PodWorkerState,
         pod: &Pod,
     ) -> Result<(), String> {
         self.update_sandbox(env, runtime, state, self.raised.as_ref())
@@ -213,9 +213,7 @@ impl Plan {
             resources.oom_score_adj = None;
             let updated = runtime_calls::write(env, runtime.update(id, &resources)).await;
             updated.map_err(|e| format!("cannot resize container {}: {e}", container.name))?;
-            lock(state)
-                .resize
-                .record_container(pod, container, *attempt);
+            lock(&state.resize).record_container(pod, container, *attempt);
         }
         self.update_sandbox(env, runtime, state, self.lowered.as_ref())
             .await
@@ -225,7 +223,7 @@ impl Plan {
         &self,
         env: &Env,
         runtime: &dyn ContainerRuntime,
-        state: &Mutex<PodWorkerState>,
+        state: &PodWorkerState,
         resources: Option<&Resources>,
     ) -> Result<(), String> {
         let Some(resources) = resources else {
@@ -233,12 +231,12 @@ impl Plan {
         };
         let limits = |r: &Resources| (r.cpu_quota, r.memory_limit);
         let is_only_weight = limits(resources) == limits(&self.before);
-        lock(state).resize.sandbox.is_certain = false;
+        lock(&state.resize).sandbox.is_certain = false;
         match runtime_calls::write(env, runtime.update_sandbox(&self.sandbox, resources)).await {
             Err(e) if is_only_weight && matches!(e.kind, ErrorKind::Unsupported(_)) => {}
             other => other.map_err(|e| format!("cannot resize the pod's cgroup: {e}"))?,
         }
-        let sandbox = &mut lock(state).resize.sandbox;
+        let sandbox = &mut lock(&state.resize).sandbox;
         (sandbox.resources, sandbox.is_certain) = (resources.clone(), true);
         Ok(())
     }

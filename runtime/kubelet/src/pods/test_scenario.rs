@@ -115,8 +115,9 @@ fn pod(rng: &mut Rng) -> Pod {
     let grace = pick(rng, &[0, 3, MAX_GRACE_SECONDS]);
     let deadline = pick(rng, &[None, None, None, Some(4), Some(15)]);
     let pod = json!({
-        "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
+        "metadata": {"name": "p", "namespace": "ns", "uid": "u", "generation": 1},
         "spec": {
+            "nodeName": "node",
             "initContainers": inits,
             "containers": mains,
             "restartPolicy": policy,
@@ -146,15 +147,20 @@ fn container(rng: &mut Rng, role: &str, index: u64) -> Value {
         return container;
     }
 
-    let handler = json!({"exec": {"command": ["check"]}});
+    if role == "main" && index == 0 {
+        container["resources"] = json!({"requests": {"cpu": "100m"}});
+        container["resizePolicy"] =
+            json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    }
     for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
         if one_in(rng, 3) {
-            container[probe] = handler.clone();
+            container[probe] =
+                json!({"exec": {"command": [probe]}, "periodSeconds": 1, "failureThreshold": 1});
         }
     }
     for hook in ["postStart", "preStop"] {
         if one_in(rng, 3) {
-            container["lifecycle"][hook] = handler.clone();
+            container["lifecycle"][hook] = json!({"exec": {"command": [hook]}});
         }
     }
     container

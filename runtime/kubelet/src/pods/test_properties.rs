@@ -1,10 +1,9 @@
 //! The properties of a pod's life. They are judged by what really ran, and restate the restart
 //! policies so as not to share a fault with the code under test.
 
-use super::{
-    Step, actions::api_status, probe_schedule::ProbeType, stops::StopStage, test_scenario::Program,
-};
+use super::test_scenario::Program;
 use crate::{
+    lifecycle::{Step, actions::api_status, probe_schedule::ProbeType, stops::StopStage},
     spec::{
         containers::{ContainerRole, PodContainer, pod_container, pod_containers},
         is_terminal,
@@ -22,6 +21,8 @@ pub(super) enum Violation {
     StartupProbeRepeated,
     PreStopLate,
     HookRepeated,
+    KilledWithoutGrace,
+    DeletedBeforeFinalStatus,
     /// The API server would reject the status, or a restart count fell.
     InvalidStatus,
     /// The pod does not end, or its syncs do not.
@@ -35,7 +36,8 @@ pub(super) struct Process {
     pub(super) name: String,
     pub(super) program: Program,
     sandbox: u32,
-    pub(super) is_launched: bool,
+    pub(super) has_run_post_start: bool,
+    pub(super) has_run_pre_stop: bool,
     pub(super) started: Option<u64>,
     pub(super) post_start: Option<u64>,
     pub(super) pre_stop: Option<u64>,
@@ -56,7 +58,8 @@ impl Process {
             name: name.to_owned(),
             program,
             sandbox,
-            is_launched: false,
+            has_run_post_start: false,
+            has_run_pre_stop: false,
             started: None,
             post_start: None,
             pre_stop: None,
@@ -157,14 +160,11 @@ pub(super) fn check_step(
 
     if let Some(id) = &step.post_start {
         let process = &processes[index(id)];
-        require(
-            !has_returned(process, process.post_start, now),
-            Violation::HookRepeated,
-        )?;
+        require(!process.has_run_post_start, Violation::HookRepeated)?;
     }
     for action in &step.stops {
         let process = &processes[index(&action.id)];
-        let is_done = has_returned(process, process.pre_stop, now);
+        let is_done = process.has_run_pre_stop;
         if action.stage == StopStage::PreStop {
             require(!is_done, Violation::HookRepeated)?;
         } else if process.is_running() && !action.stop.grace.left(seconds(now)).is_zero() {
@@ -211,10 +211,6 @@ fn check_status(pod: &Pod, status: &PodStatus) -> Result<(), Violation> {
         }
     }
     Ok(())
-}
-
-fn has_returned(process: &Process, hook_start: Option<u64>, now: u64) -> bool {
-    hook_start.is_some_and(|start| start + process.program.hook_takes <= now)
 }
 
 fn restarts(pod: &Pod, spec: &PodContainer<'_>, code: i32) -> bool {

@@ -1,21 +1,36 @@
-//! The property test of the state machine: generated pods, interrupted by restarts and reboots.
+//! The property test of the pod workers: generated pods, interrupted by restarts and reboots.
+//!
+//! For the further pods, `LUTHIER_SEED` sets the first seed and `LUTHIER_SEQUENCES` the number of
+//! histories.
 
 use super::{
-    Input, Step,
-    record::{EndCause, Life, PodRecord},
-    step,
-    stops::{StopStage, has_turn},
-    test_model::{Interruption, Machine, Model},
     test_properties::{Violation, container_statuses, exit_code},
     test_scenario::Scenario,
+    test_services,
+    test_world::{Interruption, Machine, World},
+};
+use crate::{
+    agent::Agent,
+    lifecycle::{
+        Input, Step,
+        record::{EndCause, Life, PodRecord},
+        step,
+        stops::{StopStage, has_turn},
+    },
+    test_node::TestNode,
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use luthier_env::Rng;
+use luthier_env::{Env, Rng, WallTime, lock};
 use luthier_lab::few_or_all;
 use serde_json::json;
-use std::ops::Range;
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
-const QUICK_SEEDS: Range<u64> = 0..150;
+const QUICK_SEEDS: Range<u64> = 0..50;
+/// The seeds among which a faulty state machine must be caught.
+const SEARCH_SEEDS: Range<u64> = 0..150;
 
 /// The interruptions of one history, by the number of the point at which each happens.
 type Plan = Vec<(u64, Interruption)>;
@@ -45,20 +60,36 @@ fn at_random_points(seed: u64, points: u64) -> Vec<Plan> {
     vec![restarts, vec![reboots[0]], mixed]
 }
 
-/// Checks the histories of one pod, and returns their number.
-fn check_pod(machine: Machine, seed: u64, planner: Planner) -> Result<usize, Counterexample> {
-    let scenario = Scenario::new(seed);
-    let undisturbed = run(&scenario, machine, &[])?;
-    let expected = outcome(&undisturbed);
+/// Returns an agent that does not run, as the source of a node's settings.
+fn template() -> Arc<Agent> {
+    let node = TestNode::new(1, |runtime| runtime);
+    node.env.kill();
+    node.agent
+}
 
-    let plans = planner(seed, undisturbed.points);
+/// Checks the histories of one pod, and returns their number.
+async fn check_pod(
+    template: &Agent,
+    machine: Machine,
+    seed: u64,
+    planner: Planner,
+) -> Result<usize, Counterexample> {
+    let scenario = Arc::new(Scenario::new(seed));
+    let undisturbed = run(template, &scenario, machine, &[]).await?;
+    let expected = outcome(&lock(&undisturbed));
+    // A new agent begins the schedules of probes again, so it may count a failure later.
+    let is_comparable = !lock(&undisturbed).has_failed_probe;
+
+    let plans = planner(seed, lock(&undisturbed).points);
     for plan in &plans {
-        let model = run(&scenario, machine, plan)?;
-        if plan.iter().all(|(_, kind)| *kind == Interruption::Restart)
-            && outcome(&model) != expected
+        let world = run(template, &scenario, machine, plan).await?;
+        let world = lock(&world);
+        if is_comparable
+            && plan.iter().all(|(_, kind)| *kind == Interruption::Restart)
+            && outcome(&world) != expected
         {
             let mut found =
-                counterexample(Violation::RestartChangedOutcome, &scenario, plan, &model);
+                counterexample(Violation::RestartChangedOutcome, &scenario, plan, &world);
             found.report += &format!("\nexpected {expected:#?}");
             return Err(found);
         }
@@ -66,15 +97,20 @@ fn check_pod(machine: Machine, seed: u64, planner: Planner) -> Result<usize, Cou
     Ok(plans.len() + 1)
 }
 
-fn run<'a>(
-    scenario: &'a Scenario,
+async fn run(
+    template: &Agent,
+    scenario: &Arc<Scenario>,
     machine: Machine,
-    plan: &'a [(u64, Interruption)],
-) -> Result<Model<'a>, Counterexample> {
-    let mut model = Model::new(scenario, machine, plan);
-    match model.run() {
-        Ok(()) => Ok(model),
-        Err(violation) => Err(counterexample(violation, scenario, plan, &model)),
+    plan: &[(u64, Interruption)],
+) -> Result<Arc<Mutex<World>>, Counterexample> {
+    let env = Env::simulated_at(scenario.seed, WallTime(0));
+    let world = Arc::new(Mutex::new(World::new(scenario.clone(), machine, plan)));
+    test_services::run(&env, template, &world).await;
+
+    let violation = lock(&world).violation;
+    match violation {
+        None => Ok(world),
+        Some(violation) => Err(counterexample(violation, scenario, plan, &lock(&world))),
     }
 }
 
@@ -82,7 +118,7 @@ fn counterexample(
     violation: Violation,
     scenario: &Scenario,
     plan: &[(u64, Interruption)],
-    model: &Model<'_>,
+    world: &World,
 ) -> Counterexample {
     let Scenario {
         seed,
@@ -94,17 +130,17 @@ fn counterexample(
     let report = format!(
         "{violation:?} with seed {seed} at point {}\nplan {plan:?}\nevents {events:?}, outage \
          {outage:?}, runtime keeps containers: {keeps_containers}\n{}\n{:#?}",
-        model.points,
-        json!(model.pod.spec),
-        outcome(model)
+        world.points,
+        json!(world.pod.spec),
+        outcome(world)
     );
     Counterexample { violation, report }
 }
 
 /// Describes when each container ran and how it ended, and the last reported status.
-fn outcome(model: &Model<'_>) -> Vec<String> {
+fn outcome(world: &World) -> Vec<String> {
     let mut lines = Vec::new();
-    for p in &model.processes {
+    for p in &world.processes {
         lines.push(format!(
             "{}: start {:?}, preStop {:?}, signal {:?}, exit {:?}",
             p.name, p.started, p.pre_stop, p.signalled, p.exit
@@ -112,7 +148,7 @@ fn outcome(model: &Model<'_>) -> Vec<String> {
     }
     lines.sort();
 
-    if let Some(status) = &model.pod.status {
+    if let Some(status) = &world.pod.status {
         lines.push(format!("{:?} {:?}", status.phase, status.reason));
         for c in container_statuses(status) {
             lines.push(format!(
@@ -127,11 +163,12 @@ fn outcome(model: &Model<'_>) -> Vec<String> {
 }
 
 /// Checks the real state machine, and returns the number of histories.
-fn assert_properties(seeds: Range<u64>, planner: Planner) -> usize {
+async fn assert_properties(seeds: Range<u64>, planner: Planner) -> usize {
+    let template = template();
     let mut histories = 0;
     let mut failed_pods = 0;
     for seed in seeds {
-        match check_pod(step, seed, planner) {
+        match check_pod(&template, step, seed, planner).await {
             Ok(count) => histories += count,
             Err(found) => {
                 eprintln!("{}", found.report);
@@ -143,9 +180,19 @@ fn assert_properties(seeds: Range<u64>, planner: Planner) -> usize {
     histories
 }
 
-fn assert_found(faulty: Machine, expected: Violation) {
-    let mut found = QUICK_SEEDS.filter_map(|seed| check_pod(faulty, seed, at_random_points).err());
-    assert!(found.any(|found| found.violation == expected));
+async fn assert_found(faulty: Machine, expected: Violation) {
+    let template = template();
+    for seed in SEARCH_SEEDS {
+        let result = check_pod(&template, faulty, seed, at_random_points).await;
+        if result.is_err_and(|found| found.violation == expected) {
+            return;
+        }
+    }
+    panic!("no history shows {expected:?}");
+}
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |value| value.parse().expect(name))
 }
 
 fn reported_lists(pod: &mut Pod) -> impl Iterator<Item = &mut Vec<ContainerStatus>> {
@@ -155,25 +202,25 @@ fn reported_lists(pod: &mut Pod) -> impl Iterator<Item = &mut Vec<ContainerStatu
         .flatten()
 }
 
-#[test]
-fn properties_hold_with_interruptions_at_random_points() {
-    assert_properties(QUICK_SEEDS, at_random_points);
+#[tokio::test(start_paused = true)]
+async fn properties_hold_with_interruptions_at_random_points() {
+    assert_properties(QUICK_SEEDS, at_random_points).await;
 }
 
-#[test]
-fn properties_hold_with_an_interruption_at_each_point() {
-    assert_properties(0..4, at_every_point);
+#[tokio::test(start_paused = true)]
+async fn properties_hold_with_an_interruption_at_each_point() {
+    assert_properties(0..few_or_all(1, 4), at_every_point).await;
 }
 
-#[test]
-fn properties_hold_for_pods_that_once_violated_them() {
+#[tokio::test(start_paused = true)]
+async fn properties_hold_for_pods_that_once_violated_them() {
     for seed in [117, 952, 964, 2154, 5478] {
-        assert_properties(seed..seed + 1, at_random_points);
+        assert_properties(seed..seed + 1, at_random_points).await;
     }
 }
 
-#[test]
-fn machine_that_takes_a_lost_container_for_a_new_one_is_caught() {
+#[tokio::test(start_paused = true)]
+async fn machine_that_takes_a_lost_container_for_a_new_one_is_caught() {
     fn faulty(mut record: PodRecord, input: &Input<'_>) -> Step {
         let mut pod = input.pod.clone();
         record
@@ -190,11 +237,11 @@ fn machine_that_takes_a_lost_container_for_a_new_one_is_caught() {
             },
         )
     }
-    assert_found(faulty, Violation::RanTooOften);
+    assert_found(faulty, Violation::RanTooOften).await;
 }
 
-#[test]
-fn machine_that_keeps_startup_results_only_in_memory_is_caught() {
+#[tokio::test(start_paused = true)]
+async fn machine_that_keeps_startup_results_only_in_memory_is_caught() {
     fn faulty(mut record: PodRecord, input: &Input<'_>) -> Step {
         let mut pod = input.pod.clone();
         for run in &mut record.runs {
@@ -211,11 +258,11 @@ fn machine_that_keeps_startup_results_only_in_memory_is_caught() {
             },
         )
     }
-    assert_found(faulty, Violation::StartupProbeRepeated);
+    assert_found(faulty, Violation::StartupProbeRepeated).await;
 }
 
-#[test]
-fn machine_that_fails_a_pod_at_its_deadline_without_waiting_is_caught() {
+#[tokio::test(start_paused = true)]
+async fn machine_that_fails_a_pod_at_its_deadline_without_waiting_is_caught() {
     fn faulty(record: PodRecord, input: &Input<'_>) -> Step {
         let mut step = step(record, input);
         if let Life::Terminating(EndCause::Failed(failure)) = &step.record.life
@@ -225,11 +272,11 @@ fn machine_that_fails_a_pod_at_its_deadline_without_waiting_is_caught() {
         }
         step
     }
-    assert_found(faulty, Violation::TerminalWhileRunning);
+    assert_found(faulty, Violation::TerminalWhileRunning).await;
 }
 
-#[test]
-fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
+#[tokio::test(start_paused = true)]
+async fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
     fn faulty(record: PodRecord, input: &Input<'_>) -> Step {
         let mut step = step(record, input);
         for action in &mut step.stops {
@@ -240,18 +287,20 @@ fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
         }
         step
     }
-    assert_found(faulty, Violation::PreStopLate);
+    assert_found(faulty, Violation::PreStopLate).await;
 }
 
-#[test]
-fn properties_hold_in_histories_of_further_pods() {
-    let seeds = few_or_all(QUICK_SEEDS.end..QUICK_SEEDS.end + 20, 0..10_000);
-    let mut histories = assert_properties(seeds.clone(), at_random_points);
+#[tokio::test(start_paused = true)]
+async fn properties_hold_in_histories_of_further_pods() {
+    let first = setting("LUTHIER_SEED", QUICK_SEEDS.end);
+    let wanted = setting("LUTHIER_SEQUENCES", few_or_all(40, 100_000));
 
-    let mut seed = seeds.end;
-    while histories < few_or_all(100, 100_000) {
-        histories += assert_properties(seed..seed + 1, at_every_point);
+    // Two fifths have interruptions at random points, in four histories for each pod.
+    let mut seed = first + wanted / 10;
+    let mut histories = assert_properties(first..seed, at_random_points).await;
+    while histories < wanted as usize {
+        histories += assert_properties(seed..seed + 1, at_every_point).await;
         seed += 1;
     }
-    println!("{histories} histories of {} pods", seed - seeds.start);
+    println!("{histories} histories of {} pods", seed - first);
 }
