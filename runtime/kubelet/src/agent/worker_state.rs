@@ -52,6 +52,8 @@ pub(crate) struct PodWorkerState {
     pub(crate) files: Mutex<Files>,
     /// Notified when mounted files may be out of date.
     pub(crate) files_changed: Arc<Notify>,
+    /// Notified when the task that refreshes plugins' volumes has an old version of the pod.
+    pub(crate) volumes_outdated: Notify,
     /// `None` if the node records no metrics.
     pub(crate) timings: Mutex<Option<Box<PodTimings>>>,
     /// The health checks that the pod is failing, by name.

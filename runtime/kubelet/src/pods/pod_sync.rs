@@ -198,7 +198,9 @@ impl PodSync<'_> {
         if before.is_none_or(|before| !files::show_the_same(&before, pod)) {
             self.state.outdate_files();
             // The task starts again with this version, and refreshes the volumes at once.
-            self.cancel(&Task::RefreshVolumes);
+            if self.is_running(&Task::RefreshVolumes) {
+                self.state.volumes_outdated.notify_one();
+            }
         }
 
         self.prune_state();
@@ -395,7 +397,9 @@ impl PodSync<'_> {
             self.spawn(
                 Task::RefreshVolumes,
                 "a plugin may provide volumes",
-                |agent, _| async move { in_use::keep_refreshed(agent.storage(), &pod).await },
+                |agent, state| async move {
+                    in_use::keep_refreshed(agent.storage(), &pod, &state.volumes_outdated).await;
+                },
             );
         }
     }

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, error_chain};
 use std::{collections::BTreeMap, future::pending, io, path::PathBuf, time::Duration};
+use tokio::sync::Notify;
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(30);
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,8 +33,10 @@ pub(crate) async fn uses_plugins(env: &Env, directories: &Directories, uid: &str
     !found.is_ok_and(|records| records.is_empty())
 }
 
-/// Refreshes the volumes of added plugins, at once and then periodically. It never returns.
-pub(crate) async fn keep_refreshed(storage: Storage<'_>, pod: &Pod) {
+/// Refreshes the volumes of added plugins, at once and then periodically.
+///
+/// Returns once `pod` is `outdated`, but only between two rounds, so that changes cannot starve one.
+pub(crate) async fn keep_refreshed(storage: Storage<'_>, pod: &Pod, outdated: &Notify) {
     let warn = |e: &io::Error, subject: &str| {
         let note = format!("Unable to update {subject}: {}", error_chain(e));
         storage.events.about_pod(pod, true, "FailedMount", note);
@@ -44,7 +47,7 @@ pub(crate) async fn keep_refreshed(storage: Storage<'_>, pod: &Pod) {
 
     loop {
         match records(storage.env, storage.directories, uid_of(pod)).await {
-            Ok(records) if records.is_empty() => return pending().await,
+            Ok(records) if records.is_empty() => return outdated.notified().await,
             Ok(records) => {
                 let refreshes = records.iter().map(|record| async {
                     let Ok(plugin) = record.plugin_in(&storage.pods.config) else {
@@ -59,7 +62,10 @@ pub(crate) async fn keep_refreshed(storage: Storage<'_>, pod: &Pod) {
             }
             Err(e) => warn(&e, "volumes"),
         }
-        storage.env.sleep(REFRESH_PERIOD).await;
+        let pause = storage.env.timeout(REFRESH_PERIOD, outdated.notified());
+        if pause.await.is_ok() {
+            return;
+        }
     }
 }
 
