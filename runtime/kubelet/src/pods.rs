@@ -172,6 +172,7 @@ impl ControlLoop for PodWorkers {
         let names = left.into_iter().flatten().flatten();
         let uids: Vec<_> = names
             .filter_map(|e| e.file_name().into_string().ok())
+            .filter(|name| luthier_fstree::is_generated_name(name))
             .collect();
         let with_devices = self.agent.pods.config.devices.held_pods();
         s.stream(stream::iter([

@@ -59,6 +59,9 @@ impl RecordStore {
         let mut records = Vec::new();
         for file in fs::read_dir(&directory)? {
             let file = file?;
+            if !is_record(&file.path()) {
+                continue;
+            }
             if file
                 .path()
                 .extension()
@@ -214,6 +217,23 @@ impl RecordDisk for Directory {
             other => other,
         }
     }
+}
+
+/// Returns whether a file has the name or the magic of a record, and so is not the user's.
+fn is_record(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let uid = name.trim_end_matches(".new");
+    if uid.ends_with(".luthier") || luthier_fstree::is_generated_name(uid) {
+        return true;
+    }
+
+    let magic = HEADER.split(' ').next().unwrap_or(HEADER).as_bytes();
+    let mut start = vec![0; magic.len()];
+    path.is_file()
+        && fs::File::open(path)
+            .and_then(|mut file| io::Read::read_exact(&mut file, &mut start))
+            .is_ok()
+        && start == magic
 }
 
 /// Creates a missing directory so that it survives a power cut.

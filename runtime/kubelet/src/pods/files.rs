@@ -277,7 +277,11 @@ async fn refresh(
     }
     let fetched =
         fetch::for_volumes(pod_files.api, &pod_files.node.get(), pod, &before, all).await?;
-    let fetched = pod_files.directories.locate_volumes(fetched).await?;
+    let fetched = pod_files
+        .directories
+        .locate_volumes(fetched)
+        .await
+        .map_err(|e| e.to_string())?;
     let stale = volumes::prepare(
         pod_files.storage,
         pod,

@@ -245,6 +245,7 @@ fn load_saved(root: &Path) -> Vec<(String, Pod)> {
         .into_iter()
         .flatten()
         .flatten()
+        .filter(|entry| entry.path().is_dir())
     {
         match record::read(&entry.path().join(SAVED_FILE)) {
             Ok(saved) => all.push(saved),
