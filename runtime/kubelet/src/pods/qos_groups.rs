@@ -88,7 +88,8 @@ fn groups(qos_groups: QosGroups<'_>) -> [(&'static str, Resources); 3] {
     }
     let reserved_pids = qos_groups.options.reserved("pid");
     if reserved_pids > 0 && supports(Feature::PidsLimit) {
-        let left = crate::settings::machine::procfs::pids()
+        let left = crate::settings::machine::Host::LOCAL
+            .pids()
             .capacity
             .saturating_sub(reserved_pids);
         all.pids_limit = qos::pids_limit(left);

@@ -149,7 +149,7 @@ pub(crate) async fn kubelet(collector: &StatsCollector) -> String {
         let files = pod_files::recent(collector, &views, pod_files::Wanted::PodsWithClaims).await;
         set = pod_files::with_claims(set, &files);
     }
-    if !collector.is_simulated {
+    if collector.host.is_some() {
         set = set.with_process();
     }
     format!("{set}{}", collector.node_state.metrics)
