@@ -16,8 +16,6 @@ mod server_options;
 #[cfg(feature = "server")]
 mod start;
 #[cfg(feature = "operator")]
-mod unread_fields;
-
 pub use builder::Builder;
 
 use kube::Client;
@@ -105,7 +103,7 @@ impl ControlPlane {
     /// simulated nodes can share them at the cost of one watch per kind.
     ///
     /// Pods are whole. The controllers cache only a part of each, so asking for pods costs a second
-    /// cache, unless the control plane was built [`with_whole_pods`](Builder::with_whole_pods).
+    /// cache.
     #[cfg(feature = "operator")]
     pub fn informers(&self) -> &luthier_kube::Informers {
         &self.informers

@@ -20,12 +20,9 @@ use crate::{
     writer::{Writer, post_params},
 };
 use behavior::History;
-use k8s_openapi::api::{
-    autoscaling::{
-        v1::Scale,
-        v2::{CrossVersionObjectReference, HorizontalPodAutoscaler},
-    },
-    core::v1::Pod,
+use k8s_openapi::api::autoscaling::{
+    v1::Scale,
+    v2::{CrossVersionObjectReference, HorizontalPodAutoscaler},
 };
 use kube::{
     Api, ResourceExt,
@@ -34,7 +31,7 @@ use kube::{
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Env, MonotonicTime, error_chain, lock};
-use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder};
+use luthier_kube::{KubeSources, ObjectKey, Objects, Recorder, TrimmedPod};
 use luthier_macros::async_impl;
 use proposal::Evaluator;
 use replicas::Calculator;
@@ -286,7 +283,7 @@ impl AutoscalerController {
         key: &ObjectKey,
         selector: &str,
         report: &mut Report<'_>,
-    ) -> Outcome<Vec<Pod>> {
+    ) -> Outcome<Vec<TrimmedPod>> {
         if selector.is_empty() {
             let (cause, message) = (
                 "selector is required",
@@ -296,7 +293,7 @@ impl AutoscalerController {
             report.set(SCALING_ACTIVE, false, "InvalidSelector", message);
             return Err(cause.to_owned());
         }
-        let api: Api<Pod> = Api::namespaced(self.writer.client().clone(), &key.namespace);
+        let api: Api<TrimmedPod> = Api::namespaced(self.writer.client().clone(), &key.namespace);
         let (reason, cause) = match api.list(&ListParams::default().labels(selector)).await {
             Ok(pods) => match &self.claim_pods(key, &pods.items)[..] {
                 [] | [_] => return Ok(pods.items),
@@ -320,9 +317,10 @@ impl AutoscalerController {
     }
 
     /// Records an autoscaler's pods, and returns all autoscalers that have one of them.
-    fn claim_pods(&self, key: &ObjectKey, pods: &[Pod]) -> Vec<String> {
+    fn claim_pods(&self, key: &ObjectKey, pods: &[TrimmedPod]) -> Vec<String> {
         let mut states = lock(&self.states);
-        states.entry(key.clone()).or_default().pods = pods.iter().map(Pod::name_any).collect();
+        states.entry(key.clone()).or_default().pods =
+            pods.iter().map(TrimmedPod::name_any).collect();
         let sharing = states.iter().filter(|(other, state)| {
             other.namespace == key.namespace && !state.pods.is_disjoint(&states[key].pods)
         });

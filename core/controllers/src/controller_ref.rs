@@ -234,9 +234,9 @@ fn adopt<T: Resource>(child: &mut T, owner: &OwnerReference, finalizer: Option<&
 mod tests {
     use super::*;
     use crate::pod_status::test_pods::pod;
-    use k8s_openapi::api::core::v1::Pod;
+    use luthier_kube::TrimmedPod;
 
-    fn labelled(name: &str, app: &str, owner: Option<&str>) -> Arc<Pod> {
+    fn labelled(name: &str, app: &str, owner: Option<&str>) -> Arc<TrimmedPod> {
         let mut p = pod(name, "n", None);
         p.metadata.labels = Some([("app".to_owned(), app.to_owned())].into());
         p.metadata.owner_references = owner.map(|uid| {
@@ -261,7 +261,7 @@ mod tests {
             labelled("d", "db", None),
             labelled("e", "web", Some("you")),
         ];
-        let names = |v: &[Arc<Pod>]| {
+        let names = |v: &[Arc<TrimmedPod>]| {
             v.iter()
                 .map(|p| p.metadata.name.clone().unwrap())
                 .collect::<Vec<_>>()

@@ -30,7 +30,8 @@ use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{HashMap, lock};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, key_of, owned_by,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, VersionedField, key_of,
+    owned_by,
 };
 use luthier_macros::async_impl;
 use placement::Eligibility;
@@ -70,7 +71,7 @@ impl DaemonSetController {
     pub(crate) fn new(
         sets: Objects<DaemonSet>,
         nodes: Objects<Node>,
-        pods: Objects<Pod>,
+        pods: Objects<TrimmedPod>,
         revisions: Objects<ControllerRevision>,
         writer: Writer,
         recorder: Recorder,
@@ -93,7 +94,7 @@ impl DaemonSetController {
     ///
     /// # Errors
     /// A conflict otherwise. The node's event then starts a new reconcile.
-    async fn confirm_ineligible(&self, mut spec: PodSpec, pods: &[Arc<Pod>]) -> Result<()> {
+    async fn confirm_ineligible(&self, mut spec: PodSpec, pods: &[Arc<TrimmedPod>]) -> Result<()> {
         placement::add_daemon_tolerations(&mut spec);
         let is_ineligible =
             |node: &Node| placement::eligibility(&spec, node) == Eligibility::Ineligible;
@@ -191,7 +192,7 @@ impl ControlLoop for DaemonSetController {
         let pods = self.pods.cache().when(|old, new| {
             replica_changed(old, new) || pod_status::node(old) != pod_status::node(new)
         });
-        s.watch(&*pods, move |pod: &Pod| {
+        s.watch(&*pods, move |pod: &TrimmedPod| {
             controller_ref::parents(pod, &sets, |_| true)
         });
         let sets = self.sets.clone();

@@ -18,15 +18,12 @@ use crate::{
     writer::{DeleteOptions, Kind, Writer},
 };
 use futures::{StreamExt, future::ready};
-use k8s_openapi::api::{
-    apps::v1::{Deployment, ReplicaSet},
-    core::v1::Pod,
-};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, controller_of, key_of,
-    owned_by, version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, VersionedField,
+    controller_of, key_of, owned_by, version_of,
 };
 use luthier_macros::async_impl;
 use plan::{Change, Plan, size};
@@ -38,7 +35,7 @@ use std::{sync::Arc, time::Duration};
 pub(crate) struct DeploymentController {
     pub(crate) deployments: Objects<Deployment>,
     pub(crate) sets: Objects<ReplicaSet>,
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
     /// This controller's writes to ReplicaSets, and to Deployments.

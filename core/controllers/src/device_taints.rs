@@ -11,15 +11,12 @@ use crate::{
     writer::Writer,
 };
 use jiff::Timestamp;
-use k8s_openapi::api::{
-    core::v1::Pod,
-    resource::v1::{
-        DeviceRequestAllocationResult as Allocated, DeviceTaint, DeviceToleration, ResourceClaim,
-        ResourceSlice,
-    },
+use k8s_openapi::api::resource::v1::{
+    DeviceRequestAllocationResult as Allocated, DeviceTaint, DeviceToleration, ResourceClaim,
+    ResourceSlice,
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Informers, ObjectKey, Objects, Recorder, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, Recorder, TrimmedPod, key_of};
 use luthier_macros::async_impl;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -31,7 +28,7 @@ pub(crate) struct DeviceTaintEvictionController {
     claims: Objects<ResourceClaim>,
     claims_by_pool: SourceIndex<ResourceClaim>,
     slices_by_pool: SourceIndex<ResourceSlice>,
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     writer: Writer,
     recorder: Recorder,
     /// The controller's start time. Time before it does not count against a toleration.

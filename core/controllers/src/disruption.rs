@@ -19,7 +19,7 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::{
         apps::v1::{Deployment, ReplicaSet, StatefulSet},
-        core::v1::{Pod, ReplicationController},
+        core::v1::ReplicationController,
         policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus},
     },
     apimachinery::pkg::{
@@ -30,8 +30,8 @@ use k8s_openapi::{
 use kube::{Api, ResourceExt, api::DynamicObject};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_kube::{
-    ObjectKey, Objects, ObjectsExt, Recorder, SelectExt, Selects, VersionedField, controller_of,
-    key_of,
+    ObjectKey, Objects, ObjectsExt, Recorder, SelectExt, Selects, TrimmedPod, VersionedField,
+    controller_of, key_of,
 };
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -53,7 +53,7 @@ pub(crate) enum Key {
 #[derive(Debug)]
 pub(crate) struct DisruptionController {
     pub(crate) budgets: Objects<PodDisruptionBudget>,
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) deployments: Objects<Deployment>,
     pub(crate) replica_sets: Objects<ReplicaSet>,
     pub(crate) controllers: Objects<ReplicationController>,
@@ -80,7 +80,7 @@ impl ControlLoop for DisruptionController {
         let pods = self.pods.when(|old, new| {
             replica_changed(old, new) || stale_target::expires(old) != stale_target::expires(new)
         });
-        s.watch(&*pods, move |pod: &Pod| {
+        s.watch(&*pods, move |pod: &TrimmedPod| {
             let selecting = budgets.selecting(pod);
             let keys = selecting.iter().map(|b| Key::Budget(key_of(&**b)));
             let target = stale_target::expires(pod).map(|_| Key::Target(key_of(pod)));
@@ -195,7 +195,7 @@ fn needs_scale(budget: &PodDisruptionBudget) -> bool {
 
 impl DisruptionController {
     /// Returns the total number of replicas that the controllers of `pods` specify.
-    async fn scale(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<i32> {
+    async fn scale(&self, budget: &PodDisruptionBudget, pods: &[Arc<TrimmedPod>]) -> Result<i32> {
         self.deployments.ready().await;
         self.replica_sets.ready().await;
         self.controllers.ready().await;
@@ -295,7 +295,7 @@ fn resolve<K: Kind>(cache: &Objects<K>, namespace: &str, owner: &OwnerReference)
 /// Returns the status, and the time at which the next entry of `disruptedPods` expires.
 fn status(
     budget: &PodDisruptionBudget,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
     expected: i32,
     at: Timestamp,
 ) -> (PodDisruptionBudgetStatus, Option<Timestamp>) {

@@ -24,12 +24,13 @@ use crate::{
 };
 use backoff::Backoff;
 use futures::{StreamExt, future::join_all};
-use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
+use k8s_openapi::api::batch::v1::Job;
 use kube::{ResourceExt, core::Selector};
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{HashMap, lock};
 use luthier_kube::{
-    ObjectKey, Objects, ObjectsExt, Recorder, controller_of, key_of, owned_by, version_of,
+    ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, controller_of, key_of, owned_by,
+    version_of,
 };
 use luthier_macros::async_impl;
 pub(crate) use plan::is_finished;
@@ -68,7 +69,7 @@ pub(crate) struct JobController {
 impl JobController {
     pub(crate) fn new(
         jobs: Objects<Job>,
-        pods: Objects<Pod>,
+        pods: Objects<TrimmedPod>,
         writer: Writer,
         recorder: Recorder,
     ) -> Self {
@@ -90,7 +91,7 @@ impl JobController {
 }
 
 /// Returns the key of the Job that controls a pod.
-fn job_of(pod: &Pod) -> Option<ObjectKey> {
+fn job_of(pod: &TrimmedPod) -> Option<ObjectKey> {
     let owner =
         controller_of(pod).filter(|o| o.kind == "Job" && o.api_version.starts_with("batch/"))?;
     Some(ObjectKey::new(
@@ -105,7 +106,7 @@ fn is_managed_elsewhere(job: &Job) -> bool {
 }
 
 /// Returns whether `job` controls `pod` and will still count or release it.
-fn is_tracked_by(job: &Job, pod: &Pod) -> bool {
+fn is_tracked_by(job: &Job, pod: &TrimmedPod) -> bool {
     // A terminating Job does not release pods that no longer match its selector.
     let abandoned = job.metadata.deletion_timestamp.is_some()
         && !selector(job).is_some_and(|s| controller_ref::matches(&s, pod));
@@ -118,7 +119,7 @@ fn selector(job: &Job) -> Option<Selector> {
 }
 
 /// Returns the Jobs that may adopt a pod without a controller.
-fn adopters(pod: &Pod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
+fn adopters(pod: &TrimmedPod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
     controller_ref::parents(pod, jobs, |job: &Job| {
         let ended = job.metadata.deletion_timestamp.is_some() || is_finished(job);
         !ended && !is_managed_elsewhere(job) && selector(job).is_some()
@@ -126,7 +127,7 @@ fn adopters(pod: &Pod, jobs: &Objects<Job>) -> Vec<ObjectKey> {
 }
 
 /// Returns whether an update of a pod can change the plan of its Job.
-fn affects_job(old: &Pod, new: &Pod) -> bool {
+fn affects_job(old: &TrimmedPod, new: &TrimmedPod) -> bool {
     !is_active(new)
         || replica_changed(old, new)
         || pods::restarts(old) != pods::restarts(new)
@@ -145,18 +146,21 @@ impl ControlLoop for JobController {
     fn sources(&self, s: &mut Sources<Key>) {
         s.watch(&*self.jobs, |j: &Job| vec![Key::Job(key_of(j))]);
         let jobs = self.jobs.clone();
-        s.watch(&*self.pods.cache().when(affects_job), move |pod: &Pod| {
-            let Some(job) = job_of(pod) else {
-                let stray = is_tracked(pod) && controller_of(pod).is_none();
-                let adopters = adopters(pod, &jobs).into_iter().map(Key::Job);
-                return adopters
-                    .chain(stray.then(|| Key::Stray(key_of(pod))))
-                    .collect();
-            };
-            let tracked_by_job = jobs.get(&job).is_some_and(|j| is_tracked_by(&j, pod));
-            let stray = (!tracked_by_job && is_tracked(pod)).then(|| Key::Stray(key_of(pod)));
-            [Key::Job(job)].into_iter().chain(stray).collect()
-        });
+        s.watch(
+            &*self.pods.cache().when(affects_job),
+            move |pod: &TrimmedPod| {
+                let Some(job) = job_of(pod) else {
+                    let stray = is_tracked(pod) && controller_of(pod).is_none();
+                    let adopters = adopters(pod, &jobs).into_iter().map(Key::Job);
+                    return adopters
+                        .chain(stray.then(|| Key::Stray(key_of(pod))))
+                        .collect();
+                };
+                let tracked_by_job = jobs.get(&job).is_some_and(|j| is_tracked_by(&j, pod));
+                let stray = (!tracked_by_job && is_tracked(pod)).then(|| Key::Stray(key_of(pod)));
+                [Key::Job(job)].into_iter().chain(stray).collect()
+            },
+        );
         let pods = self.pods.cache().clone();
         s.stream(self.jobs.subscribe().map(move |change| {
             let (old, new) = match change {
@@ -296,7 +300,7 @@ impl JobController {
     }
 
     /// Removes the tracking finalizer from pods that have been counted or must not count.
-    async fn remove_finalizers(&self, job: &ObjectKey, pods: &[Arc<Pod>]) -> Result<()> {
+    async fn remove_finalizers(&self, job: &ObjectKey, pods: &[Arc<TrimmedPod>]) -> Result<()> {
         let tracked = pods.iter().filter(|p| is_tracked(p));
         let responses = join_all(tracked.map(|p| {
             self.writer
@@ -335,7 +339,8 @@ impl JobController {
         } else if !adopters(&pod, &self.jobs).is_empty() {
             return Ok(Next::After(ORPHAN_CHECK_INTERVAL));
         }
-        let unchanged = |now: &mut Pod| controller_of(now) == controller_of(&*pod) && release(now);
+        let unchanged =
+            |now: &mut TrimmedPod| controller_of(now) == controller_of(&*pod) && release(now);
         match self
             .writer
             .update_returning_version(&*pod, "no running Job tracks it", unchanged)
@@ -378,7 +383,7 @@ fn same_state(a: &Job, b: &Job) -> bool {
         && a.status == b.status
 }
 
-fn release(pod: &mut Pod) -> bool {
+fn release(pod: &mut TrimmedPod) -> bool {
     pod.finalizers_mut().retain(|f| f != TRACKING_FINALIZER);
     true
 }

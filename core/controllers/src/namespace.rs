@@ -18,13 +18,13 @@ use crate::{
 };
 use content::{Content, Progress, Remaining, Unfinished};
 use k8s_openapi::{
-    api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus, Pod},
+    api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus},
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects, TrimmedPod};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
@@ -59,7 +59,7 @@ const PODS: &str = "pods.";
 #[derive(Debug)]
 pub(crate) struct NamespaceController {
     namespaces: Objects<Namespace>,
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     throttle: Throttle,
     writer: Writer,
     /// The terminating namespaces.
@@ -97,7 +97,7 @@ impl ControlLoop for NamespaceController {
         s.objects(&self.namespaces);
         let namespaces = self.namespaces.clone();
         // A pass waits for pods to be gone, whatever their status.
-        s.deltas(self.throttle.subscribe(), move |pod: &Pod| {
+        s.deltas(self.throttle.subscribe(), move |pod: &TrimmedPod| {
             let key = ObjectKey::new("", pod.namespace().unwrap_or_default());
             let terminating = namespaces
                 .get(&key)
@@ -190,7 +190,11 @@ impl ControlLoop for NamespaceController {
 }
 
 impl NamespaceController {
-    pub(crate) fn new(namespaces: Objects<Namespace>, pods: Objects<Pod>, writer: Writer) -> Self {
+    pub(crate) fn new(
+        namespaces: Objects<Namespace>,
+        pods: Objects<TrimmedPod>,
+        writer: Writer,
+    ) -> Self {
         Self {
             namespaces,
             throttle: Throttle::new(&pods),

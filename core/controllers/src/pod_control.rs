@@ -13,7 +13,9 @@ use futures::{FutureExt, future::join_all};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::OwnerReference};
 use kube::{Api, ResourceExt, api::ListParams, core::Selector};
 use luthier_env::{Env, HashMap, MonotonicTime, Rng, lock};
-use luthier_kube::{ObjectKey, Objects, Recorder, Selects, controller_of, key_of, version_of};
+use luthier_kube::{
+    ObjectKey, Objects, Recorder, Selects, TrimmedPod, controller_of, key_of, version_of,
+};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, OnceLock},
@@ -35,7 +37,7 @@ const TERMINATING_NAMESPACE_DELAY: Duration = Duration::from_secs(10);
 /// The manager of the pods of one controller's parents.
 #[derive(Debug)]
 pub(crate) struct PodControl {
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     writer: Writer,
     recorder: Recorder,
     expectations: Expectations<ObjectKey>,
@@ -67,7 +69,7 @@ pub(crate) struct Parent<'a, P> {
 }
 
 impl PodControl {
-    pub(crate) fn new(pods: Objects<Pod>, writer: Writer, recorder: Recorder) -> Self {
+    pub(crate) fn new(pods: Objects<TrimmedPod>, writer: Writer, recorder: Recorder) -> Self {
         Self {
             pods,
             writer,
@@ -89,7 +91,7 @@ impl PodControl {
         lock(&self.state)
     }
 
-    pub(crate) fn cache(&self) -> &Objects<Pod> {
+    pub(crate) fn cache(&self) -> &Objects<TrimmedPod> {
         &self.pods
     }
 
@@ -200,8 +202,8 @@ impl PodControl {
     pub(crate) async fn claim<P: Kind + Selects>(
         &self,
         parent: &Parent<'_, P>,
-        wanted: impl Fn(&Pod) -> bool,
-    ) -> Result<Vec<Arc<Pod>>> {
+        wanted: impl Fn(&TrimmedPod) -> bool,
+    ) -> Result<Vec<Arc<TrimmedPod>>> {
         let mut all = controller_ref::find(&self.pods, parent.object, parent.selector, wanted);
         self.expectations
             .remove_deleted(parent.key, &mut all.claimed, |p| uid(p));
@@ -368,7 +370,7 @@ impl PodControl {
             Err(e) => return Err(e),
         };
         let key = key_of(pod);
-        let live: Option<Pod> = self.writer.get(Some(&key.namespace), &key.name).await?;
+        let live: Option<TrimmedPod> = self.writer.get(Some(&key.namespace), &key.name).await?;
         live.filter(|p| controller_of(p).is_some_and(|c| c.uid == parent.owner.uid))
             .map(|p| version_of(&p))
             .ok_or(conflict)
@@ -381,7 +383,7 @@ impl PodControl {
     pub(crate) async fn delete<P: Kind>(
         &self,
         parent: &Parent<'_, P>,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<TrimmedPod>],
         reason: &str,
     ) -> Result<()> {
         if pods.is_empty() {
@@ -433,12 +435,12 @@ impl PodControl {
     }
 }
 
-fn uid(pod: &Pod) -> &str {
+fn uid(pod: &TrimmedPod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or("")
 }
 
 /// Logs why a plan deletes a pod, and returns the pod.
-pub(crate) fn condemn(pod: &Arc<Pod>, reason: &str) -> Arc<Pod> {
+pub(crate) fn condemn(pod: &Arc<TrimmedPod>, reason: &str) -> Arc<TrimmedPod> {
     tracing::debug!(pod = ?luthier_kube::key_of(&**pod), reason, "choosing a pod to delete");
     pod.clone()
 }

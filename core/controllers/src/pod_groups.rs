@@ -10,10 +10,9 @@ use crate::{
     source_index::SourceIndex,
     writer::Writer,
 };
-use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects, PodGroup};
+use luthier_kube::{KubeSources, ObjectKey, Objects, PodGroup, TrimmedPod};
 use luthier_macros::async_impl;
 use std::time::Duration;
 
@@ -25,13 +24,17 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct PodGroupProtectionController {
     groups: Objects<PodGroup>,
     /// The pods that are not terminal, by the key of their group.
-    members: SourceIndex<Pod>,
+    members: SourceIndex<TrimmedPod>,
     writer: Writer,
 }
 
 impl PodGroupProtectionController {
-    pub(crate) fn new(groups: Objects<PodGroup>, pods: Objects<Pod>, writer: Writer) -> Self {
-        let group = |pod: &Pod| Vec::from_iter(group_of(pod).map(|key| key.to_string()));
+    pub(crate) fn new(
+        groups: Objects<PodGroup>,
+        pods: Objects<TrimmedPod>,
+        writer: Writer,
+    ) -> Self {
+        let group = |pod: &TrimmedPod| Vec::from_iter(group_of(pod).map(|key| key.to_string()));
         Self {
             groups,
             members: SourceIndex::new(pods, group),
@@ -41,7 +44,7 @@ impl PodGroupProtectionController {
 }
 
 /// Returns the group of a pod that is not terminal.
-fn group_of(pod: &Pod) -> Option<ObjectKey> {
+fn group_of(pod: &TrimmedPod) -> Option<ObjectKey> {
     let name = pod
         .spec
         .as_ref()?
@@ -76,7 +79,7 @@ impl ControlLoop for PodGroupProtectionController {
         if !is_waiting_for(&*group, FINALIZER) {
             return Ok(Next::Done);
         }
-        let is_member = |pod: &Pod| group_of(pod).as_ref() == Some(key);
+        let is_member = |pod: &TrimmedPod| group_of(pod).as_ref() == Some(key);
         let cached = self.members.get(&key.to_string());
         if cached.iter().any(|pod| is_member(pod))
             || !live::list(self.writer.client(), Some(&key.namespace), is_member)

@@ -21,7 +21,7 @@ use crate::{
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::{
     api::core::v1::{
-        PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
+        PersistentVolumeClaim, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, Service,
     },
     api::resource::v1::{DeviceClass, ResourceClaim},
     apimachinery::pkg::api::resource::Quantity,
@@ -32,7 +32,7 @@ use luthier_apimachinery::quantity::Quantity as Amount;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
 use luthier_kube::{
-    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity,
+    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, TrimmedPod,
     rules::EXTENDED_CLAIM_ANNOTATION, version_of,
 };
 use luthier_macros::async_impl;
@@ -52,7 +52,7 @@ const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 #[derive(Debug)]
 pub(crate) struct ResourceQuotaController {
     quotas: Objects<ResourceQuota>,
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     services: Objects<Service>,
     claims: Objects<PersistentVolumeClaim>,
     informers: Informers,

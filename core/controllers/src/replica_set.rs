@@ -22,7 +22,7 @@ use k8s_openapi::{
     api::{
         apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus},
         core::v1::{
-            Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+            PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
             ReplicationControllerStatus,
         },
     },
@@ -30,8 +30,8 @@ use k8s_openapi::{
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, Selects, VersionedField, controller_of,
-    key_of, owned_by,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, Selects, TrimmedPod, VersionedField,
+    controller_of, key_of, owned_by,
 };
 use luthier_macros::async_impl;
 use std::{fmt::Debug, sync::Arc, time::Duration};
@@ -81,7 +81,7 @@ pub(crate) struct ReplicaSetController<K> {
 impl<K: Replicated> ReplicaSetController<K> {
     pub(crate) fn new(
         sets: Objects<K>,
-        pods: Objects<Pod>,
+        pods: Objects<TrimmedPod>,
         writer: Writer,
         recorder: Recorder,
     ) -> Self {
@@ -98,12 +98,13 @@ impl<K: Replicated> ReplicaSetController<K> {
         &self,
         set: &K,
         parent: &Parent<'_, K>,
-        active: &[Arc<Pod>],
+        active: &[Arc<TrimmedPod>],
         at: jiff::Timestamp,
     ) -> Counts {
         let all = controller_ref::dependents(self.pods.cache(), set);
-        let is_own_terminating =
-            |p: &&Arc<Pod>| is_terminating(p) && controller_ref::matches(parent.selector, &***p);
+        let is_own_terminating = |p: &&Arc<TrimmedPod>| {
+            is_terminating(p) && controller_ref::matches(parent.selector, &***p)
+        };
         let labels = set
             .template()
             .and_then(|t| t.metadata.as_ref()?.labels.as_ref());
@@ -136,7 +137,12 @@ impl<K: Replicated> ReplicaSetController<K> {
     }
 
     /// Creates or deletes pods until `active` are as many as the set wants, up to a limit.
-    async fn scale(&self, cx: &Ctx, parent: &Parent<'_, K>, active: &[Arc<Pod>]) -> Result<()> {
+    async fn scale(
+        &self,
+        cx: &Ctx,
+        parent: &Parent<'_, K>,
+        active: &[Arc<TrimmedPod>],
+    ) -> Result<()> {
         let Parent { key, object, .. } = parent;
         let want = usize::try_from(object.replicas()).unwrap_or(0);
         let difference = want.abs_diff(active.len()).min(BURST_REPLICAS);
@@ -225,7 +231,7 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
 
         let sets = self.sets.clone();
         let pods = self.pods.cache().when(replica_changed);
-        s.deltas(changes::after_sync(&pods), move |pod: &Pod| {
+        s.deltas(changes::after_sync(&pods), move |pod: &TrimmedPod| {
             controller_ref::parents(pod, &sets, |_| true)
         });
     }

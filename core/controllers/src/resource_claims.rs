@@ -11,7 +11,7 @@ use crate::{
     writer::{DeleteOptions, Writer, subject},
 };
 use k8s_openapi::api::{
-    core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus},
+    core::v1::{PodResourceClaim, PodResourceClaimStatus},
     resource::v1::{
         ResourceClaim, ResourceClaimConsumerReference as Consumer, ResourceClaimStatus,
         ResourceClaimTemplate,
@@ -20,7 +20,7 @@ use k8s_openapi::api::{
 use kube::{Resource, ResourceExt};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    Informers, ObjectKey, Objects, Recorder, VersionedField, controller_of, key_of,
+    Informers, ObjectKey, Objects, Recorder, TrimmedPod, VersionedField, controller_of, key_of,
 };
 use luthier_macros::async_impl;
 
@@ -40,27 +40,27 @@ pub(crate) enum Key {
 
 #[derive(Debug)]
 pub(crate) struct ResourceClaimController {
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     /// The pods by the keys of the claims and the templates that they name.
-    by_reference: SourceIndex<Pod>,
+    by_reference: SourceIndex<TrimmedPod>,
     claims: Objects<ResourceClaim>,
     templates: Objects<ResourceClaimTemplate>,
     writer: Writer,
     recorder: Recorder,
 }
 
-fn references(pod: &Pod) -> Vec<String> {
+fn references(pod: &TrimmedPod) -> Vec<String> {
     let fields =
         entries(pod).flat_map(|e| [&e.resource_claim_name, &e.resource_claim_template_name]);
     let keys = fields.flatten().map(|name| sibling_key(pod, name));
     keys.map(|key| key.to_string()).collect()
 }
 
-fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
+fn entries(pod: &TrimmedPod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|s| &s.resource_claims).flatten()
 }
 
-fn recorded<'a>(pod: &'a Pod, entry: &str) -> Option<&'a PodResourceClaimStatus> {
+fn recorded<'a>(pod: &'a TrimmedPod, entry: &str) -> Option<&'a PodResourceClaimStatus> {
     let statuses = pod.status.as_ref()?.resource_claim_statuses.as_ref()?;
     statuses.iter().find(|s| s.name == entry)
 }
@@ -71,7 +71,7 @@ fn sibling_key(object: &impl Resource, name: &str) -> ObjectKey {
 }
 
 /// Returns the key of an entry's claim, once the claim has a name.
-fn claim_key(pod: &Pod, entry: &PodResourceClaim) -> Option<ObjectKey> {
+fn claim_key(pod: &TrimmedPod, entry: &PodResourceClaim) -> Option<ObjectKey> {
     let generated = || recorded(pod, &entry.name)?.resource_claim_name.as_ref();
     Some(sibling_key(
         pod,
@@ -80,7 +80,7 @@ fn claim_key(pod: &Pod, entry: &PodResourceClaim) -> Option<ObjectKey> {
 }
 
 /// Returns the key of the claim that a scheduler created for the pod's extended resources.
-fn extended_claim_key(pod: &Pod) -> Option<ObjectKey> {
+fn extended_claim_key(pod: &TrimmedPod) -> Option<ObjectKey> {
     let status = pod
         .status
         .as_ref()?
@@ -90,11 +90,11 @@ fn extended_claim_key(pod: &Pod) -> Option<ObjectKey> {
 }
 
 /// Returns whether a pod is not running and never will.
-fn is_done(pod: &Pod) -> bool {
+fn is_done(pod: &TrimmedPod) -> bool {
     is_terminal(pod) || (pod.metadata.deletion_timestamp.is_some() && node(pod).is_none())
 }
 
-fn is_owner(pod: &Pod, claim: &ResourceClaim) -> bool {
+fn is_owner(pod: &TrimmedPod, claim: &ResourceClaim) -> bool {
     controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
         && claim.metadata.namespace == pod.metadata.namespace
 }
@@ -124,7 +124,7 @@ fn is_protected(claim: &ResourceClaim) -> bool {
 /// cause a duplicate.
 fn from_template(
     template: &ResourceClaimTemplate,
-    pod: &Pod,
+    pod: &TrimmedPod,
     entry: &str,
     collisions: i32,
 ) -> ResourceClaim {
@@ -199,7 +199,7 @@ impl ControlLoop for ResourceClaimController {
 
 /// Returns the keys of the pods that name `object` in this field of a `resourceClaims` entry.
 fn pods_naming(
-    pods: &SourceIndex<Pod>,
+    pods: &SourceIndex<TrimmedPod>,
     object: &ObjectKey,
     field: fn(&PodResourceClaim) -> &Option<String>,
 ) -> Vec<Key> {
@@ -253,7 +253,7 @@ impl ResourceClaimController {
             }
         }
         if !generated.is_empty() {
-            let record = |pod: &mut Pod| {
+            let record = |pod: &mut TrimmedPod| {
                 let status = pod.status.get_or_insert_default();
                 let all = status.resource_claim_statuses.get_or_insert_default();
                 all.retain(|old| generated.iter().all(|new| new.name != old.name));
@@ -266,7 +266,7 @@ impl ResourceClaimController {
 
     /// Returns the name of the pod's claim for an entry, and creates the claim if it does not
     /// exist.
-    async fn ensure_claim(&self, pod: &Pod, entry: &str, template: &str) -> Result<String> {
+    async fn ensure_claim(&self, pod: &TrimmedPod, entry: &str, template: &str) -> Result<String> {
         let is_expected = |c: &ResourceClaim| {
             is_owner(pod, c)
                 && c.annotations()
@@ -304,7 +304,7 @@ impl ResourceClaimController {
         Err(failed("all generated names are taken by other claims"))
     }
 
-    async fn reserve(&self, pod: &Pod, claim: &ResourceClaim) -> Result<()> {
+    async fn reserve(&self, pod: &TrimmedPod, claim: &ResourceClaim) -> Result<()> {
         let uid = pod.uid().unwrap_or_default();
         let lacks =
             |c: &ResourceClaim| is_allocated(c) && consumers(c).iter().all(|c| c.uid != uid);
@@ -378,7 +378,7 @@ impl ResourceClaimController {
         if consumer.resource != "pods" || consumer.api_group.iter().any(|g| !g.is_empty()) {
             return Ok(false);
         }
-        let is_expected = |pod: &Pod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
+        let is_expected = |pod: &TrimmedPod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
         let cached = self.pods.get(&ObjectKey::new(namespace, &consumer.name));
         if let Some(pod) = cached.filter(|pod| is_expected(pod)) {
             return Ok(is_done(&pod));

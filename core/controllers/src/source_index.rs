@@ -100,18 +100,18 @@ mod tests {
     use super::*;
     use crate::pod_status::{node, test_pods::pod};
     use futures::FutureExt;
-    use k8s_openapi::api::core::v1::Pod;
     use luthier_core::MemoryCache;
+    use luthier_kube::TrimmedPod;
 
     #[test]
     fn index_follows_the_events_of_its_subscription() {
-        let cache = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
-        let index = SourceIndex::new(cache.clone(), |p: &Pod| {
+        let cache = Arc::new(MemoryCache::<ObjectKey, TrimmedPod>::synced());
+        let index = SourceIndex::new(cache.clone(), |p: &TrimmedPod| {
             Vec::from_iter(node(p).map(String::from))
         });
         let mut events = index.subscribe();
         let mut receive = || while events.next().now_or_never().is_some() {};
-        let put = |pod: Pod| cache.put(key_of(&pod), pod);
+        let put = |pod: TrimmedPod| cache.put(key_of(&pod), pod);
 
         put(pod("a", "n1", None));
         put(pod("b", "n1", None));

@@ -25,7 +25,8 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_kube::{
-    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, VersionedField, owned_by, version_of,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, VersionedField, owned_by,
+    version_of,
 };
 use luthier_macros::async_impl;
 pub(crate) use plan::REVISION;
@@ -54,7 +55,7 @@ pub(crate) struct StatefulSetController {
 impl StatefulSetController {
     pub(crate) fn new(
         sets: Objects<StatefulSet>,
-        pods: Objects<Pod>,
+        pods: Objects<TrimmedPod>,
         claims: Objects<PersistentVolumeClaim>,
         revisions: Objects<ControllerRevision>,
         writer: Writer,
@@ -100,7 +101,7 @@ impl ControlLoop for StatefulSetController {
         let sets = self.sets.clone();
         s.watch(
             &*self.pods.cache().when(replica_changed),
-            move |pod: &Pod| controller_ref::parents(pod, &sets, |_| true),
+            move |pod: &TrimmedPod| controller_ref::parents(pod, &sets, |_| true),
         );
     }
 
@@ -136,7 +137,7 @@ impl ControlLoop for StatefulSetController {
             .pods
             .claim(&parent, |p| ordinal(p, &key.name).is_some())
             .await?;
-        let by_ordinal: BTreeMap<i32, &Pod> = pods
+        let by_ordinal: BTreeMap<i32, &TrimmedPod> = pods
             .iter()
             .filter_map(|p| Some((ordinal(p, &key.name)?, &**p)))
             .collect();
@@ -270,12 +271,16 @@ impl StatefulSetController {
     }
 
     /// Restores the labels by which Services select one pod of the set.
-    async fn restore_identity(&self, key: &ObjectKey, pods: &BTreeMap<i32, &Pod>) -> Result<()> {
+    async fn restore_identity(
+        &self,
+        key: &ObjectKey,
+        pods: &BTreeMap<i32, &TrimmedPod>,
+    ) -> Result<()> {
         for (ordinal, pod) in pods {
             if pod.labels().get(POD_NAME) == pod.metadata.name.as_ref() {
                 continue;
             }
-            let label = |pod: &mut Pod| {
+            let label = |pod: &mut TrimmedPod| {
                 set_identity(pod, *ordinal);
                 true
             };
@@ -293,7 +298,7 @@ impl StatefulSetController {
     }
 }
 
-fn set_identity(pod: &mut Pod, ordinal: i32) {
+fn set_identity(pod: &mut impl ResourceExt, ordinal: i32) {
     let name = pod.name_any();
     pod.labels_mut().insert(POD_NAME.into(), name);
     pod.labels_mut()

@@ -10,7 +10,6 @@ use crate::{
     error::{Error, Result},
     json,
 };
-use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Client, Resource, ResourceExt,
     api::{
@@ -19,6 +18,7 @@ use kube::{
     },
     core::{ObjectList, Request},
 };
+use luthier_kube::TrimmedPod;
 use response::Response;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -274,8 +274,8 @@ impl Writer {
         reason: &str,
         change: &(dyn Fn(&mut K) -> bool + Sync),
     ) -> Result<Response> {
-        // A cached pod may lack fields (see `Informers::without_fields`), which a PUT would erase.
-        let is_pod = TypeId::of::<K>() == TypeId::of::<Pod>();
+        // A PUT would erase the fields that a trimmed pod lacks.
+        let is_pod = TypeId::of::<K>() == TypeId::of::<TrimmedPod>();
         let must_patch = is_pod || self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {

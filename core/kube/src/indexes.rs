@@ -1,15 +1,15 @@
 //! The indexes that every informer has. Each is built at its first use.
 
 use crate::{
-    ObjectKey, controller_of,
+    ObjectKey, TrimmedPod, controller_of,
     selectors::{self, LABEL_INDEX, SELECTOR_INDEX, label_values, selector_values},
     sink::CachedResource,
 };
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_core::MemoryCache;
 use std::any::{Any, TypeId};
 
-type PodIndex = (&'static str, fn(&Pod) -> Vec<String>);
+type PodIndex = (&'static str, fn(&dyn Any) -> Vec<String>);
 
 const POD_INDEXES: [PodIndex; 2] = [("node", node), ("luthier/claim", claims)];
 
@@ -38,33 +38,45 @@ pub fn indexed<K: CachedResource>() -> MemoryCache<ObjectKey, K> {
         });
     }
 
-    if TypeId::of::<K>() == TypeId::of::<Pod>() {
+    if [TypeId::of::<Pod>(), TypeId::of::<TrimmedPod>()].contains(&TypeId::of::<K>()) {
         for (name, values) in POD_INDEXES {
-            cache = cache.with_lazy_index(name, move |object: &K| {
-                let pod = (object as &dyn Any).downcast_ref();
-                pod.map(values).unwrap_or_default()
-            });
+            cache = cache.with_lazy_index(name, move |object: &K| values(object));
         }
     }
     cache
 }
 
-fn node(pod: &Pod) -> Vec<String> {
-    Vec::from_iter(pod.spec.as_ref().and_then(|spec| spec.node_name.clone()))
+/// Evaluates `$values` with the `Pod` or the `TrimmedPod` that `$object` is.
+macro_rules! with_either_pod {
+    ($object:expr, |$pod:ident| $values:expr) => {
+        match $object.downcast_ref::<TrimmedPod>() {
+            Some($pod) => $values,
+            None => $object
+                .downcast_ref::<Pod>()
+                .map_or_else(Vec::new, |$pod| $values),
+        }
+    };
 }
 
-fn claims(pod: &Pod) -> Vec<String> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let claim = |volume: &Volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
-        (Some(source), _) => Some(format!("{namespace}/{}", source.claim_name)),
-        (None, Some(_)) => Some(format!("{namespace}/{name}-{}", volume.name)),
-        (None, None) => None,
-    };
+fn node(object: &dyn Any) -> Vec<String> {
+    with_either_pod!(object, |pod| {
+        Vec::from_iter(pod.spec.as_ref().and_then(|spec| spec.node_name.clone()))
+    })
+}
 
-    let volumes = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.filter_map(claim).collect()
+fn claims(object: &dyn Any) -> Vec<String> {
+    with_either_pod!(object, |pod| {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+
+        let mut claims = vec![];
+        for volume in pod.spec.iter().flat_map(|spec| &spec.volumes).flatten() {
+            if let Some(source) = &volume.persistent_volume_claim {
+                claims.push(format!("{namespace}/{}", source.claim_name));
+            } else if volume.ephemeral.is_some() {
+                claims.push(format!("{namespace}/{name}-{}", volume.name));
+            }
+        }
+        claims
+    })
 }

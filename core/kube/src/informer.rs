@@ -8,8 +8,10 @@ use crate::{
     packing::JsonPacking,
     reflector::Reflector,
     sink::{CachedResource, Sink, Writer},
+    trimmed_pod::{self, TrimmedPod},
 };
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
+use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache, Packing};
 use luthier_env::{Check, Env, Impact, Task, lock};
@@ -212,12 +214,13 @@ impl Informers {
             started: Mutex::default(),
             watches: Mutex::default(),
         };
-        Self {
+        let informers = Self {
             inner: Arc::new(inner),
             client,
             omitted: BTreeMap::new(),
             packed: BTreeMap::new(),
-        }
+        };
+        informers.without_fields::<TrimmedPod>(trimmed_pod::dropped_paths())
     }
 
     /// Sets the result of [`client`](Self::client) for this handle and its clones, so that users
@@ -273,6 +276,10 @@ impl Informers {
     where
         K: CachedResource + Serialize + PartialEq,
     {
+        if TypeId::of::<K>() == TypeId::of::<Pod>() {
+            // The setting for pods also applies to the built-in loops that get this handle.
+            self = self.with_packing::<TrimmedPod>(packing);
+        }
         let packing = Arc::new(JsonPacking::<K>::new(packing));
         self.packed.insert(TypeId::of::<K>(), packing);
         self

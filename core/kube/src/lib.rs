@@ -123,6 +123,7 @@ mod selectors;
 mod sink;
 mod sources;
 mod trim;
+mod trimmed_pod;
 mod versions;
 mod writer;
 
@@ -148,5 +149,10 @@ pub use quantity::ParsedQuantity;
 pub use select::SelectExt;
 pub use selectors::Selects;
 pub use sources::KubeSources;
+#[doc(hidden)]
+pub use trimmed_pod::{
+    TrimmedContainer, TrimmedContainerStatus, TrimmedPod, TrimmedPodSpec, TrimmedPodStatus,
+    TrimmedVolume,
+};
 pub use versions::VersionedField;
 pub use writer::Writer;

@@ -2,7 +2,7 @@
 
 use crate::selectors::{LABEL_INDEX, SELECTOR_INDEX};
 use crate::{
-    ObjectKey,
+    ObjectKey, TrimmedPod,
     sink::{self, CachedResource},
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -45,7 +45,10 @@ impl<K: CachedResource> JsonPacking<K> {
         cache: MemoryCache<ObjectKey, K>,
     ) -> MemoryCache<ObjectKey, K> {
         // The index of labels is large, and selectors seldom choose anything but pods.
-        let labels = (TypeId::of::<K>() == TypeId::of::<Pod>()).then_some(LABEL_INDEX);
+        let pod_types = [TypeId::of::<Pod>(), TypeId::of::<TrimmedPod>()];
+        let labels = pod_types
+            .contains(&TypeId::of::<K>())
+            .then_some(LABEL_INDEX);
         for index in EAGER_INDEXES.into_iter().chain(labels) {
             if cache.has_index(index) {
                 cache.count(index, ""); // its first use

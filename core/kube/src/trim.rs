@@ -1,6 +1,6 @@
 //! The removal of spare capacity from an informer's objects.
 
-use crate::VersionedField;
+use crate::{TrimmedPod, VersionedField};
 use k8s_openapi::api::{
     apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
     batch::v1::Job,
@@ -22,6 +22,8 @@ pub(crate) fn shrink_object<K: Resource + 'static>(object: &mut K) {
 fn shrink_built_in(object: &mut dyn Any) {
     if let Some(pod) = object.downcast_mut::<Pod>() {
         shrink_pod(pod);
+    } else if let Some(pod) = object.downcast_mut::<TrimmedPod>() {
+        shrink_trimmed_pod(pod);
     } else if let Some(slice) = object.downcast_mut::<EndpointSlice>() {
         shrink(&mut slice.endpoints);
         shrink(&mut slice.ports);
@@ -63,6 +65,19 @@ fn shrink_pod(pod: &mut Pod) {
         shrink(&mut status.conditions);
         shrink_statuses(&mut status.container_statuses);
         shrink_statuses(&mut status.init_container_statuses);
+    }
+}
+
+fn shrink_trimmed_pod(pod: &mut TrimmedPod) {
+    if let Some(spec) = &mut pod.spec {
+        shrink(&mut spec.tolerations);
+        let init_containers = spec.init_containers.iter_mut().flatten();
+        for container in spec.containers.iter_mut().chain(init_containers) {
+            shrink(&mut container.ports);
+        }
+    }
+    if let Some(status) = &mut pod.status {
+        shrink(&mut status.conditions);
     }
 }
 

@@ -71,10 +71,6 @@ pub(super) async fn start(
             builder = adjust_controllers(builder, move |options| configure(options));
         }
     }
-    #[cfg(feature = "nodes")]
-    if plan.shared_caches {
-        builder = builder.with_whole_pods();
-    }
     if plan.masters.len() > 1 {
         builder = builder.with_election(name, LEASE_DURATION);
     }

@@ -13,11 +13,13 @@ pub use pool::AddressPool;
 
 use cluster::Cluster;
 use futures::{FutureExt, StreamExt};
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use kube::{Api, Client, api::PostParams};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, MemoryCache, Next, Retry, Sources};
 use luthier_env::{Cancel, lock};
-use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Parts, Recorder, key_of, version_of};
+use luthier_kube::{
+    ApiError, Informers, ObjectKey, Objects, Parts, Recorder, TrimmedPod, key_of, version_of,
+};
 use luthier_macros::async_impl;
 use luthier_net::{Error, ErrorKind, Protocol};
 use plan::{Outcome, Settings};
@@ -60,7 +62,7 @@ pub struct LoadBalancers {
     /// Cancelled once a Service needs the host ports of pods. Until then no pod is cached.
     needs_pods: Cancel,
     /// The few pods that have host ports, so that a plan does not go through all.
-    port_holders: Arc<MemoryCache<ObjectKey, Pod>>,
+    port_holders: Arc<MemoryCache<ObjectKey, TrimmedPod>>,
     client: Client,
     recorder: Recorder,
     settings: Settings,
@@ -183,7 +185,7 @@ impl ControlLoop for LoadBalancers {
         let (needs_pods, informers) = (self.needs_pods.clone(), self.informers.clone());
         let pods = async move {
             needs_pods.cancelled().await;
-            informers.all::<Pod>().subscribe()
+            informers.all::<TrimmedPod>().subscribe()
         };
         let holders = self.port_holders.clone();
         sources.stream(
@@ -194,7 +196,7 @@ impl ControlLoop for LoadBalancers {
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
         let pods = plan::needs_pods(&self.settings, &self.relevant_services())
-            .then(|| self.port_holders.clone() as Objects<Pod>);
+            .then(|| self.port_holders.clone() as Objects<TrimmedPod>);
         if let Some(pods) = &pods {
             self.needs_pods.cancel();
             pods.ready().await;
@@ -240,7 +242,7 @@ fn follow_relevant(keys: &mut BTreeSet<ObjectKey>, delta: &Delta<Service>) {
 }
 
 /// Applies a change of a pod to the `holders` of host ports. Returns whether a plan is due.
-fn follow_ports(holders: &MemoryCache<ObjectKey, Pod>, delta: Delta<Pod>) -> bool {
+fn follow_ports(holders: &MemoryCache<ObjectKey, TrimmedPod>, delta: Delta<TrimmedPod>) -> bool {
     let (key, new) = match delta {
         Delta::Upsert { new, .. } => (key_of(&*new), Some(new)),
         Delta::Delete(old) => (key_of(&*old), None),
@@ -251,7 +253,7 @@ fn follow_ports(holders: &MemoryCache<ObjectKey, Pod>, delta: Delta<Pod>) -> boo
         _ => return true,
     };
 
-    let ports = |pod: &Arc<Pod>| Vec::from_iter(cluster::host_ports(pod));
+    let ports = |pod: &Arc<TrimmedPod>| Vec::from_iter(cluster::host_ports(pod));
     let before = holders.get(&key).as_ref().map(ports).unwrap_or_default();
     let after = new.as_ref().map(ports).unwrap_or_default();
     match new {

@@ -6,11 +6,12 @@
 
 use k8s_openapi::{
     api::{
-        core::v1::{Pod, PodAffinityTerm, PodSpec, TopologySpreadConstraint},
+        core::v1::{PodAffinityTerm, TopologySpreadConstraint},
         policy::v1::PodDisruptionBudget,
     },
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
+use luthier_kube::{TrimmedPod, TrimmedPodSpec};
 use luthier_sched::{
     AffinityTerm, DisruptionBudget, Operator, PodInfo, PodSelector, Requirement, SpreadConstraint,
     WeightedAffinityTerm,
@@ -49,7 +50,7 @@ fn term(term: &PodAffinityTerm, namespace: &str) -> AffinityTerm {
     of
 }
 
-fn spread(constraint: &TopologySpreadConstraint, pod: &Pod) -> SpreadConstraint {
+fn spread(constraint: &TopologySpreadConstraint, pod: &TrimmedPod) -> SpreadConstraint {
     let mut pods = selector(constraint.label_selector.as_ref());
     if constraint.label_selector.is_some() {
         let labels = pod.metadata.labels.as_ref();
@@ -97,7 +98,11 @@ pub(crate) fn budget(of: &PodDisruptionBudget) -> DisruptionBudget {
 }
 
 /// Adds the pod's affinity, anti-affinity and spread constraints, and whether it is terminating.
-pub(crate) fn with_pod_constraints(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodInfo {
+pub(crate) fn with_pod_constraints(
+    mut info: PodInfo,
+    pod: &TrimmedPod,
+    spec: &TrimmedPodSpec,
+) -> PodInfo {
     let namespace = info.namespace.clone();
     let affinity = spec.affinity.as_ref();
     if let Some(pod_affinity) = affinity.and_then(|a| a.pod_affinity.as_ref()) {

@@ -3,19 +3,18 @@ use crate::{
     action::Action,
     affinity::budget,
     dispatcher::{Dispatcher, Progress},
-    pod::{scheduler_name, updated_info},
-    pod_info,
+    pod::{scheduler_name, trimmed_pod_info, updated_info},
 };
 use cycle::Cycle;
 use gangs::Gangs;
 use k8s_openapi::api::{
-    core::v1::{Namespace, Node, Pod},
+    core::v1::{Namespace, Node},
     policy::v1::PodDisruptionBudget,
     storage::v1::CSINode,
 };
 use luthier_core::Delta;
 use luthier_env::{Cancel, MonotonicTime};
-use luthier_kube::key_of;
+use luthier_kube::{TrimmedPod, key_of};
 use luthier_sched::{
     Event, Interner, NodeId, NodeInfo, PodInfo, PodSelector, PodUid, Queue, Scheduler, Snapshot,
 };
@@ -242,7 +241,7 @@ impl SchedulerCache {
         self.queue.event(now, event, &self.scheduler);
     }
 
-    pub(crate) fn pod_changed(&mut self, now: MonotonicTime, delta: Delta<Pod>) {
+    pub(crate) fn pod_changed(&mut self, now: MonotonicTime, delta: Delta<TrimmedPod>) {
         match delta {
             Delta::Upsert { mut old, new } => {
                 // The pod was deleted and recreated under the same name between two events.
@@ -257,16 +256,16 @@ impl SchedulerCache {
     }
 
     /// Converts a pod. The update of a bound pod usually leaves most of the result as it is.
-    fn convert(&mut self, pod: &Pod, old: Option<&Pod>) -> Arc<PodInfo> {
+    fn convert(&mut self, pod: &TrimmedPod, old: Option<&TrimmedPod>) -> Arc<PodInfo> {
         let updated = old.and_then(|old| {
             let bound = self.placed.get(&uid(old)).filter(|p| p.assumed.is_none())?;
             updated_info(&bound.pod, old, pod)
         });
-        updated.map_or_else(|| self.interner.pod(&pod_info(pod)), Arc::new)
+        updated.map_or_else(|| self.interner.pod(&trimmed_pod_info(pod)), Arc::new)
     }
 
     /// Adds a pod, or updates it from `old`.
-    fn upsert(&mut self, now: MonotonicTime, pod: &Pod, old: Option<&Pod>) {
+    fn upsert(&mut self, now: MonotonicTime, pod: &TrimmedPod, old: Option<&TrimmedPod>) {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
         if matches!(phase, Some("Succeeded" | "Failed")) {
             return self.forget_pod(now, &uid(pod));
@@ -391,7 +390,7 @@ pub(crate) fn node_deleted_message(name: &str) -> String {
     format!("node \"{name}\" was deleted before the pod was bound to it")
 }
 
-fn uid(pod: &Pod) -> PodUid {
+fn uid(pod: &TrimmedPod) -> PodUid {
     PodUid(pod.metadata.uid.as_deref().unwrap_or_default().into())
 }
 

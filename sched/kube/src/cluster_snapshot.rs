@@ -1,6 +1,6 @@
 use crate::{
     DEFAULT_SCHEDULER, Profiles, affinity::budget, devices, dispatcher::Dispatcher, node_info,
-    pod::scheduler_name, pod_info, storage, workloads::Workloads,
+    pod_info, storage, workloads::Workloads,
 };
 use futures::{future::BoxFuture, try_join};
 use k8s_openapi::api::{
@@ -232,8 +232,9 @@ impl Lists {
                 let node = cluster.slot(node);
                 cluster.nominate(&info, Some(node));
             }
-            if scheduler_name(pod) != DEFAULT_SCHEDULER {
-                scheduler_names.insert(info.uid.clone(), scheduler_name(pod).to_owned());
+            let scheduler = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
+            if let Some(name) = scheduler.filter(|name| *name != DEFAULT_SCHEDULER) {
+                scheduler_names.insert(info.uid.clone(), name.to_owned());
             }
             pods.insert(key_of(pod), (info, node));
         }

@@ -14,8 +14,7 @@ use crate::{
 };
 use k8s_openapi::api::{
     core::v1::{
-        NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-        PodExtendedResourceClaimStatus,
+        NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodExtendedResourceClaimStatus,
     },
     resource::v1::{
         AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceClass,
@@ -25,7 +24,9 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, ResourceExt, api::PostParams};
 use luthier_env::{Rng, WallTime};
-use luthier_kube::{ApiError, Informers, ObjectKey, Objects, VersionedField, time, version_of};
+use luthier_kube::{
+    ApiError, Informers, ObjectKey, Objects, TrimmedPod, VersionedField, time, version_of,
+};
 use luthier_sched::{
     PodInfo, Requirement,
     devices::{Allocation, DeviceClaim},
@@ -98,7 +99,7 @@ impl DeviceCaches {
         &self,
         client: &Client,
         pod: &PodInfo,
-        object: &Pod,
+        object: &TrimmedPod,
         reservations: &Reservations,
         now: WallTime,
     ) -> Result<Vec<Reserved>, String> {
@@ -144,7 +145,7 @@ impl DeviceCaches {
     async fn create(
         &self,
         write: &ClaimWrite<'_>,
-        object: &Pod,
+        object: &TrimmedPod,
         placeholder: &DeviceClaim,
         write_state: &mut WriteState,
     ) -> Result<Option<ResourceClaim>, Failure> {
@@ -374,7 +375,7 @@ pub(crate) async fn deallocate(
 ) -> kube::Result<()> {
     let write = async {
         // A binding that appeared to fail may have succeeded.
-        let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
+        let pods = Api::<TrimmedPod>::namespaced(client.clone(), &pod.namespace);
         let live = pods.get(&pod.name).await?;
         let node = live.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
         if node.is_some_and(|node| !node.is_empty()) {

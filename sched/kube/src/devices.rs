@@ -6,13 +6,10 @@ use crate::{
     node::{effect, node_selector, term},
     selector::CelSelector,
 };
-use k8s_openapi::api::{
-    core::v1::{NodeSelector, Pod},
-    resource::v1 as api,
-};
+use k8s_openapi::api::{core::v1::NodeSelector, resource::v1 as api};
 use kube::ResourceExt;
 use luthier_env::WallTime;
-use luthier_kube::{VersionedField, controller_of, rules::EXTENDED_CLAIM_ANNOTATION};
+use luthier_kube::{TrimmedPod, VersionedField, controller_of, rules::EXTENDED_CLAIM_ANNOTATION};
 use luthier_sched::{
     ClaimRef, NodeTerm, PodUid, Snapshot, Taint, Toleration,
     devices::{
@@ -46,7 +43,7 @@ pub(crate) fn store((classes, slices, claims): &DeviceLists, cluster: &mut Snaps
     }
 }
 
-pub(crate) fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
+pub(crate) fn pod_claims(pod: &TrimmedPod) -> Vec<PodClaim> {
     let named = pod.spec.iter().flat_map(|s| &s.resource_claims).flatten();
     let claims = named.filter_map(|claim| {
         if let Some(name) = claim.resource_claim_name.as_deref() {

@@ -2,8 +2,8 @@
 //!
 //! Source: `pkg/scheduler/framework/plugins/dynamicresources/extendeddynamicresources.go`.
 
-use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, PodSpec};
-use luthier_kube::{ParsedQuantity, rules::is_sidecar};
+use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest;
+use luthier_kube::{ParsedQuantity, TrimmedPodSpec};
 use luthier_sched::devices::ExtendedRequest;
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ struct Demand<'a> {
 ///
 /// Each container and sidecar has its own. Other init containers use the devices of those that
 /// start later, and share one request for what they still lack.
-pub(crate) fn requests(spec: &PodSpec) -> Vec<ExtendedRequest> {
+pub(crate) fn requests(spec: &TrimmedPodSpec) -> Vec<ExtendedRequest> {
     let mut requests = vec![];
     for (resource, demands) in demands(spec) {
         let lasting = demands.iter().filter(|d| d.is_lasting);
@@ -35,7 +35,7 @@ pub(crate) fn requests(spec: &PodSpec) -> Vec<ExtendedRequest> {
 /// Returns the requests whose devices each container gets, for the resources whose requests are
 /// in the claim.
 pub(crate) fn mappings(
-    spec: &PodSpec,
+    spec: &TrimmedPodSpec,
     is_in_claim: impl Fn(&str) -> bool,
 ) -> Vec<ContainerExtendedResourceRequest> {
     let mut mappings = vec![];
@@ -77,9 +77,9 @@ pub(crate) fn mappings(
 }
 
 /// Returns the demands for each extended resource, in the order in which the containers start.
-fn demands(spec: &PodSpec) -> BTreeMap<&str, Vec<Demand<'_>>> {
+fn demands(spec: &TrimmedPodSpec) -> BTreeMap<&str, Vec<Demand<'_>>> {
     let init = spec.init_containers.iter().flatten();
-    let init = init.map(|container| (container, is_sidecar(container)));
+    let init = init.map(|container| (container, container.is_sidecar()));
     let containers = init.chain(spec.containers.iter().map(|container| (container, true)));
 
     let mut all = BTreeMap::<&str, Vec<Demand<'_>>>::new();
@@ -131,7 +131,9 @@ mod tests {
         };
         let init: Value = init.iter().map(|(name, n)| container(name, *n)).collect();
         let spec = json!({ "initContainers": init, "containers": [container("main", 1)] });
-        let spec: PodSpec = serde_json::from_value(spec).unwrap();
+        let pod = json!({ "metadata": {}, "spec": spec });
+        let pod: luthier_kube::TrimmedPod = serde_json::from_value(pod).unwrap();
+        let spec = pod.spec.unwrap();
 
         let requests = requests(&spec).into_iter();
         let mappings = mappings(&spec, |_| claimed).into_iter();

@@ -8,7 +8,9 @@ use crate::{
     informer_caches::InformerCaches,
 };
 use connection::Connection;
+use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
+use kube::{Api, Client};
 use luthier_env::Env;
 use luthier_kube::ObjectKey;
 use luthier_outbound::Proxies;
@@ -17,12 +19,15 @@ use luthier_sched::{
     Resolution, Snapshot,
 };
 use serde_json::{Map, Value, json};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 mod connection;
 
 /// Extenders score from 0 to 10, plugins from 0 to 100.
 const SCORE_SCALE: i64 = 10;
+
+/// The timeout for reading a pod from the API server.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configured extenders, in call order.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +42,7 @@ pub(crate) struct Extender {
 /// The context of one extender call.
 struct CallContext<'a> {
     env: &'a Env,
+    client: &'a Client,
     caches: &'a InformerCaches,
     pod: &'a Pod,
     cluster: &'a Snapshot,
@@ -78,16 +84,19 @@ impl Extenders {
     /// Calls the interested extenders and combines their responses.
     ///
     /// # Errors
-    /// If an extender that is not `ignorable` fails.
+    /// If the pod cannot be read, or an extender that is not `ignorable` fails.
     pub(crate) async fn call(
         &self,
         env: &Env,
+        client: &Client,
         caches: &InformerCaches,
         request: ExtenderRequest,
     ) -> Result<ExtenderResponse, String> {
-        let pod = caches.pod(&request.pod).ok_or("the pod was deleted")?;
+        let pod = read_pod(env, client, &request.pod).await?;
+        let pod = pod.ok_or("the pod was deleted")?;
         let cx = CallContext {
             env,
+            client,
             caches,
             pod: &pod,
             cluster: &request.cluster,
@@ -116,6 +125,21 @@ impl Extenders {
                     .any(|r| pod.requests.others.contains_key(&*r.name))
         })
     }
+}
+
+/// Reads a pod from the API server, because an extender may need fields that the cache lacks.
+/// Returns `None` if the pod was deleted or replaced.
+async fn read_pod(env: &Env, client: &Client, pod: &PodInfo) -> Result<Option<Pod>, String> {
+    let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
+    let fault = format!("cannot read the pod {}/{}", pod.namespace, pod.name);
+    let response = env.timeout(READ_TIMEOUT, api.get_opt(&pod.name)).await;
+    let response = response.map_err(|_| format!("{fault}: timed out"))?;
+    let Some(mut object) = response.map_err(|e| format!("{fault}: {e}"))? else {
+        return Ok(None);
+    };
+
+    object.metadata.managed_fields = None;
+    Ok((object.metadata.uid.as_deref() == Some(&*pod.uid.0)).then_some(object))
 }
 
 async fn choose(
@@ -224,6 +248,20 @@ impl Extender {
         Ok(())
     }
 
+    /// Returns the victims in the form that this extender takes: as UIDs or as whole pods.
+    async fn victims(&self, cx: &CallContext<'_>, pods: &[Arc<PodInfo>]) -> Result<Value, String> {
+        if self.file.node_cache_capable {
+            return Ok(pods
+                .iter()
+                .map(|pod| json!({ "UID": *pod.uid.0 }))
+                .collect());
+        }
+
+        let reads = Vec::from_iter(pods.iter().map(|pod| read_pod(cx.env, cx.client, pod)));
+        let objects = try_join_all(reads).await?;
+        Ok(objects.iter().flatten().map(to_value).collect())
+    }
+
     /// Calls the preempt verb. Returns the accepted candidates, with the victims that the extender
     /// chose.
     async fn preempt(
@@ -231,16 +269,9 @@ impl Extender {
         cx: &CallContext<'_>,
         rooms: &[PreemptionCandidate],
     ) -> Result<Vec<PreemptionCandidate>, String> {
-        let victim = |pod: &Arc<PodInfo>| {
-            if self.file.node_cache_capable {
-                Some(json!({ "UID": *pod.uid.0 }))
-            } else {
-                cx.caches.pod(pod).map(|pod| to_value(&*pod))
-            }
-        };
         let mut offered = Map::new();
         for candidate in rooms {
-            let pods: Value = candidate.victims.iter().filter_map(victim).collect();
+            let pods = self.victims(cx, &candidate.victims).await?;
             let victims = json!({ "Pods": pods, "NumPDBViolations": candidate.violations });
             offered.insert(cx.cluster.name(candidate.node).into(), victims);
         }
@@ -320,5 +351,5 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 /// within a pod and a node.
 fn to_value(object: &impl serde::Serialize) -> Value {
     let text = serde_json::to_string(object).expect("API objects always serialize to JSON");
-    serde_json::from_str(&text).expect("a cached object was decoded from JSON as deep as this")
+    serde_json::from_str(&text).expect("the object was decoded from JSON as deep as this")
 }

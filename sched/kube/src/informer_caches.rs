@@ -1,14 +1,14 @@
 //! The informer caches that the scheduler reads.
 
 use crate::{device_binding::DeviceCaches, workloads::Workloads};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use luthier_kube::{Informers, ObjectKey, Objects, PodGroup};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use luthier_kube::{Informers, ObjectKey, Objects, PodGroup, TrimmedPod};
 use luthier_sched::PodInfo;
 use std::sync::Arc;
 
 #[derive(Debug)]
 pub(crate) struct InformerCaches {
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) volumes: Objects<PersistentVolume>,
@@ -38,7 +38,7 @@ impl InformerCaches {
     }
 
     /// Returns the Pod object, unless it was deleted or replaced.
-    pub(crate) fn pod(&self, pod: &PodInfo) -> Option<Arc<Pod>> {
+    pub(crate) fn pod(&self, pod: &PodInfo) -> Option<Arc<TrimmedPod>> {
         let object = self
             .pods
             .get(&ObjectKey::new(&*pod.namespace, &*pod.name))?;

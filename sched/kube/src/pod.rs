@@ -9,9 +9,9 @@ use crate::{
     requests::requests,
     storage::with_volumes,
 };
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use luthier_env::WallTime;
-use luthier_kube::rules::{is_sidecar, required_node_affinity};
+use luthier_kube::{TrimmedPod, TrimmedPodSpec};
 use luthier_sched::{HostPort, NodeSelector, PodInfo, PreferredNodeTerm, Protocol};
 use std::net::IpAddr;
 
@@ -29,6 +29,11 @@ use std::net::IpAddr;
 /// assert_eq!(luthier_sched_kube::pod_info(&pod).priority, 1000);
 /// ```
 pub fn pod_info(pod: &Pod) -> PodInfo {
+    trimmed_pod_info(&TrimmedPod::from(pod.clone()))
+}
+
+/// Converts a cached pod, as [`pod_info`] does.
+pub(crate) fn trimmed_pod_info(pod: &TrimmedPod) -> PodInfo {
     let meta = &pod.metadata;
     let mut info = PodInfo::new(meta.name.as_deref().unwrap_or_default())
         .with_uid(meta.uid.as_deref().unwrap_or_default())
@@ -90,7 +95,7 @@ pub fn pod_info(pod: &Pod) -> PodInfo {
 
 /// Returns the [`pod_info`] of `new` from `known`, that of `old`, if only the status or the
 /// deletion of the pod differ.
-pub(crate) fn updated_info(known: &PodInfo, old: &Pod, new: &Pod) -> Option<PodInfo> {
+pub(crate) fn updated_info(known: &PodInfo, old: &TrimmedPod, new: &TrimmedPod) -> Option<PodInfo> {
     let is_same = old.metadata.labels == new.metadata.labels
         && old.metadata.annotations == new.metadata.annotations
         && old.spec == new.spec;
@@ -102,7 +107,7 @@ pub(crate) fn updated_info(known: &PodInfo, old: &Pod, new: &Pod) -> Option<PodI
 }
 
 /// Sets all fields that depend on the status or the deletion of the pod.
-fn set_status(info: &mut PodInfo, pod: &Pod) {
+fn set_status(info: &mut PodInfo, pod: &TrimmedPod) {
     (info.requests, info.floor) = requests(pod);
     info.device_claims = crate::devices::pod_claims(pod);
     info.ending = pod.metadata.deletion_timestamp.is_some();
@@ -123,13 +128,13 @@ fn set_status(info: &mut PodInfo, pod: &Pod) {
 }
 
 /// Returns a pod's `schedulerName`, or the default.
-pub(crate) fn scheduler_name(pod: &Pod) -> &str {
+pub(crate) fn scheduler_name(pod: &TrimmedPod) -> &str {
     let name = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
     name.unwrap_or(crate::DEFAULT_SCHEDULER)
 }
 
 /// Returns the features that a node must declare to run the pod (KEP-5328).
-fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
+fn features(spec: &TrimmedPodSpec) -> impl Iterator<Item = &'static str> {
     let containers = spec.init_containers.iter().flatten();
     let mut rules = containers
         .chain(&spec.containers)
@@ -147,8 +152,8 @@ fn features(spec: &PodSpec) -> impl Iterator<Item = &'static str> {
 /// The reason of a preemption victim's `DisruptionTarget` condition.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
-fn selector(spec: &PodSpec) -> Option<NodeSelector> {
-    let required = required_node_affinity(spec);
+fn selector(spec: &TrimmedPodSpec) -> Option<NodeSelector> {
+    let required = spec.required_node_affinity();
     if spec.node_selector.is_none() && required.is_none() {
         return None;
     }
@@ -160,12 +165,12 @@ fn selector(spec: &PodSpec) -> Option<NodeSelector> {
     Some(selector)
 }
 
-fn host_ports(spec: &PodSpec) -> impl Iterator<Item = HostPort> {
+fn host_ports(spec: &TrimmedPodSpec) -> impl Iterator<Item = HostPort> {
     let sidecars = spec
         .init_containers
         .iter()
         .flatten()
-        .filter(|c| is_sidecar(c));
+        .filter(|c| c.is_sidecar());
     let ports = sidecars
         .chain(&spec.containers)
         .flat_map(|c| c.ports.iter().flatten());

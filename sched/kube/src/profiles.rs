@@ -110,7 +110,7 @@ impl Profiles {
         self.pod_groups
     }
 
-    /// Returns whether any extender is configured. Extenders receive whole cached pods.
+    /// Returns whether any extender is configured.
     pub fn has_extenders(&self) -> bool {
         !self.extenders.is_empty()
     }

@@ -2,12 +2,11 @@
 //!
 //! Source: `CalculateResource` in `pkg/scheduler/framework/types.go`, and the plugin `noderesources`.
 
-use k8s_openapi::api::core::v1::Pod;
 use luthier_apimachinery::{
     pod::{Resizes, Side, Totals, is_pod_level_resource},
     quantity::Quantity,
 };
-use luthier_kube::{ParsedQuantity, rules::pod_totals};
+use luthier_kube::{ParsedQuantity, TrimmedPod};
 use luthier_sched::Resources;
 
 /// The defaults that scoring uses for a container without requests.
@@ -18,13 +17,13 @@ const DEFAULT_REQUESTS: [(&str, Quantity); 2] = [
 
 /// Returns the pod's requests, and the non-zero requests that scoring uses. For an unbound pod, the
 /// latter ignore pod-level requests.
-pub(crate) fn requests(pod: &Pod) -> (Resources, Resources) {
+pub(crate) fn requests(pod: &TrimmedPod) -> (Resources, Resources) {
     let is_bound = pod.spec.as_ref().is_some_and(|s| s.node_name.is_some());
     let mut totals = Totals::SPEC;
     if is_bound {
         totals.resizes = Resizes::OfContainersAndPod;
     }
-    let requested = pod_totals(pod, totals, Side::Requests);
+    let requested = pod.totals(totals, Side::Requests);
     if needs_no_defaults(pod) {
         let requested = resources(requested);
         return (requested.clone(), requested);
@@ -39,7 +38,7 @@ pub(crate) fn requests(pod: &Pod) -> (Resources, Resources) {
         defaults: &defaults,
         ..totals
     };
-    let floor = pod_totals(pod, for_scores, Side::Requests);
+    let floor = pod.totals(for_scores, Side::Requests);
 
     (resources(requested), resources(floor))
 }
@@ -67,7 +66,7 @@ pub(crate) fn resources<'a>(
 }
 
 /// Returns whether scoring uses the pod's requests as they are.
-fn needs_no_defaults(pod: &Pod) -> bool {
+fn needs_no_defaults(pod: &TrimmedPod) -> bool {
     let Some(spec) = pod.spec.as_ref().filter(|spec| spec.resources.is_none()) else {
         return false;
     };
@@ -89,7 +88,7 @@ fn needs_no_defaults(pod: &Pod) -> bool {
     are_declared && conditions.all(|c| c.type_ != "PodResizePending")
 }
 
-fn has_pod_level_requests(pod: &Pod) -> bool {
+fn has_pod_level_requests(pod: &TrimmedPod) -> bool {
     let requests = pod
         .spec
         .as_ref()

@@ -3,7 +3,7 @@ use crate::{
     action::{Action, SchedulingFailure},
     dispatcher::Progress,
     informer_caches::InformerCaches,
-    pod_info,
+    pod::trimmed_pod_info,
 };
 use executor::Executor;
 use futures::stream;
@@ -151,7 +151,7 @@ impl Scheduling {
         let message = format!("{} {fault}", progress.running_plugin());
         let mut pods = self.executor.caches.pods.list().into_iter();
         let pod = pods.find(|p| p.metadata.uid.as_deref() == uid.as_ref().map(|uid| &*uid.0));
-        let pod = pod.map(|pod| Arc::new(pod_info(&pod)));
+        let pod = pod.map(|pod| Arc::new(trimmed_pod_info(&pod)));
         tracing::error!(
             pod = pod.as_ref().map(|p| &*p.name),
             "{message}; restarting the scheduler"

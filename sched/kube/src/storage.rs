@@ -5,13 +5,13 @@
 use crate::{affinity::selector, image::tagged, node::node_selector};
 use k8s_openapi::{
     api::{
-        core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume as ApiVolume},
+        core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::{CSINode, CSIStorageCapacity, StorageClass as ApiClass, VolumeAttachment},
     },
     apimachinery::pkg::api::resource::Quantity,
 };
 use kube::Resource;
-use luthier_kube::{ParsedQuantity, controller_of};
+use luthier_kube::{ParsedQuantity, TrimmedPod, TrimmedPodSpec, TrimmedVolume, controller_of};
 use luthier_sched::{
     AccessMode, Attachment, Claim, ClaimRef, Disk, NodeInfo, NodeSelector, NodeTerm, Operator,
     PodInfo, PodUid, PodVolume, Requirement, StorageCapacity, StorageClass, Volume,
@@ -166,7 +166,7 @@ pub(crate) fn with_drivers(mut info: NodeInfo, drivers: &CSINode) -> NodeInfo {
 }
 
 /// Adds the volumes of `spec`.
-pub(crate) fn with_volumes(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodInfo {
+pub(crate) fn with_volumes(mut info: PodInfo, pod: &TrimmedPod, spec: &TrimmedPodSpec) -> PodInfo {
     for volume in spec.volumes.iter().flatten() {
         if let Some(image) = &volume.image {
             info = info.with_image(tagged(image.reference.as_deref().unwrap_or_default()));
@@ -178,7 +178,7 @@ pub(crate) fn with_volumes(mut info: PodInfo, pod: &Pod, spec: &PodSpec) -> PodI
     info
 }
 
-fn mounted(volume: &ApiVolume, pod: &Pod) -> Option<PodVolume> {
+fn mounted(volume: &TrimmedVolume, pod: &TrimmedPod) -> Option<PodVolume> {
     let disk = |kind: &str, ids: Vec<String>, read_only: Option<bool>| {
         let ids = ids.into_iter().map(|id| Arc::from(format!("{kind}/{id}")));
         let read_only = read_only.unwrap_or(false);

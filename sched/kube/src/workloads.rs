@@ -8,7 +8,9 @@ use k8s_openapi::api::{
     core::v1::{Pod, ReplicationController, Service},
 };
 use luthier_core::{Key, Sources};
-use luthier_kube::{ObjectKey, Objects, SelectExt, Selects, VersionedField, controller_of};
+use luthier_kube::{
+    ObjectKey, Objects, SelectExt, Selects, TrimmedPod, VersionedField, controller_of,
+};
 use luthier_sched::{Operator, PodSelector, Requirement};
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
@@ -51,24 +53,24 @@ impl Workloads {
 
     /// Returns a function like [`peers`](Self::peers) that reuses its result for consecutive
     /// replicas. It misses later changes of the caches, so use it for one batch of pods.
-    pub(crate) fn batch_peers(&self) -> impl Fn(Arc<Pod>) -> PodSelector + '_ {
-        let last = RefCell::new(None::<(Arc<Pod>, PodSelector)>);
-        move |pod: Arc<Pod>| {
+    pub(crate) fn batch_peers(&self) -> impl Fn(Arc<TrimmedPod>) -> PodSelector + '_ {
+        let last = RefCell::new(None::<(Arc<TrimmedPod>, PodSelector)>);
+        move |pod: Arc<TrimmedPod>| {
             let mut last = last.borrow_mut();
             last.take_if(|(other, _)| {
                 other.metadata.labels != pod.metadata.labels
                     || other.metadata.namespace != pod.metadata.namespace
                     || controller_of(&**other) != controller_of(&*pod)
             });
-            let (_, peers) = last.get_or_insert_with(|| (pod.clone(), self.peers(&pod)));
+            let (_, peers) = last.get_or_insert_with(|| (pod.clone(), self.peers(&*pod)));
             peers.clone()
         }
     }
 
     /// Returns the default spreading selector of `pod`: the combined selectors of its Services and
     /// its controller.
-    pub(crate) fn peers(&self, pod: &Pod) -> PodSelector {
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    pub(crate) fn peers(&self, pod: &impl kube::Resource) -> PodSelector {
+        let namespace = pod.meta().namespace.as_deref().unwrap_or_default();
         let mut equal = BTreeMap::new();
         for service in self.services.selecting(pod) {
             equal.extend(

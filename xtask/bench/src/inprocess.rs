@@ -41,10 +41,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
 }
 
 async fn deploy(env: &Env, replicas: usize) -> Outcome<Duration> {
-    let cluster = ControlPlane::builder(env.clone())
-        .with_whole_pods()
-        .start()
-        .await?;
+    let cluster = ControlPlane::builder(env.clone()).start().await?;
     let mut kubelets = vec![];
     for i in 0..NODES {
         let agent = cluster.kubelet(&format!("node-{i}"), Simulated::new(env.clone()));

@@ -24,10 +24,7 @@ pub(crate) async fn run(measurements: &mut Measurements) -> Outcome {
 }
 
 async fn become_ready(env: &Env) -> Outcome<(ControlPlane, Vec<Kubelet>)> {
-    let cluster = ControlPlane::builder(env.clone())
-        .with_whole_pods()
-        .start()
-        .await?;
+    let cluster = ControlPlane::builder(env.clone()).start().await?;
     let mut kubelets = vec![];
     for i in 0..NODES {
         let runtime = Simulated::new(env.node(&format!("machine-{i}"), None));

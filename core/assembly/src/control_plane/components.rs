@@ -1,8 +1,8 @@
 //! The elected parts of a control plane: the controllers, the scheduler and the embedder's loops.
 
-use super::{Builder, unread_fields};
+use super::Builder;
 use crate::election::{self, Candidacy, IsSoleServer};
-use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{
     ControlLoop, Leadership, MetricRecorder, Metrics, Observer, ReconcileEvent, Runner,
@@ -53,8 +53,6 @@ pub(crate) struct Components {
     pub(crate) is_sole_server: Option<IsSoleServer>,
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
-    /// Whether the built-in loops share the embedder's cache of pods.
-    has_whole_pods: bool,
     #[cfg(any(feature = "controllers", feature = "scheduler"))]
     packing: Option<luthier_core::Packing>,
     observers: Vec<Observer>,
@@ -196,11 +194,11 @@ impl Builder {
         )
     }
 
-    /// Makes the controllers and the scheduler cache whole pods, not only the fields that they
-    /// read. Use it if you take pods from [`informers`](crate::ControlPlane::informers), as
-    /// simulated nodes do: the process then holds each pod once.
-    pub fn with_whole_pods(mut self) -> Self {
-        self.components.has_whole_pods = true;
+    /// Does nothing. Pods from [`informers`](crate::ControlPlane::informers) are always whole, and
+    /// the built-in loops always cache only the fields that they read.
+    #[deprecated(note = "pods from `ControlPlane::informers` are whole without it")]
+    #[doc(hidden)]
+    pub fn with_whole_pods(self) -> Self {
         self
     }
 
@@ -325,18 +323,6 @@ impl Components {
         api
     }
 
-    /// Returns the handle of `informers` for the built-in loops.
-    fn for_built_in_loops(&self, informers: Informers) -> Informers {
-        #[cfg(feature = "scheduler")]
-        if self.scheduler.given.iter().any(Profiles::has_extenders) {
-            return informers;
-        }
-        if self.has_whole_pods {
-            return informers;
-        }
-        informers.without_fields::<Pod>(unread_fields::of_pods())
-    }
-
     /// Starts the components. Returns the embedder's informers, and the tasks.
     #[allow(unused_mut, reason = "only some features need it")]
     #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
@@ -353,11 +339,9 @@ impl Components {
         // them, which saves a second copy of every pod.
         let manager = Identity::new("system:kube-controller-manager").component();
         let embedder = Identity::new(format!("system:{LOOPS}")).group("system:masters");
-        let whole = Informers::new(env.clone(), api.client(manager.clone()));
+        let informers = Informers::new(env.clone(), api.client(manager.clone()));
         #[cfg(any(feature = "controllers", feature = "scheduler"))]
-        let whole = super::packed_kinds::pack(whole, self.packing);
-        #[allow(unused_variables, reason = "only some features have built-in loops")]
-        let informers = self.for_built_in_loops(whole.clone());
+        let informers = super::packed_kinds::pack(informers, self.packing);
         let mut tasks = Vec::from_iter(self.release_abandoned(env, api));
         let observer = combine(self.observers);
         let server = self.is_sole_server.unwrap_or_else(|| Arc::new(|| false));
@@ -440,7 +424,7 @@ impl Components {
             );
             tasks.push(env.spawn(name, run));
         }
-        (whole.with_client(api.client(embedder)), tasks)
+        (informers.with_client(api.client(embedder)), tasks)
     }
 }
 

@@ -20,7 +20,6 @@ fn ten_pods_for_each_node_become_ready() {
         let env = sim.env;
         let cluster = ControlPlane::builder(env.clone()).with_observer(Arc::new(print_failure));
         let cluster = cluster
-            .with_whole_pods()
             .start()
             .await
             .expect("the control plane should start");

@@ -8,11 +8,10 @@ use crate::{
     pod_status::{condition, is_ready, is_terminating, phase},
 };
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use luthier_kube::{
-    ParsedQuantity,
-    rules::{Side, Totals, is_sidecar, pod_totals},
+    ParsedQuantity, TrimmedPod,
+    rules::{Side, Totals},
 };
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -54,7 +53,7 @@ type Load = (i128, i128);
 
 /// The state of a workload at one sync.
 pub(super) struct Calculator<'a> {
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [TrimmedPod],
     pub(super) spec_replicas: i32,
     pub(super) status_replicas: i32,
     pub(super) tolerated: RangeInclusive<f64>,
@@ -154,7 +153,7 @@ impl Calculator<'_> {
     }
 
     /// Returns whether the CPU that a pod used from `since` on may be the cost of its start.
-    fn is_starting(&self, pod: &Pod, since: Timestamp) -> bool {
+    fn is_starting(&self, pod: &TrimmedPod, since: Timestamp) -> bool {
         let start = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
         let (Some(start), Some(ready)) = (start, condition(pod, "Ready")) else {
             return true;
@@ -210,7 +209,7 @@ impl PodTarget<'_> {
     }
 
     /// Returns the request that a utilization refers to; 0 for an average.
-    fn request_of(self, pod: &Pod) -> Outcome<i64> {
+    fn request_of(self, pod: &TrimmedPod) -> Outcome<i64> {
         let (
             Self::Utilization {
                 resource,
@@ -225,13 +224,13 @@ impl PodTarget<'_> {
         let name = pod.name_any();
         let of_pod = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
         if container.is_none() && of_pod.is_some_and(|requests| !requests.is_empty()) {
-            let requests = pod_totals(pod, Totals::SPEC, Side::Requests);
+            let requests = pod.totals(Totals::SPEC, Side::Requests);
             let request = requests.get(resource).map(|request| request.to_milli());
             let missing = || format!("missing pod-level request for {resource} in Pod {name}");
             return request.filter(|request| *request > 0).ok_or_else(missing);
         }
         let init = spec.init_containers.iter().flatten();
-        let sidecars = init.filter(|c| is_sidecar(c));
+        let sidecars = init.filter(|c| c.is_sidecar());
         let running = spec.containers.iter().chain(sidecars);
         let mut counted = running
             .filter(|c| container.is_none_or(|only| only == c.name))

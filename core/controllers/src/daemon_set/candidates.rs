@@ -6,10 +6,10 @@ use super::placement::{add_daemon_tolerations, eligibility, target_node};
 use crate::nodes::taints::taints_of;
 use k8s_openapi::api::{
     apps::v1::DaemonSet,
-    core::v1::{Node, Pod, PodSpec, Service, ServiceSpec},
+    core::v1::{Node, PodSpec, Service, ServiceSpec},
 };
 use luthier_core::Delta;
-use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, VersionedField, key_of};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, TrimmedPod, VersionedField, key_of};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Returns the nodes that match the `nodeSelector` of `spec` or have one of `pods`, sorted by name.
@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, sync::Arc};
 pub(super) fn nodes(
     all: &Objects<Node>,
     spec: Option<&PodSpec>,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
 ) -> Vec<Arc<Node>> {
     let labels = spec.and_then(|spec| spec.node_selector.as_ref());
     let Some(labels) = labels.filter(|labels| !labels.is_empty()) else {

@@ -4,11 +4,14 @@
 
 use crate::nodes::taints;
 use k8s_openapi::api::core::v1::{
-    Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-    PodSpec, Toleration,
+    Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
+    Toleration,
 };
 use kube::ResourceExt;
-use luthier_kube::rules::{missing_node_label, required_node_affinity, selects_node, tolerates};
+use luthier_kube::{
+    TrimmedPod,
+    rules::{missing_node_label, required_node_affinity, selects_node, tolerates},
+};
 
 /// The eligibility of a node for a DaemonSet's pod.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -106,7 +109,7 @@ pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
 }
 
 /// Returns the node that a daemon pod is bound or pinned to.
-pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
+pub(crate) fn target_node(pod: &TrimmedPod) -> Option<&str> {
     if let Some(node) = crate::pod_status::node(pod) {
         return Some(node);
     }
@@ -194,11 +197,11 @@ mod tests {
         let mut spec = PodSpec::default();
         pin_to_node(&mut spec, "a");
         assert_eq!(eligibility(&spec, &node(&[], None)), Eligibility::Eligible);
-        let pod = Pod {
+        let pod = k8s_openapi::api::core::v1::Pod {
             spec: Some(spec.clone()),
             ..Default::default()
         };
-        assert_eq!(target_node(&pod), Some("a"));
+        assert_eq!(target_node(&TrimmedPod::from(pod)), Some("a"));
         pin_to_node(&mut spec, "b");
         assert_eq!(
             eligibility(&spec, &node(&[], None)),

@@ -14,12 +14,12 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::{
         apps::v1::{DaemonSet, DaemonSetStatus},
-        core::v1::{Node, Pod},
+        core::v1::Node,
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use kube::ResourceExt;
-use luthier_kube::VersionedField;
+use luthier_kube::{TrimmedPod, VersionedField};
 use std::{collections::BTreeMap, sync::Arc};
 
 const OUTDATED: &str = "it has an old template";
@@ -29,9 +29,9 @@ const OUTDATED: &str = "it has an old template";
 pub(crate) struct Plan {
     /// The nodes on which to create a pod.
     pub(crate) create: Vec<String>,
-    pub(crate) delete: Vec<Arc<Pod>>,
+    pub(crate) delete: Vec<Arc<TrimmedPod>>,
     /// Succeeded or failed pods to replace, each with its node's name.
-    pub(crate) terminal: Vec<(String, Arc<Pod>)>,
+    pub(crate) terminal: Vec<(String, Arc<TrimmedPod>)>,
     pub(crate) status: DaemonSetStatus,
     /// The time at which the next pod becomes available.
     pub(crate) requeue_at: Option<Timestamp>,
@@ -94,8 +94,8 @@ fn limits(set: &DaemonSet, desired: usize) -> Option<Limits> {
 struct NodePods<'a> {
     name: &'a str,
     eligibility: Eligibility,
-    new: Vec<&'a Arc<Pod>>,
-    old: Vec<&'a Arc<Pod>>,
+    new: Vec<&'a Arc<TrimmedPod>>,
+    old: Vec<&'a Arc<TrimmedPod>>,
     terminating: usize,
     /// The number of pods in `terminating` that are terminal and not yet deleted.
     terminal: usize,
@@ -106,7 +106,7 @@ struct NodePods<'a> {
 pub(crate) fn plan(
     set: &DaemonSet,
     nodes: &[Arc<Node>],
-    pods: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
     hash: &str,
     at: Timestamp,
 ) -> Plan {
@@ -116,7 +116,7 @@ pub(crate) fn plan(
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let mut template = spec.template.spec.clone().unwrap_or_default();
     add_daemon_tolerations(&mut template);
-    let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
+    let mut by_node: BTreeMap<&str, Vec<&Arc<TrimmedPod>>> = BTreeMap::new();
     for pod in pods {
         // A terminal pod that is being deleted runs nothing, even if a finalizer keeps it.
         let gone = is_terminal(pod) && pod.metadata.deletion_timestamp.is_some();
@@ -132,8 +132,8 @@ pub(crate) fn plan(
             .min(),
         ..Default::default()
     };
-    let available = |p: &Pod| is_available(p, min_ready, at);
-    let is_new = |p: &Pod| p.labels().get(REVISION).is_some_and(|r| r == hash);
+    let available = |p: &TrimmedPod| is_available(p, min_ready, at);
+    let is_new = |p: &TrimmedPod| p.labels().get(REVISION).is_some_and(|r| r == hash);
     let mut all = vec![];
     for n in nodes {
         let name = n.metadata.name.as_deref().unwrap_or("");
@@ -228,7 +228,7 @@ pub(crate) fn plan(
 }
 
 /// Orders the pods of one node: bound before unbound, then the older first.
-fn keep_order(pod: &Pod) -> (bool, Option<Timestamp>, String) {
+fn keep_order(pod: &TrimmedPod) -> (bool, Option<Timestamp>, String) {
     let created = pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
     (node(pod).is_none(), created, pod.name_any())
 }
@@ -236,9 +236,9 @@ fn keep_order(pod: &Pod) -> (bool, Option<Timestamp>, String) {
 fn count(
     s: &mut DaemonSetStatus,
     eligibility: Eligibility,
-    pod: Option<&Arc<Pod>>,
-    is_new: impl Fn(&Pod) -> bool,
-    available: impl Fn(&Pod) -> bool,
+    pod: Option<&Arc<TrimmedPod>>,
+    is_new: impl Fn(&TrimmedPod) -> bool,
+    available: impl Fn(&TrimmedPod) -> bool,
 ) {
     let add = |n: &mut Option<i32>, one: bool| {
         if one {
@@ -264,7 +264,7 @@ fn rolling_update(
     limits: &Limits,
     desired: usize,
     out: &mut Plan,
-    available: impl Fn(&Pod) -> bool,
+    available: impl Fn(&TrimmedPod) -> bool,
 ) {
     let wanted = || {
         all.iter()
@@ -337,7 +337,7 @@ mod tests {
         (0..n).map(node).collect()
     }
 
-    fn pod(name: &str, node: usize, revision: &str, ready: bool) -> Arc<Pod> {
+    fn pod(name: &str, node: usize, revision: &str, ready: bool) -> Arc<TrimmedPod> {
         let mut p = test_pods::pod(name, &format!("n{node}"), ready.then_some(0));
         p.labels_mut().insert(REVISION.into(), revision.into());
         Arc::new(p)
@@ -362,7 +362,7 @@ mod tests {
     fn creates_and_deletes(
         set: &DaemonSet,
         n: usize,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<TrimmedPod>],
     ) -> (Vec<String>, Vec<String>) {
         let p = plan(set, &nodes(n), pods, "new", at(100));
         (p.create, p.delete.iter().map(|p| p.name_any()).collect())
@@ -450,8 +450,8 @@ mod tests {
         );
     }
 
-    fn failed(name: &str, node: usize, revision: &str) -> Pod {
-        let mut pod = Pod::clone(&pod(name, node, revision, false));
+    fn failed(name: &str, node: usize, revision: &str) -> TrimmedPod {
+        let mut pod = TrimmedPod::clone(&pod(name, node, revision, false));
         pod.status.as_mut().unwrap().phase = Some("Failed".into());
         pod
     }

@@ -11,14 +11,15 @@ use crate::{
     writer::Writer,
 };
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
 use luthier_core::Next;
+use luthier_kube::TrimmedPod;
 
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 const TIMEOUT_SECONDS: i64 = 120;
 
 /// Returns when the pod's condition becomes stale, if it has one that can.
-pub(super) fn expires(pod: &Pod) -> Option<Timestamp> {
+pub(super) fn expires(pod: &TrimmedPod) -> Option<Timestamp> {
     let marked = condition(pod, DISRUPTION_TARGET).filter(|c| {
         c.status == "True" && c.reason.as_deref() != Some("TerminationByKubelet") && is_active(pod)
     })?;
@@ -27,14 +28,14 @@ pub(super) fn expires(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// Sets the condition to `False` once it is stale.
-pub(super) async fn clear(writer: &Writer, pod: &Pod, now: Timestamp) -> Result<Next> {
+pub(super) async fn clear(writer: &Writer, pod: &TrimmedPod, now: Timestamp) -> Result<Next> {
     let Some(stale) = expires(pod) else {
         return Ok(Next::Done);
     };
     if let Some(wait) = until(stale, now) {
         return Ok(Next::After(wait));
     }
-    let reset = |live: &mut Pod| {
+    let reset = |live: &mut TrimmedPod| {
         let still_stale = expires(live) == Some(stale);
         let observed_generation = live.metadata.generation;
         let all = live

@@ -4,10 +4,10 @@
 
 use crate::pod_status::is_terminal;
 use k8s_openapi::{
-    api::core::v1::{Pod, Service, ServicePort},
+    api::core::v1::{Service, ServicePort},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use luthier_kube::rules::is_sidecar;
+use luthier_kube::TrimmedPod;
 use std::net::IpAddr;
 
 /// Returns whether the controllers manage a Service's endpoints: it has a selector and is not of
@@ -25,12 +25,12 @@ pub(crate) fn has_selector(service: &Service) -> bool {
 }
 
 /// Returns whether a pod can be an endpoint: it has an IP address and is not terminal.
-pub(crate) fn is_backend(pod: &Pod) -> bool {
+pub(crate) fn is_backend(pod: &TrimmedPod) -> bool {
     !is_terminal(pod) && addresses(pod).next().is_some()
 }
 
 /// Returns all IP addresses of a pod.
-pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
+pub(crate) fn addresses(pod: &TrimmedPod) -> impl Iterator<Item = IpAddr> {
     let status = pod.status.as_ref();
     let many = status
         .and_then(|s| s.pod_ips.as_ref())
@@ -44,7 +44,7 @@ pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Resolves a Service port's `targetPort` for `pod`. A named port can differ from pod to pod.
-pub(crate) fn port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+pub(crate) fn port(pod: &TrimmedPod, port: &ServicePort) -> Option<i32> {
     let name = match &port.target_port {
         None | Some(IntOrString::Int(0)) => return Some(port.port),
         Some(IntOrString::Int(n)) => return Some(*n),
@@ -52,7 +52,7 @@ pub(crate) fn port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     };
     let spec = pod.spec.as_ref()?;
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|c| is_sidecar(c));
+    let sidecars = sidecars.filter(|c| c.is_sidecar());
     let protocol = |p: &Option<String>| p.clone().unwrap_or_else(|| "TCP".into());
     spec.containers
         .iter()
@@ -97,7 +97,7 @@ pub(crate) fn family(address: IpAddr) -> &'static str {
 }
 
 /// Returns the pod's hostname if its subdomain is this Service, which gives it a DNS record.
-pub(crate) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
+pub(crate) fn hostname(pod: &TrimmedPod, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let in_subdomain = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname
@@ -109,12 +109,13 @@ pub(crate) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
 mod tests {
     use super::*;
     use crate::pod_status::test_pods::pod;
-    use k8s_openapi::api::core::v1::{Container, ContainerPort};
+    use k8s_openapi::api::core::v1::ContainerPort;
+    use luthier_kube::TrimmedContainer;
 
     #[test]
     fn named_target_port_is_resolved_from_the_pod() {
         let mut p = pod("a", "n", None);
-        p.spec.as_mut().unwrap().containers = vec![Container {
+        p.spec.as_mut().unwrap().containers = vec![TrimmedContainer {
             ports: Some(vec![ContainerPort {
                 name: Some("web".into()),
                 container_port: 8081,

@@ -10,10 +10,10 @@ use crate::{
     pod_status::{is_ready, is_terminal, node},
 };
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use luthier_core::{Ctx, Delta, Sources};
 use luthier_env::lock;
-use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, key_of};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, TrimmedPod, key_of};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -53,7 +53,7 @@ impl Batching {
         &self,
         sources: &mut Sources<ObjectKey>,
         services: &Objects<Service>,
-        pods: &Objects<Pod>,
+        pods: &Objects<TrimmedPod>,
     ) {
         let pending = self.pending.clone();
         sources.watch(&**services, move |service: &Service| {
@@ -64,7 +64,7 @@ impl Batching {
 
         let pending = self.pending.clone();
         let all = services.clone();
-        let to_keys = move |delta: Delta<Pod>| {
+        let to_keys = move |delta: Delta<TrimmedPod>| {
             let (old, new) = match &delta {
                 Delta::Upsert { old, new } => (old.as_deref(), Some(&**new)),
                 Delta::Delete(old) => (Some(&**old), None),
@@ -133,8 +133,8 @@ impl Batching {
         cx: &Ctx,
         key: &ObjectKey,
         service: &Service,
-        pods: &Objects<Pod>,
-    ) -> Vec<Arc<Pod>> {
+        pods: &Objects<TrimmedPod>,
+    ) -> Vec<Arc<TrimmedPod>> {
         let mut selected = pods.selected_by(service);
         let visits = selected.len() * VISITS_PER_ENDPOINT;
         self.pacing.record_work(cx, key, visits, 0);
@@ -145,14 +145,14 @@ impl Batching {
 }
 
 /// Returns whether a backend may get traffic. A terminating one does if no other is ready.
-fn gets_traffic(service: &Service, pod: &Pod) -> bool {
+fn gets_traffic(service: &Service, pod: &TrimmedPod) -> bool {
     let spec = service.spec.as_ref();
     is_ready(pod) || spec.is_some_and(|spec| spec.publish_not_ready_addresses == Some(true))
 }
 
 /// Returns whether an update of a pod can change its endpoints, like `podEndpointsChanged` in
 /// `k8s.io/endpointslice/util/controller_utils.go`. Its host name and its ports are immutable.
-fn endpoint_changed(old: &Pod, new: &Pod) -> bool {
+fn endpoint_changed(old: &TrimmedPod, new: &TrimmedPod) -> bool {
     is_ready(old) != is_ready(new)
         || is_terminal(old) != is_terminal(new)
         || node(old) != node(new)

@@ -18,13 +18,13 @@ use crate::{
 use futures::{StreamExt, future::ready};
 use k8s_openapi::{
     api::core::v1::{
-        EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
+        EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Service,
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, key_of, version_of};
+use luthier_kube::{ObjectKey, Objects, TrimmedPod, key_of, version_of};
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -42,7 +42,7 @@ const STALE_CACHE_WAIT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct EndpointsController {
     pub(crate) services: Objects<Service>,
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) endpoints: Objects<Endpoints>,
     pub(crate) writer: Writer,
     pub(crate) batching: Batching,
@@ -183,7 +183,7 @@ impl EndpointsController {
 }
 
 /// Groups the pods' addresses by their ports. The result does not depend on the order of `pods`.
-fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
+fn subsets(service: &Service, pods: &[Arc<TrimmedPod>]) -> Vec<EndpointSubset> {
     let spec = service.spec.as_ref();
     let ports = spec.and_then(|s| s.ports.as_deref()).unwrap_or(&[]);
     let publish_not_ready = spec.and_then(|s| s.publish_not_ready_addresses) == Some(true);

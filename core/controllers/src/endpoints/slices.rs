@@ -17,7 +17,7 @@ use crate::{
 };
 use k8s_openapi::{
     api::{
-        core::v1::{Node, ObjectReference, Pod, Service},
+        core::v1::{Node, ObjectReference, Service},
         discovery::v1::{
             Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode,
             ForZone,
@@ -28,7 +28,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
-use luthier_kube::{ObjectKey, Objects, ObjectsExt, controller_of, owned_by};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, TrimmedPod, controller_of, owned_by};
 use luthier_macros::async_impl;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +44,7 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 #[derive(Debug)]
 pub(crate) struct EndpointSliceController {
     pub(crate) services: Objects<Service>,
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) slices: SliceControl,
     pub(crate) batching: Batching,
@@ -91,7 +91,7 @@ impl ControlLoop for EndpointSliceController {
         self.nodes.ready().await;
         let pods = self.batching.backends(cx, key, &service, &self.pods);
 
-        let zone = |p: &Pod| {
+        let zone = |p: &TrimmedPod| {
             let name = node(p).unwrap_or("");
             let node = self.nodes.get(&ObjectKey::new("", name))?;
             let zone = node.labels().get(topology::ZONE_LABEL);
@@ -186,7 +186,11 @@ fn slice_template(service: &Service, family: &str) -> EndpointSlice {
 }
 
 /// Returns the endpoints of one IP family, grouped by their resolved ports.
-fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], address_type: &str) -> Groups {
+fn group(
+    service: &Service,
+    pods: &[(&Arc<TrimmedPod>, Option<String>)],
+    address_type: &str,
+) -> Groups {
     let mut groups = Groups::new();
     for (pod, zone) in pods {
         let pod_ips = addresses(pod).filter(|a| family(*a) == address_type);
@@ -224,7 +228,7 @@ fn group(service: &Service, pods: &[(&Arc<Pod>, Option<String>)], address_type: 
 
 fn endpoint(
     service: &Service,
-    pod: &Pod,
+    pod: &TrimmedPod,
     zone: Option<String>,
     addresses: Vec<String>,
 ) -> Endpoint {
@@ -272,7 +276,7 @@ mod tests {
     use crate::pod_status::test_pods::pod;
     use k8s_openapi::api::core::v1::ServiceSpec;
 
-    fn pod_with_ip(name: &str, ip: &str, ready: bool) -> Arc<Pod> {
+    fn pod_with_ip(name: &str, ip: &str, ready: bool) -> Arc<TrimmedPod> {
         let mut p = pod(name, "n", ready.then_some(1));
         p.status.as_mut().unwrap().pod_ip = Some(ip.into());
         Arc::new(p)

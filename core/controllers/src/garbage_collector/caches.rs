@@ -9,14 +9,14 @@ use k8s_openapi::{
     api::{
         apps::v1::{Deployment, ReplicaSet},
         batch::v1::Job,
-        core::v1::{Endpoints, Node, Pod, Service},
+        core::v1::{Endpoints, Node, Service},
         discovery::v1::EndpointSlice,
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::{Resource, discovery::ApiResource};
 use luthier_core::Delta;
-use luthier_kube::{Informers, ObjectKey, Objects, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, TrimmedPod, key_of};
 use std::{fmt::Debug, sync::Arc};
 
 /// An object of any kind.
@@ -54,7 +54,7 @@ pub(super) fn of(informers: &Informers, resource: &ApiResource) -> Box<dyn Metad
     match (&*resource.api_version, &*resource.plural) {
         ("v1", "endpoints") => erase(informers.all::<Endpoints>()),
         ("v1", "nodes") => erase(informers.all::<Node>()),
-        ("v1", "pods") => erase(informers.all::<Pod>()),
+        ("v1", "pods") => erase(informers.all::<TrimmedPod>()),
         ("v1", "services") => erase(informers.all::<Service>()),
         ("apps/v1", "deployments") => erase(informers.all::<Deployment>()),
         ("apps/v1", "replicasets") => erase(informers.all::<ReplicaSet>()),
@@ -135,14 +135,14 @@ mod tests {
 
     #[test]
     fn owner_change_is_delivered_even_if_it_is_undone_and_another_update_is_not() {
-        let cache = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
+        let cache = Arc::new(MemoryCache::<ObjectKey, TrimmedPod>::synced());
         let put = |uid: &str, version: &str| {
             let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": "n", "uid": uid });
             let metadata = json!({ "resourceVersion": version, "ownerReferences": [owner] });
-            let pod: Pod = serde_json::from_value(json!({ "metadata": metadata })).unwrap();
+            let pod: TrimmedPod = serde_json::from_value(json!({ "metadata": metadata })).unwrap();
             cache.put(ObjectKey::new("default", "p"), pod);
         };
-        let objects = erase::<Pod>(cache.clone());
+        let objects = erase::<TrimmedPod>(cache.clone());
         let mut changes = objects.changes(|old, new| old.owner_references != new.owner_references);
         let mut is_delivered = || changes.next().now_or_never().is_some();
 

@@ -14,7 +14,7 @@ use crate::{
     replica_set::ranking::pods_to_delete,
 };
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::TrimmedPod;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A pod to create.
@@ -28,7 +28,7 @@ pub(crate) struct PodRequest {
 }
 
 /// Returns the last failed pod of each index that will be retried under `backoffLimitPerIndex`.
-pub(super) fn awaiting_replacement<'a>(t: &PodSummary<'a>) -> BTreeMap<usize, &'a Pod> {
+pub(super) fn awaiting_replacement<'a>(t: &PodSummary<'a>) -> BTreeMap<usize, &'a TrimmedPod> {
     let (Some(succeeded_indexes), Some(failed_indexes)) = (&t.succeeded_indexes, &t.failed_indexes)
     else {
         return BTreeMap::new();
@@ -51,7 +51,7 @@ pub(super) fn awaiting_replacement<'a>(t: &PodSummary<'a>) -> BTreeMap<usize, &'
 }
 
 /// Returns a pod's attempt number at its index, starting at 1.
-fn attempt(pod: &Pod) -> usize {
+fn attempt(pod: &TrimmedPod) -> usize {
     let before = failures(pod).saturating_add(ignored_failures(pod));
     usize::try_from(before).unwrap_or(0) + 1
 }
@@ -60,7 +60,7 @@ fn attempt(pod: &Pod) -> usize {
 pub(super) fn manage(
     t: &PodSummary<'_>,
     backoff: &Backoff,
-    awaiting: &BTreeMap<usize, &Pod>,
+    awaiting: &BTreeMap<usize, &TrimmedPod>,
     out: &mut Plan,
     at: Timestamp,
 ) {

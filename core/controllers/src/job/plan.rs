@@ -20,10 +20,8 @@ use crate::{
     time::{add_seconds, api_time},
 };
 use jiff::Timestamp;
-use k8s_openapi::api::{
-    batch::v1::{Job, JobCondition, JobSpec, JobStatus, UncountedTerminatedPods},
-    core::v1::Pod,
-};
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus, UncountedTerminatedPods};
+use luthier_kube::TrimmedPod;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -33,13 +31,13 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// Excess pods to delete without counting them. Their finalizers are removed first.
-    pub(crate) discard: Vec<Arc<Pod>>,
+    pub(crate) discard: Vec<Arc<TrimmedPod>>,
     /// Active pods to delete because the Job is finishing.
-    pub(crate) delete: Vec<Arc<Pod>>,
+    pub(crate) delete: Vec<Arc<TrimmedPod>>,
     pub(crate) create: Vec<PodRequest>,
     pub(crate) status: JobStatus,
     /// Pods whose finalizers are removed after the status is written.
-    pub(crate) remove_finalizers: Vec<Arc<Pod>>,
+    pub(crate) remove_finalizers: Vec<Arc<TrimmedPod>>,
     /// The time at which to requeue if no event arrives.
     pub(crate) requeue_at: Option<Timestamp>,
 }
@@ -115,15 +113,15 @@ fn number(n: usize) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
-fn uid(pod: &Pod) -> &str {
+fn uid(pod: &TrimmedPod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or("")
 }
 
 /// A summary of a Job's pods.
 pub(super) struct PodSummary<'a> {
     pub(super) spec: &'a JobSpec,
-    pub(super) pods: &'a [Arc<Pod>],
-    pub(super) active: Vec<Arc<Pod>>,
+    pub(super) pods: &'a [Arc<TrimmedPod>],
+    pub(super) active: Vec<Arc<TrimmedPod>>,
     pub(super) terminating: usize,
     pub(super) completions: Option<usize>,
     /// The succeeded indexes, for an Indexed Job.
@@ -145,7 +143,7 @@ impl PodSummary<'_> {
 
     /// Returns whether a pod counts as failed. A terminating pod does at once, unless the Job waits
     /// for its terminal phase.
-    fn has_failed(&self, pod: &Pod) -> bool {
+    fn has_failed(&self, pod: &TrimmedPod) -> bool {
         phase(pod) == "Failed"
             || (!self.waits_for_terminal()
                 && pod.metadata.deletion_timestamp.is_some()
@@ -154,18 +152,23 @@ impl PodSummary<'_> {
 
     /// Like `has_failed`, but excludes pods that this controller discarded, for example on
     /// suspension.
-    pub(super) fn failed_by_itself(&self, pod: &Pod) -> bool {
+    pub(super) fn failed_by_itself(&self, pod: &TrimmedPod) -> bool {
         self.has_failed(pod) && (is_tracked(pod) || pod.metadata.deletion_timestamp.is_none())
     }
 
-    fn counts(&self, pod: &Pod) -> bool {
+    fn counts(&self, pod: &TrimmedPod) -> bool {
         self.succeeded_indexes.is_none() || index(pod).is_some_and(|i| Some(i) < self.completions)
     }
 }
 
 /// Computes the plan for an unfinished Job. `pods` are all the pods that it controls. Finished pods
 /// are recorded in `backoff`.
-pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Timestamp) -> Plan {
+pub(crate) fn plan(
+    job: &Job,
+    pods: &[Arc<TrimmedPod>],
+    backoff: &mut Backoff,
+    at: Timestamp,
+) -> Plan {
     let Some(spec) = &job.spec else {
         return Plan::default();
     };
@@ -294,7 +297,7 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], backoff: &mut Backoff, at: Time
 fn summarize<'a>(
     spec: &'a JobSpec,
     status: &JobStatus,
-    pods: &'a [Arc<Pod>],
+    pods: &'a [Arc<TrimmedPod>],
     succeeded: &BTreeSet<String>,
     failed: &BTreeSet<String>,
 ) -> PodSummary<'a> {

@@ -18,7 +18,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::OwnerReference,
 };
 use kube::ResourceExt;
-use luthier_kube::rules::is_sidecar;
+use luthier_kube::TrimmedPod;
 
 /// The finalizer that keeps a pod until it is counted.
 pub(crate) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -26,32 +26,32 @@ const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
-pub(crate) fn is_tracked(pod: &Pod) -> bool {
+pub(crate) fn is_tracked(pod: &TrimmedPod) -> bool {
     pod.finalizers().iter().any(|f| f == TRACKING_FINALIZER)
 }
 
 /// Returns a pod's completion index, if it has one.
-pub(crate) fn index(pod: &Pod) -> Option<usize> {
+pub(crate) fn index(pod: &TrimmedPod) -> Option<usize> {
     pod.annotations().get(INDEX)?.parse().ok()
 }
 
 /// Returns the number of earlier failures at the pod's index that count against the limit.
-pub(crate) fn failures(pod: &Pod) -> i32 {
+pub(crate) fn failures(pod: &TrimmedPod) -> i32 {
     count(pod, FAILURES)
 }
 
 /// Returns the number of earlier failures at the pod's index that the failure policy ignored.
-pub(crate) fn ignored_failures(pod: &Pod) -> i32 {
+pub(crate) fn ignored_failures(pod: &TrimmedPod) -> i32 {
     count(pod, IGNORED_FAILURES)
 }
 
-fn count(pod: &Pod, annotation: &str) -> i32 {
+fn count(pod: &TrimmedPod, annotation: &str) -> i32 {
     let value = pod.annotations().get(annotation);
     value.and_then(|n| n.parse().ok()).unwrap_or(0).max(0)
 }
 
 /// Returns the total restart count of all containers, including init containers.
-pub(crate) fn restarts(pod: &Pod) -> i64 {
+pub(crate) fn restarts(pod: &TrimmedPod) -> i64 {
     let lists = pod
         .status
         .iter()
@@ -64,12 +64,12 @@ pub(crate) fn restarts(pod: &Pod) -> i64 {
 }
 
 /// Returns the best available estimate of the time at which a pod finished.
-pub(crate) fn finished_at(pod: &Pod) -> Timestamp {
+pub(crate) fn finished_at(pod: &TrimmedPod) -> Timestamp {
     let init = pod
         .spec
         .iter()
         .flat_map(|s| s.init_containers.iter().flatten());
-    let sidecars = init.filter(|c| is_sidecar(c));
+    let sidecars = init.filter(|c| c.is_sidecar());
     let containers = pod.status.iter().flat_map(|s| {
         let init = s.init_container_statuses.iter().flatten();
         let sidecars = init.filter(|c| sidecars.clone().any(|s| s.name == c.name));

@@ -3,11 +3,11 @@
 //! Sources: `pkg/controller/job/pod_failure_policy.go` and `pkg/controller/job/success_policy.go`.
 
 use super::indexes::Indexes;
-use k8s_openapi::api::{
-    batch::v1::{PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, SuccessPolicy},
-    core::v1::{ContainerStatus, Pod},
+use k8s_openapi::api::batch::v1::{
+    PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, SuccessPolicy,
 };
 use kube::ResourceExt;
+use luthier_kube::{TrimmedContainerStatus, TrimmedPod};
 
 /// The effect of a failed pod on its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,10 @@ pub(crate) enum FailureAction {
 }
 
 /// Returns the action of the first rule that matches a failed pod.
-pub(crate) fn match_failure_policy(policy: Option<&PodFailurePolicy>, pod: &Pod) -> FailureAction {
+pub(crate) fn match_failure_policy(
+    policy: Option<&PodFailurePolicy>,
+    pod: &TrimmedPod,
+) -> FailureAction {
     let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
     for (i, rule) in policy.iter().flat_map(|p| &p.rules).enumerate() {
         let message = if let Some(codes) = &rule.on_exit_codes {
@@ -56,7 +59,7 @@ pub(crate) fn match_failure_policy(policy: Option<&PodFailurePolicy>, pod: &Pod)
 
 /// Returns the name and exit code of the first failed container that matches `requirement`.
 fn match_exit_code<'a>(
-    pod: &'a Pod,
+    pod: &'a TrimmedPod,
     wanted: &PodFailurePolicyOnExitCodesRequirement,
 ) -> Option<(&'a str, i32)> {
     let status = pod.status.as_ref()?;
@@ -65,7 +68,8 @@ fn match_exit_code<'a>(
         .iter()
         .chain(&status.init_container_statuses)
         .flatten();
-    let code = |c: &ContainerStatus| c.state.as_ref()?.terminated.as_ref().map(|t| t.exit_code);
+    let code =
+        |c: &TrimmedContainerStatus| c.state.as_ref()?.terminated.as_ref().map(|t| t.exit_code);
     all.filter(|c| wanted.container_name.as_ref().is_none_or(|n| *n == c.name))
         .filter_map(|c| Some((c.name.as_str(), code(c)?)))
         .find(|(_, code)| *code != 0 && wanted.values.contains(code) == (wanted.operator == "In"))
@@ -108,7 +112,7 @@ mod tests {
     #[test]
     fn first_matching_failure_rule_decides() {
         let mut p = pod("a", "n", None);
-        p.status.as_mut().unwrap().container_statuses = Some(vec![ContainerStatus {
+        p.status.as_mut().unwrap().container_statuses = Some(vec![TrimmedContainerStatus {
             name: "main".into(),
             state: Some(ContainerState {
                 terminated: Some(ContainerStateTerminated {

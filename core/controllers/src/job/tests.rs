@@ -8,19 +8,17 @@ use super::{
 };
 use crate::{conditions, time::at};
 use k8s_openapi::{
-    api::{
-        batch::v1::{Job, JobSpec},
-        core::v1::Pod,
-    },
+    api::batch::v1::{Job, JobSpec},
     apimachinery::pkg::apis::meta::v1::{OwnerReference, Time},
 };
+use luthier_kube::TrimmedPod;
 use serde_json::{from_value, json};
 use std::sync::Arc;
 
 /// A Job and its pods, to which each plan is applied as the API server would apply it.
 struct Harness {
     job: Job,
-    pods: Vec<Pod>,
+    pods: Vec<TrimmedPod>,
     backoff: Backoff,
     created: usize,
     now: i64,
@@ -44,8 +42,9 @@ impl Harness {
     fn reconcile(&mut self) -> Plan {
         let pods: Vec<_> = self.pods.iter().cloned().map(Arc::new).collect();
         let plan = plan(&self.job, &pods, &mut self.backoff, at(self.now));
-        let named =
-            |list: &[Arc<Pod>], p: &Pod| list.iter().any(|x| x.metadata.uid == p.metadata.uid);
+        let named = |list: &[Arc<TrimmedPod>], p: &TrimmedPod| {
+            list.iter().any(|x| x.metadata.uid == p.metadata.uid)
+        };
         for p in &mut self.pods {
             if named(&plan.discard, p) || named(&plan.remove_finalizers, p) {
                 p.metadata.finalizers = None;
@@ -61,7 +60,7 @@ impl Harness {
             let mut p = pod(&self.job, *request, OwnerReference::default());
             p.metadata.uid = Some(self.created.to_string());
             p.metadata.creation_timestamp = Some(Time(at(self.now)));
-            self.pods.push(p);
+            self.pods.push(p.into());
         }
         self.job.status = Some(plan.status.clone());
         plan
@@ -302,7 +301,8 @@ fn restarts_of_all_containers_add_up_to_the_backoff_limit() {
     let once = json!([{ "name": "a", "restartCount": 1 }]);
     let status =
         json!({ "phase": "Running", "initContainerStatuses": once, "containerStatuses": once });
-    w.pods[0].status = from_value(status).unwrap();
+    let running: TrimmedPod = from_value(json!({ "metadata": {}, "status": status })).unwrap();
+    w.pods[0].status = running.status;
     w.reconcile();
     assert!(w.has("FailureTarget"));
 }

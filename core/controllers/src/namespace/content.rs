@@ -4,14 +4,14 @@
 
 use super::{PODS, throttle::Throttle};
 use crate::{discovery::ServedKind, live::concurrently};
-use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ListMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::{
     Api, Client, ResourceExt,
     api::{DeleteParams, DynamicObject, ListParams},
     core::Request,
 };
 use luthier_env::{Env, MonotonicTime, lock};
-use luthier_kube::{ApiError, Objects};
+use luthier_kube::{ApiError, Objects, TrimmedPod};
 use serde::Deserialize;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -126,7 +126,7 @@ impl Content<'_> {
     pub(super) async fn delete_pods(
         &self,
         kind: &ServedKind,
-        cache: &Objects<Pod>,
+        cache: &Objects<TrimmedPod>,
     ) -> Result<Remaining, Unfinished> {
         let was_deleted = self.progress.get(kind) == Sweep::Deleted;
         self.sweep(kind).await?;
@@ -324,7 +324,7 @@ fn is_unserved(error: &kube::Error) -> bool {
 }
 
 /// Returns whether a pod was created after the sweep, or its deletion was left half done.
-fn needs_deletion(pod: &Pod) -> bool {
+fn needs_deletion(pod: &TrimmedPod) -> bool {
     let is_overdue = pod.metadata.deletion_grace_period_seconds == Some(0);
     pod.metadata.deletion_timestamp.is_none() || is_overdue && pod.finalizers().is_empty()
 }

@@ -6,10 +6,9 @@
 use super::content::PAGE_OBJECTS;
 use crate::source_index::SourceIndex;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Delta;
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{Objects, ObjectsExt};
+use luthier_kube::{Objects, ObjectsExt, TrimmedPod};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
@@ -40,7 +39,7 @@ struct Limit {
 /// The admission of requests that delete a page of pods.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    pods: SourceIndex<Pod>,
+    pods: SourceIndex<TrimmedPod>,
     /// Each [`Permit`] holds a clone.
     in_flight: Arc<()>,
     last_page_at: Mutex<MonotonicTime>,
@@ -52,8 +51,8 @@ pub(super) struct Permit {
 }
 
 impl Throttle {
-    pub(super) fn new(pods: &Objects<Pod>) -> Self {
-        let index = SourceIndex::new(pods.when(|_, _| false), |pod: &Pod| {
+    pub(super) fn new(pods: &Objects<TrimmedPod>) -> Self {
+        let index = SourceIndex::new(pods.when(|_, _| false), |pod: &TrimmedPod| {
             let is_terminating = pod.metadata.deletion_timestamp.is_some();
             Vec::from_iter(is_terminating.then(|| TERMINATING.to_owned()))
         });
@@ -65,7 +64,7 @@ impl Throttle {
     }
 
     /// Returns the creations and deletions of pods, and counts them. Call it once.
-    pub(super) fn subscribe(&self) -> BoxStream<'static, Delta<Pod>> {
+    pub(super) fn subscribe(&self) -> BoxStream<'static, Delta<TrimmedPod>> {
         self.pods.subscribe()
     }
 
@@ -104,7 +103,7 @@ mod tests {
 
     #[test]
     fn pages_in_flight_count_and_a_namespace_that_has_begun_goes_first() {
-        let pods: Objects<Pod> = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
+        let pods: Objects<TrimmedPod> = Arc::new(MemoryCache::<ObjectKey, TrimmedPod>::synced());
         let throttle = Throttle::new(&pods);
         let admit_all = |is_continued| {
             let permits = std::iter::from_fn(|| throttle.admit(at(0), is_continued));
@@ -122,13 +121,13 @@ mod tests {
 
     #[test]
     fn pods_that_stay_slow_the_deletion_down_and_do_not_stop_it() {
-        let cache = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
+        let cache = Arc::new(MemoryCache::<ObjectKey, TrimmedPod>::synced());
         for number in 0..FIRST_PAGE.terminating_pods {
             let mut pod = pod(&format!("p{number}"), "dead", None);
             pod.metadata.deletion_timestamp = Some(Time(time::at(0)));
             cache.put(key_of(&pod), pod);
         }
-        let pods: Objects<Pod> = cache.clone();
+        let pods: Objects<TrimmedPod> = cache.clone();
         let throttle = Throttle::new(&pods);
         let mut events = throttle.subscribe();
         let mut receive = || while events.next().now_or_never().is_some() {};

@@ -11,11 +11,13 @@ use crate::{
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, PodCondition, Taint, Toleration};
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::{HashMap, MonotonicTime, lock};
-use luthier_kube::{ObjectKey, Objects, ObjectsExt, Recorder, key_of, rules::tolerates};
+use luthier_kube::{
+    ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, key_of, rules::tolerates,
+};
 use luthier_macros::async_impl;
 use std::{sync::Mutex, time::Duration};
 
@@ -24,7 +26,7 @@ const CACHE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct TaintEvictionController {
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) nodes: Objects<Node>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
@@ -37,7 +39,7 @@ fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
     taints_of(node).iter().filter(|t| t.effect == "NoExecute")
 }
 
-fn tolerations(pod: &Pod) -> &[Toleration] {
+fn tolerations(pod: &TrimmedPod) -> &[Toleration] {
     let all = pod.spec.as_ref().and_then(|s| s.tolerations.as_deref());
     all.unwrap_or_default()
 }
@@ -65,7 +67,7 @@ impl ControlLoop for TaintEvictionController {
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         let nodes = self.nodes.clone();
-        s.watch(&*self.pods, move |p: &Pod| {
+        s.watch(&*self.pods, move |p: &TrimmedPod| {
             let host = node(p).and_then(|n| nodes.get(&ObjectKey::new("", n)));
             let tainted = host.is_some_and(|n| no_execute(&n).next().is_some());
             tainted.then(|| key_of(p)).into_iter().collect()
@@ -120,7 +122,7 @@ impl ControlLoop for TaintEvictionController {
 }
 
 impl TaintEvictionController {
-    fn tainted_for(&self, key: &ObjectKey, pod: &Pod, now: MonotonicTime) -> Duration {
+    fn tainted_for(&self, key: &ObjectKey, pod: &TrimmedPod, now: MonotonicTime) -> Duration {
         let mut all = lock(&self.since);
         let since = all.entry(key.clone()).or_insert_with(|| (pod.uid(), now));
         if since.0 != pod.metadata.uid {
@@ -134,7 +136,7 @@ impl TaintEvictionController {
 /// tolerations have changed.
 pub(crate) async fn evict(
     writer: &Writer,
-    pod: &Pod,
+    pod: &TrimmedPod,
     reason: &str,
     message: &str,
     at: Timestamp,
@@ -154,7 +156,12 @@ pub(crate) async fn evict(
 }
 
 /// Sets the condition `DisruptionTarget`, unless it is true already.
-pub(super) fn set_disruption_target(pod: &mut Pod, reason: &str, message: &str, at: Timestamp) {
+pub(super) fn set_disruption_target(
+    pod: &mut TrimmedPod,
+    reason: &str,
+    message: &str,
+    at: Timestamp,
+) {
     let conditions = pod
         .status
         .get_or_insert_default()

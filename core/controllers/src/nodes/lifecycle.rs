@@ -20,14 +20,14 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::{
         coordination::v1::Lease,
-        core::v1::{Node, NodeCondition, Pod, Taint},
+        core::v1::{Node, NodeCondition, Taint},
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{Env, MonotonicTime, lock};
-use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder};
+use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod};
 use luthier_macros::async_impl;
 use std::{
     collections::BTreeMap,
@@ -58,7 +58,7 @@ pub(crate) enum Key {
 #[derive(Debug)]
 pub(crate) struct NodeLifecycleController {
     nodes: Objects<Node>,
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     leases: Objects<Lease>,
     grace: Duration,
     writer: Writer,
@@ -97,7 +97,7 @@ impl ControlLoop for NodeLifecycleController {
         self.watch_leases(s);
         let nodes = self.nodes.clone();
         let pods = self.pods.when(|old, new| is_ready(old) || is_ready(new));
-        s.watch(&*pods, move |pod: &Pod| {
+        s.watch(&*pods, move |pod: &TrimmedPod| {
             let name = pod_status::node(pod).filter(|_| is_ready(pod));
             let node = name.and_then(|name| nodes.get(&ObjectKey::new("", name)));
             let unknown = node.filter(|node| readiness(node) == Some("Unknown"));
@@ -473,7 +473,7 @@ impl NodeLifecycleController {
         concurrently(writes).await.into_iter().collect()
     }
 
-    async fn mark_pod_unready(&self, pod: &Pod, at: Timestamp) -> Result<()> {
+    async fn mark_pod_unready(&self, pod: &TrimmedPod, at: Timestamp) -> Result<()> {
         tracing::debug!(
             pod = ?luthier_kube::key_of(pod),
             reason = "its node is not ready",

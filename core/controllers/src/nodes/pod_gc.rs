@@ -18,11 +18,11 @@ use crate::{
 };
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{Env, MonotonicTime, lock};
-use luthier_kube::{ObjectKey, Objects, ObjectsExt, key_of};
+use luthier_kube::{ObjectKey, Objects, ObjectsExt, TrimmedPod, key_of};
 use luthier_macros::async_impl;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,8 +55,8 @@ pub(crate) enum Key {
 /// The controller that force-deletes pods that no kubelet will remove.
 #[derive(Debug)]
 pub(crate) struct PodGcController {
-    pods: Objects<Pod>,
-    terminal: SourceIndex<Pod>,
+    pods: Objects<TrimmedPod>,
+    terminal: SourceIndex<TrimmedPod>,
     nodes: Objects<Node>,
     /// The number of terminal pods to keep. 0 keeps all.
     terminated_threshold: usize,
@@ -83,7 +83,7 @@ impl ControlLoop for PodGcController {
         let pods = self.terminal.clone();
         let changes = stream::once(self.nodes.ready()).flat_map(move |()| pods.subscribe());
         let nodes = self.nodes.clone();
-        s.deltas(changes.boxed(), move |p: &Pod| {
+        s.deltas(changes.boxed(), move |p: &TrimmedPod| {
             let host = node(p).map(|n| nodes.get(&ObjectKey::new("", n)));
             let suspect = match host {
                 None => p.metadata.deletion_timestamp.is_some(),
@@ -158,7 +158,7 @@ impl ControlLoop for PodGcController {
 
 impl PodGcController {
     pub(crate) fn new(
-        pods: Objects<Pod>,
+        pods: Objects<TrimmedPod>,
         nodes: Objects<Node>,
         terminated_threshold: usize,
         writer: Writer,
@@ -166,7 +166,7 @@ impl PodGcController {
         // The index's subscription is also the loop's source of pods.
         let changes =
             pods.when(|old, new| node(old) != node(new) || is_terminal(old) != is_terminal(new));
-        let terminal = SourceIndex::new(changes, |pod: &Pod| {
+        let terminal = SourceIndex::new(changes, |pod: &TrimmedPod| {
             Vec::from_iter(is_terminal(pod).then(|| TERMINAL.to_owned()))
         });
         Self {
@@ -207,7 +207,7 @@ impl PodGcController {
     }
 
     /// Deletes a terminal pod, unless the step is over or the pod has gone in the meantime.
-    async fn delete_before(&self, env: &Env, until: MonotonicTime, pod: &Pod) -> Result<()> {
+    async fn delete_before(&self, env: &Env, until: MonotonicTime, pod: &TrimmedPod) -> Result<()> {
         let key = key_of(pod);
         if env.now() < until && self.pods.get(&key).is_some() {
             // The record comes first, because the reconcile's time limit may cancel the request.
@@ -222,7 +222,7 @@ impl PodGcController {
     /// Marks a pod as failed, unless it is already terminal, and deletes it without a grace period.
     async fn force_delete(
         &self,
-        pod: &Pod,
+        pod: &TrimmedPod,
         why: &str,
         disruption: Option<(&str, &str)>,
         at: Timestamp,
@@ -255,9 +255,13 @@ fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// Returns the terminal pods that exceed `threshold`: evicted pods first, then the oldest.
-fn excess_terminal_pods(mut pods: Vec<Arc<Pod>>, terminated_threshold: usize) -> Vec<Arc<Pod>> {
+fn excess_terminal_pods(
+    mut pods: Vec<Arc<TrimmedPod>>,
+    terminated_threshold: usize,
+) -> Vec<Arc<TrimmedPod>> {
     pods.retain(|p| is_terminal(p));
-    let evicted = |p: &Pod| p.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
+    let evicted =
+        |p: &TrimmedPod| p.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
     pods.sort_by_cached_key(|p| {
         (
             !evicted(p),
@@ -283,7 +287,7 @@ mod tests {
     /// Returns a collector that keeps 10 of the terminal pods `p000` to `p199`. `answer` gives the
     /// time that the deletion of a pod takes, and whether it succeeds.
     fn collector(env: &Env, answer: fn(&str) -> (Duration, bool)) -> PodGcController {
-        let pods = Arc::new(MemoryCache::<ObjectKey, Pod>::synced());
+        let pods = Arc::new(MemoryCache::<ObjectKey, TrimmedPod>::synced());
         for number in 0..200 {
             let mut pod = pod(&format!("p{number:03}"), "n", None);
             pod.status.get_or_insert_default().phase = Some("Succeeded".into());

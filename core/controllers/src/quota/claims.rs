@@ -6,12 +6,12 @@
 use super::usage::{compute_usage, in_format_of, scopes, selects};
 use crate::volumes::class_of;
 use k8s_openapi::api::{
-    core::v1::{PersistentVolumeClaim, Pod, ResourceQuotaSpec},
+    core::v1::{PersistentVolumeClaim, ResourceQuotaSpec},
     resource::v1::{DeviceClass, ResourceClaim},
 };
 use kube::ResourceExt;
 use luthier_apimachinery::quantity::Quantity as Amount;
-use luthier_kube::{ParsedQuantity, VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
+use luthier_kube::{ParsedQuantity, TrimmedPod, VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The charge for a request for all matching devices: the most that one allocation can hold.
@@ -93,7 +93,7 @@ pub(super) fn extended_usage(
     name: &str,
     claims: &[Arc<ResourceClaim>],
     classes: &[Arc<DeviceClass>],
-    pods: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
 ) -> ParsedQuantity {
     let named = classes.iter().filter(|class| {
         class

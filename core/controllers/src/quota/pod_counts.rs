@@ -2,9 +2,9 @@
 
 use super::usage;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, ResourceQuotaSpec};
+use k8s_openapi::api::core::v1::ResourceQuotaSpec;
 use luthier_apimachinery::quantity::Quantity as Amount;
-use luthier_kube::ParsedQuantity;
+use luthier_kube::{ParsedQuantity, TrimmedPod};
 use std::{collections::BTreeMap, sync::Arc};
 
 #[derive(Debug)]
@@ -18,7 +18,11 @@ pub(super) struct PodCount {
 
 impl PodCount {
     /// Counts those of a namespace's `pods` that are in the quota's scopes.
-    pub(super) fn new(spec: &ResourceQuotaSpec, mut pods: Vec<Arc<Pod>>, at: Timestamp) -> Self {
+    pub(super) fn new(
+        spec: &ResourceQuotaSpec,
+        mut pods: Vec<Arc<TrimmedPod>>,
+        at: Timestamp,
+    ) -> Self {
         pods.retain(|pod| usage::matches_scopes(spec, pod));
         let stored = usage::number(pods.len());
         pods.retain(|pod| usage::is_charged(pod, at));

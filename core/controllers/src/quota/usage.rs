@@ -5,24 +5,24 @@
 use crate::{pod_status::is_terminal, time::add_seconds};
 use jiff::Timestamp;
 use k8s_openapi::{
-    api::core::v1::{Pod, PodSpec, ResourceQuotaSpec, ScopedResourceSelectorRequirement},
+    api::core::v1::{ResourceQuotaSpec, ScopedResourceSelectorRequirement},
     apimachinery::pkg::api::resource::Quantity,
 };
 use luthier_apimachinery::quantity::{self, Quantity as Amount};
 use luthier_kube::{
-    ParsedQuantity, generation_changed,
-    rules::{QosClass, Side, Totals, pod_totals, qos_class},
+    ParsedQuantity, TrimmedPod, TrimmedPodSpec, generation_changed,
+    rules::{QosClass, Side, Totals},
 };
 
 /// Returns whether a pod counts against quota: it is not terminal or past its deletion grace
 /// period.
-pub(crate) fn is_charged(pod: &Pod, at: Timestamp) -> bool {
+pub(crate) fn is_charged(pod: &TrimmedPod, at: Timestamp) -> bool {
     !is_terminal(pod) && charged_until(pod).is_none_or(|end| at < end)
 }
 
 /// Returns the time at which a terminating pod stops counting. `QuotaV1Pod` adds the grace period
 /// to the deletion timestamp, although that includes it already.
-pub(super) fn charged_until(pod: &Pod) -> Option<Timestamp> {
+pub(super) fn charged_until(pod: &TrimmedPod) -> Option<Timestamp> {
     let deleted_at = pod.metadata.deletion_timestamp.as_ref()?.0;
     let grace = pod.metadata.deletion_grace_period_seconds?;
     Some(add_seconds(deleted_at, grace))
@@ -42,7 +42,7 @@ pub(super) fn is_pod_resource(name: &str) -> bool {
 }
 
 /// Returns what admission charges for a pod, or `None` if pods do not use the resource `name`.
-pub(super) fn of_pod(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
+pub(super) fn of_pod(pod: &TrimmedPod, name: &str) -> Option<ParsedQuantity> {
     match name {
         "pods" | "count/pods" => Some(number(1)),
         _ => compute_usage(pod, name),
@@ -51,14 +51,14 @@ pub(super) fn of_pod(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
 
 /// Returns a pod's usage of `name`, such as `cpu`, `limits.memory` or `requests.example.com/gpu`.
 /// Returns `None` if `name` is not a compute resource of pods.
-pub(crate) fn compute_usage(pod: &Pod, name: &str) -> Option<ParsedQuantity> {
+pub(crate) fn compute_usage(pod: &TrimmedPod, name: &str) -> Option<ParsedQuantity> {
     let (side, resource) = compute_resource(name)?;
-    let totals = pod_totals(pod, Totals::QUOTA, side);
+    let totals = pod.totals(Totals::QUOTA, side);
     Some(totals.get(resource).copied().unwrap_or_default())
 }
 
 /// Returns the quantities in a pod's spec that make up its usage of `name`.
-pub(super) fn terms<'a>(pod: &'a Pod, name: &str) -> Vec<&'a Quantity> {
+pub(super) fn terms<'a>(pod: &'a TrimmedPod, name: &str) -> Vec<&'a Quantity> {
     let (Some(spec), Some((side, resource))) = (&pod.spec, compute_resource(name)) else {
         return vec![];
     };
@@ -96,9 +96,8 @@ fn compute_resource(name: &str) -> Option<(Side, &str)> {
 
 /// Returns whether an update of a pod can change its usage or its scopes.
 /// [`when`](luthier_kube::ObjectsExt::when) adds the pod's deletion.
-pub(super) fn has_changed(old: &Pod, new: &Pod) -> bool {
-    let differs =
-        |side| pod_totals(old, Totals::QUOTA, side) != pod_totals(new, Totals::QUOTA, side);
+pub(super) fn has_changed(old: &TrimmedPod, new: &TrimmedPod) -> bool {
+    let differs = |side| old.totals(Totals::QUOTA, side) != new.totals(Totals::QUOTA, side);
     generation_changed(old, new)
         || is_terminal(old) != is_terminal(new)
         || differs(Side::Requests)
@@ -106,7 +105,7 @@ pub(super) fn has_changed(old: &Pod, new: &Pod) -> bool {
 }
 
 /// Returns whether a pod matches all scopes of a quota.
-pub(crate) fn matches_scopes(quota: &ResourceQuotaSpec, pod: &Pod) -> bool {
+pub(crate) fn matches_scopes(quota: &ResourceQuotaSpec, pod: &TrimmedPod) -> bool {
     scopes(quota).all(|(scope, term)| in_scope(pod, scope, term))
 }
 
@@ -138,21 +137,21 @@ pub(super) fn selects(
     }
 }
 
-fn in_scope(pod: &Pod, scope: &str, by: Option<&ScopedResourceSelectorRequirement>) -> bool {
+fn in_scope(pod: &TrimmedPod, scope: &str, by: Option<&ScopedResourceSelectorRequirement>) -> bool {
     let spec = pod.spec.as_ref();
     let has_deadline = spec.is_some_and(|s| s.active_deadline_seconds.is_some());
     match scope {
         "Terminating" => has_deadline,
         "NotTerminating" => !has_deadline,
-        "BestEffort" => qos_class(pod) == QosClass::BestEffort,
-        "NotBestEffort" => qos_class(pod) != QosClass::BestEffort,
+        "BestEffort" => pod.qos_class() == QosClass::BestEffort,
+        "NotBestEffort" => pod.qos_class() != QosClass::BestEffort,
         "PriorityClass" => selects(by, spec.and_then(|s| s.priority_class_name.as_ref())),
         "CrossNamespacePodAffinity" => has_cross_namespace_affinity(spec),
         _ => false,
     }
 }
 
-fn has_cross_namespace_affinity(spec: Option<&PodSpec>) -> bool {
+fn has_cross_namespace_affinity(spec: Option<&TrimmedPodSpec>) -> bool {
     let Some(affinity) = spec.and_then(|s| s.affinity.as_ref()) else {
         return false;
     };
@@ -213,10 +212,11 @@ pub(super) fn in_format_of<'a>(
 mod tests {
     use super::*;
     use crate::pod_status::test_pods::pod;
-    use k8s_openapi::api::core::v1::{Container, ResourceRequirements};
+    use k8s_openapi::api::core::v1::ResourceRequirements;
+    use luthier_kube::TrimmedContainer;
 
-    fn requesting(cpu: &str, policy: Option<&str>) -> Container {
-        Container {
+    fn requesting(cpu: &str, policy: Option<&str>) -> TrimmedContainer {
+        TrimmedContainer {
             restart_policy: policy.map(Into::into),
             resources: Some(ResourceRequirements {
                 requests: Some([("cpu".to_owned(), Quantity(cpu.into()))].into()),

@@ -4,7 +4,7 @@
 
 use crate::pod_status::{available_at, is_ready};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::TrimmedPod;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The numbers of a set's pods in each state.
@@ -21,7 +21,7 @@ pub(crate) struct Counts {
 
 /// Counts the `active` pods. `labels` are the labels of the pod template.
 pub(crate) fn count(
-    active: &[Arc<Pod>],
+    active: &[Arc<TrimmedPod>],
     terminating: usize,
     labels: Option<&BTreeMap<String, String>>,
     min_ready_seconds: i32,

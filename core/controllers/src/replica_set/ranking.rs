@@ -4,8 +4,7 @@
 
 use crate::pod_status::{is_active, is_ready, node, phase, ready_since};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
-use luthier_kube::rules::is_sidecar;
+use luthier_kube::TrimmedPod;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 /// Returns the `count` pods to delete first. `related` are all pods of the same rollout, which
@@ -15,11 +14,11 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 /// `pod-deletion-cost`, more crowded node, ready for less time, more restarts, newer. Times are
 /// compared by their logarithm, so the UID decides among pods of similar age.
 pub(crate) fn pods_to_delete(
-    pods: &[Arc<Pod>],
-    related: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
+    related: &[Arc<TrimmedPod>],
     count: usize,
     now: Timestamp,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Arc<TrimmedPod>> {
     if count >= pods.len() {
         return pods.to_vec();
     }
@@ -45,7 +44,7 @@ type Rank<'a> = (
     &'a str,
 );
 
-fn rank<'a>(pod: &'a Pod, crowd: &BTreeMap<&str, usize>, now: Timestamp) -> Rank<'a> {
+fn rank<'a>(pod: &'a TrimmedPod, crowd: &BTreeMap<&str, usize>, now: Timestamp) -> Rank<'a> {
     let phase = match phase(pod) {
         "Pending" | "" => 0,
         "Unknown" => 1,
@@ -86,13 +85,13 @@ fn age(at: Option<Timestamp>, now: Timestamp) -> i64 {
 }
 
 /// Returns the highest restart count among the regular containers, and among the sidecars.
-pub(crate) fn restarts(pod: &Pod) -> (i32, i32) {
+pub(crate) fn restarts(pod: &TrimmedPod) -> (i32, i32) {
     let Some(status) = &pod.status else {
         return (0, 0);
     };
     let sidecar = |name: &str| {
         let all = pod.spec.as_ref().and_then(|s| s.init_containers.as_ref());
-        all.is_some_and(|c| c.iter().any(|c| c.name == name && is_sidecar(c)))
+        all.is_some_and(|c| c.iter().any(|c| c.name == name && c.is_sidecar()))
     };
     let max_or_zero = |of: Option<i32>| of.unwrap_or(0);
     (
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
     use crate::{pod_status::test_pods::pod, time::at};
 
-    fn first(pods: &[Pod]) -> String {
+    fn first(pods: &[TrimmedPod]) -> String {
         let pods: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
         pods_to_delete(&pods, &pods, 1, at(100_000))[0]
             .metadata

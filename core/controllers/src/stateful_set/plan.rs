@@ -9,12 +9,9 @@ use crate::{
     progress::Progress,
 };
 use jiff::Timestamp;
-use k8s_openapi::api::{
-    apps::v1::{StatefulSet, StatefulSetStatus},
-    core::v1::Pod,
-};
+use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use kube::ResourceExt;
-use luthier_kube::VersionedField;
+use luthier_kube::{TrimmedPod, VersionedField};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// The label that names a pod's revision.
@@ -24,7 +21,7 @@ const OUT_OF_RANGE: &str = "its ordinal is out of range";
 const OUTDATED: &str = "it has an old revision";
 
 /// Returns the ordinal in a pod's name, if the name belongs to `set`.
-pub(crate) fn ordinal(pod: &Pod, set: &str) -> Option<i32> {
+pub(crate) fn ordinal(pod: &TrimmedPod, set: &str) -> Option<i32> {
     ordinal_after(pod.metadata.name.as_deref()?, set)
 }
 
@@ -56,7 +53,7 @@ pub(crate) struct NewPod {
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) create: Vec<NewPod>,
-    pub(crate) delete: Vec<Arc<Pod>>,
+    pub(crate) delete: Vec<Arc<TrimmedPod>>,
     pub(crate) status: StatefulSetStatus,
     /// The time at which the next pod becomes available.
     pub(crate) requeue_at: Option<Timestamp>,
@@ -115,7 +112,7 @@ pub(crate) struct RevisionNames<'a> {
 /// Computes the plan for a set and the pods that it controls.
 pub(crate) fn plan(
     set: &StatefulSet,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<TrimmedPod>],
     names: RevisionNames<'_>,
     at: Timestamp,
 ) -> Plan {
@@ -125,7 +122,7 @@ pub(crate) fn plan(
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let Range { start, end } = ordinals(set);
     let name = set.name_any();
-    let by_ordinal: BTreeMap<i32, &Arc<Pod>> = pods
+    let by_ordinal: BTreeMap<i32, &Arc<TrimmedPod>> = pods
         .iter()
         .filter_map(|p| Some((ordinal(p, &name)?, p)))
         .collect();
@@ -142,8 +139,8 @@ pub(crate) fn plan(
         return out;
     }
     let ordered = spec.pod_management_policy.as_deref() != Some("Parallel");
-    let terminating = |p: &Pod| p.metadata.deletion_timestamp.is_some();
-    let healthy = |p: &Pod| {
+    let terminating = |p: &TrimmedPod| p.metadata.deletion_timestamp.is_some();
+    let healthy = |p: &TrimmedPod| {
         phase(p) == "Running" && is_ready(p) && is_available(p, min_ready, at) && !terminating(p)
     };
 
@@ -214,7 +211,8 @@ pub(crate) fn plan(
 
     let max_unavailable =
         rules.and_then(|r| scaled_value(r.max_unavailable.as_ref()?, end - start, Round::Down));
-    let outdated = |p: &Pod| revision(p) != names.update && !terminating(p) && !is_terminal(p);
+    let outdated =
+        |p: &TrimmedPod| revision(p) != names.update && !terminating(p) && !is_terminal(p);
     let updatable = start.saturating_add(partition.unwrap_or(0)).min(end)..end;
     match max_unavailable.filter(|n| *n > 1) {
         // Update from the highest ordinal down: each pod waits for those above it. Its own health
@@ -250,13 +248,13 @@ pub(crate) fn plan(
     out
 }
 
-fn revision(pod: &Pod) -> &str {
+fn revision(pod: &TrimmedPod) -> &str {
     pod.labels().get(REVISION).map_or("", String::as_str)
 }
 
 fn status<'a>(
     set: &StatefulSet,
-    pods: impl Iterator<Item = &'a Arc<Pod>>,
+    pods: impl Iterator<Item = &'a Arc<TrimmedPod>>,
     names: RevisionNames<'_>,
     min_ready: i32,
     at: Timestamp,
@@ -329,7 +327,7 @@ mod tests {
         }
     }
 
-    fn pod(n: i32, revision: &str, ready: bool) -> Arc<Pod> {
+    fn pod(n: i32, revision: &str, ready: bool) -> Arc<TrimmedPod> {
         let mut p = test_pods::pod(&format!("db-{n}"), "node", ready.then_some(0));
         p.labels_mut().insert(REVISION.into(), revision.into());
         Arc::new(p)
@@ -340,7 +338,7 @@ mod tests {
         update: "new",
     };
 
-    fn creates_and_deletes(set: &StatefulSet, pods: &[Arc<Pod>]) -> (Vec<i32>, Vec<i32>) {
+    fn creates_and_deletes(set: &StatefulSet, pods: &[Arc<TrimmedPod>]) -> (Vec<i32>, Vec<i32>) {
         let p = plan(set, pods, NAMES, at(100));
         let gone = p.delete.iter().map(|p| ordinal(p, "db").unwrap()).collect();
         (p.create.iter().map(|n| n.ordinal).collect(), gone)

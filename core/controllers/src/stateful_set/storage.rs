@@ -11,7 +11,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::ResourceExt;
-use luthier_kube::{ObjectKey, VersionedField, key_of, owned_by};
+use luthier_kube::{ObjectKey, TrimmedPod, VersionedField, key_of, owned_by};
 
 fn templates(set: &StatefulSet) -> impl Iterator<Item = &PersistentVolumeClaim> {
     let spec = set.spec.optional();
@@ -101,7 +101,7 @@ pub(crate) fn retention(
     set: &StatefulSet,
     claim: &PersistentVolumeClaim,
     ordinal: i32,
-    pod: Option<&Pod>,
+    pod: Option<&TrimmedPod>,
 ) -> Retention {
     let policy = set
         .spec
@@ -115,7 +115,7 @@ pub(crate) fn retention(
         let uid = match (reference.api_version.as_str(), reference.kind.as_str()) {
             ("apps/v1", "StatefulSet") if reference.name == set.name_any() => set.uid(),
             ("v1", "Pod") if ordinal_after(&reference.name, &set.name_any()) == Some(ordinal) => {
-                pod.and_then(Pod::uid)
+                pod.and_then(TrimmedPod::uid)
             }
             _ => {
                 owners.push(reference.clone());
@@ -178,7 +178,10 @@ mod tests {
     #[test]
     fn pod_volume_refers_to_the_claim_of_its_ordinal() {
         let set = set("Retain", "Retain");
-        let mut p = pod("db-3", "", None);
+        let mut p = Pod {
+            spec: Some(Default::default()),
+            ..Default::default()
+        };
         mount(&set, &mut p, 3);
         let volumes = p.spec.unwrap().volumes.unwrap();
         assert_eq!(

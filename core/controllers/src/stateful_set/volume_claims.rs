@@ -11,12 +11,9 @@ use super::{
     storage::{self, Retention},
 };
 use crate::{controller_ref::dependents, error::Result, pod_status::phase, writer::Writer};
-use k8s_openapi::api::{
-    apps::v1::StatefulSet,
-    core::v1::{PersistentVolumeClaim, Pod},
-};
+use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::PersistentVolumeClaim};
 use kube::ResourceExt;
-use luthier_kube::{Objects, Recorder, key_of, version_of};
+use luthier_kube::{Objects, Recorder, TrimmedPod, key_of, version_of};
 use std::collections::BTreeMap;
 
 /// The claims of all StatefulSets.
@@ -30,7 +27,11 @@ pub(super) struct VolumeClaims {
 impl VolumeClaims {
     /// Applies the retention policy to the cached claims, and recreates those that a pending pod
     /// lacks. A failure for one claim does not block the others.
-    pub(super) async fn sync(&self, set: &StatefulSet, pods: &BTreeMap<i32, &Pod>) -> Result<()> {
+    pub(super) async fn sync(
+        &self,
+        set: &StatefulSet,
+        pods: &BTreeMap<i32, &TrimmedPod>,
+    ) -> Result<()> {
         let mut result = Ok(());
         for (&ordinal, &pod) in pods {
             let needs_claims = phase(pod) == "Pending"
@@ -83,7 +84,7 @@ impl VolumeClaims {
         &self,
         set: &StatefulSet,
         ordinal: i32,
-        pod: &Pod,
+        pod: &TrimmedPod,
     ) -> Result<()> {
         for claim in storage::claims(set, ordinal) {
             if let Some(live) = self.live(&claim).await? {
@@ -139,7 +140,7 @@ impl VolumeClaims {
         set: &StatefulSet,
         claim: &PersistentVolumeClaim,
         ordinal: i32,
-        pod: Option<&Pod>,
+        pod: Option<&TrimmedPod>,
     ) -> Result<()> {
         let Retention::Update(owners) = storage::retention(set, claim, ordinal, pod) else {
             return Ok(());

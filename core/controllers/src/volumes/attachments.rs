@@ -23,13 +23,15 @@ use events::Warned;
 use futures::StreamExt;
 use holders::Holders;
 use k8s_openapi::api::{
-    core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
+    core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
     storage::v1::{CSIDriver, VolumeAttachment},
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{MonotonicTime, lock};
-use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder, rules::VolumeId};
+use luthier_kube::{
+    Informers, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, rules::VolumeId,
+};
 use luthier_macros::async_impl;
 use plan::{MAX_UNMOUNT_WAIT, Placement, Step};
 use std::{
@@ -48,7 +50,7 @@ const MAX_ACTIONS: usize = 100;
 /// The controller that attaches and detaches CSI volumes.
 #[derive(Debug)]
 pub(crate) struct AttachDetachController {
-    pods: Objects<Pod>,
+    pods: Objects<TrimmedPod>,
     claims: Objects<PersistentVolumeClaim>,
     volumes: Objects<PersistentVolume>,
     /// The PersistentVolumes by unique name. Several may have the same handle.
@@ -83,7 +85,7 @@ struct Wait {
 #[derive(Debug, Default)]
 struct Demand {
     /// By node: the name of the PersistentVolume through which they use it, and the pods.
-    nodes: BTreeMap<String, (String, Vec<Arc<Pod>>)>,
+    nodes: BTreeMap<String, (String, Vec<Arc<TrimmedPod>>)>,
     is_single_node: bool,
 }
 
@@ -104,13 +106,13 @@ impl ControlLoop for AttachDetachController {
             VolumeId::of(&volume)
         };
 
-        let pods = self.pods.when(|old: &Pod, new: &Pod| {
+        let pods = self.pods.when(|old: &TrimmedPod, new: &TrimmedPod| {
             pod_status::node(old) != pod_status::node(new)
                 || users::is_terminated(old) != users::is_terminated(new)
         });
         let claims = self.claims.clone();
         let of_pod = by_name.clone();
-        s.watch(&*pods, move |pod: &Pod| {
+        s.watch(&*pods, move |pod: &TrimmedPod| {
             let named = used(pod).into_iter().filter_map(|key| claims.get(&key));
             named
                 .filter_map(|claim| of_pod(volume_named_by(&claim)))

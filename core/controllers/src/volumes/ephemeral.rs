@@ -6,22 +6,22 @@ use crate::{
     error::{Error, Result},
     writer::{Writer, subject},
 };
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate};
 use kube::{ResourceExt, api::ObjectMeta};
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{ObjectKey, Objects, Recorder, controller_of, key_of, owned_by};
+use luthier_kube::{ObjectKey, Objects, Recorder, TrimmedPod, controller_of, key_of, owned_by};
 use luthier_macros::async_impl;
 
 #[derive(Debug)]
 pub(crate) struct EphemeralVolumeController {
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) claims: Objects<PersistentVolumeClaim>,
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
 }
 
 /// Returns the name and the template of each ephemeral volume.
-fn templates(pod: &Pod) -> Vec<(&str, &PersistentVolumeClaimTemplate)> {
+fn templates(pod: &TrimmedPod) -> Vec<(&str, &PersistentVolumeClaimTemplate)> {
     let volumes = pod.spec.iter().flat_map(|s| &s.volumes).flatten();
     let all = volumes.filter_map(|v| {
         Some((
@@ -32,12 +32,12 @@ fn templates(pod: &Pod) -> Vec<(&str, &PersistentVolumeClaimTemplate)> {
     all.collect()
 }
 
-pub(super) fn claim_key(pod: &Pod, volume: &str) -> ObjectKey {
+pub(super) fn claim_key(pod: &TrimmedPod, volume: &str) -> ObjectKey {
     let name = format!("{}-{volume}", pod.name_any());
     ObjectKey::new(pod.namespace().unwrap_or_default(), name)
 }
 
-pub(super) fn is_owner(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+pub(super) fn is_owner(pod: &TrimmedPod, claim: &PersistentVolumeClaim) -> bool {
     controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
@@ -52,7 +52,7 @@ impl ControlLoop for EphemeralVolumeController {
     }
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
-        s.watch(&*self.pods, |pod: &Pod| {
+        s.watch(&*self.pods, |pod: &TrimmedPod| {
             Vec::from_iter((!templates(pod).is_empty()).then(|| key_of(pod)))
         });
         // The claim of pod `a` is `a-<volume>`, so the pod's name ends at one of the hyphens.
@@ -96,7 +96,7 @@ impl ControlLoop for EphemeralVolumeController {
 impl EphemeralVolumeController {
     async fn provide(
         &self,
-        pod: &Pod,
+        pod: &TrimmedPod,
         volume: &str,
         template: &PersistentVolumeClaimTemplate,
     ) -> Result<()> {

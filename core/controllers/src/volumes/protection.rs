@@ -12,11 +12,11 @@ use crate::{
     writer::Writer,
 };
 use k8s_openapi::api::{
-    core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
+    core::v1::{PersistentVolume, PersistentVolumeClaim},
     storage::v1::VolumeAttributesClass,
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_kube::{KubeSources, ObjectKey, Objects, TrimmedPod};
 use luthier_macros::async_impl;
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct PvcProtectionController {
     pub(crate) claims: Objects<PersistentVolumeClaim>,
-    pub(crate) pods: Objects<Pod>,
+    pub(crate) pods: Objects<TrimmedPod>,
     pub(crate) unused: UnusedClaims,
     pub(crate) writer: Writer,
 }

@@ -6,10 +6,10 @@
 
 use super::ephemeral::{claim_key, is_owner};
 use crate::{error::Result, live, pod_status::node};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{Client, ResourceExt};
 use luthier_env::{Env, MonotonicTime, lock};
-use luthier_kube::{ObjectKey, Objects, key_of};
+use luthier_kube::{ObjectKey, Objects, TrimmedPod, key_of};
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 /// The time for which the result of a list is used. No new pod can start with a deleted claim.
@@ -42,7 +42,7 @@ impl UnusedClaims {
         unused.remove(&key);
 
         let is_candidate = |used: &ObjectKey| *used == key || unused.contains_key(used);
-        let uses_one = |pod: &Pod| used(pod).iter().any(is_candidate);
+        let uses_one = |pod: &TrimmedPod| used(pod).iter().any(is_candidate);
         let users = live::list(client, Some(&namespace), uses_one).await?;
         for pod in &users {
             for key in used(pod) {
@@ -65,7 +65,7 @@ impl UnusedClaims {
 }
 
 /// Returns the keys of the claims that a pod uses. An unscheduled pod uses none yet.
-pub(super) fn used(pod: &Pod) -> Vec<ObjectKey> {
+pub(super) fn used(pod: &TrimmedPod) -> Vec<ObjectKey> {
     if node(pod).is_none() {
         return vec![];
     }
@@ -82,7 +82,7 @@ pub(super) fn used(pod: &Pod) -> Vec<ObjectKey> {
 /// Returns whether a pod keeps a claim from being deleted. A claim that the pod owns is free once
 /// the pod has shut down, because the pod may be waiting for it in a foreground deletion. Pods own
 /// their ephemeral claims, and those of a StatefulSet that scales down with `whenScaled: Delete`.
-pub(super) fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+pub(super) fn holds(pod: &TrimmedPod, claim: &PersistentVolumeClaim) -> bool {
     let key = key_of(claim);
     let shut_down = pod.metadata.deletion_grace_period_seconds == Some(0);
     let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());

@@ -6,8 +6,9 @@
 //! `luthier-sched` has no Kubernetes types and matches all nodes at once, so it has these rules in a
 //! form of its own. A test of `luthier-sched-kube` runs one table of cases over both.
 
+use crate::TrimmedPodSpec;
 use k8s_openapi::api::core::v1::{
-    Node, NodeSelector, NodeSelectorRequirement, PodSpec, Taint, Toleration,
+    Affinity, Node, NodeSelector, NodeSelectorRequirement, PodSpec, Taint, Toleration,
 };
 
 /// Returns whether a toleration matches a taint.
@@ -32,7 +33,18 @@ pub fn missing_node_label<'a>(spec: &'a PodSpec, node: &Node) -> Option<&'a str>
 
 /// Returns the node affinity that a pod requires.
 pub fn required_node_affinity(spec: &PodSpec) -> Option<&NodeSelector> {
-    let affinity = spec.affinity.as_ref()?.node_affinity.as_ref()?;
+    required_nodes(spec.affinity.as_ref()?)
+}
+
+impl TrimmedPodSpec {
+    /// Returns the node affinity that the pod requires.
+    pub fn required_node_affinity(&self) -> Option<&NodeSelector> {
+        required_nodes(self.affinity.as_ref()?)
+    }
+}
+
+fn required_nodes(affinity: &Affinity) -> Option<&NodeSelector> {
+    let affinity = affinity.node_affinity.as_ref()?;
     affinity
         .required_during_scheduling_ignored_during_execution
         .as_ref()

@@ -3,12 +3,12 @@
 use crate::service_fields::{family_name, port_number, protocol, slice_key};
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
-    core::v1::{Node, Pod, Service, ServicePort, ServiceSpec},
+    core::v1::{Node, Service, ServicePort, ServiceSpec},
     discovery::v1::EndpointSlice,
 };
 use kube::api::ObjectMeta;
 use luthier_core::{Delta, Sources};
-use luthier_kube::{Informers, ObjectKey, Objects, SelectExt, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, SelectExt, TrimmedPod, key_of};
 use luthier_net::{IpFamily, Protocol};
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -210,7 +210,7 @@ pub(super) fn ports(service: &Service) -> impl Iterator<Item = Port> {
 }
 
 /// Iterates over the ports that a pod has on its node.
-pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = Port> {
+pub(super) fn host_ports(pod: &TrimmedPod) -> impl Iterator<Item = Port> {
     let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
     let ended = matches!(phase, Some("Succeeded" | "Failed"));
     let spec = pod

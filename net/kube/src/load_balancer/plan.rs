@@ -6,8 +6,8 @@ use super::{
     status::{self, Origin},
 };
 use crate::service_fields::family_name;
-use k8s_openapi::api::core::v1::{Pod, Service};
-use luthier_kube::{ObjectKey, Objects, key_of};
+use k8s_openapi::api::core::v1::Service;
+use luthier_kube::{ObjectKey, Objects, TrimmedPod, key_of};
 use luthier_net::{IpFamily, Protocol};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +51,7 @@ pub(super) fn plan(
     settings: &Settings,
     cluster: &Cluster,
     all: &[Arc<Service>],
-    pods: Option<&Objects<Pod>>,
+    pods: Option<&Objects<TrimmedPod>>,
 ) -> Vec<(Arc<Service>, Outcome)> {
     let (mut own, others): (Vec<_>, Vec<_>) = all
         .iter()

@@ -13,7 +13,7 @@ struct Harness {
     services: Arc<MemoryCache<ObjectKey, Service>>,
     slices: Arc<MemoryCache<ObjectKey, EndpointSlice>>,
     nodes: Arc<MemoryCache<ObjectKey, Node>>,
-    pods: Arc<MemoryCache<ObjectKey, Pod>>,
+    pods: Arc<MemoryCache<ObjectKey, TrimmedPod>>,
     settings: Settings,
 }
 
@@ -90,7 +90,7 @@ impl Harness {
     /// Writes the statuses, and checks that a second pass writes none.
     fn settle(&self) {
         let env = Env::simulated(1);
-        let pods: luthier_kube::Objects<Pod> = self.pods.clone();
+        let pods: luthier_kube::Objects<TrimmedPod> = self.pods.clone();
         let pass = || {
             let mut all = self.services.list();
             all.retain(|service| plan::is_relevant(service));

@@ -4,10 +4,9 @@
 //! `pkg/scheduler/schedule_one_podgroup.go`.
 
 use super::SchedulerCache;
-use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
-use luthier_kube::{ObjectKey, PodGroup, key_of};
+use luthier_kube::{ObjectKey, PodGroup, TrimmedPod, key_of};
 use luthier_sched::{PodInfo, PodUid};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -84,7 +83,12 @@ impl SchedulerCache {
     }
 
     /// Adds a pod to the members of its group, or removes it if it is gated or terminating.
-    pub(super) fn update_gang_membership(&mut self, now: MonotonicTime, pod: &Pod, info: &PodInfo) {
+    pub(super) fn update_gang_membership(
+        &mut self,
+        now: MonotonicTime,
+        pod: &TrimmedPod,
+        info: &PodInfo,
+    ) {
         let group = pod.spec.as_ref().and_then(|s| s.scheduling_group.as_ref());
         let name = group.and_then(|g| g.pod_group_name.as_deref());
         let Some(name) = name.filter(|_| self.profiles.pod_groups()) else {

@@ -1,7 +1,7 @@
 use super::*;
 use serde_json::json;
 
-fn pod(name: &str, uid: &str, node: Option<&str>) -> Arc<Pod> {
+fn pod(name: &str, uid: &str, node: Option<&str>) -> Arc<TrimmedPod> {
     Arc::new(
         serde_json::from_value(json!({
             "metadata": { "name": name, "namespace": "default", "uid": uid },
@@ -46,7 +46,7 @@ pub(super) fn next(cache: &mut SchedulerCache, now: u64) -> Option<Action> {
 
 /// Fails the binding of pod `a`, and returns the resulting action as text.
 fn fail_binding_of_a(cache: &mut SchedulerCache, now: u64) -> String {
-    let pod = Arc::new(pod_info(&pod("a", "1", None)));
+    let pod = Arc::new(trimmed_pod_info(&pod("a", "1", None)));
     cache.binding_failed(at(now), &pod, "refused".into());
     describe(cache.actions.pop_front())
 }
@@ -130,14 +130,18 @@ fn updates_of_a_bound_pod_give_the_same_result_as_its_conversion() {
     ] {
         let mut object = serde_json::to_value(&*old).unwrap();
         object[part][field] = value;
-        let new: Arc<Pod> = Arc::new(serde_json::from_value(object).unwrap());
+        let new: Arc<TrimmedPod> = Arc::new(serde_json::from_value(object).unwrap());
         let change = Delta::Upsert {
             old: Some(old),
             new: new.clone(),
         };
         cache.pod_changed(at(1), change);
 
-        assert_eq!(*cache.placed[&uid(&new)].pod, pod_info(&new), "{field}");
+        assert_eq!(
+            *cache.placed[&uid(&new)].pod,
+            trimmed_pod_info(&new),
+            "{field}"
+        );
         old = new;
     }
     assert_eq!(cache.cluster.cpu().requested, [900]);

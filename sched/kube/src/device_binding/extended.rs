@@ -5,7 +5,7 @@
 use super::FINALIZER;
 use k8s_openapi::{
     api::{
-        core::v1::{Pod, PodExtendedResourceClaimStatus},
+        core::v1::PodExtendedResourceClaimStatus,
         resource::v1::{self as api, ResourceClaim},
     },
     apimachinery::pkg::apis::meta::v1::OwnerReference,
@@ -14,7 +14,7 @@ use kube::{
     Api, Client, ResourceExt,
     api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
 };
-use luthier_kube::{VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
+use luthier_kube::{TrimmedPod, VersionedField, rules::EXTENDED_CLAIM_ANNOTATION};
 use luthier_sched::{
     PodInfo,
     devices::{DeviceClaim, DeviceCount},
@@ -67,7 +67,7 @@ pub(super) fn new_claim(pod: &PodInfo, placeholder: &DeviceClaim) -> ResourceCla
     claim
 }
 
-pub(super) fn is_in_status(pod: &Pod) -> bool {
+pub(super) fn is_in_status(pod: &TrimmedPod) -> bool {
     let mut status = pod.status.iter();
     status.any(|status| status.extended_resource_claim_status.is_some())
 }
@@ -82,7 +82,7 @@ pub(super) async fn set_status(
         "metadata": { "uid": *pod.uid.0 },
         "status": { "extendedResourceClaimStatus": status },
     }));
-    let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
+    let pods = Api::<TrimmedPod>::namespaced(client.clone(), &pod.namespace);
     let params = PatchParams::default();
     pods.patch_status(&pod.name, &params, &patch).await?;
     Ok(())

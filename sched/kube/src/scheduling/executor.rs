@@ -12,13 +12,12 @@ use crate::{
     volume_binding::provision,
 };
 use futures::{TryFutureExt, future::try_join_all};
-use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
 };
 use luthier_env::Env;
-use luthier_kube::{ApiError, ObjectKey, PodGroup, Recorder, time, version_of};
+use luthier_kube::{ApiError, ObjectKey, PodGroup, Recorder, TrimmedPod, time, version_of};
 use luthier_sched::PodInfo;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -84,7 +83,7 @@ impl Executor {
                 let answer = self
                     .profiles
                     .extenders
-                    .call(&self.env, &self.caches, *request)
+                    .call(&self.env, &self.client, &self.caches, *request)
                     .await;
                 return Some(Box::new(move |cache, _| cache.extenders_responded(answer)));
             }
@@ -154,7 +153,7 @@ impl Executor {
     async fn bind(
         &self,
         assignment: &BindRequest,
-        object: &Pod,
+        object: &TrimmedPod,
         in_flight: &mut InFlight,
     ) -> Result<(), String> {
         let pod = &assignment.attempt.pod;
@@ -206,7 +205,7 @@ impl Executor {
     async fn wait_for_devices(
         &self,
         assignment: &BindRequest,
-        object: &Pod,
+        object: &TrimmedPod,
         reserved: &[Reserved],
     ) -> Result<(), String> {
         let profile = self.profile(object);
@@ -279,7 +278,7 @@ impl Executor {
     /// Returns the status patch for a failure, or `None` if the status is already up to date.
     fn status_for(
         &self,
-        pod: &Pod,
+        pod: &TrimmedPod,
         failure: &SchedulingFailure,
     ) -> Option<Patch<serde_json::Value>> {
         let mut conditions = pod
@@ -413,11 +412,11 @@ impl Executor {
         Ok(())
     }
 
-    fn pods(&self, pod: &PodInfo) -> Api<Pod> {
+    fn pods(&self, pod: &PodInfo) -> Api<TrimmedPod> {
         Api::namespaced(self.client.clone(), &pod.namespace)
     }
 
-    fn profile(&self, pod: &Pod) -> usize {
+    fn profile(&self, pod: &TrimmedPod) -> usize {
         self.profiles.find(scheduler_name(pod)).unwrap_or(0)
     }
 }

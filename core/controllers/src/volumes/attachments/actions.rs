@@ -12,11 +12,12 @@ use crate::{
     writer::DeleteOptions,
 };
 use k8s_openapi::api::{
-    core::v1::{AttachedVolume, Node, PersistentVolume, PersistentVolumeClaim, Pod},
+    core::v1::{AttachedVolume, Node, PersistentVolume, PersistentVolumeClaim},
     storage::v1::{VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec},
 };
 use kube::api::ObjectMeta;
 use luthier_core::Ctx;
+use luthier_kube::TrimmedPod;
 use std::sync::Arc;
 
 impl AttachDetachController {
@@ -165,7 +166,7 @@ impl AttachDetachController {
             return Ok(false);
         };
         let on_node = format!("spec.nodeName={}", attachment.spec.node_name);
-        let is_user = |pod: &Pod| users::needs(pod, &claim, &volume);
+        let is_user = |pod: &TrimmedPod| users::needs(pod, &claim, &volume);
         let pods = live::list_selected(self.writer.client(), namespace, &on_node, is_user).await?;
         Ok(!pods.is_empty())
     }

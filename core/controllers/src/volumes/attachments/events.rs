@@ -9,9 +9,9 @@ use super::{
     plan::{Placement, Step},
 };
 use crate::error::{Error, ErrorKind};
-use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use luthier_env::MonotonicTime;
+use luthier_kube::TrimmedPod;
 use std::time::Duration;
 
 /// The time after which a silent attacher is reported, and after which a warning is repeated.
@@ -101,7 +101,7 @@ impl AttachDetachController {
         placement: &Placement,
         wait: &mut Wait,
         now: MonotonicTime,
-        note_for: impl Fn(&Pod) -> String,
+        note_for: impl Fn(&TrimmedPod) -> String,
     ) {
         let recent = wait.warned.take().filter(|w| now - w.at < ATTACH_TIMEOUT);
         let mut notes = vec![];
@@ -123,7 +123,7 @@ fn failure(volume: &str, cause: &str) -> String {
 }
 
 /// Describes the `users` of a volume on other nodes to `pod`. It names none of another namespace.
-fn conflict(pod: &Pod, users: &[&Pod]) -> String {
+fn conflict(pod: &TrimmedPod, users: &[&TrimmedPod]) -> String {
     let neighbors = users
         .iter()
         .filter(|user| user.namespace() == pod.namespace());

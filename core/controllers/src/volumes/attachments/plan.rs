@@ -4,11 +4,9 @@
 
 use super::VolumeId;
 use crate::nodes::taints::{OUT_OF_SERVICE, readiness, taints_of};
-use k8s_openapi::api::{
-    core::v1::{Node, Pod},
-    storage::v1::VolumeAttachment,
-};
+use k8s_openapi::api::{core::v1::Node, storage::v1::VolumeAttachment};
 use kube::ResourceExt;
+use luthier_kube::TrimmedPod;
 use std::{sync::Arc, time::Duration};
 
 /// The time after which a volume that no pod needs is detached from an unready node that still
@@ -24,7 +22,7 @@ pub(super) struct Placement {
     pub(super) node_name: String,
     pub(super) node: Option<Arc<Node>>,
     /// The pods on the node that need the volume.
-    pub(super) pods: Vec<Arc<Pod>>,
+    pub(super) pods: Vec<Arc<TrimmedPod>>,
     /// The PersistentVolume through which they use it. Empty without pods.
     pub(super) volume_name: String,
     pub(super) attachment: Option<Arc<VolumeAttachment>>,

@@ -7,10 +7,15 @@ use crate::{
     pod_status::is_terminal,
     volumes::{claim_of, phase, unused_claims::holds, volume_named_by},
 };
-use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use luthier_kube::{TrimmedContainerStatus, TrimmedPod};
 
 /// Returns whether a pod needs `volume` on its node, through `claim`.
-pub(super) fn needs(pod: &Pod, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+pub(super) fn needs(
+    pod: &TrimmedPod,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> bool {
     let is_bound = phase(claim) == "Bound"
         && volume_named_by(claim) == volume.metadata.name.as_deref()
         && claim_of(volume).is_some_and(|reference| reference.uid == claim.metadata.uid);
@@ -18,12 +23,12 @@ pub(super) fn needs(pod: &Pod, claim: &PersistentVolumeClaim, volume: &Persisten
 }
 
 /// Returns whether a pod has ended, or is being deleted and has no container that may be running.
-pub(super) fn is_terminated(pod: &Pod) -> bool {
+pub(super) fn is_terminated(pod: &TrimmedPod) -> bool {
     if is_terminal(pod) {
         return true;
     }
 
-    let is_stopped = |container: &ContainerStatus| {
+    let is_stopped = |container: &TrimmedContainerStatus| {
         let state = container.state.as_ref();
         state.is_some_and(|state| state.terminated.is_some() || state.waiting.is_some())
     };

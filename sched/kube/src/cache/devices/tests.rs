@@ -3,7 +3,7 @@ use crate::{
     cache::tests::{at, describe, next, synced_cache, upsert},
     devices::tests::{one, pool},
 };
-use k8s_openapi::api::core::v1::Pod;
+use luthier_kube::TrimmedPod;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ fn object<T: DeserializeOwned>(name: &str, version: &str, spec: Value) -> Arc<T>
     Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap())
 }
 
-fn pod(name: &str, node: Option<&str>) -> Arc<Pod> {
+fn pod(name: &str, node: Option<&str>) -> Arc<TrimmedPod> {
     let claims = json!([{ "name": "c", "resourceClaimName": name }]);
     object(
         name,
@@ -85,7 +85,7 @@ fn placeholder_holds_its_device_until_the_created_claim_is_observed() {
     cache.device_class_changed(at(0), upsert(&class));
     cache.device_slice_changed(at(0), upsert(&object("n", "1", pool("n", &[0]))));
     let container = json!({ "name": "c", "resources": { "requests": { "x.io/gpu": "1" } } });
-    let pod = |name: &str| object::<Pod>(name, "1", json!({ "containers": [container] }));
+    let pod = |name: &str| object::<TrimmedPod>(name, "1", json!({ "containers": [container] }));
     for name in ["a", "b"] {
         cache.pod_changed(at(0), upsert(&pod(name)));
     }
