@@ -15,7 +15,7 @@ mod served;
 mod server_options;
 #[cfg(feature = "server")]
 mod start;
-#[cfg(feature = "operator")]
+
 pub use builder::Builder;
 
 use kube::Client;

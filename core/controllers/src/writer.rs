@@ -275,8 +275,7 @@ impl Writer {
         change: &(dyn Fn(&mut K) -> bool + Sync),
     ) -> Result<Response> {
         // A PUT would erase the fields that a trimmed pod lacks.
-        let is_pod = TypeId::of::<K>() == TypeId::of::<TrimmedPod>();
-        let must_patch = is_pod || self.missing.update.contains(&&*K::plural(&()));
+        let must_patch = is_trimmed::<K>() || self.missing.update.contains(&&*K::plural(&()));
         let mut copy = cached.clone();
         for left in (0..MAX_UPDATE_ATTEMPTS).rev() {
             let base = must_patch.then(|| value_of(&copy)).transpose()?;
@@ -312,7 +311,15 @@ impl Writer {
         let at = requests::<K>(object.namespace().as_deref());
         let name = object.name_any();
         let request = if let Some(base) = base {
-            let patch = Patch::Merge(merge_patch::conditional(&base, &value_of(object)?));
+            let patch = merge_patch::conditional(&base, &value_of(object)?);
+            if is_trimmed::<K>()
+                && let Some(field) = TrimmedPod::field_erased_by(&patch)
+            {
+                let why = format!("the patch would erase the uncached part of {field}");
+                return Err(Error::invalid("update", subject(object), why));
+            }
+
+            let patch = Patch::Merge(patch);
             match target {
                 Target::Object => at.patch(&name, &patch_params(), &patch),
                 Target::Subresource(s) => at.patch_subresource(s, &name, &patch_params(), &patch),
@@ -424,6 +431,10 @@ pub(crate) fn patch_params() -> PatchParams {
         field_manager: Some(FIELD_MANAGER.into()),
         ..Default::default()
     }
+}
+
+fn is_trimmed<K: Kind>() -> bool {
+    TypeId::of::<K>() == TypeId::of::<TrimmedPod>()
 }
 
 fn value_of<K: Kind>(object: &K) -> Result<Value> {

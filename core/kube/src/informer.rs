@@ -214,13 +214,12 @@ impl Informers {
             started: Mutex::default(),
             watches: Mutex::default(),
         };
-        let informers = Self {
+        Self {
             inner: Arc::new(inner),
             client,
-            omitted: BTreeMap::new(),
+            omitted: BTreeMap::from([(TypeId::of::<TrimmedPod>(), trimmed_pod::OMITTED.clone())]),
             packed: BTreeMap::new(),
-        };
-        informers.without_fields::<TrimmedPod>(trimmed_pod::dropped_paths())
+        }
     }
 
     /// Sets the result of [`client`](Self::client) for this handle and its clones, so that users

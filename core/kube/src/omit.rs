@@ -91,6 +91,17 @@ impl Omitted {
         Some(cutter.out)
     }
 
+    /// Returns a member that a merge patch replaces although all or some of it is omitted.
+    pub(crate) fn erased_by(&self, patch: &serde_json::Value) -> Option<&str> {
+        self.0.iter().find_map(|(name, rule)| {
+            let value = patch.get(name)?;
+            match rule {
+                Rule::Within(inner) if value.is_object() => inner.erased_by(value),
+                _ => Some(name.as_str()),
+            }
+        })
+    }
+
     fn rule(&self, name: &str) -> Option<&Rule> {
         let found = self.0.iter().find(|(other, _)| other == name);
         found.map(|(_, rule)| rule)

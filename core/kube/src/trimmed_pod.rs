@@ -8,6 +8,7 @@ mod part;
 #[cfg(test)]
 mod tests;
 
+use crate::omit::Omitted;
 use k8s_openapi::{
     Metadata, NamespaceResourceScope, Resource,
     api::core::v1 as api,
@@ -18,7 +19,10 @@ use k8s_openapi::{
 };
 use part::{Part, declare_part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+};
 
 /// A pod with only the fields that the built-in loops read. The set may change in any release.
 ///
@@ -36,7 +40,8 @@ use std::collections::BTreeMap;
 ///
 /// # Caveats
 /// It is serializable so that a cache can pack it and a writer can compute a patch. Replacing a
-/// pod with it, or patching a whole list of trimmed items, would erase the other fields.
+/// pod with it, or patching a whole list of trimmed items, would erase the other fields. Check a
+/// computed patch with [`field_erased_by`](Self::field_erased_by).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrimmedPod {
     /// The whole metadata.
@@ -157,12 +162,25 @@ declare_part! {
     trimmed {}
 }
 
-/// Returns the fields that a [`TrimmedPod`] lacks, as paths for
-/// [`Informers::without_fields`](crate::Informers::without_fields).
-pub(crate) fn dropped_paths() -> Vec<String> {
+/// The fields that a [`TrimmedPod`] lacks. A process may have thousands of informers, which share
+/// this value.
+pub(crate) static OMITTED: LazyLock<Arc<Omitted>> = LazyLock::new(|| {
     let mut paths = TrimmedPodSpec::dropped_paths("spec");
     paths.extend(TrimmedPodStatus::dropped_paths("status"));
-    paths
+
+    let mut omitted = Omitted::default();
+    for path in paths {
+        omitted.add(&path);
+    }
+    Arc::new(omitted)
+});
+
+impl TrimmedPod {
+    /// Returns a field that the merge patch of a trimmed pod would erase, if there is one. Such a
+    /// patch replaces each list that it names.
+    pub fn field_erased_by(patch: &serde_json::Value) -> Option<&'static str> {
+        OMITTED.erased_by(patch)
+    }
 }
 
 impl From<api::Pod> for TrimmedPod {

@@ -71,6 +71,16 @@ fn node_and_pod_at_rest_read_and_write_nothing_but_the_lease() {
 }
 
 #[test]
+fn built_in_loops_share_one_watch_of_pods() {
+    TestCluster::builder().with_nodes(0).run(1, async |c| {
+        c.sleep(secs(60)).await;
+        let watches = metric(&c, "apiserver_longrunning_requests", "WATCH", "pods").await?;
+        assert_eq!(watches, 1.0);
+        Ok(())
+    });
+}
+
+#[test]
 fn nodes_with_shared_caches_add_no_watch_and_see_each_change() {
     let builder = TestCluster::builder().with_nodes(8).with_shared_caches();
     builder.run(1, async |c| {

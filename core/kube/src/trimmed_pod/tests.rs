@@ -1,6 +1,7 @@
-use super::{TrimmedPod, dropped_paths};
-use crate::{indexed, key_of, omit::Omitted};
+use super::{OMITTED, TrimmedPod};
+use crate::{indexed, key_of};
 use luthier_core::Cache;
+use serde_json::json;
 
 /// A pod in which each field that is not kept contains the word `dropped`.
 const POD: &str = r#"{
@@ -30,12 +31,7 @@ fn decode(json: &str) -> TrimmedPod {
 
 #[test]
 fn dropped_paths_skip_exactly_the_fields_that_the_type_lacks() {
-    let mut omitted = Omitted::default();
-    for path in dropped_paths() {
-        omitted.add(&path);
-    }
-
-    let kept = omitted.cut(POD).unwrap();
+    let kept = OMITTED.cut(POD).unwrap();
     assert!(!kept.contains("dropped"), "{kept}");
     assert_eq!(decode(&kept), decode(POD));
 }
@@ -54,4 +50,17 @@ fn cache_of_trimmed_pods_is_indexed_by_node_and_claim() {
 
     assert_eq!(cache.by_index("node", "n1").len(), 1);
     assert_eq!(cache.by_index("luthier/claim", "shop/orders").len(), 1);
+}
+
+#[test]
+fn merge_patch_erases_only_where_it_replaces_a_trimmed_value() {
+    for (patch, erased) in [
+        (json!({"metadata": {"finalizers": []}}), None),
+        (json!({"status": {"conditions": [], "reason": null}}), None),
+        (json!({"spec": {"containers": []}}), Some("containers")),
+        (json!({"spec": {"volumes": null}}), Some("volumes")),
+        (json!({"status": null}), Some("status")),
+    ] {
+        assert_eq!(TrimmedPod::field_erased_by(&patch), erased, "{patch}");
+    }
 }
