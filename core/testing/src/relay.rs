@@ -12,8 +12,8 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use kube::Client;
-use luthier_env::Env;
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
+use luthier_env::{Cancel, Env};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink, split};
 
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
 pub(crate) type Answer = Result<Response<AnyBody>, BoxError>;
@@ -56,13 +56,39 @@ async fn splice(near: OnUpgrade, far: OnUpgrade) {
     }
 }
 
-/// Copies in both directions until both have ended.
-pub(crate) async fn join(
-    mut one: impl AsyncRead + AsyncWrite + Unpin,
-    mut other: impl AsyncRead + AsyncWrite + Unpin,
+/// Copies in both directions until both have ended. A side that has left takes no more output, but
+/// what it has sent still arrives.
+pub(crate) async fn join(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + AsyncWrite) {
+    let (mut from_one, mut to_one) = split(one);
+    let (mut from_other, mut to_other) = split(other);
+    let forth = Cancel::new();
+    let back = Cancel::new();
+    futures::future::join(
+        carry(&mut from_one, &mut to_other, &forth, &back),
+        carry(&mut from_other, &mut to_one, &back, &forth),
+    )
+    .await;
+}
+
+/// Copies one direction, and then cancels `ended`.
+async fn carry(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    ended: &Cancel,
+    opposite_ended: &Cancel,
 ) {
-    // After an error both ends are closed, which is how their users learn of it.
-    drop(copy_bidirectional(&mut one, &mut other).await);
+    let has_failed = copy(from, to).await.is_err();
+    drop(to.shutdown().await);
+    ended.cancel();
+
+    // A peer whose writes block may never read its input.
+    if has_failed {
+        let mut nowhere = sink();
+        luthier_env::select! {
+            () = opposite_ended.cancelled() => {}
+            _ = copy(from, &mut nowhere) => {}
+        }
+    }
 }
 
 pub(crate) fn erase_body<B>(body: B) -> AnyBody
@@ -70,4 +96,26 @@ where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     body.map_err(Into::into).boxed_unsync()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, duplex};
+
+    #[tokio::test(start_paused = true)]
+    async fn backend_that_writes_to_a_departed_client_gets_all_input() {
+        let (mut client, near) = duplex(100);
+        let (far, mut backend) = duplex(10);
+        client.write_all(&[7; 100]).await.unwrap();
+        drop(client);
+
+        let mut input = Vec::new();
+        let write_then_read = async {
+            backend.write_all(&[0; 100]).await.unwrap();
+            backend.read_to_end(&mut input).await.unwrap();
+        };
+        futures::join!(join(near, far), write_then_read);
+        assert_eq!(input, [7; 100]);
+    }
 }

@@ -139,6 +139,11 @@ impl Connection<'_> {
     }
 
     fn relay(&self, response: http::Response<Incoming>) -> ApiResponse {
-        exchange::relay(&self.cx.env, &self.input, response)
+        let delivery_timeout = if self.request.info.subresource == "exec" {
+            exchange::EXEC_DELIVERY_TIMEOUT
+        } else {
+            exchange::DELIVERY_TIMEOUT
+        };
+        exchange::relay(&self.cx.env, &self.input, response, delivery_timeout)
     }
 }

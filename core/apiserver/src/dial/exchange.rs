@@ -32,11 +32,21 @@ const STRIPPED_HEADERS: [&str; 9] = [
 /// does not read holds a few of them.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
 
+/// The time that a backend gets to read the rest from a client whose connection has failed.
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for the command of an exec: the idle timeout of Kubernetes' streaming server.
+pub(crate) const EXEC_DELIVERY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 
 /// Passes a response on to the client. After an upgrade both connections are joined, byte for
 /// byte.
-pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) -> ApiResponse {
+pub(crate) fn relay(
+    env: &Env,
+    input: &Input,
+    mut response: Response<Incoming>,
+    delivery_timeout: Duration,
+) -> ApiResponse {
     let code = response.status();
     let headers = end_to_end_headers(response.headers());
     if code != StatusCode::SWITCHING_PROTOCOLS {
@@ -56,7 +66,7 @@ pub(crate) fn relay(env: &Env, input: &Input, mut response: Response<Incoming>) 
         };
         let Ok(near) = near.await else { return };
         luthier_env::select! {
-            () = splice(&clock, TokioIo::new(near), TokioIo::new(far)) => {}
+            () = splice(&clock, TokioIo::new(near), TokioIo::new(far), delivery_timeout) => {}
             () = closing.cancelled() => {}
         }
     };

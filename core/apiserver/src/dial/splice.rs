@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// After the backend's end, a client that sends nothing in one such period is disconnected.
 const LINGER_PERIOD: Duration = Duration::from_secs(300);
-/// The time that a backend gets to read the rest from a client whose connection has failed.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The output for a client that has left, after which its backend is disconnected.
+const MAX_DISCARDED_BYTES: u64 = 256 << 20;
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// The reason why a copy has ended.
@@ -27,10 +27,12 @@ enum End {
 /// The client's socket outlives the backend's. A slow client may have megabytes left to read, and
 /// the kernel would discard them if one of its pings arrived at a closed socket. Likewise the
 /// backend's socket outlives the client's, so that its output does not cost it the end of an upload.
+/// It gets `delivery_timeout` to read the rest.
 pub(super) async fn splice(
     env: &Env,
     client: impl AsyncRead + AsyncWrite,
     backend: impl AsyncRead + AsyncWrite,
+    delivery_timeout: Duration,
 ) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_backend, mut to_backend) = tokio::io::split(backend);
@@ -53,7 +55,8 @@ pub(super) async fn splice(
     let down = async {
         if copy(&mut from_backend, &mut to_client, || ()).await == End::WriteFailed {
             client_failed.cancel();
-            copy(&mut from_backend, &mut tokio::io::sink(), || ()).await;
+            let mut rest = (&mut from_backend).take(MAX_DISCARDED_BYTES);
+            copy(&mut rest, &mut tokio::io::sink(), || ()).await;
             return;
         }
         let _ = to_client.shutdown().await;
@@ -72,7 +75,7 @@ pub(super) async fn splice(
     };
     let undelivered = async {
         client_failed.cancelled().await;
-        env.sleep(DELIVERY_TIMEOUT).await;
+        env.sleep(delivery_timeout).await;
     };
     luthier_env::select! {
         () = undelivered => {}
@@ -106,6 +109,26 @@ mod tests {
     use super::*;
     use tokio::io::duplex;
 
+    const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3600);
+
+    #[tokio::test(start_paused = true)]
+    async fn backend_that_writes_without_end_to_a_departed_client_is_dropped() {
+        let env = Env::simulated(1);
+        let (client, near) = duplex(10);
+        let (far, mut backend) = duplex(1 << 20);
+        drop(client);
+
+        let chunk = vec![0; 1 << 20];
+        let write = async {
+            let mut written = 0;
+            while backend.write_all(&chunk).await.is_ok() {
+                written += chunk.len() as u64;
+                assert!(written < 2 * MAX_DISCARDED_BYTES);
+            }
+        };
+        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), write);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn client_that_pings_a_closed_backend_gets_all_output_and_is_dropped_once_silent() {
         let env = Env::simulated(1);
@@ -123,7 +146,8 @@ mod tests {
             assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
             env.now()
         };
-        let ((), last_ping) = futures::join!(splice(&env, near, far), read_slowly);
+        let ((), last_ping) =
+            futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), read_slowly);
         assert!((LINGER_PERIOD..=2 * LINGER_PERIOD).contains(&(env.now() - last_ping)));
     }
 
@@ -140,7 +164,7 @@ mod tests {
             backend.write_all(b"late").await.unwrap();
             backend.shutdown().await.unwrap();
         };
-        futures::join!(splice(&env, near, far), respond);
+        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), respond);
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert_eq!(response, "late");
@@ -158,9 +182,10 @@ mod tests {
         let mut input = Vec::new();
         let write_then_read = async {
             backend.write_all(&[0; 100]).await.unwrap();
+            env.sleep(DELIVERY_TIMEOUT / 2).await;
             backend.read_to_end(&mut input).await.unwrap();
         };
-        futures::join!(splice(&env, near, far), write_then_read);
+        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), write_then_read);
         assert_eq!(input, [7; 100]);
         assert!(env.now() - begun < 2 * DELIVERY_TIMEOUT);
     }

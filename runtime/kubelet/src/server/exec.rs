@@ -224,8 +224,7 @@ async fn over_websocket(
     options: StreamOptions,
 ) {
     let Session { input, mut output } = session;
-    let (send, mut receive) = socket.split();
-    let mut client = WebSocketClient::new(send, protocol);
+    let (mut client, mut receive) = WebSocketClient::split(socket, protocol);
     let detached = Cancel::new();
     let up = async {
         while let Some(Ok(frame)) = receive.next().await {

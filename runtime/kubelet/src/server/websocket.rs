@@ -1,5 +1,6 @@
 //! WebSocket upgrades, and tunnelling of other protocols through a WebSocket.
 
+mod outgoing;
 mod pieces;
 
 use super::{Body, HandlerResult, bad_request};
@@ -10,6 +11,7 @@ use http_body_util::Empty;
 use hyper::{body::Incoming, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
+use outgoing::Outgoing;
 use pieces::MAX_PIECE_BYTES;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, Join, WriteHalf};
 use tokio_tungstenite::{
@@ -21,7 +23,8 @@ use tokio_tungstenite::{
     },
 };
 
-pub(super) type Socket = WebSocketStream<Join<DuplexStream, WriteHalf<TokioIo<Upgraded>>>>;
+pub(super) type Socket =
+    WebSocketStream<Join<DuplexStream, Outgoing<WriteHalf<TokioIo<Upgraded>>>>>;
 
 /// Returns the subprotocols that the client offers, or `None` if it requests no WebSocket upgrade.
 pub(super) fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
@@ -85,7 +88,7 @@ async fn serve<F: Future<Output = ()>>(
     };
 
     let config = WebSocketConfig::default().read_buffer_size(MAX_PIECE_BYTES);
-    let io = tokio::io::join(near, write);
+    let io = tokio::io::join(near, Outgoing::new(write));
     let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     luthier_env::select! {
         () = work(socket) => {}

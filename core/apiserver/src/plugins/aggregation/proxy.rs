@@ -102,7 +102,12 @@ impl Aggregator {
         if request.info.verb != "watch" && request.info.subresource.is_empty() {
             response = response.map(|body| until_idle(&cx.env, body, Bytes::new()));
         }
-        Ok(exchange::relay(&cx.env, &input, response))
+        Ok(exchange::relay(
+            &cx.env,
+            &input,
+            response,
+            exchange::DELIVERY_TIMEOUT,
+        ))
     }
 }
 

@@ -11,13 +11,22 @@ use luthier_env::Env;
 use luthier_runtime::{Output, Outputs, Session};
 use std::time::Duration;
 
-/// The time for which a broken connection or an attach is kept for a process to read its input.
-pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The idle timeout of Kubernetes' streaming server.
+const EXEC_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The output of a command that is discarded at full speed.
 const UNTHROTTLED_BYTES: usize = 256 << 20;
 /// The pause after each further message, so that a forgotten `yes` does not occupy the agent.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Returns the time for which a broken connection is kept for a process to read its input.
+pub(super) fn delivery_timeout(kind: Kind) -> Duration {
+    match kind {
+        Kind::Exec => EXEC_TIMEOUT,
+        Kind::AttachUntilExit | Kind::AttachUntilEndOfInput => ATTACH_TIMEOUT,
+    }
+}
 
 /// Takes a session to its end on a task of its own, so that the connection can be closed.
 pub(super) fn finish(env: &Env, session: Session, options: StreamOptions) {
@@ -37,7 +46,7 @@ async fn run(env: Env, session: Session, options: StreamOptions) {
         if options.kind == Kind::Exec {
             end_input.await;
             std::future::pending::<()>().await;
-        } else if env.timeout(DELIVERY_TIMEOUT, end_input).await.is_err() {
+        } else if env.timeout(ATTACH_TIMEOUT, end_input).await.is_err() {
             tracing::debug!("a container has not read the input of a client that has left");
         }
     };

@@ -3,7 +3,10 @@
 use super::{Kind, StreamOptions, abandoned};
 use crate::server::{HEARTBEAT_PERIOD, spdy, websocket};
 use bytes::Bytes;
-use futures::{SinkExt, stream::SplitSink};
+use futures::{
+    SinkExt, StreamExt,
+    stream::{SplitSink, SplitStream},
+};
 use luthier_env::{Cancel, Env};
 use luthier_runtime::{Input, Output, Outputs};
 use luthier_streams::{Channel, Message, Outcome, Subprotocol, TerminalSize, spdy::StreamId};
@@ -52,7 +55,7 @@ pub(super) async fn handle_input(
 ///
 /// # Errors
 /// The connection to the client is broken. The error is returned only after
-/// [`abandoned::DELIVERY_TIMEOUT`] or the process's exit, so that the caller can meanwhile pass on
+/// [`abandoned::delivery_timeout`] or the process's exit, so that the caller can meanwhile pass on
 /// the input that it has received.
 pub(super) async fn copy_output(
     env: &Env,
@@ -64,7 +67,8 @@ pub(super) async fn copy_output(
     let written = write_output(env, output, options, client, detached).await;
     if written.is_err() {
         let discarded = abandoned::discard_output(env, output, options.kind);
-        let _ = env.timeout(abandoned::DELIVERY_TIMEOUT, discarded).await;
+        let timeout = abandoned::delivery_timeout(options.kind);
+        let _ = env.timeout(timeout, discarded).await;
     }
     written
 }
@@ -128,15 +132,32 @@ pub(super) struct WebSocketClient {
     sink: SplitSink<websocket::Socket, Frame>,
     protocol: Subprotocol,
     bytes_since_pong: usize,
+    write_failed: Cancel,
 }
 
 impl WebSocketClient {
-    pub(super) fn new(sink: SplitSink<websocket::Socket, Frame>, protocol: Subprotocol) -> Self {
-        Self {
+    /// Splits a socket. Its receiving side goes on after a write has failed.
+    pub(super) fn split(
+        mut socket: websocket::Socket,
+        protocol: Subprotocol,
+    ) -> (Self, SplitStream<websocket::Socket>) {
+        let write_failed = socket.get_mut().writer_mut().divert_errors();
+        let (sink, frames) = socket.split();
+        let client = Self {
             sink,
             protocol,
             bytes_since_pong: 0,
+            write_failed,
+        };
+        (client, frames)
+    }
+
+    async fn send(&mut self, frame: Frame) -> io::Result<()> {
+        self.sink.send(frame).await.map_err(io::Error::other)?;
+        if self.write_failed.is_cancelled() {
+            return Err(io::ErrorKind::BrokenPipe.into());
         }
+        Ok(())
     }
 }
 
@@ -153,14 +174,13 @@ impl Client for WebSocketClient {
         } else {
             Frame::Binary(payload)
         };
-        self.sink.send(frame).await.map_err(io::Error::other)
+        self.send(frame).await
     }
 
     /// Sends an unsolicited pong (RFC 6455, section 5.5.3).
     async fn heartbeat(&mut self) -> io::Result<()> {
         self.bytes_since_pong = 0;
-        let sent = self.sink.send(Frame::Pong(Bytes::new())).await;
-        sent.map_err(io::Error::other)
+        self.send(Frame::Pong(Bytes::new())).await
     }
 
     async fn finish(&mut self) -> io::Result<()> {

@@ -50,6 +50,7 @@ async fn send_and_leave(node: &TestNode, api: &KubeletServer, path: &str, depart
 
     let mut socket = websocket(node, api, path, PROTOCOL).await;
     for _ in 0..MESSAGES {
+        socket.send(Frame::Ping(Bytes::new())).await.unwrap();
         socket.send(Frame::binary("\0x")).await.unwrap();
     }
     if matches!(departure, Departure::CloseFrame) {
@@ -71,13 +72,29 @@ async fn write_then_read(peer: &mut SessionPeer) -> Vec<u8> {
     input
 }
 
-#[tokio::test(start_paused = true)]
-async fn input_of_a_client_that_has_left_is_delivered_and_only_an_exec_runs_on() {
+async fn start_with_peers() -> (TestNode, KubeletServer, mpsc::Receiver<SessionPeer>) {
     let (node, _) = start_node().await;
-    let (sender, mut peers) = mpsc::channel(1);
+    let (sender, peers) = mpsc::channel(1);
     let mut context = node.agent.server_context();
     context.runtime = Arc::new(Wrapped(WithPeers(node.runtime.clone(), sender)));
-    let api = KubeletServer::new(context.into());
+    (node, KubeletServer::new(context.into()), peers)
+}
+
+#[tokio::test(start_paused = true)]
+async fn exec_without_stdin_is_held_until_its_exit_after_the_client_has_left() {
+    let (node, api, mut peers) = start_with_peers().await;
+    drop(websocket(&node, &api, "/exec/ns/a/c?command=x&output=1", "").await);
+    let peer = peers.recv().await.unwrap();
+    node.after(700.0).await;
+
+    peer.output.send(Output::End(Ok(0))).await.unwrap();
+    node.after(1.0).await;
+    assert!(peer.output.is_closed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn input_of_a_client_that_has_left_is_delivered_and_only_an_exec_runs_on() {
+    let (node, api, mut peers) = start_with_peers().await;
 
     for (path, runs_on) in [
         ("/exec/ns/a/c?command=x&input=1&output=1", true),
@@ -91,7 +108,7 @@ async fn input_of_a_client_that_has_left_is_delivered_and_only_an_exec_runs_on()
         ] {
             send_and_leave(&node, &api, path, departure).await;
             let mut peer = peers.recv().await.unwrap();
-            node.after(4.0).await;
+            node.after(if runs_on { 700.0 } else { 4.0 }).await;
 
             let input = node
                 .env
