@@ -12,7 +12,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const MIN_GENERATED_BYTES: usize = 16;
+/// The lengths of containers' IDs, layers' names, static pods' UIDs and digests.
+const ID_DIGITS: [usize; 4] = [16, 24, 32, 64];
+const UUID_GROUP_DIGITS: [usize; 5] = [8, 4, 4, 4, 12];
 
 /// Returns whether both paths lead to one file, through whatever links and mounts.
 ///
@@ -71,11 +73,16 @@ pub fn readable_entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use
     listed.flatten().map(|entry| entry.path())
 }
 
-/// Returns whether `name` has the form of a UID, a container's ID or a digest: 16 or more hex digits
-/// and hyphens. A search for leftovers uses it to skip the user's files.
+/// Returns whether `name` is a UUID, or has 16, 24, 32 or 64 hex digits. A search for leftovers uses
+/// it to skip the user's files.
 pub fn is_generated_name(name: impl AsRef<OsStr>) -> bool {
     let bytes = name.as_ref().as_encoded_bytes();
-    bytes.len() >= MIN_GENERATED_BYTES && bytes.iter().all(|b| b.is_ascii_hexdigit() || *b == b'-')
+    let is_hex = |part: &[u8]| part.iter().all(u8::is_ascii_hexdigit);
+    if is_hex(bytes) {
+        return ID_DIGITS.contains(&bytes.len());
+    }
+    let groups = bytes.split(|byte| *byte == b'-');
+    groups.clone().all(is_hex) && groups.map(<[u8]>::len).eq(UUID_GROUP_DIGITS)
 }
 
 #[cfg(test)]
@@ -104,6 +111,7 @@ mod tests {
         let uid = "6f1c2a34-0b5d-4e6f-8a7b-9c0d1e2f3a4b";
         assert!(is_generated_name(uid));
         assert!(!is_generated_name(format!("{uid}.bak")));
-        assert!(!is_generated_name("2026-01-01"));
+        assert!(!is_generated_name("2026-01-01-12-00-00"));
+        assert!(!is_generated_name("20260101120000000"));
     }
 }

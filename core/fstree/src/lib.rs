@@ -70,7 +70,7 @@ pub use amount::Usage;
 pub use event::{Entry, Event, Next};
 pub use inspect::{entries, is_generated_name, is_same_file, is_vacant, names, readable_entries};
 pub use mounts::{Mount, MountTable};
-pub use prune::remove_matching;
+pub use prune::{final_name, remove_matching, remove_special_files};
 #[cfg(not(target_os = "linux"))]
 pub use without_linux::{
     attributes, copy, copy_data, is_mount_point, is_shared_with_group, remove, share_with_group,

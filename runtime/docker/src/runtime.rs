@@ -105,7 +105,7 @@ impl DockerRuntime {
             engine.cgroups.remove("")?;
             let volumes = options.directory.join("volumes");
             luthier_fstree::remove_matching(&volumes, crate::images::is_volume_name)?;
-            luthier_fstree::remove(options.cdi_nodes())?;
+            luthier_fstree::remove_special_files(&options.cdi_nodes(), 1)?;
             fs::remove_file(options.directory.join("runtime.json"))
         };
         engine.blocking("purge", &subject, finish).await

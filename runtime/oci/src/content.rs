@@ -325,7 +325,7 @@ impl ContentStore {
         for entry in fs::read_dir(self.root.join("images"))? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let id = name.split_once(".json").map(|(id, _)| id);
+            let id = luthier_fstree::final_name(&name).strip_suffix(".json");
             if !id.is_some_and(luthier_fstree::is_generated_name) {
                 continue;
             }
@@ -426,6 +426,8 @@ mod tests {
         fs::create_dir(&leftover).unwrap();
         let foreign = [
             "images/notes.json",
+            "images/0123456789abcdef.json.bak",
+            "ingest/work-notes/notes",
             "layers/mine/notes",
             "volumes/mine/notes",
         ]

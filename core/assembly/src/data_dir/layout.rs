@@ -6,7 +6,7 @@
 
 use super::proof::{
     Pattern,
-    Proof::{self, Begins, Beside, Content, Holds, Json, Socket, Stored},
+    Proof::{self, Begins, Beside, Content, Holds, Json, Socket, SpecialFiles, Stored},
     begins,
 };
 use Part::{Directory, Docker, Images, Namespaces, Network, Server, Shared, Worker};
@@ -43,13 +43,17 @@ pub(super) const KEYS: [&str; 3] = [
     "pki/sealing-key.pem",
     "pki/token-key.pem",
 ];
-/// The files that count with any mode, like the [`KEYS`]: a user may write them, or the umask applies.
-pub(super) const OF_ANY_MODE: [Pattern; 6] = [
+/// The files that count with any mode: a user writes or restores them, or the umask has applied.
+pub(super) const OF_ANY_MODE: &[Pattern] = &[
     "*/lock",
+    "agent/agent-id",
     "lock-gate",
     "node-name",
     "node-takeover",
-    "pki/rotate",
+    "pki/*.pem",
+    "pki/node-*",
+    "pki/rotate*",
+    "pki/serv*",
     "store/*",
 ];
 /// The default directory of local volumes.
@@ -57,7 +61,7 @@ pub(super) const VOLUMES: &str = "storage";
 
 const BLANK: Proof = Begins(&[]);
 const CREDENTIALS: Proof = Content(is_certificate_with_key);
-const GENERATED: Proof = Holds(&["##", "##*.new"]);
+const GENERATED: Proof = Holds(&["@"]);
 const HEADER: Proof = Begins(&["luthier-"]);
 const HEX: Proof = Content(|text| is_hex_or(text, "-"));
 const SNAPSHOT: Proof = Begins(&["LUTHSNAP"]);
@@ -67,8 +71,11 @@ const PEM: Proof = Begins(&["-----BEGIN "]);
 const RAFT: Proof = Content(|text| text.get(1..).is_some_and(|rest| begins(rest, "LUTH")));
 const URLS: Proof = Begins(&["https://"]);
 
-const OF_AGENT: Proof = Beside(&["agent/agent-id", "agent/pods"], &Holds(&["*"]));
-const OF_DOCKER: Proof = Beside(&["docker/runtime.json"], &Holds(&["*"]));
+const OF_AGENT: Proof = Beside(
+    &["agent/agent-id", "agent/pods"],
+    &SpecialFiles(&["kubernetes.io"]),
+);
+const OF_DOCKER: Proof = Beside(&["docker/runtime.json"], &SpecialFiles(&[]));
 const NODE_TRACES: &[Pattern] = &["agent/*", "node-takeover", "pki/kubelet-*", "pki/node-*"];
 const SERVER_TRACES: &[Pattern] = &["datastore", "pki/admin.pem", "store/identity"];
 
@@ -109,7 +116,11 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("store/state-#", Shared, RAFT),
     ("store/state-#.new", Shared, RAFT),
     ("store/arriving-*.new", Shared, RAFT),
-    ("store.restoring", Shared, Holds(&["state-#*"])),
+    // An interrupted restore of an earlier release.
+    ("store.restoring/identity*", Shared, RAFT),
+    ("store.restoring/log-#*", Shared, RAFT),
+    ("store.restoring/state-#*", Shared, RAFT),
+    ("store.restoring/lock", Shared, Beside(&["store.restoring/*"], &BLANK)),
 
     ("admin/etcd.sock", Server, Socket),
     ("admin/peers.sock", Server, Socket),
@@ -135,7 +146,7 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("agent/device-claims", Worker, HEADER),
     ("agent/device-plugins", Shared, OF_AGENT),
     ("agent/disks", Worker, GENERATED),
-    ("agent/logs", Worker, Holds(&["*_*_#"])),
+    ("agent/logs", Worker, Holds(&["*_*_@"])),
     ("agent/plugins", Shared, OF_AGENT),
     ("agent/plugins_registry", Shared, OF_AGENT),
     ("agent/pod-resources", Shared, OF_AGENT),
@@ -153,18 +164,18 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("storage/pvc-#_*", Shared, Stored),
 
     ("containers/containers", Images, GENERATED),
-    ("containers/images", Images, Holds(&["##.json*"])),
-    ("containers/ingest", Images, Holds(&["work-*", "trash-*", "probe", "*#*"])),
-    ("containers/layers", Images, Holds(&["##", TEMPORARY])),
+    ("containers/images", Images, Holds(&["@.json"])),
+    ("containers/ingest", Images, Holds(&["work-%", "trash-%", "probe", "@", "image.json", "plain.tar"])),
+    ("containers/layers", Images, Holds(&["@", TEMPORARY])),
     ("containers/volumes", Images, GENERATED),
     ("cri.json", Worker, Json("\"confDir\"")),
-    ("cri/cdi", Shared, Beside(&["cri.json"], &Holds(&["*"]))),
+    ("cri/cdi", Shared, Beside(&["cri.json"], &SpecialFiles(&[]))),
     ("cri/pulls-v1.json", Worker, Json("\"private\"")),
     ("docker/runtime.json", Docker, NAMED),
     ("docker/cdi", Docker, OF_DOCKER),
     ("docker/containers", Docker, Beside(&["docker/runtime.json"], &GENERATED)),
     ("docker/images.json", Docker, Json("\"images\"")),
-    ("docker/volumes", Docker, Beside(&["docker/runtime.json"], &Holds(&["sha*-##", "luthier_*"]))),
+    ("docker/volumes", Docker, Beside(&["docker/runtime.json"], &Holds(&["sha256-@", "luthier_export_@"]))),
 
     ("cni/lock", Shared, BLANK),
     ("cni/options", Network, Json("\"conf_dir\"")),
@@ -173,9 +184,9 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("network/dns-records", Network, NAMED),
     ("network/dns-records.custom", Network, NAMED),
     ("network/firewalld", Network, NAMED),
-    ("network/ipam", Network, Holds(&["leases*", "lock"])),
-    ("network/mesh", Network, Holds(&["wireguard-key.json*", "peers.json*", "*.sock"])),
-    ("network/policy", Network, Holds(&["sandboxes.json*"])),
+    ("network/ipam", Network, Holds(&["leases", "lock"])),
+    ("network/mesh", Network, Holds(&["wireguard-key.json", "peers.json", "status.sock"])),
+    ("network/policy", Network, Holds(&["sandboxes.json"])),
     ("network/state", Network, NAMED),
     ("network-policy/sandboxes.json", Worker, Begins(&["[\"luthier-"])),
 

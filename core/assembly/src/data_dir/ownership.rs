@@ -64,7 +64,7 @@ struct Candidate {
 impl Candidate {
     /// Returns whether this is a regular file that is Luthier's neither by its mode nor by a header.
     fn is_look_alike(&self, root: &Path) -> bool {
-        let mut exempt = OF_ANY_MODE.into_iter().chain(KEYS);
+        let mut exempt = OF_ANY_MODE.iter();
         if self.part == Part::Directory || exempt.any(|pattern| fits(pattern, &self.path)) {
             return false;
         }

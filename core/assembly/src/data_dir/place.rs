@@ -37,7 +37,7 @@ use std::{
 use users::{NODE_DIR, Use, Users};
 
 /// The entries that exist until a purge, and whose counterparts on the machine end with a reboot.
-const KERNEL_TRACES: [&str; 3] = ["runtimes", "namespaces", "network/ipam"];
+const KERNEL_TRACES: [&str; 3] = ["runtimes", "namespaces", "network/ipam/lock"];
 /// The same for the containers of a daemon, which outlast a reboot.
 const DAEMON_TRACES: [&str; 2] = ["cri.json", "docker/runtime.json"];
 /// The way to take an original out of its copy's sight, which can be undone.

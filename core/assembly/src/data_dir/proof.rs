@@ -6,8 +6,8 @@ use std::{fs::File, io::Read, os::unix::fs::FileTypeExt, path::Path};
 const MAX_TESTED_BYTES: u64 = 32 << 10;
 const MIN_GENERATED_DIGITS: usize = 8;
 
-/// A name or a relative path. In its last name, `*` stands for any text, and `#` for a generated
-/// part: eight or more hex digits and hyphens.
+/// A name or a relative path. In its last name, `*` stands for any text, `%` for a number, `@` for
+/// a UUID or a hex ID, and `#` for eight or more hex digits and hyphens.
 pub(super) type Pattern = &'static str;
 
 /// The evidence that Luthier made a file. One that was emptied or cut short still has it.
@@ -21,6 +21,9 @@ pub(super) enum Proof {
     Content(fn(&str) -> bool),
     /// A directory with an entry that fits one of these names.
     Holds(&'static [Pattern]),
+    /// A directory for sockets or device nodes, with any entry. Those hold no data and count as
+    /// Luthier's, as do the entries with these names.
+    SpecialFiles(&'static [Pattern]),
     Socket,
     /// A weak proof, which counts only if one of these paths is Luthier's.
     Beside(&'static [Pattern], &'static Proof),
@@ -38,7 +41,8 @@ impl Proof {
             Self::Begins(all) => has_text(&|text| all.iter().any(|start| begins(text, start))),
             Self::Json(part) => has_text(&|text| is_object_with(text, part)),
             Self::Content(test) => has_text(&test),
-            Self::Holds(all) => names(path).any(|name| all.iter().any(|one| fits(one, &name))),
+            Self::Holds(all) => names(path).any(|name| is_own_entry(all, &name)),
+            Self::SpecialFiles(_) => names(path).next().is_some(),
             Self::Socket => path
                 .metadata()
                 .is_ok_and(|found| found.file_type().is_socket()),
@@ -53,7 +57,7 @@ impl Proof {
     pub(super) fn own_entries(self) -> Option<&'static [Pattern]> {
         match self {
             Self::Beside(_, proof) => proof.own_entries(),
-            Self::Holds(all) => Some(all),
+            Self::Holds(all) | Self::SpecialFiles(all) => Some(all),
             _ => None,
         }
     }
@@ -61,7 +65,7 @@ impl Proof {
     pub(super) fn is_of_directory(self) -> bool {
         match self {
             Self::Beside(_, proof) => proof.is_of_directory(),
-            other => matches!(other, Self::Holds(_) | Self::Stored),
+            other => matches!(other, Self::Holds(_) | Self::SpecialFiles(_) | Self::Stored),
         }
     }
 }
@@ -74,6 +78,12 @@ pub(super) fn begins(text: &str, start: &str) -> bool {
 /// Returns whether `name` fits a [`Pattern`].
 pub(super) fn fits(pattern: &str, name: &str) -> bool {
     fits_bytes(pattern.as_bytes(), name.as_bytes())
+}
+
+/// Returns whether `name` fits one of `patterns`, or is the temporary name of a file that does.
+pub(super) fn is_own_entry(patterns: &[Pattern], name: &str) -> bool {
+    let name = luthier_fstree::final_name(name);
+    patterns.iter().any(|pattern| fits(pattern, name))
 }
 
 /// Returns the names in a directory. What cannot be listed is not Luthier's to touch.
@@ -104,6 +114,14 @@ fn fits_bytes(pattern: &[u8], name: &[u8]) -> bool {
     match pattern {
         [] => name.is_empty(),
         [b'*', rest @ ..] => (0..=name.len()).any(|taken| fits_bytes(rest, &name[taken..])),
+        [b'%', rest @ ..] => {
+            let digits = name.iter().take_while(|b| b.is_ascii_digit()).count();
+            digits > 0 && fits_bytes(rest, &name[digits..])
+        }
+        [b'@', rest @ ..] => (0..=name.len()).any(|taken| {
+            fits_bytes(rest, &name[taken..])
+                && str::from_utf8(&name[..taken]).is_ok_and(luthier_fstree::is_generated_name)
+        }),
         [b'#', rest @ ..] => {
             let digits = name
                 .iter()

@@ -324,7 +324,8 @@ pub(super) async fn purge(env: &Env, options: &PodNetworkOptions, sysctls: Recor
     if matches!(Saved::read(&state), Err(e) if matches!(e.kind, ErrorKind::Corrupt(_))) {
         fs::remove_file(&state).map_err(|e| Error::io("remove", state.display().to_string(), e))?;
     }
-    luthier_fstree::remove(&leases)
+    let is_own = |name: &str| matches!(luthier_fstree::final_name(name), "leases" | "lock");
+    luthier_fstree::remove_matching(&leases, is_own)
         .map_err(|e| Error::io("remove", leases.display().to_string(), e))?;
     table.and(routes)
 }

@@ -48,6 +48,9 @@ impl Lease {
         for entry in fs::read_dir(ingest)? {
             let entry = entry?;
             let (path, name) = (entry.path(), entry.file_name());
+            if !name.to_str().is_some_and(is_own) {
+                continue;
+            }
             let work = name.to_string_lossy().starts_with(WORK);
             let surveyed = || -> io::Result<()> {
                 if !entry.file_type()?.is_dir() {
@@ -115,6 +118,14 @@ impl Drop for Lease {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a work directory");
         }
     }
+}
+
+/// Returns whether any release gives this name to an entry of `ingest`.
+fn is_own(name: &str) -> bool {
+    let number = name.strip_prefix(WORK).or_else(|| name.strip_prefix(TRASH));
+    number.is_some_and(|number| number.parse::<u64>().is_ok())
+        || matches!(name, "probe" | "image.json" | "plain.tar")
+        || luthier_fstree::is_generated_name(name)
 }
 
 fn unused(ingest: &Path, prefix: &str) -> PathBuf {

@@ -6,7 +6,7 @@ use crate::{
     data_dir::{
         explain,
         layout::{INPUTS, LAYOUT, Part, TEMPORARY, VOLUMES},
-        proof::{Pattern, Proof, fits},
+        proof::{Pattern, Proof, fits, is_own_entry},
     },
 };
 use luthier_env::lock;
@@ -17,6 +17,9 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+/// The depth to which the folders of plugins are searched for sockets.
+const MAX_SOCKET_LEVELS: usize = 8;
 
 impl DataDir {
     /// Deletes the files that Luthier has created here, volumes included, and then the directory if
@@ -130,14 +133,12 @@ impl Ownership {
                 continue;
             }
             let is_empty = fs::read_dir(&whole).is_ok_and(|mut entries| entries.next().is_none());
-            // A directory at the top level is a staging area, and is removed whole.
-            let own_entries = proof.own_entries().filter(|_| path.contains('/'));
-            if let Some(patterns) = own_entries
+            if let Some(patterns) = proof.own_entries()
                 && self.owns(&path)
                 && whole.is_dir()
             {
                 if !is_linked(&whole) {
-                    remove_entries(&whole, patterns).map_err(|e| explain(&whole, &e))?;
+                    remove_entries(&whole, proof, patterns).map_err(|e| explain(&whole, &e))?;
                     self.record.owned.remove(&path);
                 }
             } else if self.owns(&path) || (is_empty && !path.starts_with(VOLUMES)) {
@@ -176,9 +177,13 @@ fn is_linked(path: &Path) -> bool {
     path.ancestors().take(2).any(Path::is_symlink)
 }
 
-/// Removes the entries that fit a pattern, and then the directory unless it has others.
-fn remove_entries(directory: &Path, patterns: &[Pattern]) -> io::Result<()> {
+/// Removes Luthier's entries, and then the directory unless it has others.
+fn remove_entries(directory: &Path, proof: Proof, patterns: &[Pattern]) -> io::Result<()> {
     luthier_fstree::remove_matching(directory, |name| {
-        fits(TEMPORARY, name) || patterns.iter().any(|pattern| fits(pattern, name))
-    })
+        fits(TEMPORARY, name) || is_own_entry(patterns, name)
+    })?;
+    if matches!(proof, Proof::Beside(_, Proof::SpecialFiles(_))) {
+        luthier_fstree::remove_special_files(directory, MAX_SOCKET_LEVELS)?;
+    }
+    Ok(())
 }

@@ -221,3 +221,44 @@ fn file_beside_the_directory_of_a_pod_or_container_stays_and_one_inside_is_remov
         assert_eq!(Vec::from_iter(names(&path)), ["20260101"]);
     }
 }
+
+#[test]
+fn folder_loses_the_entries_that_any_release_has_left_and_keeps_the_others() {
+    for (folder, own, foreign) in [
+        ("agent/plugins", "kubernetes.io/csi/record", "driver/db"),
+        ("containers/ingest", "work-12/pins", "work-notes"),
+        ("containers/ingest", "plain.tar", "20260101.tar"),
+        ("network/ipam", "leases.new", "leases.bak"),
+        ("network/mesh", "peers.json", "peers.json.bak"),
+        ("store.restoring", "state-00000001-00000001", "notes"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "id", "0123abcd");
+        write(dir.path(), "agent/agent-id", "0123abcd");
+        let folder = dir.path().join(folder);
+        write(&folder, own, "HLUTH");
+        write(&folder, foreign, "mine");
+        let sockets = dir.path().join("agent/plugins/csi");
+        fs::create_dir_all(&sockets).unwrap();
+        nix::unistd::mkfifo(&sockets.join("csi.sock"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+        assert_eq!(kept_by_removal(dir.path()).len(), 1, "{own}");
+        assert!(folder.join(foreign).exists(), "{foreign}");
+        assert_eq!(names(&folder).count(), 1, "{own}");
+    }
+}
+
+#[test]
+fn keys_that_are_put_back_with_another_mode_stop_no_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::open(&dir).unwrap();
+    for (path, text) in [
+        ("pki/admin.pem", "-----BEGIN CERTIFICATE-----PRIVATE KEY"),
+        ("pki/rotated-keys.json", "{}"),
+    ] {
+        write(dir.path(), path, text);
+        fs::set_permissions(data.join(path), fs::Permissions::from_mode(0o644)).unwrap();
+    }
+
+    data.reserve(Part::Server).unwrap();
+}

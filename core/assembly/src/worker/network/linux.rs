@@ -408,8 +408,10 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
         }
         let sandboxes = data.join(DIRECTORY).join(POLICY_DIRECTORY);
         if result.is_ok() {
-            luthier_fstree::remove_matching(&sandboxes, |name| name.starts_with("sandboxes.json"))
-                .map_err(|e| explain(&sandboxes, &e))?;
+            luthier_fstree::remove_matching(&sandboxes, |name| {
+                luthier_fstree::final_name(name) == "sandboxes.json"
+            })
+            .map_err(|e| explain(&sandboxes, &e))?;
         }
     }
     result.map_err(|e| {

@@ -31,7 +31,8 @@ const LOOK_ALIKES: &[(&str, &str)] = &[("agent/device-claims", ""), ("cri/pulls-
 #[rustfmt::skip]
 const SUBTREES: &[&str] = &[
     "agent/logs", "agent/pods", "agent/records", "containers/containers", "containers/images",
-    "containers/layers", "containers/volumes",
+    "containers/ingest", "containers/layers", "containers/volumes", "agent/device-plugins",
+    "network/ipam",
 ];
 const CONTENT: &str = "These are the user's notes.\n";
 const MODE: u32 = 0o640;

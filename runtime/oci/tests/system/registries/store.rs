@@ -160,7 +160,7 @@ async fn first_format_opens_and_a_newer_one_is_left_alone() {
     node.write(&format!("store/layers/{}/file", &diff_id[..24]), "old");
     node.write(&format!("store/layers/{}/file", "a".repeat(24)), "unused");
     node.write("store/ingest/image.json", "{");
-    node.write("store/ingest/interrupted/file", "");
+    node.write(&format!("store/ingest/{}/file", "c".repeat(24)), "");
     let old = node.offline().status("old:1").await.unwrap().unwrap();
     assert_eq!((old.size, &*old.user), (4096, "33"));
     assert_eq!(node.unpacked("file"), ["old"]);
