@@ -1,42 +1,22 @@
 //! The pod ranges of Nodes that are outside the cluster's.
 //!
 //! Admission rejects such a range from a node, but a stored Node may have one. It may also be a part
-//! of a former range of the cluster, of which there is no record, so an administrator decides.
+//! of a former range of the cluster, of which there is no record, so its shape decides.
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
-use kube::ResourceExt;
-use luthier_kube::{ObjectKey, Objects};
 use luthier_net::NodeRoute;
 use std::collections::BTreeSet;
 
-/// The prefix lengths of the range that a node gets by default.
-const IPV4_NODE_PREFIX_BITS: u8 = 24;
-const IPV6_NODE_PREFIX_BITS: u8 = 64;
+/// The prefix lengths of the widest range that a node is assumed to have got: a usual cluster's whole.
+const IPV4_NODE_PREFIX_BITS: u8 = 16;
+const IPV6_NODE_PREFIX_BITS: u8 = 48;
 
-/// The label of a Node whose range is from a former one. A node cannot give it to itself.
-pub(crate) const APPROVAL_LABEL: &str = "node-restriction.kubernetes.io/former-pod-range";
-
-pub(crate) fn has_approval(node: &Node) -> bool {
-    node.labels()
-        .get(APPROVAL_LABEL)
-        .is_some_and(|value| value == "true")
-}
-
-pub(crate) fn is_approved(nodes: &Objects<Node>, name: &str) -> bool {
-    nodes
-        .get(&ObjectKey::new("", name))
-        .is_some_and(|node| has_approval(&node))
-}
-
-/// Removes each range of `peers` outside `cluster` that is not approved, is wider than a node's, or
-/// has a node's address. Returns them with their nodes. An empty `cluster` is unknown, and removes
-/// nothing.
+/// Removes each range of `peers` outside `cluster` that is wider than a node's, or that has a node's
+/// address. Returns them with their nodes. An empty `cluster` is unknown, and removes nothing.
 pub(crate) fn remove(
     cluster: &[IpNet],
     own: Option<&NodeRoute>,
     peers: &mut [NodeRoute],
-    is_approved: impl Fn(&str) -> bool,
 ) -> BTreeSet<(String, IpNet)> {
     let mut removed = BTreeSet::new();
     let is_inside = |range: &IpNet| cluster.iter().any(|whole| whole.contains(range));
@@ -44,18 +24,14 @@ pub(crate) fn remove(
         return removed;
     }
 
-    // After a change of the cluster's range, all nodes would otherwise lose each other at once.
-    let is_own_former = own.is_some_and(|own| !own.pods.iter().all(is_inside));
     let machines = BTreeSet::from_iter(peers.iter().chain(own).flat_map(|node| &node.via).copied());
     for peer in peers {
-        let may_be_former = is_own_former || is_approved(&peer.node);
         peer.pods.retain(|range| {
             let has_machine = machines
                 .range(range.network()..=range.broadcast())
                 .next()
                 .is_some();
-            let is_kept = is_inside(range)
-                || (may_be_former && has_size_of_node(*range, own) && !has_machine);
+            let is_kept = is_inside(range) || (has_size_of_node(*range, own) && !has_machine);
             if !is_kept {
                 removed.insert((peer.node.clone(), *range));
             }
@@ -66,31 +42,18 @@ pub(crate) fn remove(
 }
 
 fn has_size_of_node(range: IpNet, own: Option<&NodeRoute>) -> bool {
-    let default_bits = match range {
+    let widest_bits = match range {
         IpNet::V4(_) => IPV4_NODE_PREFIX_BITS,
         IpNet::V6(_) => IPV6_NODE_PREFIX_BITS,
     };
     let own = own.iter().flat_map(|own| &own.pods);
     let own = own.filter(|own| own.addr().is_ipv4() == range.addr().is_ipv4());
-    range.prefix_len() >= own.map(IpNet::prefix_len).fold(default_bits, u8::min)
+    range.prefix_len() >= own.map(IpNet::prefix_len).fold(widest_bits, u8::min)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn unapproved_range_of_a_nodes_size_is_routed_only_by_a_node_with_a_former_range() {
-        let ranges = |text: &str| vec![text.parse::<IpNet>().unwrap()];
-        for (own, is_kept) in [("10.42.0.0/24", false), ("10.50.0.0/24", true)] {
-            let own = NodeRoute::new("a", ranges(own), vec![]);
-            let mut peers = [NodeRoute::new("b", ranges("10.50.1.0/24"), vec![])];
-
-            remove(&ranges("10.42.0.0/16"), Some(&own), &mut peers, |_| false);
-
-            assert_eq!(!peers[0].pods.is_empty(), is_kept);
-        }
-    }
 
     #[test]
     fn range_outside_the_clusters_stays_only_if_it_can_be_from_a_former_one() {
@@ -99,15 +62,16 @@ mod tests {
         for (range, is_kept) in [
             ("10.42.16.0/20", true),
             ("10.50.2.0/23", true),
+            ("10.50.16.0/20", true),
             ("fd42::/64", true),
             ("64.0.0.0/2", false),
             ("192.0.2.0/24", false),
             ("2001:db8::/32", false),
         ] {
             let mut peers = [NodeRoute::new("b", ranges(range), vec![])];
-            assert!(remove(&[], Some(&own), &mut peers, |_| true).is_empty());
+            assert!(remove(&[], Some(&own), &mut peers).is_empty());
 
-            remove(&ranges("10.42.0.0/16"), Some(&own), &mut peers, |_| true);
+            remove(&ranges("10.42.0.0/16"), Some(&own), &mut peers);
             assert_eq!(!peers[0].pods.is_empty(), is_kept, "{range}");
         }
     }

@@ -1,7 +1,7 @@
 //! The loops that configure a node's network from Nodes and ServiceCIDRs.
 
 use crate::{
-    foreign_ranges::{self, APPROVAL_LABEL, has_approval, is_approved},
+    foreign_ranges,
     mesh::{MeshView, is_server},
     objects::{DEFAULT_SERVICE_CIDR, annotated_route, route, service_ranges},
     occupied,
@@ -54,7 +54,7 @@ pub struct Ranges {
     /// The service ranges that were last left out, which has been logged.
     left_out: Mutex<Vec<IpNet>>,
     cluster: Vec<IpNet>,
-    /// The pod ranges that were last left out, with their nodes.
+    /// The pod ranges outside the cluster's that were last logged, with their nodes.
     foreign: Mutex<BTreeSet<(String, IpNet)>>,
     plugin: Arc<dyn NetworkPlugin>,
     accepted: Option<Accepted>,
@@ -142,9 +142,7 @@ impl Ranges {
     }
 
     /// Sets the cluster's pod ranges. Another node's range outside them is left out, with a warning,
-    /// if it has a node's address, or is wider than both this node's and a /24 (/64 in IPv6).
-    /// While this node's own range is inside them, the other Node also needs the label
-    /// `node-restriction.kubernetes.io/former-pod-range=true`.
+    /// if it has a node's address, or is wider than both this node's and a /16 (/48 in IPv6).
     pub fn with_cluster_ranges(mut self, cluster: Vec<IpNet>) -> Self {
         self.cluster = cluster;
         self
@@ -183,19 +181,33 @@ impl Ranges {
     }
 
     fn remove_foreign_ranges(&self, own: &NodeRoute, peers: &mut [NodeRoute]) {
-        let removed = foreign_ranges::remove(&self.cluster, Some(own), peers, |name| {
-            is_approved(&self.nodes, name)
-        });
+        let removed = foreign_ranges::remove(&self.cluster, Some(own), peers);
         let mut logged = lock(&self.foreign);
         for (node, range) in removed.difference(&logged) {
             tracing::warn!(
                 "the pod range {range} of the node {node} is not routed, because it is outside the \
-                 cluster's: delete that Node, and it gets another when it registers again. If the \
-                 cluster's range has changed, restart this node, and label each Node that has a \
-                 former range with {APPROVAL_LABEL}=true"
+                 cluster's: delete that Node, and it gets another when it registers again"
             );
         }
-        *logged = removed;
+
+        let mut outside = removed;
+        for peer in peers.iter().filter(|_| !self.cluster.is_empty()) {
+            for range in &peer.pods {
+                if self.cluster.iter().any(|whole| whole.contains(range)) {
+                    continue;
+                }
+                let entry = (peer.node.clone(), *range);
+                if !logged.contains(&entry) {
+                    tracing::warn!(
+                        "the pod range {range} of the node {} is routed, although it is outside \
+                         the cluster's: unless the cluster's range has changed, delete that Node",
+                        peer.node
+                    );
+                }
+                outside.insert(entry);
+            }
+        }
+        *logged = outside;
     }
 
     /// Returns the service ranges, without the further ones that would cut a node off.
@@ -265,7 +277,7 @@ impl ControlLoop for Ranges {
 
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, |node| {
-            (route(node), occupied::of_node(node), has_approval(node))
+            (route(node), occupied::of_node(node))
         });
         sources.watch(&*self.service_cidrs, |_| vec![()]);
         if let Some(slices) = &self.slices {
@@ -417,12 +429,7 @@ impl ControlLoop for Routes {
 
     fn sources(&self, sources: &mut Sources<()>) {
         watch_nodes(sources, &self.nodes, |node| {
-            (
-                annotated_route(node),
-                is_lost(node),
-                is_server(node),
-                has_approval(node),
-            )
+            (annotated_route(node), is_lost(node), is_server(node))
         });
         if let Some(slices) = self.mesh.as_ref().and_then(MeshView::slices) {
             sources.watch(&**slices, |slice: &EndpointSlice| {
@@ -433,9 +440,7 @@ impl ControlLoop for Routes {
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next, Error> {
         let (own, mut peers) = self.routes();
-        foreign_ranges::remove(&self.cluster, own.as_ref(), &mut peers, |name| {
-            is_approved(&self.nodes, name)
-        });
+        foreign_ranges::remove(&self.cluster, own.as_ref(), &mut peers);
         let changes = match own {
             Some(own) => {
                 let wanted = self.overlay.configure(&own).await;
