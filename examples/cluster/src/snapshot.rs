@@ -39,11 +39,15 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             if let Some(count) = args.bump_revision {
                 snapshot.bump_revision(count)?;
             }
+            let exact = snapshot.status().revision;
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
             outln!("{dir} is the only member of a new cluster: {summary}")?;
-            if args.bump_revision == Some(0) {
-                remark("revisions will repeat: restart every client of the old cluster");
+            if restored.status.revision == exact {
+                remark(
+                    "revisions may repeat: restart every client of the old cluster, or restore \
+                     with --bump-revision 1000000000",
+                );
             }
             if let Some(keys) = restored.missing_keys {
                 outln!(

@@ -27,6 +27,8 @@ use std::{
 
 /// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
 const MAX_BUMPED_REVISION: u64 = 1 << 62;
+/// The bump that etcd's manual suggests, to get past all that any client has seen.
+const CUSTOMARY_BUMP_REVISIONS: u64 = 1_000_000_000;
 
 /// A verified snapshot of a store, in memory.
 ///
@@ -106,8 +108,9 @@ impl Snapshot {
     }
 
     pub(super) fn new(state: State) -> Self {
+        let objects = RangeRequest::new(KeyRange::prefix("/registry/")).with_limit(1);
         Self {
-            needs_unused_revision: true,
+            needs_unused_revision: state.range(&objects).is_ok_and(|found| found.count > 0),
             state,
         }
     }
@@ -135,11 +138,10 @@ impl Snapshot {
     }
 
     /// Advances the revision by `count` and compacts all earlier ones, so that clients of the old
-    /// cluster relist. [`restore`](Self::restore) advances further, to a revision that no client has
-    /// seen.
+    /// cluster relist. A count of 0 keeps the revision and the history.
     ///
-    /// A count of 0 makes the restore keep the revision and the history, as in etcd. New writes then
-    /// repeat the old cluster's revisions, so none of its clients may return.
+    /// A count below one billion is exact, so two restores with it use the same revisions. After a
+    /// larger one, [`restore`](Self::restore) advances further, to a revision that no client has seen.
     ///
     /// # Errors
     /// Fails if the revision would exceed 2<sup>62</sup>.
@@ -151,7 +153,7 @@ impl Snapshot {
             let error = Error::message(ErrorKind::Config, message);
             return Err(error.with_op("restore"));
         }
-        self.needs_unused_revision = count > 0;
+        self.needs_unused_revision = count >= CUSTOMARY_BUMP_REVISIONS;
         if count > 0 {
             self.state.skip(count);
         }
@@ -163,8 +165,8 @@ impl Snapshot {
     /// The server that starts there takes over the Node of its name, with its local volumes. Agents
     /// accept its older state, and stop the pods that it lacks.
     ///
-    /// The store continues at a revision that no client has seen, unless
-    /// [`bump_revision`](Self::bump_revision) was called with 0.
+    /// Without a [`bump_revision`](Self::bump_revision), a store of Kubernetes objects continues at
+    /// a revision that no client has seen. Any other keeps its revision and history, as in etcd.
     ///
     /// # Errors
     /// Fails if the directory is in use, has a store already, or cannot be written.

@@ -79,9 +79,8 @@ async fn snapshot_of_a_running_server_restores_its_objects_at_a_bumped_revision(
     let saved = snapshot.status().revision.0;
     assert!(snapshot.bump_revision(u64::MAX).is_err());
     snapshot.bump_revision(1000)?;
-    assert_eq!(snapshot.status().revision.0, saved + 1000);
     let restored = snapshot.restore(&env, &new).await?;
-    assert!(restored.status.revision.0 > saved + 1_000_000_000);
+    assert_eq!(restored.status.revision.0, saved + 1000);
     #[expect(clippy::disallowed_methods, reason = "the test moves files")]
     fs::rename(old.join("pki"), restored.missing_keys.ok_or("no keys")?)?;
     let cluster = server(&new).start().await?;

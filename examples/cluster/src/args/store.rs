@@ -202,8 +202,9 @@ pub(crate) struct Restore {
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) data: DataDir,
-    /// Advance the revision by at least N, to one that no client has seen. 0 keeps the revision and
-    /// history, and is safe only if no client of the old cluster returns
+    /// Advance the revision by N and compact all earlier ones, so that clients of the old cluster
+    /// relist; 0 keeps the revision and history, and a billion or more is a minimum [default: to an
+    /// unused revision for Kubernetes objects, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(crate) bump_revision: Option<u64>,
 }

@@ -259,12 +259,11 @@ fn snapshot_restore_keeps_or_bumps_revisions() {
     );
 
     p.sh(&format!(
-        "{restore} -d m2 --bump-revision 0; {restore} -d m3 --bump-revision 1000"
+        "{restore} -d m2; {restore} -d m3 --bump-revision 1000"
     ));
     let _restored = [2, 3].map(|n| start(&p, n, "", READY_TEXT));
     assert_eq!(sh(&p, "ctl 2 get a --rev 2"), "a\n1\n");
-    assert_eq!(sh(&p, "ctl 3 get a"), "a\n2\n");
-    assert_fails(&p, "ctl 3 get a --rev 1003", "has been compacted");
+    assert_eq!(sh(&p, "ctl 3 get a --rev 1003"), "a\n2\n");
     assert_fails(&p, "ctl 3 get a --rev 3", "has been compacted");
 }
 

@@ -384,14 +384,12 @@ async fn backup_of_version_1_restores_keys_and_the_metadata_that_its_files_carry
 }
 
 #[tokio::test]
-async fn restores_of_a_store_without_kubernetes_share_no_revision_also_with_a_small_bump() {
+async fn restores_of_a_store_without_kubernetes_share_no_revision_with_the_customary_bump() {
     let lab = Lab::new();
     let mut last = 0;
-    for (name, bump) in [("a", None), ("b", None), ("c", Some(1)), ("d", Some(1))] {
+    for name in ["a", "b"] {
         let mut snapshot = Snapshot::new(State::new());
-        if let Some(count) = bump {
-            snapshot.bump_revision(count).unwrap();
-        }
+        snapshot.bump_revision(1_000_000_000).unwrap();
 
         let restored = snapshot.restore(&lab.env, lab.path(name)).await.unwrap();
 
