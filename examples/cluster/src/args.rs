@@ -289,8 +289,8 @@ pub(crate) struct Node {
     /// true under --defaults 0.1.0]
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) inherit_limits: Option<bool>,
-    /// Release whose defaults apply: 0.1.0 or 0.1.1. Saved in the data directory [default for a new
-    /// directory: 0.1.1]
+    /// Release whose defaults apply: 0.1.0, 0.1.1 or 0.1.2. Saved in the data directory [default for
+    /// a new directory: 0.1.2]
     #[arg(long, value_name = "RELEASE")]
     pub(crate) defaults: Option<luthier::Defaults>,
     /// Node flags that are no longer kept from the last start, comma-separated, or `all`

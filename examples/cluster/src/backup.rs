@@ -6,7 +6,7 @@ use crate::{
     progress::Progress,
 };
 use luthier::{
-    DataDir,
+    DataDir, Defaults,
     admin::{Backup, BackupReport},
     env::Env,
     rootless::{ErrorKind, Namespaces, is_machine_root},
@@ -91,7 +91,9 @@ pub(crate) async fn run(command: args::Backup) -> Outcome {
             print_fixed_volumes(&report)?;
             outln!("Keep it on another machine, and secret: it has the cluster's keys.")?;
             remark_on_gaps(&report);
-            if !report.is_complete() && !allow_incomplete {
+            let must_be_complete =
+                !allow_incomplete && Defaults::of(&data.data_dir)? >= Defaults::V0_1_2;
+            if must_be_complete && !report.is_complete() {
                 return Err(format!(
                     "{} is incomplete, as listed above. It is kept, and restores all that it has. \
                      To accept such a backup, pass --allow-incomplete",

@@ -381,6 +381,7 @@ impl Starting {
         remembered.check_content(&*store).await?;
         let settings = request.reconcile(env, &*store, &keys, &pki_dir).await?;
         generated.keep();
+        data.follow_defaults(settings.defaults())?;
         let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
         let guard = remembered.begin_timeline(env, &*store).await?;
         let ranges = [&settings.pods[..], &settings.services[..]].concat();

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, fs, io, path::Path, str::FromStr};
 
 const FILE: &str = "defaults.json";
 const VERSION: u64 = 1;
-/// The key in the settings of a cluster that has the defaults of 0.1.0. Other clusters lack it.
+/// The key in the settings of a cluster. One with the defaults of 0.1.1 lacks it.
 const CLUSTER_KEY: &str = "defaults";
 
 /// The defaults of one release. A data directory keeps its defaults across upgrades, until
@@ -34,11 +34,14 @@ pub enum Defaults {
     /// Node ports answer on all addresses, the firewall is opened for the cluster's traffic, and
     /// pods have fixed resource limits.
     V0_1_1,
+    /// As 0.1.1, but `luthier backup save` fails if the backup is incomplete, and no volume is created
+    /// where every user of the machine could reach it.
+    V0_1_2,
 }
 
 impl Defaults {
     /// The defaults of a new data directory.
-    pub const LATEST: Self = Self::V0_1_1;
+    pub const LATEST: Self = Self::V0_1_2;
 
     /// Returns the defaults of the data directory at `path`, which need not exist. One without a
     /// record has those of the newest release that has opened it.
@@ -50,7 +53,7 @@ impl Defaults {
     }
 
     /// Returns the defaults in the recorded settings of a cluster.
-    #[cfg(feature = "worker")]
+    #[cfg(any(feature = "server", feature = "worker"))]
     pub(crate) fn of_cluster(settings: &BTreeMap<String, String>) -> Self {
         let release = settings.get(CLUSTER_KEY).and_then(|text| text.parse().ok());
         release.unwrap_or(Self::V0_1_1)
@@ -62,6 +65,7 @@ impl fmt::Display for Defaults {
         f.write_str(match self {
             Self::V0_1_0 => "0.1.0",
             Self::V0_1_1 => "0.1.1",
+            Self::V0_1_2 => "0.1.2",
         })
     }
 }
@@ -73,8 +77,9 @@ impl FromStr for Defaults {
         match text {
             "0.1.0" => Ok(Self::V0_1_0),
             "0.1.1" => Ok(Self::V0_1_1),
+            "0.1.2" => Ok(Self::V0_1_2),
             _ => {
-                let text = format!("unknown defaults `{text}`: expected 0.1.0 or 0.1.1");
+                let text = format!("unknown defaults `{text}`: expected 0.1.0, 0.1.1 or 0.1.2");
                 Err(Error::message(ErrorKind::Config, text))
             }
         }
@@ -92,6 +97,24 @@ impl DataDir {
             origin: Origin::Chosen,
         };
         record.write(self.path())
+    }
+
+    /// Records the defaults of a backup. Unlike a choice, this does not end those of its cluster.
+    #[cfg(all(feature = "server", feature = "etcd"))]
+    pub(crate) fn restore_defaults(&self, release: Defaults) -> Result<(), Error> {
+        let origin = Origin::Created;
+        Record { release, origin }.write(self.path())
+    }
+
+    /// Keeps the defaults after 0.1.1 from a new directory that joins or restores an older cluster.
+    #[cfg(any(feature = "server", feature = "worker"))]
+    pub(crate) fn follow_defaults(&self, of_cluster: Defaults) -> Result<(), Error> {
+        let record = Record::read(self.path())?;
+        let release = of_cluster.max(Defaults::V0_1_1);
+        if record.origin != Origin::Created || record.release <= release {
+            return Ok(());
+        }
+        Record { release, ..record }.write(self.path())
     }
 }
 
@@ -151,11 +174,14 @@ impl Record {
 
     /// Enters a server's defaults into its cluster's settings. Only a choice ends the old ones.
     #[cfg(feature = "server")]
-    pub(crate) fn share(self, settings: &mut BTreeMap<String, String>) {
-        if self.release < Defaults::V0_1_1 {
-            settings.insert(CLUSTER_KEY.to_owned(), self.release.to_string());
-        } else if self.origin == Origin::Chosen {
+    pub(crate) fn share(self, settings: &mut BTreeMap<String, String>, is_new_cluster: bool) {
+        if self.release >= Defaults::V0_1_1 && self.origin != Origin::Chosen && !is_new_cluster {
+            return;
+        }
+        if self.release == Defaults::V0_1_1 {
             settings.remove(CLUSTER_KEY);
+        } else {
+            settings.insert(CLUSTER_KEY.to_owned(), self.release.to_string());
         }
     }
 
@@ -215,8 +241,8 @@ mod tests {
         ] {
             let record = |release| Record { release, origin };
             let mut settings = BTreeMap::new();
-            record(V0_1_0).share(&mut settings);
-            record(V0_1_1).share(&mut settings);
+            record(V0_1_0).share(&mut settings, false);
+            record(V0_1_1).share(&mut settings, false);
 
             assert_eq!(record(V0_1_1).for_network(V0_1_0), of_node);
             assert_eq!(Defaults::of_cluster(&settings), of_cluster);

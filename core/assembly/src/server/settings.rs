@@ -263,7 +263,7 @@ impl Request {
             effective.insert(name.to_owned(), value);
         }
         if let Some(defaults) = self.defaults {
-            defaults.share(&mut recorded);
+            defaults.share(&mut recorded, existing.is_none());
         }
         let network = self.resolve_network(&mut recorded, existing.is_none())?;
         let value = |setting: Setting| effective[setting.name()].as_str();
@@ -347,7 +347,6 @@ impl Request {
 
 impl Settings {
     /// Returns the defaults of the cluster.
-    #[cfg(feature = "worker")]
     pub(crate) fn defaults(&self) -> crate::Defaults {
         crate::Defaults::of_cluster(&self.recorded)
     }

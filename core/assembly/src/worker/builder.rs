@@ -600,6 +600,7 @@ impl Builder {
             #[cfg(feature = "testing")]
             Cluster::Given(cluster) => cluster.access(given)?,
         };
+        data.follow_defaults(access.defaults)?;
         let settings = settings.under(defaults.release, defaults.for_network(access.defaults));
         let machine = crate::rootless::Machine::current();
         access.client = machine.client(access.client);

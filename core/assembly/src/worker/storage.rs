@@ -1,7 +1,7 @@
 //! The node-side controller of the `local-path` StorageClass.
 
 use super::{Context, KUBELET_DIR};
-use crate::{Error, ErrorKind, data_dir::VolumeRoots};
+use crate::{Defaults, Error, ErrorKind, data_dir::VolumeRoots};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
 use luthier_controllers::LocalDirectories;
@@ -35,8 +35,11 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
 
     // Pods without a claim can run all the same.
     let default = cx.data.join("storage");
+    let must_close = Defaults::of(cx.data.path())? >= Defaults::V0_1_2;
     let has_volumes = luthier_fstree::readable_entries(&root).any(|path| has_prefix(&path, "pvc-"));
-    if has_volumes && let Err(error) = close_to_others(&root, &default) {
+    if !must_close && is_open_to_others(&root) {
+        warn!("{}", exposure(&root, "its mode was kept"));
+    } else if has_volumes && let Err(error) = close_to_others(&root, &default) {
         warn!("{error}");
     }
 
@@ -50,7 +53,10 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
     let disks = Mutex::new(roots.clone());
     let directories = directories.with_root_check(move |root| {
         lock(&disks).check_disk(root).map_err(io::Error::other)?;
-        close_to_others(root, &default)
+        if must_close {
+            close_to_others(root, &default)?;
+        }
+        Ok(())
     });
     let kubelet_root = cx.data.join(KUBELET_DIR);
     let directories =
@@ -87,13 +93,6 @@ fn close_to_others(root: &Path, default: &Path) -> io::Result<()> {
     if !is_open_to_others(root) {
         return Ok(());
     }
-    let shown = root.display();
-    let refusal = |cause: &str| {
-        io::Error::other(format!(
-            "other users of this machine can reach the volumes in {shown} ({cause}): run \
-             `chmod o-rwx {shown}`, or choose another storage path"
-        ))
-    };
 
     // `storage` may be a link to a directory that has other uses.
     let is_default = luthier_fstree::is_same_file(root, default).unwrap_or(false)
@@ -106,13 +105,22 @@ fn close_to_others(root: &Path, default: &Path) -> io::Result<()> {
     let is_for_volumes = is_default || has_only_volumes;
     let mode = root.metadata()?.mode();
     if !is_for_volumes || mode & STICKY_BIT != 0 {
-        return Err(refusal("it has other uses, so its mode was kept"));
+        return Err(exposure(root, "it has other uses, so its mode was kept"));
     }
 
     fs::set_permissions(root, Permissions::from_mode(mode & 0o7770))
-        .map_err(|error| refusal(&error.to_string()))?;
+        .map_err(|error| exposure(root, &error.to_string()))?;
+    let shown = root.display();
     warn!("closed {shown} to other users, who could read and write the volumes in it");
     Ok(())
+}
+
+fn exposure(root: &Path, cause: &str) -> io::Error {
+    let shown = root.display();
+    io::Error::other(format!(
+        "other users of this machine can reach the volumes in {shown} ({cause}): run \
+         `chmod o-rwx {shown}`, or choose another storage path"
+    ))
 }
 
 fn has_prefix(path: &Path, prefix: &str) -> bool {

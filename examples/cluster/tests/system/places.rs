@@ -137,6 +137,44 @@ fn pod_with_claim() -> String {
 fn backup_without_a_csi_volume_fails_unless_that_is_accepted_and_still_restores() {
     let sandbox = Sandbox::new();
     let _server = sandbox.server(&[]);
+    create_csi_volume(&sandbox);
+
+    let failure = sandbox.fails("luthier backup save saved -d data");
+
+    assert!(failure.contains("volume cloud"), "{failure}");
+    sandbox.sh("luthier backup restore saved -d trial
+        luthier backup save accepted -d data --allow-incomplete
+        luthier backup save skipped -d data --skip-volumes");
+}
+
+#[test]
+fn backup_of_an_older_cluster_only_warns_of_a_csi_volume_also_after_each_kind_of_restore() {
+    let sandbox = Sandbox::new();
+    let server = sandbox.server(&["--defaults=0.1.1"]);
+    create_csi_volume(&sandbox);
+    sandbox.sh("luthier backup save saved -d data");
+    drop(server);
+
+    for restore in [
+        "luthier backup restore saved -d data",
+        "luthier snapshot restore saved/snapshot.db -d data; cp -r saved/pki data; chmod 644 data/pki/*",
+    ] {
+        sandbox.sh(&format!(
+            "luthier down -d data; rm -rf data again; {restore}"
+        ));
+        let _server = sandbox.server(&[]);
+
+        let output = sandbox.sh("luthier backup save again -d data 2>&1");
+        assert!(
+            output.contains("not in the backup: volume cloud"),
+            "{output}"
+        );
+        let policy = "kubectl get pv cloud -o jsonpath={.spec.persistentVolumeReclaimPolicy}";
+        assert_eq!(sandbox.sh(policy), "Delete");
+    }
+}
+
+fn create_csi_volume(sandbox: &Sandbox) {
     let volume = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
@@ -145,15 +183,9 @@ fn backup_without_a_csi_volume_fails_unless_that_is_accepted_and_still_restores(
             "accessModes": ["ReadWriteOnce"],
             "capacity": { "storage": "1Mi" },
             "csi": { "driver": "example.test", "volumeHandle": "h" },
+            "persistentVolumeReclaimPolicy": "Delete",
         },
     });
     sandbox.file("volume.json", volume.to_string());
     sandbox.sh("kubectl create --validate=false -f volume.json");
-
-    let failure = sandbox.fails("luthier backup save saved -d data");
-
-    assert!(failure.contains("volume cloud"), "{failure}");
-    sandbox.sh("luthier backup restore saved -d trial
-        luthier backup save accepted -d data --allow-incomplete
-        luthier backup save skipped -d data --skip-volumes");
 }

@@ -56,11 +56,10 @@ pub(super) async fn run(
         data.reserve(Part::Worker)?;
     }
     // A server that has lost only its store keeps its defaults, like its other files.
-    if !data.join("kubeconfig").exists() {
-        // Setting them counts as a choice, which would end those of an older cluster.
-        if !Defaults::of(data.path()).is_ok_and(|own| own == defaults) {
-            data.set_defaults(defaults)?;
-        }
+    if !data.join("kubeconfig").exists()
+        && !Defaults::of(data.path()).is_ok_and(|own| own == defaults)
+    {
+        data.restore_defaults(defaults)?;
     }
 
     let locked = data.clone();
