@@ -146,6 +146,9 @@ impl DataDir {
         let copy_of = record.copy_of.take();
         if let Some(original) = copy_of.as_ref().filter(|_| is_member) {
             copy::check_replaces(&self.path, original)?;
+        } else if let Some(original) = &copy_of {
+            // A move to another disk looks like a copy, but leaves no original.
+            record.has_inherited_disks |= copy::find_original(&self.path, original).is_some();
         }
         if copy_of.is_some() || self.moved_from.is_some() {
             record.write_as_home(&self.path)?;
@@ -159,9 +162,22 @@ impl DataDir {
         #[cfg(feature = "server")]
         if self.join(super::RESTORED_FILE).exists() {
             record.heartbeats = Some(record::Inherited::All);
+            // A member shares its store, so the volumes there are no copies.
+            record.has_inherited_disks =
+                !is_member && (record.has_inherited_disks || self.has_running_original());
             record.write(&self.path)?;
         }
         Ok(())
+    }
+
+    /// Returns whether another directory with this server's keys is open on the machine.
+    #[cfg(feature = "server")]
+    fn has_running_original(&self) -> bool {
+        let keys = authority(&self.path);
+        keys.is_some()
+            && Users::survey_all()
+                .locked()
+                .any(|other| authority(&other) == keys && !is_same_file(&other, &self.path))
     }
 
     /// Returns the path from which the directory was moved with its pods, unless a data directory

@@ -1,8 +1,8 @@
 //! The guard that keeps the CSI drivers of a copied or restored cluster from deleting its original's
 //! disks.
 //!
-//! A server cannot know whether the original still exists on another machine. So the inherited
-//! volumes always get the reclaim policy `Retain`, which costs a real recovery at most an unused disk.
+//! The inherited volumes get the reclaim policy `Retain` if the original is on the machine, or if a
+//! backup was restored at another path. A move, and a recovery at the old path, change no object.
 
 use super::served::Resources;
 use crate::{DataDir, Error};
@@ -15,8 +15,9 @@ use luthier_env::Env;
 use serde_json::json;
 use std::time::Duration;
 
-/// The label of a volume whose policy was `Delete`.
+/// The label of a volume whose policy was `Delete`. Its value is the ID of the data directory.
 const LABEL: &str = "luthier.dev/inherited";
+const UNDO_PATCH: &str = r#"{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}"#;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -28,16 +29,17 @@ pub(crate) async fn protect(
     data: &DataDir,
     resources: &Resources,
 ) -> Result<(), Error> {
-    if !data.has_inherited_disks()? {
+    let Some(until) = data.inherited_disks_until()? else {
         return Ok(());
-    }
+    };
+    let id = data.id().to_owned();
     let volumes = Api::<PersistentVolume>::all(client);
-    if matches!(
-        env.timeout(START_TIMEOUT, retain(&volumes)).await,
-        Ok(Ok(()))
-    ) {
+    let retained = env
+        .timeout(START_TIMEOUT, retain(&volumes, &id, until))
+        .await;
+    if matches!(retained, Ok(Ok(()))) {
         if let Err(error) = data.forget_inherited_disks() {
-            warn!("the next start will retain all CSI volumes again: {error}");
+            warn!("cannot record that the inherited CSI volumes are retained: {error}");
         }
         return Ok(());
     }
@@ -45,7 +47,7 @@ pub(crate) async fn protect(
     // The writes may need a webhook whose pod runs only after this start.
     let clock = env.clone();
     resources.spawn(env, "inherited disks", async move {
-        while let Err(error) = retain(&volumes).await {
+        while let Err(error) = retain(&volumes, &id, until).await {
             warn!("deleting a claim may still delete a disk of the original cluster: {error}");
             clock.sleep(RETRY_INTERVAL).await;
         }
@@ -53,16 +55,22 @@ pub(crate) async fn protect(
     Ok(())
 }
 
-async fn retain(volumes: &Api<PersistentVolume>) -> kube::Result<()> {
+/// Changes each volume from before `until` once, so that a repetition undoes no user's choice.
+async fn retain(volumes: &Api<PersistentVolume>, id: &str, until: Duration) -> kube::Result<()> {
     let patch = Patch::Merge(json!({
-        "metadata": { "labels": { LABEL: "true" } },
+        "metadata": { "labels": { LABEL: id } },
         "spec": { "persistentVolumeReclaimPolicy": "Retain" },
     }));
     let mut listed = volumes
         .list(&ListParams::default().match_any())
         .await?
         .items;
-    listed.retain(is_deleted_by_driver);
+    listed.retain(|volume| {
+        let created = volume.creation_timestamp().map_or(0, |at| at.0.as_second());
+        is_deleted_by_driver(volume)
+            && u64::try_from(created).unwrap_or(0) <= until.as_secs()
+            && volume.labels().get(LABEL).is_none_or(|by| by != id)
+    });
 
     for volume in listed {
         let name = volume.name_any();
@@ -71,7 +79,8 @@ async fn retain(volumes: &Api<PersistentVolume>) -> kube::Result<()> {
             .await?;
         warn!(
             "the volume {name} now has the reclaim policy Retain, because the cluster from which \
-             this one was copied or restored may still use its disk"
+             this one was copied or restored may still use its disk. If that cluster is gone, \
+             undo this with `kubectl patch pv {name} -p '{UNDO_PATCH}'`"
         );
     }
     Ok(())
@@ -123,5 +132,16 @@ mod tests {
         assert_eq!(run(&copy, "own").await, ["inherited"]);
         assert_eq!(run(&copy, "later").await, ["inherited"]);
         assert!(run(&original, "later").await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn move_to_another_disk_changes_no_volume() {
+        let temp = tempfile::tempdir().unwrap();
+        let [old, new] = ["a", "b"].map(|name| temp.path().join(name));
+        run(&old, "first").await;
+        luthier_fstree::copy(&old, &new).unwrap();
+        luthier_fstree::remove(&old).unwrap();
+
+        assert!(run(&new, "second").await.is_empty());
     }
 }

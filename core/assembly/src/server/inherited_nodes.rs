@@ -43,7 +43,7 @@ pub(crate) struct InheritedNodes {
 }
 
 impl InheritedNodes {
-    /// Returns `None` for a store that cannot be a copy. After a reboot, any may be a clone.
+    /// Returns `None` for a store that was never copied or restored.
     pub(crate) fn of(
         env: &Env,
         data: &DataDir,
@@ -148,8 +148,8 @@ impl<D: NodeDialer> NodeDialer for GuardedDialer<D> {
         let confirming = self.nodes.confirm(node);
         let Ok(confirmed) = self.nodes.env.timeout(REPORT_TIMEOUT, confirming).await else {
             return Err(io::Error::other(format!(
-                "node {} has not reported to this restored or copied server, or not since the \
-                 server's reboot, so the kubelet at its address may be another cluster's",
+                "node {} has not reported to this restored or copied server, so the kubelet at its \
+                 address may be the original cluster's",
                 node.name
             )));
         };

@@ -73,14 +73,19 @@ pub(super) fn separate(
     Ok(id)
 }
 
-/// Fails while the original of the cluster member in `dir` could run too.
-pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Error> {
+/// Returns the place of the original of `dir`, if that is still on the machine.
+pub(super) fn find_original(dir: &Path, original: &Original) -> Option<PathBuf> {
     let mut places = vec![original.path.clone()];
     places.extend(renamed_from(&original.path, dir));
     let idle = places.into_iter().find(|place| has_id(place, &original.id));
     let other = idle.or_else(|| Users::survey_all().other_with_id(dir, &original.id));
     // The path in a backup may be that of another cluster on this machine.
-    let Some(other) = other.filter(|other| authority(other) == authority(dir)) else {
+    other.filter(|other| authority(other) == authority(dir))
+}
+
+/// Fails while the original of the cluster member in `dir` could run too.
+pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Error> {
+    let Some(other) = find_original(dir, original) else {
         return Ok(());
     };
     let text = format!(

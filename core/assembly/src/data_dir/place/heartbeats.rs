@@ -2,17 +2,19 @@
 
 use super::record::{Inherited, Record};
 use crate::{DataDir, Error};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 impl DataDir {
-    /// Returns whether the store may ever have been copied or restored.
+    /// Returns whether the store was ever copied or restored.
     pub(crate) fn has_inherited_store(&self) -> Result<bool, Error> {
         Ok(Record::read(&self.path)?.is_some_and(|record| record.heartbeats.is_some()))
     }
 
-    /// Returns whether the store may have CSI volumes whose deletion would take another cluster's disks.
-    pub(crate) fn has_inherited_disks(&self) -> Result<bool, Error> {
-        Ok(Record::read(&self.path)?.is_some_and(|record| record.has_inherited_disks))
+    /// Returns the time since the Unix epoch up to which CSI volumes may have another cluster's
+    /// disks, unless there are none or they are retained.
+    pub(crate) fn inherited_disks_until(&self) -> Result<Option<Duration>, Error> {
+        let record = Record::read(&self.path)?.filter(|record| record.has_inherited_disks);
+        Ok(record.map(|record| record.derived_at.unwrap_or(Duration::MAX)))
     }
 
     /// Records that the inherited CSI volumes are retained.

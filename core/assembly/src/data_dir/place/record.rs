@@ -45,9 +45,9 @@ pub(super) struct Record {
     pub(super) link_targets: BTreeSet<PathBuf>,
     /// The mount point of each storage path that is on another disk than the directory.
     pub(super) disks: BTreeMap<PathBuf, PathBuf>,
-    /// Absent unless the store may have been copied or restored.
+    /// Absent unless the store was copied or restored.
     pub(super) heartbeats: Option<Inherited>,
-    /// Set from a copy or a restore until a server has protected the disks of the CSI volumes.
+    /// Set from the first sign of a living original until a server has protected the disks of the CSI volumes.
     #[serde(default)]
     pub(super) has_inherited_disks: bool,
 }
@@ -133,12 +133,8 @@ impl Record {
         self.former_paths.insert(self.path.clone());
         self.former_paths.remove(dir);
         dir.clone_into(&mut self.path);
-
-        // A copy on another machine may have its original's path.
-        let is_copy = !self.has_inode_of(dir);
-        self.has_inherited_disks |= is_copy;
-        // A clone of the whole disk has its inode too, and cannot be told from a reboot.
-        if is_copy || !self.is_of_this_boot() {
+        if !self.has_inode_of(dir) {
+            // A copy on another machine may have its original's path.
             self.heartbeats = Some(Inherited::All);
         }
         self.inode = Inode::of(dir)?;
@@ -157,7 +153,6 @@ impl Record {
         let locked = fs::metadata(dir.join(LOCK_FILE)).and_then(|lock| lock.modified());
         let locked = locked.map_err(|e| explain(dir, &e))?;
         self.heartbeats = Some(Inherited::All);
-        self.has_inherited_disks = true;
         self.derived_at = Some(locked.duration_since(UNIX_EPOCH).unwrap_or_default());
         Ok(())
     }

@@ -333,15 +333,14 @@ fn copy_writes_to_an_outside_host_path_only_once_its_original_is_gone() {
 
 #[cfg(feature = "server")]
 #[test]
-fn heartbeats_from_another_boot_count_as_inherited() {
+fn reboot_is_not_taken_for_a_copy() {
     let disk = Disk::new();
-    assert!(!disk.open("a").has_inherited_store().unwrap());
     let file = disk.at("a").join(record::FILE);
     let text = fs::read_to_string(&file).unwrap();
     fs::write(file, text.replace(&record::boot_id(), "earlier")).unwrap();
 
     let data = disk.open("a");
 
-    assert!(data.has_inherited_store().unwrap());
-    assert!(!data.has_inherited_disks().unwrap());
+    assert!(!data.has_inherited_store().unwrap());
+    assert_eq!(data.inherited_disks_until().unwrap(), None);
 }

@@ -88,7 +88,7 @@ impl Users {
     }
 
     /// Returns the directories whose lock file is open, whoever owns them.
-    #[cfg(all(feature = "server", feature = "net-linux"))]
+    #[cfg(feature = "server")]
     pub(super) fn locked(self) -> impl Iterator<Item = PathBuf> {
         self.0
             .into_iter()
