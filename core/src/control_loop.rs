@@ -74,7 +74,8 @@ pub enum Next {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retry {
-    /// Retry after a delay that doubles with each consecutive failure. Events do not shorten it.
+    /// Retry after a delay that doubles with each consecutive failure. Events shorten it only with
+    /// [`Options::max_event_delay`](crate::Options::max_event_delay).
     Backoff,
     /// Retry after this delay, or earlier if an event arrives.
     After(Duration),

@@ -19,6 +19,8 @@ pub(crate) struct Queue {
     retries: u64,
     /// The latest time that the caller has passed in.
     now: MonotonicTime,
+    /// The longest part of a backoff that an event has to wait for.
+    max_event_delay: Option<Duration>,
 }
 
 /// The totals of a queue, and its current number of ready slots.
@@ -34,7 +36,7 @@ struct Slot {
     rank: Option<i64>,
     ready_since: MonotonicTime,
     due: Option<MonotonicTime>,
-    /// The end of the backoff. Events do not make the slot ready before then.
+    /// During a backoff, the time before which events do not make the slot ready.
     backoff_until: Option<MonotonicTime>,
     running: bool,
     dirty: bool,
@@ -54,6 +56,13 @@ pub(crate) enum Requeue {
 }
 
 impl Queue {
+    pub(crate) fn new(max_event_delay: Option<Duration>) -> Self {
+        Self {
+            max_event_delay,
+            ..Self::default()
+        }
+    }
+
     /// Enqueues a slot and updates its priority. A ready slot moves up if that has risen.
     pub(crate) fn add(&mut self, id: u32, priority: i32) {
         let slot = self.slots.entry(id).or_default();
@@ -73,7 +82,12 @@ impl Queue {
         let slot = self.slots.entry(id).or_default();
         if slot.running {
             slot.dirty = true;
-        } else if slot.backoff_until.is_none() && slot.rank.is_none() {
+        } else if let Some(earliest) = slot.backoff_until {
+            if let Some(due) = slot.due.replace(earliest) {
+                self.delayed.remove(&(due, id));
+            }
+            self.delayed.insert((earliest, id));
+        } else if slot.rank.is_none() {
             self.added += 1;
             let rank = self.added - i64::from(slot.priority) * POSITIONS_PER_PRIORITY;
             (slot.rank, slot.ready_since) = (Some(rank), self.now);
@@ -127,8 +141,8 @@ impl Queue {
                     .saturating_mul(1 << slot.failures.min(24))
                     .min(backoff.1);
                 slot.failures = slot.failures.saturating_add(1);
-                slot.backoff_until = Some(now + wait);
-                slot.backoff_until
+                slot.backoff_until = Some(now + wait.min(self.max_event_delay.unwrap_or(wait)));
+                Some(now + wait)
             }
         };
         if let Some(at) = due {
@@ -263,5 +277,21 @@ mod tests {
             None,
             "an earlier reconcile should cancel the timer"
         );
+    }
+
+    #[test]
+    fn event_shortens_a_backoff_only_to_the_maximum_event_delay() {
+        for (delay, retry_at) in [(None, 1000), (Some(100), 100), (Some(5000), 1000)] {
+            let mut queue = Queue::new(delay.map(Duration::from_millis));
+            queue.add(1, 0);
+            queue.pop();
+            queue.end(1, Requeue::Backoff, at(0), (BACKOFF.1, BACKOFF.1));
+            assert_eq!(queue.due(at(50)), Some(at(1000)));
+
+            queue.add(1, 0);
+            assert_eq!(queue.due(at(50)), Some(at(retry_at)));
+            assert_eq!(queue.due(at(retry_at)), None);
+            assert_eq!(queue.pop(), Some((1, 1)));
+        }
     }
 }

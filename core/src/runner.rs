@@ -53,6 +53,9 @@ pub struct Options {
     pub limit: Duration,
     /// Initial and maximum retry delay after consecutive failures. The defaults are 5 ms and 30 s.
     pub backoff: (Duration, Duration),
+    /// The time after a failure from which an event ends the key's backoff. By default, an event
+    /// waits for the whole backoff.
+    pub max_event_delay: Option<Duration>,
 }
 
 impl Default for Options {
@@ -61,6 +64,7 @@ impl Default for Options {
             workers: 4,
             limit: Duration::from_secs(30),
             backoff: (Duration::from_millis(5), Duration::from_secs(30)),
+            max_event_delay: None,
         }
     }
 }
@@ -81,6 +85,13 @@ impl Options {
     pub fn with_backoff(self, first: Duration, longest: Duration) -> Self {
         Self {
             backoff: (first, longest),
+            ..self
+        }
+    }
+    /// Sets [`max_event_delay`](Self::max_event_delay).
+    pub fn with_max_event_delay(self, delay: Duration) -> Self {
+        Self {
+            max_event_delay: Some(delay),
             ..self
         }
     }
@@ -324,13 +335,13 @@ async fn run<K: Key>(
     let queues = &instrumentation.metrics.queues;
     let mut state = LoopState {
         recorder: queues.recorder(control.name(), env.clock()),
+        queue: Queue::new(options.max_event_delay),
         control,
         options,
         env,
         cancel,
         instrumentation,
         unsynced: sources.unsynced,
-        queue: Queue::default(),
         slots: HashMap::default(),
         keys: vec![],
         free: vec![],
