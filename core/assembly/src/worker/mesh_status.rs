@@ -14,6 +14,25 @@ pub(super) fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("network/mesh")
 }
 
+/// Returns whether `directory` exists, unless a purge has left it with only the user's files.
+#[cfg(feature = "net-wireguard")]
+pub(super) fn has_state(directory: &Path) -> io::Result<bool> {
+    let names = luthier_fstree::names(directory)?;
+    let has_own = names
+        .iter()
+        .filter_map(|name| name.to_str())
+        .any(is_own_file);
+    Ok(has_own || (names.is_empty() && directory.exists()))
+}
+
+#[cfg(feature = "net-wireguard")]
+pub(super) fn is_own_file(name: &str) -> bool {
+    matches!(
+        luthier_fstree::final_name(name),
+        "wireguard-key.json" | "peers.json" | "status.sock"
+    )
+}
+
 /// Returns the socket's path through its open directory, because such paths have 108 bytes at most.
 pub(super) fn socket(directory: &File) -> String {
     format!("/proc/self/fd/{}/status.sock", directory.as_raw_fd())
@@ -48,7 +67,7 @@ impl super::Worker {
         dir: impl AsRef<Path>,
     ) -> Result<Option<luthier_net_wireguard::MeshStatus>, crate::Error> {
         let dir = dir.as_ref().to_owned();
-        if !directory(&dir).try_exists().unwrap_or(true) {
+        if !has_state(&directory(&dir)).unwrap_or(true) {
             return Ok(None);
         }
         let json = read(dir).await;

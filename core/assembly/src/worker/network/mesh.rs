@@ -261,26 +261,13 @@ pub(super) async fn purge(
     directory: &Path,
 ) -> Result<bool> {
     let failed = |e| Error::io("remove", directory.display().to_string(), e);
-    let names = luthier_fstree::names(directory).map_err(failed)?;
-    let has_own = names
-        .iter()
-        .filter_map(|name| name.to_str())
-        .any(is_own_file);
-    // An earlier purge has left the directory if it has only the user's files.
-    if !directory.exists() || (!names.is_empty() && !has_own) {
+    if !mesh_status::has_state(directory).map_err(failed)? {
         return Ok(false);
     }
 
     WireGuard::purge(env, id, nft).await?;
-    luthier_fstree::remove_matching(directory, is_own_file).map_err(failed)?;
+    luthier_fstree::remove_matching(directory, mesh_status::is_own_file).map_err(failed)?;
     Ok(true)
-}
-
-fn is_own_file(name: &str) -> bool {
-    matches!(
-        luthier_fstree::final_name(name),
-        "wireguard-key.json" | "peers.json" | "status.sock"
-    )
 }
 
 fn listen(directory: &Path) -> io::Result<UnixListener> {
