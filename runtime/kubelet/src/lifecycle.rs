@@ -20,7 +20,8 @@
 //!
 //! # Caveats
 //! A hook that a restart of the agent interrupts runs again. Without a saved record, the reported
-//! status takes its place, and lacks what happened since the last report.
+//! status takes its place, and lacks what happened since the last report. A new agent begins the
+//! schedules of probes again, so it can count a failure later.
 
 pub(crate) mod actions;
 pub(crate) mod history;
@@ -166,7 +167,7 @@ pub(crate) fn step(record: PodRecord, input: &Input<'_>) -> Step {
 
     history.hide_until_post_start();
     Step {
-        probes: probe_schedule::due(input.pod, &history),
+        probes: probe_schedule::due(input.pod, &history, &actions, post_start.as_ref()),
         status: status_of(&history, input, &actions),
         record: history.record,
         actions,

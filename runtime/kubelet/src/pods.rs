@@ -32,6 +32,8 @@ mod history_tests;
 #[cfg(test)]
 mod lifecycle_tests;
 #[cfg(test)]
+mod probe_tests;
+#[cfg(test)]
 mod test_properties;
 #[cfg(test)]
 mod test_scenario;

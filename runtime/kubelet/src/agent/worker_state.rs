@@ -48,6 +48,8 @@ pub(crate) struct PodWorkerState {
     pub(crate) setup: Mutex<Setup>,
     pub(crate) resize: Mutex<Resize>,
     pub(crate) probes: Mutex<Probes>,
+    /// Notified when Kubernetes would sync the pod, and so probe its unready containers.
+    pub(crate) readiness_due: Notify,
     pub(crate) status: Mutex<StatusWrites>,
     pub(crate) files: Mutex<Files>,
     /// Notified when mounted files may be out of date.

@@ -150,7 +150,8 @@ fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigE
 mod tests {
     use super::*;
     use crate::lifecycle::actions::ProbeResults;
-    use crate::lifecycle::probe_schedule::ProbeWorker;
+    use crate::lifecycle::probe_schedule::{Age, ProbeWorker};
+    use crate::test_fixtures;
     use luthier_env::MonotonicTime;
     use serde_json::{from_value, json};
 
@@ -180,7 +181,7 @@ mod tests {
             &probe,
             None,
             at(12),
-            Duration::from_secs(2),
+            Age::new(test_fixtures::seconds(10), test_fixtures::seconds(12)),
         );
         assert_eq!(worker.next, at(15));
         let runs = "-++--+---+-++";

@@ -19,8 +19,10 @@ const MAX_SETUP_WAIT: Duration = Duration::from_secs(1);
 /// The time for which a sync waits for a task that ends right after the change that it causes.
 const MAX_BRIEF_TASK_WAIT: Duration = Duration::from_millis(200);
 const MAX_STATUS_DELAY: Duration = Duration::from_secs(2);
-/// The interval at which a status that is held back checks whether the backlog is gone.
-const BACKLOG_POLL_PERIOD: Duration = Duration::from_millis(500);
+/// The bounds of the interval at which a status that is held back checks whether the backlog is
+/// gone. The interval grows, because a few writes that merely coincide are done within moments.
+const MIN_BACKLOG_POLL_PERIOD: Duration = Duration::from_millis(50);
+const MAX_BACKLOG_POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// The difference between a pod and the version that was synced last.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -133,7 +135,10 @@ impl Pacing {
         {
             return Some(setup.min(limit));
         }
-        report.has_backlog.then_some(BACKLOG_POLL_PERIOD.min(limit))
+
+        let waited = MAX_STATUS_DELAY.saturating_sub(limit);
+        let poll = (waited * 4).clamp(MIN_BACKLOG_POLL_PERIOD, MAX_BACKLOG_POLL_PERIOD);
+        report.has_backlog.then_some(poll.min(limit))
     }
 
     fn setup_left(&self, now: MonotonicTime) -> Option<Duration> {

@@ -3,8 +3,11 @@
 //! Kubernetes' ticker begins with the pod, so a container's first run falls anywhere within one
 //! period. Here the *regular runs* begin at the end of that period, and only their failures count.
 //! A container that waits to be started or ready also gets *extra tries*, from the beginning of
-//! that period. So a starting container fails no sooner than at any phase of the ticker, and within
-//! [`EAGER_PERIOD`] passes at most one try later than at the best.
+//! that period. So a starting container fails no sooner than at any phase of the ticker, and passes
+//! at most one try later than at the best.
+//!
+//! Extra tries would defeat `successThreshold`, so they end with the first success. Further
+//! successes are a period apart, but for the runs that Kubernetes' syncs of the pod would add.
 //!
 //! Source: `pkg/kubelet/prober/worker.go` and `prober_manager.go`.
 
@@ -12,27 +15,42 @@
 mod tests;
 
 use crate::{
-    lifecycle::{actions::ProbeResults, history::History},
-    spec::containers::pod_containers,
+    lifecycle::{
+        actions::{PodActions, ProbeResults},
+        history::History,
+    },
+    spec::containers::{ContainerRole, pod_containers},
 };
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
-use luthier_env::MonotonicTime;
+use luthier_env::{MonotonicTime, WallTime};
 use luthier_runtime::ContainerId;
 use std::{fmt, time::Duration};
 
-/// The time that Kubernetes can take to see a container run, and the interval of the two syncs that
-/// follow. Each of those runs the readiness probe of an unready container.
+/// The time that Kubernetes can take to see a container run.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
-/// The time after the initial delay in which extra tries are frequent.
-const EAGER_PERIOD: Duration = Duration::from_secs(60);
-/// The pause between later extra tries: the shortest interval of Kubernetes' periodic syncs.
+/// The time after a container's start within which Kubernetes syncs its pod twice. Each sync runs
+/// the readiness probe of an unready container.
+const FIRST_SYNCS_PERIOD: Duration = Duration::from_secs(3);
+/// The shortest interval of Kubernetes' periodic syncs.
 const RESYNC_PERIOD: Duration = Duration::from_secs(60);
-/// The bounds of the pause between frequent tries. They are doubled for a command.
-const MIN_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The time after the initial delay in which extra tries are frequent, and their pauses.
+const EAGER_PERIOD: Duration = Duration::from_secs(60);
+const MIN_EAGER_PAUSE: Duration = Duration::from_millis(100);
+const MAX_EAGER_PAUSE: Duration = Duration::from_millis(250);
+/// The pause between later tries.
+const STEADY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause as a multiple of a try's duration. It bounds the load from probes that are costly.
+const EAGER_PAUSE_FACTOR: u32 = 5;
+const STEADY_PAUSE_FACTOR: u32 = 20;
 
 /// Returns the probes that should be running (`doProbe` in pkg/kubelet/prober/worker.go).
-pub(super) fn due(pod: &Pod, history: &History) -> Vec<(ContainerId, ProbeType)> {
+pub(super) fn due(
+    pod: &Pod,
+    history: &History,
+    actions: &PodActions,
+    post_start: Option<&ContainerId>,
+) -> Vec<(ContainerId, ProbeType)> {
+    let is_launching = is_launching(pod, history, actions, post_start);
     let mut due = Vec::new();
     for spec in pod_containers(pod) {
         let newest = history.view.container(spec.name());
@@ -45,13 +63,39 @@ pub(super) fn due(pod: &Pod, history: &History) -> Vec<(ContainerId, ProbeType)>
             .record
             .run(running)
             .is_some_and(|run| run.stop.is_some());
+        let is_spared = is_stopping || (is_launching && spec.role == ContainerRole::Main);
         for probe_type in ProbeType::ALL {
-            if probe_type.should_run(&spec.container, results.unwrap_or_default(), is_stopping) {
+            if probe_type.should_run(&spec.container, results.unwrap_or_default(), is_spared) {
                 due.push((running.id.clone(), probe_type));
             }
         }
     }
     due
+}
+
+/// Returns whether the first start of a main container is under way, with its pull and its hook.
+///
+/// Kubernetes starts all of them in one sync, and its probes see none before that has ended. So a
+/// container does not fail while it waits for a later one.
+fn is_launching(
+    pod: &Pod,
+    history: &History,
+    actions: &PodActions,
+    post_start: Option<&ContainerId>,
+) -> bool {
+    let hooked = post_start.and_then(|id| history.view.by_id(id));
+    let starts = actions
+        .start
+        .iter()
+        .map(|start| (&start.name, start.attempt));
+    starts
+        .chain(hooked.map(|c| (&c.name, c.attempt)))
+        .any(|(name, attempt)| {
+            let mut mains = pod.spec.iter().flat_map(|spec| &spec.containers);
+            attempt == 0
+                && !history.results.failures.contains_key(name)
+                && mains.any(|c| c.name == *name)
+        })
 }
 
 /// The type of a probe.
@@ -85,19 +129,19 @@ impl ProbeType {
     }
 
     /// Returns whether the probe should be running. A failed startup or liveness probe stops,
-    /// because its container is about to be killed.
+    /// because its container is about to be killed. Neither runs while the container `is_spared`.
     pub(crate) fn should_run(
         self,
         c: &Container,
         mut results: ProbeResults,
-        terminating: bool,
+        is_spared: bool,
     ) -> bool {
         let started = c.startup_probe.is_none() || results.startup == Some(true);
         let result = *self.result_mut(&mut results);
         self.of(c).is_some()
             && match self {
-                Self::Startup => result.is_none() && !terminating,
-                Self::Liveness => started && result != Some(false) && !terminating,
+                Self::Startup => result.is_none() && !is_spared,
+                Self::Liveness => started && result != Some(false) && !is_spared,
                 Self::Readiness => started,
             }
     }
@@ -119,11 +163,37 @@ pub(crate) struct ProbeWorker {
     created: MonotonicTime,
     /// The end of the initial delay, or `created` if that is later.
     allowed: MonotonicTime,
+    /// The latest end of Kubernetes' first syncs after the container has started.
+    first_syncs_end: MonotonicTime,
+    /// The time from which one extra try reports its failure, as those syncs would.
+    first_report: Option<MonotonicTime>,
     /// Whether the container waits for a success, and so gets extra tries.
     is_waiting: bool,
+    /// The times of the next runs towards `successThreshold`: by the period, and for a sync.
+    next_tick: MonotonicTime,
+    next_sync: MonotonicTime,
     /// The numbers of consecutive results that count. One of them is zero.
     successes: i32,
     failures: i32,
+}
+
+/// The time for which a container has run.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Age {
+    exact: Duration,
+    /// The age by `startedAt`, which has whole seconds. Kubernetes' initial delay counts from that.
+    reported: Duration,
+}
+
+impl Age {
+    pub(crate) fn new(started: WallTime, now: WallTime) -> Self {
+        let started = Duration::from_nanos(started.0);
+        let now = Duration::from_nanos(now.0);
+        Self {
+            exact: now.saturating_sub(started),
+            reported: now.saturating_sub(Duration::from_secs(started.as_secs())),
+        }
+    }
 }
 
 impl ProbeWorker {
@@ -133,29 +203,46 @@ impl ProbeWorker {
         probe: &Probe,
         startup: Option<&Probe>,
         now: MonotonicTime,
-        age: Duration,
+        age: Age,
     ) -> Self {
-        let allowed = now + seconds(probe.initial_delay_seconds, 0).saturating_sub(age);
+        let delay = seconds(probe.initial_delay_seconds, 0);
+        let allowed = now + delay.saturating_sub(age.reported);
 
         // Without extra tries, the startup probe might have passed only at its next run.
-        let head_start = match startup {
-            Some(startup) if probe_type == ProbeType::Liveness => {
-                period(startup).max(seconds(startup.timeout_seconds, 1))
-            }
-            _ => Duration::ZERO,
+        let head_start = startup.map_or(Duration::ZERO, |startup| {
+            period(startup).max(seconds(startup.timeout_seconds, 1))
+        });
+        let unseen = match probe_type {
+            ProbeType::Liveness => RELIST_PERIOD + head_start,
+            ProbeType::Startup | ProbeType::Readiness => RELIST_PERIOD,
         };
-        let regular = allowed.max(now + RELIST_PERIOD + head_start) + period(probe);
+        let regular = now + delay.saturating_sub(age.exact).max(unseen) + period(probe);
 
         let is_waiting = probe_type != ProbeType::Liveness;
+        let is_run_by_syncs = probe_type == ProbeType::Readiness && allowed <= now + RELIST_PERIOD;
         Self {
             next: if is_waiting { allowed } else { regular },
             regular,
             created: now,
             allowed,
+            first_syncs_end: now + head_start + FIRST_SYNCS_PERIOD,
+            first_report: is_run_by_syncs.then(|| now + RELIST_PERIOD),
             is_waiting,
+            next_tick: regular,
+            next_sync: regular,
             successes: 0,
             failures: 0,
         }
+    }
+
+    /// Returns whether the probe may run before its time.
+    pub(crate) fn accepts_try(&self, now: MonotonicTime) -> bool {
+        self.is_waiting && now >= self.allowed
+    }
+
+    /// Returns whether a failure of the run that began at `started` causes an event.
+    pub(crate) fn is_reported(&self, started: MonotonicTime) -> bool {
+        self.is_regular(started) || self.first_report.is_some_and(|from| started >= from)
     }
 
     /// Returns whether a failure of the run that began at `started` counts.
@@ -172,6 +259,7 @@ impl ProbeWorker {
         started: MonotonicTime,
         ended: MonotonicTime,
     ) -> Option<bool> {
+        self.first_report.take_if(|from| started >= *from);
         let is_regular = self.is_regular(started);
         if is_regular || result == Some(true) {
             self.regular = self.regular.max(started + period(probe));
@@ -187,16 +275,35 @@ impl ProbeWorker {
             self.regular
         } else if !was_waiting {
             // The sync that reports a container as unready probes it again.
-            ended + MIN_PAUSE
+            ended + MIN_EAGER_PAUSE
         } else if self.successes == 0 {
-            self.regular.min(ended + self.pause(probe, ended))
-        } else if self.successes == 1 && started < self.created + 2 * RELIST_PERIOD {
-            started + RELIST_PERIOD
+            self.regular.min(ended + self.pause(probe, started, ended))
         } else {
-            // Frequent tries would defeat `successThreshold`.
-            started + period(probe)
+            let is_first = result.is_some() && self.successes == 1;
+            self.schedule_confirmation(probe, started, is_first)
         };
         verdict
+    }
+
+    /// Returns the time of the next run of a probe that passes, but not yet often enough.
+    fn schedule_confirmation(
+        &mut self,
+        probe: &Probe,
+        started: MonotonicTime,
+        is_first: bool,
+    ) -> MonotonicTime {
+        let is_tick = started >= self.next_tick;
+        if is_first || is_tick {
+            self.next_tick = started + period(probe);
+        }
+
+        if is_first && started < self.first_syncs_end {
+            self.next_sync = started + MAX_EAGER_PAUSE;
+        } else if is_first || !is_tick {
+            let syncs = (started - self.created).as_secs() / RESYNC_PERIOD.as_secs();
+            self.next_sync = self.created + RESYNC_PERIOD * (syncs as u32 + 1);
+        }
+        self.next_tick.min(self.next_sync)
     }
 
     /// Counts a result, and returns whether it has reached its threshold.
@@ -212,15 +319,18 @@ impl ProbeWorker {
         is_regular && self.failures >= probe.failure_threshold.unwrap_or(3)
     }
 
-    /// Returns the pause before an extra try, which grows with the time that the container takes.
-    fn pause(&self, probe: &Probe, now: MonotonicTime) -> Duration {
-        let waited = now - self.allowed;
+    /// Returns the pause between a run that has failed and an extra try.
+    fn pause(&self, probe: &Probe, started: MonotonicTime, ended: MonotonicTime) -> Duration {
+        let took = ended - started;
+        let waited = ended - self.allowed;
         if waited >= EAGER_PERIOD {
-            return RESYNC_PERIOD;
+            return (took * STEADY_PAUSE_FACTOR).clamp(STEADY_PAUSE, RESYNC_PERIOD);
         }
-        let pause = (waited / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+
+        let pause = (waited / 4).clamp(MIN_EAGER_PAUSE, MAX_EAGER_PAUSE);
         if probe.exec.is_some() {
-            pause * 2
+            // A command takes CPU time from the container that it waits for.
+            (took * EAGER_PAUSE_FACTOR).clamp(pause, STEADY_PAUSE)
         } else {
             pause
         }

@@ -7,13 +7,13 @@ use super::{
     test_properties::{Violation, container_statuses, exit_code},
     test_scenario::Scenario,
     test_services,
-    test_world::{Interruption, Machine, World},
+    test_world::{Interruption, Machine, Verdicts, World},
 };
 use crate::{
     agent::Agent,
     lifecycle::{
         Input, Step,
-        record::{EndCause, Life, PodRecord},
+        record::{EndCause, Life, PodRecord, StopCause},
         step,
         stops::{StopStage, has_turn},
     },
@@ -31,6 +31,8 @@ use std::{
 const QUICK_SEEDS: Range<u64> = 0..50;
 /// The seeds among which a faulty state machine must be caught.
 const SEARCH_SEEDS: Range<u64> = 0..150;
+/// The time after which a new agent counts the failures of any generated probe.
+const MAX_PROBE_DELAY_SECONDS: u64 = 3;
 
 /// The interruptions of one history, by the number of the point at which each happens.
 type Plan = Vec<(u64, Interruption)>;
@@ -75,19 +77,27 @@ async fn check_pod(
     planner: Planner,
 ) -> Result<usize, Counterexample> {
     let scenario = Arc::new(Scenario::new(seed));
-    let undisturbed = run(template, &scenario, machine, &[]).await?;
-    let expected = outcome(&lock(&undisturbed));
-    // A new agent begins the schedules of probes again, so it may count a failure later.
-    let is_comparable = !lock(&undisturbed).has_failed_probe;
+    let undisturbed = run(template, &scenario, machine, &[], None).await?;
 
     let plans = planner(seed, lock(&undisturbed).points);
     for plan in &plans {
-        let world = run(template, &scenario, machine, plan).await?;
+        let world = run(template, &scenario, machine, plan, None).await?;
+        if plan.iter().any(|(_, kind)| *kind == Interruption::Reboot) {
+            continue;
+        }
+
+        // A new agent may count a probe's failure later. All else must then be as under one agent
+        // to which the probe responds that late.
+        let delayed = delayed_verdicts(&lock(&undisturbed), &lock(&world));
+        let reference = if delayed.is_some() {
+            run(template, &scenario, machine, &[], delayed).await?
+        } else {
+            undisturbed.clone()
+        };
+
+        let expected = outcome(&lock(&reference));
         let world = lock(&world);
-        if is_comparable
-            && plan.iter().all(|(_, kind)| *kind == Interruption::Restart)
-            && outcome(&world) != expected
-        {
+        if outcome(&world) != expected {
             let mut found =
                 counterexample(Violation::RestartChangedOutcome, &scenario, plan, &world);
             found.report += &format!("\nexpected {expected:#?}");
@@ -97,14 +107,27 @@ async fn check_pod(
     Ok(plans.len() + 1)
 }
 
+/// Returns the verdicts of `restarted`, if the first that differs was due right after a restart.
+fn delayed_verdicts(undisturbed: &World, restarted: &World) -> Option<Verdicts> {
+    let verdicts = undisturbed.verdicts.iter();
+    let missed = verdicts.filter(|(run, at)| restarted.verdicts.get(*run) != Some(*at));
+    let due = missed.map(|(_, at)| *at).min()?;
+
+    let mut restarts = restarted.interrupted_at.iter();
+    let is_excused = restarts.any(|at| (*at..=at + MAX_PROBE_DELAY_SECONDS).contains(&due));
+    is_excused.then(|| restarted.verdicts.clone())
+}
+
 async fn run(
     template: &Agent,
     scenario: &Arc<Scenario>,
     machine: Machine,
     plan: &[(u64, Interruption)],
+    replayed: Option<Verdicts>,
 ) -> Result<Arc<Mutex<World>>, Counterexample> {
     let env = Env::simulated_at(scenario.seed, WallTime(0));
     let world = Arc::new(Mutex::new(World::new(scenario.clone(), machine, plan)));
+    lock(&world).replayed = replayed;
     test_services::run(&env, template, &world).await;
 
     let violation = lock(&world).violation;
@@ -129,8 +152,11 @@ fn counterexample(
     } = scenario;
     let report = format!(
         "{violation:?} with seed {seed} at point {}\nplan {plan:?}\nevents {events:?}, outage \
-         {outage:?}, runtime keeps containers: {keeps_containers}\n{}\n{:#?}",
+         {outage:?}, runtime keeps containers: {keeps_containers}\ninterrupted at {:?}, \
+         verdicts {:?}\n{}\n{:#?}",
         world.points,
+        world.interrupted_at,
+        world.verdicts,
         json!(world.pod.spec),
         outcome(world)
     );
@@ -288,6 +314,21 @@ async fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
         step
     }
     assert_found(faulty, Violation::PreStopLate).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn machine_that_keeps_liveness_failures_only_in_memory_is_caught() {
+    fn faulty(mut record: PodRecord, input: &Input<'_>) -> Step {
+        let mut results = input.results.probes.values();
+        if results.all(|results| results.liveness != Some(false)) {
+            for run in record.runs.iter_mut().filter(|run| run.is_running()) {
+                run.stop
+                    .take_if(|stop| stop.cause == StopCause::LivenessProbe);
+            }
+        }
+        step(record, input)
+    }
+    assert_found(faulty, Violation::RestartChangedOutcome).await;
 }
 
 #[tokio::test(start_paused = true)]

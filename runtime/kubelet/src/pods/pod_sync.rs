@@ -197,6 +197,7 @@ impl PodSync<'_> {
         let before = lock(&self.state.held).pod.replace(pod.clone());
         if before.is_none_or(|before| !files::show_the_same(&before, pod)) {
             self.state.outdate_files();
+            self.state.readiness_due.notify_waiters();
             // The task starts again with this version, and refreshes the volumes at once.
             if self.is_running(&Task::RefreshVolumes) {
                 self.state.volumes_outdated.notify_one();

@@ -10,7 +10,7 @@ use crate::{
         probe::{Outcome, run_once},
     },
     lifecycle::{
-        probe_schedule::{ProbeType, ProbeWorker},
+        probe_schedule::{Age, ProbeType, ProbeWorker},
         task::Task,
     },
     spec::containers::pod_container,
@@ -18,7 +18,7 @@ use crate::{
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, lock};
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc};
 
 /// The services that run probes and report their failures.
 #[derive(Copy, Clone)]
@@ -52,7 +52,7 @@ pub(super) fn sync_probes(
             && let Some(probe) = probe_type.of(&spec.container)
         {
             let env = &pod_sync.agent.env;
-            let age = Duration::from_nanos(env.wall().0.saturating_sub(started.0));
+            let age = Age::new(started, env.wall());
             let worker = ProbeWorker::new(
                 probe_type,
                 probe,
@@ -85,15 +85,18 @@ async fn run(
 ) {
     let key = (id.clone(), probe_type);
     loop {
-        let Some(next) = lock(&state.probes)
-            .workers
-            .get(&key)
-            .map(|worker| worker.next)
-        else {
+        let Some(worker) = lock(&state.probes).workers.get(&key).cloned() else {
             return;
         };
-        prober.env.sleep_until(next).await;
-        if Box::pin(probe_once(prober, state, name, &key))
+        luthier_env::select! {
+            () = prober.env.sleep_until(worker.next) => {},
+            () = state.readiness_due.notified() => {
+                if probe_type != ProbeType::Readiness || !worker.accepts_try(prober.env.now()) {
+                    continue;
+                }
+            },
+        }
+        if Box::pin(probe_once(prober, state, name, &key, &worker))
             .await
             .is_break()
         {
@@ -108,6 +111,7 @@ async fn probe_once(
     state: &PodWorkerState,
     name: &str,
     key: &(ContainerId, ProbeType),
+    schedule: &ProbeWorker,
 ) -> ControlFlow<()> {
     let (id, probe_type) = key;
     let Some(pod) = lock(&state.held).pod.clone() else {
@@ -125,19 +129,16 @@ async fn probe_once(
     let started = prober.env.now();
     let mut outcome = run_once(prober.runtime, prober.dialer, &pod, container, id, probe).await;
     let ended = prober.env.now();
-    let is_regular = lock(&state.probes)
-        .workers
-        .get(key)
-        .is_some_and(|worker| worker.is_regular(started));
+    let is_reported = schedule.is_reported(started);
 
     // Probes pass through the runtime, whose outage must not get a healthy container killed.
-    if is_regular
+    if is_reported
         && matches!(outcome, Outcome::Failure(_))
         && !runtime_calls::is_responsive(prober.env, prober.runtime).await
     {
         outcome = Outcome::Skipped;
     }
-    if is_regular || outcome.result() == Some(true) {
+    if is_reported || outcome.result() == Some(true) {
         if let Some((reason, note)) = outcome.event(*probe_type) {
             prober
                 .events
@@ -159,6 +160,9 @@ async fn probe_once(
         return ControlFlow::Continue(());
     }
     tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
+    if result == Some(true) || before.is_some() {
+        state.readiness_due.notify_waiters();
+    }
     *before = result;
     ControlFlow::Break(())
 }

@@ -193,7 +193,7 @@ impl StateMachine for Services {
     fn step(&self, record: PodRecord, input: &Input<'_>) -> Step {
         let machine = lock(&self.world).machine;
         let step = machine(record, input);
-        self.apply(|world| world.observe(&step));
+        self.apply(|world| world.observe(input, &step));
         step
     }
 }

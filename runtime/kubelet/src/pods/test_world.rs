@@ -20,13 +20,16 @@ use luthier_runtime::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 pub(super) const UID: &str = "u";
 const MAX_SYNCS_PER_SECOND: usize = 1000;
 
 /// The state machine under test.
 pub(super) type Machine = fn(PodRecord, &Input<'_>) -> Step;
+
+/// The second at which a probe failed each container, by the container's name and attempt.
+pub(super) type Verdicts = BTreeMap<(String, u32), u64>;
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub(super) enum Interruption {
@@ -62,7 +65,11 @@ pub(super) struct World {
     sandboxes_created: u32,
     /// Every container that was created. A container's ID is its index.
     pub(super) processes: Vec<Process>,
-    pub(super) has_failed_probe: bool,
+    pub(super) verdicts: Verdicts,
+    /// The verdicts of another history. A probe that fails does not respond before its own.
+    pub(super) replayed: Option<Verdicts>,
+    /// The second of each interruption.
+    pub(super) interrupted_at: Vec<u64>,
 
     written: PodRecord,
     synced: PodRecord,
@@ -94,7 +101,9 @@ impl World {
             hints: HintBroadcaster::default(),
             sandboxes_created: 0,
             processes: Vec::new(),
-            has_failed_probe: false,
+            verdicts: Verdicts::new(),
+            replayed: None,
+            interrupted_at: Vec::new(),
             written: PodRecord::default(),
             synced: PodRecord::default(),
         };
@@ -131,7 +140,17 @@ impl World {
     }
 
     /// Checks a step that the worker is about to carry out.
-    pub(super) fn observe(&mut self, step: &Step) {
+    pub(super) fn observe(&mut self, input: &Input<'_>, step: &Step) {
+        for (id, results) in &input.results.probes {
+            if [results.startup, results.liveness].contains(&Some(false))
+                && let Some(run) = self.run_of(id)
+                && !self.verdicts.contains_key(&run)
+            {
+                self.verdicts.insert(run, self.now);
+                self.has_unsaved_input = true;
+            }
+        }
+
         self.syncs_in_second += 1;
         self.check(properties::require(
             self.syncs_in_second <= MAX_SYNCS_PER_SECOND,
@@ -161,6 +180,7 @@ impl World {
         if interruption == Some(Interruption::Reboot) {
             self.cut_power();
         }
+        self.interrupted_at.extend(interruption.map(|_| self.now));
         interruption.is_some()
     }
 
@@ -302,6 +322,12 @@ impl World {
     /// returns when the first would have.
     pub(super) fn exec(&mut self, id: &ContainerId, command: &str) -> Option<bool> {
         let now = self.now;
+        let run = self.run_of(id)?;
+        let may_fail = self
+            .replayed
+            .as_ref()
+            .is_none_or(|verdicts| verdicts.get(&run).is_some_and(|at| *at <= now));
+
         let process = &mut self.processes[properties::index(id)];
         let program = process.program;
         let started = process.started?;
@@ -319,20 +345,24 @@ impl World {
             "readinessProbe" => return Some(true),
             other => panic!("unknown command {other}"),
         };
-        if now < due || !process.is_running() {
+        let is_failed_probe = command.ends_with("Probe") && !succeeds;
+        if now < due || !process.is_running() || (is_failed_probe && !may_fail) {
             return None;
         }
 
         process.has_run_post_start |= command == "postStart";
         process.has_run_pre_stop |= command == "preStop";
         process.has_passed_startup |= command == "startupProbe" && succeeds;
-        if command.ends_with("Probe") && !succeeds {
+        if is_failed_probe {
             process.is_unhealthy = true;
-            self.has_failed_probe = true;
         } else {
             self.has_unsaved_input = true;
         }
         Some(succeeds)
+    }
+
+    fn run_of(&self, id: &ContainerId) -> Option<(String, u32)> {
+        self.view.by_id(id).map(|c| (c.name.clone(), c.attempt))
     }
 
     fn run_processes(&mut self) {

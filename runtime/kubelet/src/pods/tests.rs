@@ -493,20 +493,3 @@ async fn resting_pod_is_held_only_by_the_cache_and_stops_gracefully_when_it_vani
     node.after(60.0).await;
     assert!(node.runtime.views().await.unwrap().is_empty());
 }
-
-#[tokio::test(start_paused = true)]
-async fn quick_server_is_ready_within_a_second_without_a_failure_or_an_event() {
-    let node = TestNode::new(1, |runtime| {
-        runtime.with_programs(|_| Program::new().with_ready_after(Some(Duration::from_millis(250))))
-    });
-    let mut spec = one("web");
-    for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
-        spec["containers"][0][probe] = json!({"httpGet": {"port": 80}, "failureThreshold": 1});
-    }
-    node.add(pod("a", spec));
-    for seconds in [0.7, 60.0] {
-        node.after(seconds).await;
-        assert_eq!(node.summary("a"), "Running ready c#0:runs");
-    }
-    assert!(!node.events().join("\n").contains("Unhealthy"));
-}

@@ -1,9 +1,9 @@
 //! Compares the schedule with a model of Kubernetes' prober, at each phase of its ticker. Times are
 //! milliseconds since the start of the container.
 
-use super::{ProbeType, ProbeWorker};
+use super::{Age, ProbeType, ProbeWorker};
 use k8s_openapi::api::core::v1::{ExecAction, Probe};
-use luthier_env::{MonotonicTime, Rng};
+use luthier_env::{MonotonicTime, Rng, WallTime};
 use luthier_lab::few_or_all;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ enum Verdict {
 struct Case {
     probe_type: ProbeType,
     probe: Probe,
+    /// The fraction of a second that the container's `startedAt` lacks.
+    truncated: u64,
     listens_at: u64,
     /// The duration of a failing run: none if it is refused, else the timeout.
     failure_takes: u64,
@@ -34,13 +36,14 @@ impl Case {
             period_seconds: pick(&[1, 2, 3, 10, 30]),
             timeout_seconds: pick(&[1, 5]),
             failure_threshold: pick(&[1, 2, 3, 30]),
-            success_threshold: pick(&[1, 2, 4]).filter(|_| probe_type == ProbeType::Readiness),
+            success_threshold: pick(&[1, 2, 3, 4]).filter(|_| probe_type == ProbeType::Readiness),
             exec: (pick(&[0, 1]) == Some(1)).then(ExecAction::default),
             ..Default::default()
         };
-        let steps = [30, 400][rng.below(2) as usize];
+        let steps = [30, 400, 2000][rng.below(3) as usize];
         Self {
             probe_type,
+            truncated: rng.below(10) * STEP_MILLIS,
             listens_at: rng.below(steps) * STEP_MILLIS,
             failure_takes: rng.below(2) * millis(probe.timeout_seconds),
             probe,
@@ -57,12 +60,12 @@ impl Case {
     }
 
     fn ours(&self, begin: u64, startup: Option<&Probe>) -> Verdict {
-        let age = Duration::from_millis(begin);
+        let age = age(self.truncated, self.truncated + begin);
         let mut worker = ProbeWorker::new(self.probe_type, &self.probe, startup, at(begin), age);
         let mut now = begin;
         loop {
             let started = now.max(worker.next.0.as_millis() as u64);
-            assert!(started >= millis(self.probe.initial_delay_seconds));
+            assert!(started + self.truncated >= millis(self.probe.initial_delay_seconds));
             let (has_passed, ended) = self.run(started);
             now = ended;
             match worker.record(&self.probe, Some(has_passed), at(started), at(ended)) {
@@ -89,6 +92,10 @@ impl Case {
         } else {
             Vec::new()
         };
+        // The first periodic sync, at its earliest. Its jitter is beyond any schedule.
+        if is_readiness && self.listens_at < 50_000 {
+            syncs.insert(0, seen + 61_000);
+        }
         let mut tick = seen + phase;
         let mut now = seen;
         let mut successes = 0;
@@ -102,7 +109,7 @@ impl Case {
                 now = now.max(tick);
                 tick += ((now - tick) / period + 1) * period;
             }
-            if now < millis(self.probe.initial_delay_seconds) {
+            if now + self.truncated < millis(self.probe.initial_delay_seconds) {
                 continue;
             }
 
@@ -121,10 +128,16 @@ impl Case {
 
     /// Returns the time by which a try can miss the moment at which the server listens.
     fn tolerance(&self) -> u64 {
-        let pause = if self.probe.exec.is_some() { 1000 } else { 500 };
+        let is_late = self.listens_at + 1000 > 60_000 - self.failure_takes;
+        if self.failure_takes == 0 {
+            return if is_late { 1000 } else { 250 };
+        }
+
         // After a timeout, Kubernetes' pending tick brings two of its runs closer than a period.
-        let is_bunched = self.failure_takes > 0 && self.probe.success_threshold > Some(1);
-        pause + self.failure_takes + u64::from(is_bunched) * millis(self.probe.period_seconds)
+        let is_bunched = self.probe.success_threshold > Some(1);
+        let periods = u64::from(is_bunched) + u64::from(is_late);
+        let pause = if self.probe.exec.is_some() { 1000 } else { 250 };
+        pause + self.failure_takes + periods * millis(self.probe.period_seconds)
     }
 
     fn assert_no_worse(&self, ours: Verdict, theirs: Verdict) {
@@ -144,6 +157,10 @@ fn at(millis: u64) -> MonotonicTime {
     MonotonicTime(Duration::from_millis(millis))
 }
 
+fn age(started: u64, now: u64) -> Age {
+    Age::new(WallTime(started * 1_000_000), WallTime(now * 1_000_000))
+}
+
 fn millis(seconds: Option<i32>) -> u64 {
     seconds.unwrap() as u64 * 1000
 }
@@ -157,7 +174,7 @@ fn probe_fails_no_sooner_and_passes_at_most_one_try_later_than_at_any_phase() {
             // The worker begins with the container, or with a restarted agent.
             for begin in [0, rng.below(300) * STEP_MILLIS] {
                 let ours = case.ours(begin, None);
-                for theirs in case.upstream(begin + 1000) {
+                for theirs in case.upstream(begin).chain(case.upstream(begin + 1000)) {
                     case.assert_no_worse(ours, theirs);
                 }
             }
@@ -166,12 +183,14 @@ fn probe_fails_no_sooner_and_passes_at_most_one_try_later_than_at_any_phase() {
 }
 
 #[test]
-fn early_success_of_the_startup_probe_does_not_advance_the_liveness_probe() {
+fn early_success_of_the_startup_probe_neither_advances_liveness_nor_delays_readiness() {
     for seed in 0..few_or_all(500, 20_000) {
         let rng = &mut Rng::new(seed);
         let startup = Case::new(rng, ProbeType::Startup);
-        let mut liveness = Case::new(rng, ProbeType::Liveness);
-        liveness.listens_at += startup.listens_at;
+        let probe_type = [ProbeType::Liveness, ProbeType::Readiness][rng.below(2) as usize];
+        let mut later = Case::new(rng, probe_type);
+        later.truncated = startup.truncated;
+        later.listens_at += startup.listens_at;
 
         let passes = startup.upstream(1000).filter_map(|verdict| match verdict {
             Verdict::Passed(time) => Some(time),
@@ -180,26 +199,34 @@ fn early_success_of_the_startup_probe_does_not_advance_the_liveness_probe() {
         if let Some(latest) = passes.max()
             && let Verdict::Passed(started) = startup.ours(0, None)
         {
-            let ours = liveness.ours(started, Some(&startup.probe));
-            for theirs in liveness.upstream(latest) {
-                liveness.assert_no_worse(ours, theirs);
+            let ours = later.ours(started, Some(&startup.probe));
+            for theirs in later.upstream(latest.max(started)) {
+                later.assert_no_worse(ours, theirs);
             }
         }
     }
 }
 
 #[test]
-fn command_that_never_passes_runs_about_once_a_second_and_after_a_minute_once_a_period() {
+fn command_that_never_passes_is_tried_less_often_the_longer_it_takes() {
     let probe = Probe {
         exec: Some(ExecAction::default()),
         ..Default::default()
     };
-    let mut worker = ProbeWorker::new(ProbeType::Readiness, &probe, None, at(0), Duration::ZERO);
-    let mut runs_by_minute = [0; 3];
-    while let Some(runs) = runs_by_minute.get_mut(worker.next.0.as_secs() as usize / 60) {
-        *runs += 1;
-        worker.record(&probe, Some(false), worker.next, worker.next);
+    for (takes, most_at_first, most_later) in [(20, 240, 60), (200, 60, 18), (900, 40, 6)] {
+        let mut worker = ProbeWorker::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
+        let mut runs_by_minute = [0; 3];
+        let mut now = at(0);
+        while let Some(runs) = runs_by_minute.get_mut(now.0.as_secs() as usize / 60) {
+            *runs += 1;
+            let ended = now + Duration::from_millis(takes);
+            worker.record(&probe, Some(false), now, ended);
+            now = worker.next.max(ended);
+        }
+        assert!(runs_by_minute[0] <= most_at_first, "{runs_by_minute:?}");
+        assert!(
+            (6..=most_later).contains(&runs_by_minute[2]),
+            "{runs_by_minute:?}"
+        );
     }
-    assert!(runs_by_minute[0] <= 70, "{runs_by_minute:?}");
-    assert_eq!(runs_by_minute[2], 6);
 }
