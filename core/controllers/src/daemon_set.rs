@@ -12,7 +12,7 @@ use crate::{
     expectations::Expectations,
     history::History,
     live::concurrently,
-    pacing::Pacing,
+    pacing::{MAX_HOLD, Pacing},
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::{self, phase, replica_changed},
     stateful_set::REVISION,
@@ -75,6 +75,7 @@ impl DaemonSetController {
         revisions: Objects<ControllerRevision>,
         writer: Writer,
         recorder: Recorder,
+        pacing: Pacing,
     ) -> Self {
         Self {
             sets,
@@ -84,7 +85,7 @@ impl DaemonSetController {
             writer,
             recorder,
             expectations: Expectations::new(),
-            pacing: Pacing::default(),
+            pacing,
             failures: Mutex::default(),
         }
     }
@@ -126,7 +127,7 @@ impl DaemonSetController {
             return Ok(None);
         }
         if !plan::is_urgent(set, status)
-            && let Some(wait) = self.pacing.hold(cx, key)
+            && let Some(wait) = self.pacing.hold(cx, key, MAX_HOLD)
         {
             return Ok(Some(wait));
         }
@@ -201,10 +202,6 @@ impl ControlLoop for DaemonSetController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
         self.nodes.ready().await;
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
@@ -279,8 +276,9 @@ impl ControlLoop for DaemonSetController {
         plan.create.truncate(BURST_REPLICAS);
         let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
         let writes = plan.delete.len() + plan.create.len();
-        self.pacing
-            .record_work(cx, key, nodes.len().max(pods.len()), writes);
+        if plan.status.number_ready > set.status.as_ref().map_or(0, |s| s.number_ready) {
+            self.pacing.publish_endpoints(cx, &pods).await;
+        }
 
         if writes > 0 {
             self.writer.confirm(&*set).await?;

@@ -12,7 +12,7 @@ use crate::{
     changes, conditions, controller_ref,
     error::{Error, ErrorKind, Result},
     expectations::Expectations,
-    pacing::Pacing,
+    pacing::{MAX_HOLD, Pacing, backdate, is_deadline_near},
     pod_status::is_terminal,
     time::{now, requeue, until},
     writer::{DeleteOptions, Kind, Writer},
@@ -89,7 +89,6 @@ impl ControlLoop for DeploymentController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        self.pacing.record_wait(cx);
         self.sets.observed(self.expectations.0.last(key).0).await;
         self.deployments
             .observed(self.expectations.1.last(key).0)
@@ -135,7 +134,14 @@ impl ControlLoop for DeploymentController {
         let at = now(&cx.env);
         let is_new = sets.is_empty() && self.is_new(key, &d);
         let is_rollout = sets.iter().filter(is_old).any(|set| size(set) > 0);
-        let plan = plan::plan(&d, sets, old_pods, owner, at);
+        let progressed_at = self
+            .pacing
+            .dates()
+            .latest(sets.iter().map(|s| key_of(&**s)));
+        let mut plan = plan::plan(&d, sets, old_pods, owner, at);
+        if let Some(date) = progressed_at.filter(|_| plan.create.is_none()) {
+            backdate(&d, &mut plan.status, date, at);
+        }
 
         let scales = plan.create.is_some() || !plan.change.is_empty();
         // A stale Deployment must not change its sets, or replace one that was deleted with it.
@@ -244,9 +250,10 @@ impl DeploymentController {
             return Ok(None);
         }
 
-        if (!renumbered || has.is_none())
+        if !renumbered
+            && !is_deadline_near(d, now(&cx.env))
             && status::is_interim(d, &plan.status)
-            && let Some(wait) = self.pacing.hold(cx, key)
+            && let Some(wait) = self.pacing.hold(cx, key, MAX_HOLD)
         {
             return Ok(Some(wait));
         }

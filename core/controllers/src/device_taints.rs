@@ -16,17 +16,18 @@ use k8s_openapi::api::resource::v1::{
     ResourceSlice,
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{Informers, ObjectKey, Objects, Recorder, TrimmedPod, key_of};
+use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, key_of};
 use luthier_macros::async_impl;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// The retry delay for a consumer that is not bound or cached yet, and for a stale cache.
+/// The retry delay for a stale cache.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct DeviceTaintEvictionController {
     claims: Objects<ResourceClaim>,
     claims_by_pool: SourceIndex<ResourceClaim>,
+    claims_by_consumer: SourceIndex<ResourceClaim>,
     slices_by_pool: SourceIndex<ResourceSlice>,
     pods: Objects<TrimmedPod>,
     writer: Writer,
@@ -38,6 +39,12 @@ pub(crate) struct DeviceTaintEvictionController {
 /// Returns the index value of a slice's pool.
 fn pool_of(slice: &ResourceSlice) -> String {
     format!("{}/{}", slice.spec.driver, slice.spec.pool.name)
+}
+
+/// Returns the UIDs of the objects for which a claim is reserved.
+fn consumers_of(claim: &ResourceClaim) -> Vec<String> {
+    let consumers = claim.status.iter().flat_map(|s| &s.reserved_for).flatten();
+    consumers.map(|consumer| consumer.uid.clone()).collect()
 }
 
 /// Returns the index values of the pools from which a claim has devices.
@@ -110,6 +117,16 @@ impl ControlLoop for DeviceTaintEvictionController {
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         s.deltas(self.claims_by_pool.subscribe(), |claim| vec![key_of(claim)]);
+        s.deltas(self.claims_by_consumer.subscribe(), |claim| {
+            vec![key_of(claim)]
+        });
+
+        let claims = self.claims_by_consumer.clone();
+        let pods = self.pods.when(|old, new| node(old) != node(new));
+        s.watch(&*pods, move |pod: &TrimmedPod| {
+            let claims = claims.get(pod.metadata.uid.as_deref().unwrap_or_default());
+            claims.iter().map(|claim| key_of(&**claim)).collect()
+        });
 
         let claims = self.claims_by_pool.clone();
         s.deltas(self.slices_by_pool.subscribe(), move |slice| {
@@ -156,7 +173,6 @@ impl ControlLoop for DeviceTaintEvictionController {
                 .get(&key)
                 .filter(|p| p.metadata.uid.as_ref() == Some(&consumer.uid));
             let Some(pod) = pod.filter(|pod| node(pod).is_some()) else {
-                next = Next::After(RETRY_INTERVAL);
                 continue;
             };
             let message = "Device Taint manager: deleting due to NoExecute taint";
@@ -189,6 +205,7 @@ impl DeviceTaintEvictionController {
         Self {
             claims: informers.optional(),
             claims_by_pool: SourceIndex::new(informers.optional(), pools_of),
+            claims_by_consumer: SourceIndex::new(informers.optional(), consumers_of),
             slices_by_pool: SourceIndex::new(informers.optional(), |slice| vec![pool_of(slice)]),
             pods: informers.all(),
             writer,

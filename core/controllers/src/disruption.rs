@@ -130,16 +130,10 @@ impl DisruptionController {
     }
 
     async fn sync_budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
         let Some(budget) = self.budgets.get(key) else {
-            self.pacing.forget(key);
             return Ok(Next::Done);
         };
         let pods = self.pods.selected_by(&*budget);
-        self.pacing.record_work(cx, key, pods.len(), 0);
 
         let at = now(&cx.env);
         let scale = if needs_scale(&budget) {
@@ -151,6 +145,9 @@ impl DisruptionController {
             Ok(expected) => status(&budget, &pods, *expected, at),
             Err(e) => (failed_status(&budget, e, at), None),
         };
+        if Some(status.current_healthy) > budget.status.as_ref().map(|s| s.current_healthy) {
+            self.pacing.publish_endpoints(cx, &pods).await;
+        }
         if budget.status.as_ref() != Some(&status) {
             // An eviction may have updated the status in the meantime. The write then fails with a
             // conflict, and the status is recomputed.

@@ -9,6 +9,7 @@ mod slice_control;
 mod slices;
 mod topology;
 
+pub(crate) use batching::Batching;
 pub(crate) use legacy::EndpointsController;
 pub(crate) use mirroring::MirroringController;
 pub(crate) use slice_control::SliceControl;

@@ -16,7 +16,7 @@ use crate::{
     controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    pacing::Pacing,
+    pacing::{MAX_HOLD, Pacing},
     pod_control::{Parent, PodControl},
     pod_status::{is_active, replica_changed},
     time::{now, requeue, until},
@@ -72,6 +72,7 @@ impl JobController {
         pods: Objects<TrimmedPod>,
         writer: Writer,
         recorder: Recorder,
+        pacing: Pacing,
     ) -> Self {
         Self {
             jobs,
@@ -80,7 +81,7 @@ impl JobController {
             writer,
             recorder,
             expectations: Expectations::new(),
-            pacing: Pacing::default(),
+            pacing,
             backoffs: Mutex::default(),
         }
     }
@@ -193,10 +194,6 @@ impl ControlLoop for JobController {
 
 impl JobController {
     async fn sync_job(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
         self.jobs.observed(self.expectations.last(key).0).await;
         let job = self.jobs.get(key);
         let job = job.filter(|j| !is_managed_elsewhere(j) && !is_finished(j));
@@ -233,7 +230,9 @@ impl JobController {
         let planned = plan.create.len();
         let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
         let writes = plan.create.len() + plan.discard.len() + plan.delete.len();
-        self.pacing.record_work(cx, key, pods.len(), writes);
+        if plan.status.ready > job.status.as_ref().and_then(|s| s.ready) {
+            self.pacing.publish_endpoints(cx, &pods).await;
+        }
 
         // Counted pods are recorded in the status alone, so a stale Job would run them again.
         if writes > 0 {
@@ -279,7 +278,7 @@ impl JobController {
     ) -> Result<Option<Duration>> {
         if job.status.as_ref() != Some(&plan.status) {
             if !progress::is_urgent(job, plan)
-                && let Some(wait) = self.pacing.hold(cx, key)
+                && let Some(wait) = self.pacing.hold(cx, key, MAX_HOLD)
             {
                 return Ok(Some(wait));
             }

@@ -1,7 +1,8 @@
 //! The ResourceQuota controller: computes each quota's `status.used`.
 //!
-//! A change of a counted object queues the quotas that count it. Their usage is that of the cached
-//! objects, plus the [`reservations`] for those that admission has just let in.
+//! Admission raises the usage. As in Kubernetes, a quota is *recounted* when it is edited or when
+//! an object releases usage: all its resources are set to the usage of the cached objects, which
+//! also drops the charges of failed requests. At other times such [`reservations`] are kept.
 //!
 //! Source: `pkg/controller/resourcequota/resource_quota_controller.go`.
 
@@ -14,7 +15,9 @@ mod usage;
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    pacing::Pacing,
+    live,
+    pacing::URGENT_PRIORITY,
+    pod_status::is_terminal,
     time::{now, requeue, until},
     writer::Writer,
 };
@@ -27,23 +30,26 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 use kinds::{Counted, DISCOVERY_INTERVAL, Kinds};
-use kube::ResourceExt;
+use kube::{Resource, ResourceExt, core::DynamicObject};
 use luthier_apimachinery::quantity::Quantity as Amount;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
 use luthier_kube::{
-    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, TrimmedPod,
-    rules::EXTENDED_CLAIM_ANNOTATION, version_of,
+    Informers, KubeSources, ObjectKey, Objects, ObjectsExt, ParsedQuantity, TrimmedPod, version_of,
 };
 use luthier_macros::async_impl;
 use monitor::{Keys, Monitor};
 use pod_counts::PodCount;
-use reservations::Reservations;
-use std::{collections::BTreeMap, slice, sync::Mutex, time::Duration};
+use reservations::{Ledger, RESERVATION_TIME, nano};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 /// The longest wait for the cache of a resource that has no usage yet. A later sync queues the
 /// quota again.
 const MAX_CACHE_WAIT: Duration = Duration::from_millis(500);
+
+/// The time that an object has to reach the caches after its charge has caused a conflict. It is
+/// the first backoff in Kubernetes.
+const CONFLICT_DELAY: Duration = Duration::from_millis(5);
 
 /// The end of the name of a resource that counts the devices of a class.
 const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
@@ -60,15 +66,6 @@ pub(crate) struct ResourceQuotaController {
     monitor: Monitor,
     kinds: Kinds,
     ledgers: Mutex<BTreeMap<ObjectKey, Ledger>>,
-    pacing: Pacing,
-}
-
-/// The state of one quota between reconciles. Losing it delays a release by one reservation.
-#[derive(Debug, Default)]
-struct Ledger {
-    uid: Option<String>,
-    pods: Option<PodCount>,
-    reservations: BTreeMap<String, Reservations>,
 }
 
 #[async_impl]
@@ -90,15 +87,16 @@ impl ControlLoop for ResourceQuotaController {
             let namespace = new.metadata.namespace.as_deref().unwrap_or_default();
             quotas.count("namespace", namespace) > 0 && usage::has_changed(old, new)
         });
-        s.stream(self.monitor.watch(&pods, |spec, name, pod| {
-            usage::of_pod(pod, name).filter(|_| usage::matches_scopes(spec, pod))
-        }));
-        s.stream(self.monitor.watch(&self.services, |_, name, service| {
-            service_usage(service, name)
-        }));
-        s.stream(self.monitor.watch(&self.claims, |spec, name, claim| {
-            claims::volume_claim_usage(spec, name, slice::from_ref(claim))
-        }));
+        let monitor = &self.monitor;
+        s.stream(monitor.watch(&pods, is_terminal, |_, name| usage::is_pod_resource(name)));
+        s.stream(monitor.watch(&self.services, |_| false, |_, name| counts_services(name)));
+        s.stream(monitor.watch(&self.claims, |_| false, counts_volume_claims));
+    }
+
+    fn priority(&self, key: &ObjectKey) -> i32 {
+        // Admission enforces the limits in the status, so new ones must not wait.
+        let is_urgent = self.quotas.get(key).is_some_and(|quota| is_edited(&quota));
+        if is_urgent { URGENT_PRIORITY } else { 0 }
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
@@ -108,16 +106,8 @@ impl ControlLoop for ResourceQuotaController {
         let Some(quota) = self.quotas.get(key) else {
             self.monitor.take(key);
             lock(&self.ledgers).remove(key);
-            self.pacing.forget(key);
             return Ok(Next::Done);
         };
-
-        // Admission enforces the limits in the status, so new ones must not wait.
-        let enforced = quota.status.as_ref().and_then(|s| s.hard.as_ref());
-        let is_edited = enforced != quota.spec.as_ref().and_then(|s| s.hard.as_ref());
-        if !is_edited && let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
 
         let known = lock(&self.ledgers).remove(key);
         let mut ledger = known
@@ -143,7 +133,6 @@ impl ResourceQuotaController {
             kinds: Kinds::new(informers.clone(), monitor.clone()),
             monitor,
             ledgers: Mutex::default(),
-            pacing: Pacing::default(),
         }
     }
 
@@ -156,64 +145,63 @@ impl ResourceQuotaController {
     ) -> Result<Next> {
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
-        let old = quota.status.clone().unwrap_or_default();
-        let old_used = old.used.unwrap_or_default();
-        ledger
-            .reservations
-            .retain(|name, _| hard.contains_key(name));
+        let old_used = quota.status.as_ref().and_then(|s| s.used.clone());
+        let old_used = old_used.unwrap_or_default();
 
-        // Taken before the count, so that no reservation ends for an object that the count lacks.
-        let arrivals = self.monitor.take(key);
+        let began_at = cx.env.now();
+        for (name, reservation) in ledger.reservations.clone() {
+            if began_at < reservation.expires_at {
+                continue;
+            }
+            if ledger.is_unused(&name, began_at) && self.is_current(cx, key, &spec, &name).await {
+                ledger.pods = None;
+            } else {
+                ledger.reservations.remove(&name); // A remaining excess is reserved again.
+            }
+        }
+
+        // Taken before the count, which therefore has these changes.
+        let changes = self.monitor.take(key);
+        if let Some(version) = changes.released {
+            ledger.released = (version, began_at + RESERVATION_TIME);
+        }
+        let (version, until_cached) = ledger.released;
+        let precedes_release = version_of(quota) < version && began_at < until_cached;
+        if changes.released.is_some() || precedes_release || is_edited(quota) {
+            ledger.counted = None;
+        }
+
         let at = now(&cx.env);
-        let have_pods_changed = arrivals.keys().any(|name| usage::is_pod_resource(name));
         let pods = match ledger.pods.take() {
-            Some(count) if !have_pods_changed && count.is_valid(&spec, at) => count,
+            Some(count) if !changes.affects_pods && count.is_valid(&spec, at) => count,
             _ => self.count_pods(cx, key, &spec),
         };
-
-        let mut used = BTreeMap::new();
-        for name in hard.keys() {
-            let previous = old_used.get(name);
-            let stored = previous.map(nano);
-            let counted = match pods.used.get(name).copied() {
-                Some(own) if includes_devices(&spec, name) => {
-                    let claimed = self.device_usage(cx, key, name, stored).await;
-                    claimed.map(|claimed| own.plus(&claimed))
-                }
-                Some(own) => Some(own),
-                None => self.other_usage(cx, key, &spec, name, stored).await?,
-            };
-            // A resource that cannot be counted now keeps its value. Without a value, admission
-            // rejects requests for it.
-            let Some(counted) = counted else {
-                ledger.reservations.remove(name);
-                used.extend(previous.map(|quantity| (name.clone(), quantity.clone())));
-                continue;
-            };
-
-            let arrived = arrivals.get(name).copied().unwrap_or(0);
-            let reservations = ledger.reservations.entry(name.clone()).or_default();
-            let total =
-                reservations.settle(stored.unwrap_or(0), counted.nano(), arrived, cx.env.now());
-            used.insert(name.clone(), formatted(total, counted, previous));
-        }
+        let counts = self.count(cx, key, &spec, &pods, &old_used).await?;
         let grace_end = pods.expires_at.and_then(|end| until(end, at));
         let resync = (pods.used.len() < hard.len()).then_some(DISCOVERY_INTERVAL);
         ledger.pods = Some(pods);
 
-        if old.hard.unwrap_or_default() != hard || old_used != used {
+        // A resource that cannot be counted now keeps its value. Without a value, admission
+        // rejects requests for it.
+        let mut used = old_used.clone();
+        used.retain(|name, _| hard.contains_key(name));
+        ledger.settle(&mut used, &counts, began_at);
+        if is_edited(quota) || old_used != used {
             let status = ResourceQuotaStatus {
                 hard: Some(hard),
-                used: Some(used),
+                used: Some(used.clone()),
             };
-            self.write(quota, &status, ledger).await?;
+            match self.write(quota, &status).await {
+                // The newer version queues the quota. A backoff would grow with every admission.
+                Err(e) if e.kind() == ErrorKind::Conflict => {
+                    cx.env.sleep(CONFLICT_DELAY).await;
+                    return Ok(Next::After(RESERVATION_TIME));
+                }
+                result => result?,
+            }
         }
 
-        let expiry = ledger
-            .reservations
-            .values()
-            .filter_map(Reservations::next_expiry)
-            .min();
+        let expiry = ledger.commit(&used, &counts, began_at);
         Ok(requeue([
             expiry.map(|end| end - cx.env.now()),
             grace_end,
@@ -221,44 +209,99 @@ impl ResourceQuotaController {
         ]))
     }
 
-    async fn write(
-        &self,
-        quota: &ResourceQuota,
-        status: &ResourceQuotaStatus,
-        ledger: &mut Ledger,
-    ) -> Result<()> {
+    async fn write(&self, quota: &ResourceQuota, status: &ResourceQuotaStatus) -> Result<()> {
         // Admission adds the usage of new objects, and a status computed from an older version
         // would undo that.
         let written = self.writer.update_status_returning_version(quota, |live| {
             live.status = Some(status.clone());
             version_of(&*live) == version_of(quota)
         });
-        let version = match written.await {
-            // The newer version queues the quota. A backoff would grow with every admission.
-            Err(e) if e.kind() == ErrorKind::Conflict => return Ok(()),
-            result => result?,
-        };
-
-        for (name, quantity) in status.used.iter().flatten() {
-            if let Some(reservations) = ledger.reservations.get_mut(name) {
-                reservations.record_write(nano(quantity));
-            }
-        }
-        // The usage before this write would look like a new charge.
+        let version = written.await?;
         self.quotas.observed(version).await;
         Ok(())
     }
 
+    /// Returns the usage of the cached objects, for each resource whose kind can be read.
+    async fn count(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        spec: &ResourceQuotaSpec,
+        pods: &PodCount,
+        stored: &BTreeMap<String, Quantity>,
+    ) -> Result<BTreeMap<String, Amount>> {
+        let mut counts = BTreeMap::new();
+        let names = Vec::from_iter(usage::limited(spec));
+        for name in names {
+            let stored = stored.get(name).map(nano);
+            let counted = match pods.used.get(name).copied() {
+                Some(own) if includes_devices(spec, name) => {
+                    let claimed = self.device_usage(cx, key, name, stored).await;
+                    claimed.map(|claimed| own.plus(&claimed))
+                }
+                Some(own) => Some(own),
+                None => self.other_usage(cx, key, spec, name, stored).await?,
+            };
+            counts.extend(counted.map(|amount| (name.to_owned(), amount)));
+        }
+        Ok(counts)
+    }
+
+    /// Returns whether the caches have every stored object that can use the resource `name`.
+    async fn is_current(
+        &self,
+        cx: &Ctx,
+        key: &ObjectKey,
+        spec: &ResourceQuotaSpec,
+        name: &str,
+    ) -> bool {
+        let namespace = Some(key.namespace.as_str());
+        if counts_devices(spec, name) {
+            let claims = self.informers.optional::<ResourceClaim>();
+            if !self
+                .has_all(cx, &claims, ResourceClaim::url_path(&(), namespace))
+                .await
+            {
+                return false;
+            }
+        }
+
+        if usage::is_pod_resource(name) {
+            let path = TrimmedPod::url_path(&(), namespace);
+            self.has_all(cx, &self.pods, path).await
+        } else if counts_volume_claims(spec, name) {
+            let path = PersistentVolumeClaim::url_path(&(), namespace);
+            self.has_all(cx, &self.claims, path).await
+        } else if counts_services(name) {
+            let path = Service::url_path(&(), namespace);
+            self.has_all(cx, &self.services, path).await
+        } else {
+            match self.kinds.find(cx, self.writer.client(), name, true).await {
+                Ok(Counted::Cached(kind, objects)) => {
+                    let path = DynamicObject::url_path(&kind, namespace);
+                    self.has_all(cx, &objects, path).await
+                }
+                found => matches!(found, Ok(Counted::NotServed)),
+            }
+        }
+    }
+
+    /// Returns whether a cache has, or soon gets, the objects that the API lists at `path`.
+    async fn has_all<K>(&self, cx: &Ctx, objects: &Objects<K>, path: String) -> bool {
+        let newest = match live::list_metadata(self.writer.client(), path, |_| true).await {
+            Ok(listed) => listed.iter().map(version_of).max().unwrap_or(0),
+            Err(error) => return matches!(error, kube::Error::Api(status) if status.code == 404),
+        };
+        let observed = cx.env.timeout(MAX_CACHE_WAIT, objects.observed(newest));
+        observed.await.is_ok()
+    }
+
     fn count_pods(&self, cx: &Ctx, key: &ObjectKey, spec: &ResourceQuotaSpec) -> PodCount {
-        let resources = usage::limited(spec)
-            .filter(|name| usage::is_pod_resource(name))
-            .count();
-        let pods = if resources > 0 {
+        let pods = if usage::limited(spec).any(usage::is_pod_resource) {
             self.pods.by_index("namespace", &key.namespace)
         } else {
             vec![]
         };
-        self.pacing.record_work(cx, key, pods.len() * resources, 0);
         PodCount::new(spec, pods, now(&cx.env))
     }
 
@@ -298,17 +341,7 @@ impl ResourceQuotaController {
         let of_classes = classes.subscribe().map(move |_| quotas.keys());
 
         let all = self.informers.optional::<ResourceClaim>();
-        let of_claims = self.monitor.watch(&all, move |spec, name, claim| {
-            if let Some(class) = name.strip_suffix(DEVICES_SUFFIX) {
-                return Some(claims::devices(claim, class));
-            }
-            includes_devices(spec, name).then(|| {
-                if claim.annotations().contains_key(EXTENDED_CLAIM_ANNOTATION) {
-                    return ParsedQuantity::default(); // Its pod was charged.
-                }
-                claims::extended_usage(name, slice::from_ref(claim), &classes.list(), &[])
-            })
-        });
+        let of_claims = self.monitor.watch(&all, |_| false, counts_devices);
         futures::stream::select(of_classes, of_claims).boxed()
     }
 
@@ -322,9 +355,8 @@ impl ResourceQuotaController {
         name: &str,
         stored: Option<i128>,
     ) -> Result<Option<Amount>> {
-        if claims::volume_claim_usage(spec, name, &[]).is_some() {
+        if counts_volume_claims(spec, name) {
             let all = self.claims.by_index("namespace", &key.namespace);
-            self.pacing.record_work(cx, key, all.len(), 0);
             return Ok(claims::formatted_usage(spec, name, &all));
         }
         // Scopes select only pods and volume claims.
@@ -334,9 +366,8 @@ impl ResourceQuotaController {
         if name.ends_with(DEVICES_SUFFIX) {
             return Ok(self.device_usage(cx, key, name, stored).await);
         }
-        if service_usage(&Service::default(), name).is_some() {
+        if counts_services(name) {
             let all = self.services.by_index("namespace", &key.namespace);
-            self.pacing.record_work(cx, key, all.len(), 0);
             let each = all.iter().filter_map(|s| service_usage(s, name));
             return Ok(Some(decimal(each.sum())));
         }
@@ -347,7 +378,7 @@ impl ResourceQuotaController {
             .find(cx, self.writer.client(), name, is_used)
             .await?;
         let count = match kind {
-            Counted::Cached(objects) => {
+            Counted::Cached(_, objects) => {
                 let is_complete = is_synced(cx, &objects, stored).await;
                 is_complete.then(|| objects.count("namespace", &key.namespace))
             }
@@ -356,6 +387,24 @@ impl ResourceQuotaController {
         };
         Ok(count.map(|count| decimal(usage::number(count))))
     }
+}
+
+/// Returns whether the limits in a quota's spec differ from those in its status.
+fn is_edited(quota: &ResourceQuota) -> bool {
+    let wanted = quota.spec.iter().flat_map(|s| &s.hard).flatten();
+    wanted.ne(quota.status.iter().flat_map(|s| &s.hard).flatten())
+}
+
+fn counts_services(name: &str) -> bool {
+    service_usage(&Service::default(), name).is_some()
+}
+
+fn counts_volume_claims(spec: &ResourceQuotaSpec, name: &str) -> bool {
+    claims::volume_claim_usage(spec, name, &[]).is_some()
+}
+
+fn counts_devices(spec: &ResourceQuotaSpec, name: &str) -> bool {
+    name.ends_with(DEVICES_SUFFIX) || includes_devices(spec, name)
 }
 
 /// Returns whether `name` is an extended resource, which ResourceClaims can use too.
@@ -379,21 +428,6 @@ async fn is_synced<K>(cx: &Ctx, objects: &Objects<K>, stored: Option<i128>) -> b
         .timeout(MAX_CACHE_WAIT, objects.ready())
         .await
         .is_ok()
-}
-
-/// Formats `total` billionths like the objects that were counted. The format of `previous` stays
-/// if the value does, or if all of it is reserved.
-fn formatted(total: i128, counted: Amount, previous: Option<&Quantity>) -> Quantity {
-    let format = match previous {
-        Some(previous) if nano(previous) == total => return previous.clone(),
-        _ if counted.nano() == 0 => usage::in_format_of(previous, ParsedQuantity::default()),
-        _ => counted,
-    };
-    Quantity(format.with_nano(total).to_string())
-}
-
-fn nano(quantity: &Quantity) -> i128 {
-    ParsedQuantity::of(quantity).unwrap_or_default().to_nano()
 }
 
 fn decimal(amount: ParsedQuantity) -> Amount {

@@ -15,7 +15,9 @@ use crate::{
     deployment::DeploymentController,
     device_taints::DeviceTaintEvictionController,
     disruption::DisruptionController,
-    endpoints::{EndpointSliceController, EndpointsController, MirroringController, SliceControl},
+    endpoints::{
+        Batching, EndpointSliceController, EndpointsController, MirroringController, SliceControl,
+    },
     expectations::Expectations,
     garbage_collector::GarbageCollector,
     job::JobController,
@@ -25,6 +27,7 @@ use crate::{
         NodeIpamController, NodeLifecycleController, PodGcController, TaintEvictionController,
         TtlController,
     },
+    pacing::{Paced, Shared},
     pod_groups::PodGroupProtectionController,
     quota::ResourceQuotaController,
     replica_set::ReplicaSetController,
@@ -55,6 +58,10 @@ use std::{
     time::Duration,
 };
 
+/// The longest time for which a key's backoff delays an event. In Kubernetes it does not at all;
+/// this bounds the rate of a failing reconcile that causes its own events.
+const MAX_EVENT_DELAY: Duration = Duration::from_millis(250);
+
 type InitFn = fn(&Scoped<'_>, &mut Runner, &'static str);
 
 /// Each controller's name, as in kube-controller-manager's `--controllers`, and the function that
@@ -62,7 +69,8 @@ type InitFn = fn(&Scoped<'_>, &mut Runner, &'static str);
 const CONTROLLERS: &[(&str, InitFn)] = &[
     ("deployment-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             DeploymentController {
                 deployments: i.all(),
@@ -71,14 +79,14 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
                 expectations: (Expectations::new(), Arc::new(Expectations::new())),
-                pacing: Default::default(),
+                pacing: cx.pacing(),
             },
         );
     }),
     ("garbage-collector-controller", |cx, runner, name| {
         let collector = GarbageCollector::new(cx.writer(), cx.recorder(name), cx.informers.clone());
         // A round of lists has to outlast the timeouts of several kinds.
-        let options = luthier_core::Options::default().with_limit(Duration::from_secs(120));
+        let options = loop_options().with_limit(Duration::from_secs(120));
         runner.add(collector, options.with_workers(20));
     }),
     ("namespace-controller", |cx, runner, _| {
@@ -119,28 +127,30 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     ),
     ("endpointslice-controller", |cx, runner, _| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             EndpointSliceController {
                 services: i.all(),
                 pods: i.all(),
                 nodes: i.all(),
                 slices: SliceControl::new(i.all(), cx.writer()),
-                batching: Default::default(),
+                batching: Batching::new(&cx.shared, i.all()),
                 hinted: Default::default(),
             },
         );
     }),
     ("endpoints-controller", |cx, runner, _| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             EndpointsController {
                 services: i.all(),
                 pods: i.all(),
                 endpoints: i.all(),
                 writer: cx.writer(),
-                batching: Default::default(),
+                batching: Batching::new(&cx.shared, i.all()),
                 expectations: Arc::new(Expectations::new()),
             },
         );
@@ -201,7 +211,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         };
         let ranges: Vec<_> = o.cluster_cidrs.iter().map(|n| (*n, prefix(n))).collect();
         if !ranges.is_empty() {
-            add(
+            add_paced(
+                cx,
                 runner,
                 NodeIpamController {
                     nodes: cx.informers.all(),
@@ -209,7 +220,6 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                     unconfirmed: Mutex::default(),
                     is_cache_complete: Default::default(),
                     reported: Mutex::default(),
-                    pacing: Default::default(),
                     writer: cx.writer(),
                     recorder: cx.recorder(name),
                 },
@@ -256,14 +266,22 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     ),
     ("job-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
-            JobController::new(i.all(), i.all(), cx.writer(), cx.recorder(name)),
+            JobController::new(
+                i.all(),
+                i.all(),
+                cx.writer(),
+                cx.recorder(name),
+                cx.pacing(),
+            ),
         );
     }),
     ("statefulset-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             StatefulSetController::new(
                 i.all(),
@@ -272,12 +290,14 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 i.all(),
                 cx.writer(),
                 cx.recorder(name),
+                cx.pacing(),
             ),
         );
     }),
     ("daemonset-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             DaemonSetController::new(
                 i.all(),
@@ -286,6 +306,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 i.all(),
                 cx.writer(),
                 cx.recorder(name),
+                cx.pacing(),
             ),
         );
     }),
@@ -313,7 +334,8 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
     ("disruption-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             DisruptionController {
                 budgets: i.all(),
@@ -322,7 +344,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 replica_sets: i.all(),
                 controllers: i.all(),
                 stateful_sets: i.all(),
-                pacing: Default::default(),
+                pacing: cx.pacing(),
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
             },
@@ -396,7 +418,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     ("persistentvolume-binder-controller", |cx, runner, name| {
         let i = &cx.informers;
         let binding = PersistentVolumeBinder::new(i, cx.writer(), cx.recorder(name));
-        runner.add(binding, luthier_core::Options::default().with_workers(1));
+        runner.add(binding, loop_options().with_workers(1));
     }),
     (
         "persistentvolume-attach-detach-controller",
@@ -420,36 +442,43 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             classes: i.all(),
             writer: cx.writer(),
         };
-        runner.add(class, luthier_core::Options::default());
+        runner.add(class, loop_options());
         add(runner, Provisioner::new(i, cx.writer(), cx.recorder(name)));
     }),
     ("resourcequota-controller", |cx, runner, _| {
-        add(
+        add_paced(
+            cx,
             runner,
             ResourceQuotaController::new(&cx.informers, cx.writer()),
         );
     }),
     ("replicaset-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             ReplicaSetController::<k8s_openapi::api::apps::v1::ReplicaSet>::new(
                 i.all(),
                 i.all(),
+                i.all(),
                 cx.writer(),
                 cx.recorder(name),
+                cx.pacing(),
             ),
         );
     }),
     ("replicationcontroller-controller", |cx, runner, name| {
         let i = &cx.informers;
-        add(
+        add_paced(
+            cx,
             runner,
             ReplicaSetController::<k8s_openapi::api::core::v1::ReplicationController>::new(
                 i.all(),
                 i.all(),
+                i.all(),
                 cx.writer(),
                 cx.recorder(name),
+                cx.pacing(),
             ),
         );
     }),
@@ -500,14 +529,21 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             nodes: cx.informers.all(),
             writer: cx.writer(),
             step: Default::default(),
-            pacing: Default::default(),
         };
-        add(runner, ttl);
+        add_paced(cx, runner, ttl);
     }),
     ("service-cidr-controller", |cx, runner, _| {
         let cidrs = cx.informers.optional();
         let writer = cx.writer();
-        add(runner, ServiceCidrController { cidrs, writer });
+        let services = cx.informers.all();
+        add(
+            runner,
+            ServiceCidrController {
+                cidrs,
+                services,
+                writer,
+            },
+        );
     }),
     ("device-taint-eviction-controller", |cx, runner, name| {
         let started = crate::time::now(&cx.env);
@@ -536,8 +572,18 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
 ];
 
+fn loop_options() -> luthier_core::Options {
+    luthier_core::Options::default().with_max_event_delay(MAX_EVENT_DELAY)
+}
+
+/// Adds a controller whose work grows with the number of pods or nodes. Others may wait for slow
+/// servers, which is no backlog.
+fn add_paced(cx: &Scoped<'_>, runner: &mut Runner, controller: impl ControlLoop) {
+    add(runner, Paced::new(controller, cx.shared.clone()));
+}
+
 fn add(runner: &mut Runner, controller: impl ControlLoop) {
-    runner.add(controller, luthier_core::Options::default().with_workers(8));
+    runner.add(controller, loop_options().with_workers(8));
 }
 
 /// Returns the names of all controllers.
@@ -570,9 +616,10 @@ pub fn register(runner: &mut Runner, context: &ControllerContext) {
     if let Err(error) = context.options.validate() {
         tracing::warn!("{error}");
     }
+    let shared = Arc::<Shared>::default();
     for (name, init) in CONTROLLERS {
         if context.options.is_enabled(name) {
-            init(&Scoped::new(context, name), runner, name);
+            init(&Scoped::new(context, shared.clone(), name), runner, name);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     changes, conditions, controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    pacing::Pacing,
+    pacing::{MAX_HOLD, Pacing, is_deadline_near},
     pod_control::{BURST_REPLICAS, Parent, PodControl},
     pod_status::{is_active, is_terminating, replica_changed},
     progress::Progress,
@@ -20,7 +20,7 @@ use crate::{
 use counts::Counts;
 use k8s_openapi::{
     api::{
-        apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus},
+        apps::v1::{Deployment, ReplicaSet, ReplicaSetCondition, ReplicaSetStatus},
         core::v1::{
             PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
             ReplicationControllerStatus,
@@ -35,6 +35,9 @@ use luthier_kube::{
 };
 use luthier_macros::async_impl;
 use std::{fmt::Debug, sync::Arc, time::Duration};
+
+/// The longest hold of newly available pods during a rollout. Each lets the Deployment take a step.
+const MAX_ROLLOUT_HOLD: Duration = Duration::from_millis(100);
 
 /// A kind that maintains a number of identical pods.
 pub(crate) trait Replicated: Kind + Selects {
@@ -72,6 +75,7 @@ pub(crate) struct ReplicaFailure {
 #[derive(Debug)]
 pub(crate) struct ReplicaSetController<K> {
     sets: Objects<K>,
+    deployments: Objects<Deployment>,
     pods: PodControl,
     writer: Writer,
     expectations: Arc<Expectations<ObjectKey>>,
@@ -81,16 +85,19 @@ pub(crate) struct ReplicaSetController<K> {
 impl<K: Replicated> ReplicaSetController<K> {
     pub(crate) fn new(
         sets: Objects<K>,
+        deployments: Objects<Deployment>,
         pods: Objects<TrimmedPod>,
         writer: Writer,
         recorder: Recorder,
+        pacing: Pacing,
     ) -> Self {
         Self {
             sets,
+            deployments,
             pods: PodControl::new(pods, writer.clone(), recorder),
             writer,
             expectations: Arc::new(Expectations::new()),
-            pacing: Pacing::default(),
+            pacing,
         }
     }
 
@@ -170,21 +177,43 @@ impl<K: Replicated> ReplicaSetController<K> {
         &self,
         cx: &Ctx,
         parent: &Parent<'_, K>,
+        active: &[Arc<TrimmedPod>],
         counts: &Counts,
         failure: Option<&ReplicaFailure>,
     ) -> Result<Option<Duration>> {
         let Parent { key, object, .. } = *parent;
+        let old = object.progress();
+        let new = Progress {
+            observed_generation: object.meta().generation,
+            desired: object.replicas(),
+            replicas: counts.replicas,
+            updated: counts.replicas,
+            ready: counts.ready,
+            available: counts.available,
+            leaving: counts.terminating,
+        };
+        let deployment = controller_of(object).filter(|owner| owner.kind == "Deployment");
+        if deployment.is_some() {
+            self.pacing.dates().record(key, &old, new, now(&cx.env));
+        }
         if object.status_matches(counts, failure) {
             return Ok(None);
         }
+
+        let is_step = new.available != old.available && self.is_in_rollout(object);
+        let limit = if is_step { MAX_ROLLOUT_HOLD } else { MAX_HOLD };
         if object.has_failure() == failure.is_some()
-            && self.is_interim(object, counts)
-            && let Some(wait) = self.pacing.hold(cx, key)
+            && new.is_interim_after(&old)
+            && let Some(wait) = self.pacing.hold(cx, key, limit)
+            && deployment.is_none_or(|owner| self.can_wait(cx, &key.namespace, &owner.name))
         {
             debounce(cx).await;
             return Ok(Some(wait));
         }
 
+        if new.ready > old.ready {
+            self.pacing.publish_endpoints(cx, active).await;
+        }
         let generation = object.meta().generation;
         let written = self.writer.update_status_returning_version(object, |s| {
             s.set_status(counts, failure, generation);
@@ -192,26 +221,13 @@ impl<K: Replicated> ReplicaSetController<K> {
         });
         self.expectations.record_write(key, written.await?);
         self.pacing.end_hold(key);
-        // The endpoints controllers wait as long after a write, and must not be overtaken.
-        debounce(cx).await;
         Ok(None)
     }
 
-    /// Returns whether a controller with a backlog may hold back `counts`.
-    fn is_interim(&self, set: &K, counts: &Counts) -> bool {
-        let old = set.progress();
-        let new = Progress {
-            observed_generation: set.meta().generation,
-            desired: set.replicas(),
-            replicas: counts.replicas,
-            updated: counts.replicas,
-            ready: counts.ready,
-            available: counts.available,
-            leaving: counts.terminating,
-        };
-
-        // Each available pod lets a rollout take a step.
-        new.is_interim_after(&old) && (new.available == old.available || !self.is_in_rollout(set))
+    /// Returns whether the progress deadline of a Deployment leaves time for a hold.
+    fn can_wait(&self, cx: &Ctx, namespace: &str, name: &str) -> bool {
+        let deployment = self.deployments.get(&ObjectKey::new(namespace, name));
+        deployment.is_some_and(|d| !is_deadline_near(&d, now(&cx.env)))
     }
 }
 
@@ -237,15 +253,12 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
             self.expectations.forget(key);
             self.pacing.forget(key);
+            self.pacing.dates().forget(key);
             return Ok(Next::Done);
         };
         self.pacing.record_seen(key);
@@ -285,9 +298,6 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
 
         let at = now(&cx.env);
         let counts = self.count(&set, &parent, &active, at);
-        let visits = active.len() + usize::try_from(counts.terminating).unwrap_or(0);
-        let writes = active.len().abs_diff(found);
-        self.pacing.record_work(cx, key, visits, writes);
 
         let failure = result.as_ref().err().map(|e| ReplicaFailure {
             reason: if counts.replicas < set.replicas() {
@@ -298,7 +308,9 @@ impl<K: Replicated> ControlLoop for ReplicaSetController<K> {
             message: e.message().to_owned(),
             at: api_time(at),
         });
-        let deferred = self.report(cx, &parent, &counts, failure.as_ref()).await?;
+        let deferred = self
+            .report(cx, &parent, &active, &counts, failure.as_ref())
+            .await?;
         if result.is_err() || (deferred.is_none() && counts.available == set.replicas()) {
             self.pacing.set_settling(key, false);
         }

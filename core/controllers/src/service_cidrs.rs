@@ -10,14 +10,16 @@ use crate::{
     time::{add_seconds, api_time, now, until},
     writer::Writer,
 };
+use futures::StreamExt;
 use ipnet::IpNet;
 use k8s_openapi::{
+    api::core::v1::Service,
     api::networking::v1::{IPAddress, ServiceCIDR},
     apimachinery::pkg::apis::meta::v1::Condition,
 };
 use kube::{Resource, ResourceExt, core::PartialObjectMeta};
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_kube::{KubeSources, ObjectKey, Objects};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_kube::{KubeSources, ObjectKey, Objects, key_of};
 use luthier_macros::async_impl;
 use std::{net::IpAddr, time::Duration};
 
@@ -27,7 +29,8 @@ const DEFAULT_NAME: &str = "kubernetes";
 const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 /// The time that API servers get to stop allocating from a deleted range.
 const DELETION_GRACE_SECONDS: i64 = 10;
-/// The interval at which addresses are listed while a range is terminating. They are not watched.
+/// The interval at which addresses are listed while a range is terminating. Only their Services
+/// are watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A value of the condition `Ready`.
@@ -52,7 +55,14 @@ const TERMINATING: Readiness = Readiness {
 #[derive(Debug)]
 pub(crate) struct ServiceCidrController {
     pub(crate) cidrs: Objects<ServiceCIDR>,
+    pub(crate) services: Objects<Service>,
     pub(crate) writer: Writer,
+}
+
+fn terminating(cidrs: &Objects<ServiceCIDR>) -> Vec<ObjectKey> {
+    let mut all = cidrs.list();
+    all.retain(|cidr| is_waiting_for(&**cidr, FINALIZER));
+    all.iter().map(|cidr| key_of(&**cidr)).collect()
 }
 
 fn contains(cidr: &ServiceCIDR, address: IpAddr) -> bool {
@@ -75,6 +85,15 @@ impl ControlLoop for ServiceCidrController {
 
     fn sources(&self, s: &mut Sources<ObjectKey>) {
         s.objects(&self.cidrs);
+
+        // A range is freed by another that covers it, or by the deletion of its last Service.
+        let cidrs = self.cidrs.clone();
+        s.watch(&*self.cidrs, move |_: &ServiceCIDR| terminating(&cidrs));
+        let cidrs = self.cidrs.clone();
+        s.stream(self.services.subscribe().map(move |delta| match delta {
+            Delta::Delete(_) => terminating(&cidrs),
+            _ => vec![],
+        }));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {

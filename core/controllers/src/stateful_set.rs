@@ -11,7 +11,7 @@ use crate::{
     error::{Error, Result},
     expectations::Expectations,
     history::{History, Revisions, template_of},
-    pacing::Pacing,
+    pacing::{MAX_HOLD, Pacing},
     pod_control::{Parent, PodControl},
     pod_status::replica_changed,
     template,
@@ -60,6 +60,7 @@ impl StatefulSetController {
         revisions: Objects<ControllerRevision>,
         writer: Writer,
         recorder: Recorder,
+        pacing: Pacing,
     ) -> Self {
         Self {
             sets,
@@ -72,7 +73,7 @@ impl StatefulSetController {
             history: History::new(revisions, writer.clone(), "controller.kubernetes.io/hash"),
             writer,
             expectations: Expectations::new(),
-            pacing: Pacing::default(),
+            pacing,
         }
     }
 }
@@ -106,10 +107,6 @@ impl ControlLoop for StatefulSetController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
         self.sets.observed(self.expectations.last(key).0).await;
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
@@ -174,8 +171,9 @@ impl ControlLoop for StatefulSetController {
         }
 
         let postponed = self.pods.postpone(&cx.env, &parent, &mut plan.create);
-        let writes = plan.delete.len() + plan.create.len();
-        self.pacing.record_work(cx, key, pods.len(), writes);
+        if plan.status.ready_replicas > set.status.as_ref().and_then(|s| s.ready_replicas) {
+            self.pacing.publish_endpoints(cx, &pods).await;
+        }
 
         let new_pod = |new: NewPod| {
             if new.updated {
@@ -256,7 +254,7 @@ impl StatefulSetController {
             return Ok(None);
         }
         if !plan::is_urgent(set, status)
-            && let Some(wait) = self.pacing.hold(cx, key)
+            && let Some(wait) = self.pacing.hold(cx, key, MAX_HOLD)
         {
             return Ok(Some(wait));
         }

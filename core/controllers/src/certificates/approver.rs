@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     source_index::SourceIndex,
-    time::{api_time, now},
+    time::{api_time, now, until},
     writer::Writer,
 };
 use k8s_openapi::api::{
@@ -27,9 +27,10 @@ use luthier_macros::async_impl;
 use luthier_pki::SigningRequest;
 use std::{net::IpAddr, time::Duration};
 
-/// The interval at which a node's pending request is checked again. A change of its rights causes
+/// The bounds of the delay before a pending request is checked again. A change of rights causes
 /// no event. Kubernetes retries with backoff (`pkg/controller/certificates/approver/sarapprove.go`).
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The controller that approves the CSRs that nodes submit for themselves.
 ///
@@ -108,7 +109,10 @@ impl ControlLoop for CsrApprover {
                     if let Some(message) = self.approval(&request).await? {
                         self.decide(cx, &request, APPROVED, message).await?;
                     } else if is_pending(&request) && requesting_node(&request).is_some() {
-                        return Ok(Next::After(RETRY_INTERVAL));
+                        let created = request.metadata.creation_timestamp.as_ref();
+                        let age = created.and_then(|time| until(now(&cx.env), time.0));
+                        let delay = age.unwrap_or_default() / 2;
+                        return Ok(Next::After(delay.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)));
                     }
                 }
                 Some(_) => {}

@@ -128,16 +128,10 @@ pub(crate) fn is_at_rest(d: &Deployment) -> bool {
 
 /// Returns whether a controller with a backlog may hold back `new`.
 ///
-/// That excludes the start of any rollout but the first: its deadline depends on a condition that
-/// only the reconcile which creates the ReplicaSet sets.
+/// That excludes the start of a rollout, which starts its progress deadline.
 pub(crate) fn is_interim(d: &Deployment, new: &DeploymentStatus) -> bool {
-    let Some(old) = d
-        .status
-        .as_ref()
-        .filter(|s| s.observed_generation.is_some())
-    else {
-        let all = new.conditions.as_deref().unwrap_or_default();
-        return !conditions::is_true(all, AVAILABLE) && !conditions::is_true(all, FAILURE);
+    let Some(old) = &d.status else {
+        return false;
     };
 
     old.observed_generation == new.observed_generation

@@ -1,17 +1,18 @@
 //! The pod changes that wake the endpoints controllers, and the batching of their writes.
 //!
-//! A newly ready endpoint never waits, because workload controllers report the same pod as
-//! available, and clients then connect. Only changes that move no traffic are held under a backlog.
+//! Under a backlog, new endpoints are held so that one write publishes several. The hold ends when
+//! another controller is about to report one of their pods as ready. A withdrawal is never held.
 
 use super::backends::{self, addresses, has_managed_endpoints};
 use crate::{
     changes,
-    pacing::{Pacing, SETTLING_PRIORITY},
+    error::Result,
+    pacing::{MAX_HOLD, Pacing, Publisher, Shared, URGENT_PRIORITY},
     pod_status::{is_ready, is_terminal, node},
 };
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Service;
-use luthier_core::{Ctx, Delta, Sources};
+use luthier_core::{Ctx, Delta, Next, Sources};
 use luthier_env::lock;
 use luthier_kube::{ObjectKey, Objects, ObjectsExt, SelectExt, TrimmedPod, key_of};
 use std::{
@@ -20,13 +21,13 @@ use std::{
     time::Duration,
 };
 
-/// The cost of building and comparing one endpoint, in the visits that [`Pacing`] counts.
-const VISITS_PER_ENDPOINT: usize = 5;
+const MAX_READY_HOLD: Duration = Duration::from_millis(500);
 
 /// The state by which one controller decides when to publish a Service's endpoints.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Batching {
-    pub(super) pacing: Pacing,
+    pacing: Pacing,
+    publisher: Arc<Publisher>,
     /// The most urgent change of each Service since its last reconcile began.
     pending: Arc<Mutex<BTreeMap<ObjectKey, Urgency>>>,
 }
@@ -35,10 +36,10 @@ pub(crate) struct Batching {
 enum Urgency {
     /// A change of an endpoint that neither was nor is ready.
     Interim,
-    /// A change of the Service, or the loss of a ready endpoint.
-    Normal,
-    /// A ready endpoint to publish.
+    /// A new ready endpoint.
     Ready,
+    /// A change of the Service, or of an endpoint that was ready.
+    Immediate,
 }
 
 fn raise(pending: &Mutex<BTreeMap<ObjectKey, Urgency>>, key: &ObjectKey, urgency: Urgency) {
@@ -48,6 +49,14 @@ fn raise(pending: &Mutex<BTreeMap<ObjectKey, Urgency>>, key: &ObjectKey, urgency
 }
 
 impl Batching {
+    pub(crate) fn new(shared: &Arc<Shared>, services: Objects<Service>) -> Self {
+        Self {
+            pacing: Pacing::new(shared.clone()),
+            publisher: Publisher::register(shared, services),
+            pending: Arc::default(),
+        }
+    }
+
     /// Enqueues a Service when it changes, or when its endpoints may have.
     pub(super) fn sources(
         &self,
@@ -55,10 +64,12 @@ impl Batching {
         services: &Objects<Service>,
         pods: &Objects<TrimmedPod>,
     ) {
+        self.publisher.source(sources);
+
         let pending = self.pending.clone();
         sources.watch(&**services, move |service: &Service| {
             let key = key_of(service);
-            raise(&pending, &key, Urgency::Normal);
+            raise(&pending, &key, Urgency::Immediate);
             vec![key]
         });
 
@@ -72,7 +83,7 @@ impl Batching {
             };
 
             let mut keys = vec![];
-            for (pod, with_traffic) in [(old, Urgency::Normal), (new, Urgency::Ready)] {
+            for (pod, with_traffic) in [(old, Urgency::Immediate), (new, Urgency::Ready)] {
                 let Some(pod) = pod.filter(|pod| backends::is_backend(pod)) else {
                     continue;
                 };
@@ -99,49 +110,44 @@ impl Batching {
         sources.deltas(changes.map(to_keys).boxed(), Vec::clone);
     }
 
-    /// Begins a reconcile. Returns the time after which to requeue `key`, if it has to wait.
-    pub(super) async fn delay(&self, cx: &Ctx, key: &ObjectKey) -> Option<Duration> {
-        self.pacing.record_wait(cx);
-        let urgency = lock(&self.pending).get(key).copied();
-        let wait = match urgency {
-            Some(Urgency::Ready) => None,
-            Some(Urgency::Normal) | None => self.pacing.pause(cx, key).await,
-            Some(Urgency::Interim) => {
-                let pause = self.pacing.pause(cx, key).await;
-                pause.max(self.pacing.hold(cx, key))
-            }
-        };
-
-        if wait.is_none() {
-            // The caches are read after this, so they have every change that is dropped here.
-            lock(&self.pending).remove(key);
-            self.pacing.end_hold(key);
-        }
-        wait
-    }
-
-    /// Returns the queue priority of `key`. A ready endpoint passes a backlog, as the status of its
-    /// workload does.
-    pub(super) fn priority(&self, key: &ObjectKey) -> i32 {
-        let is_ready = lock(&self.pending).get(key) == Some(&Urgency::Ready);
-        if is_ready { SETTLING_PRIORITY } else { 0 }
-    }
-
-    /// Returns the pods to publish.
-    pub(super) fn backends(
+    /// Runs `sync`, which publishes the endpoints of `key`, unless its changes are held.
+    pub(super) async fn reconcile(
         &self,
         cx: &Ctx,
         key: &ObjectKey,
-        service: &Service,
-        pods: &Objects<TrimmedPod>,
-    ) -> Vec<Arc<TrimmedPod>> {
-        let mut selected = pods.selected_by(service);
-        let visits = selected.len() * VISITS_PER_ENDPOINT;
-        self.pacing.record_work(cx, key, visits, 0);
+        sync: impl Future<Output = Result<Next>>,
+    ) -> Result<Next> {
+        let urgency = lock(&self.pending).get(key).copied();
+        let wait = match urgency.filter(|_| !self.publisher.is_requested(key)) {
+            Some(Urgency::Interim) => self.pacing.hold(cx, key, MAX_HOLD),
+            Some(Urgency::Ready) => self.pacing.hold(cx, key, MAX_READY_HOLD),
+            Some(Urgency::Immediate) | None => None,
+        };
+        if let Some(wait) = wait {
+            return Ok(Next::After(wait));
+        }
 
-        selected.retain(|pod| backends::is_backend(pod));
-        selected
+        // The caches are read after this, so they have every change that is dropped here.
+        lock(&self.pending).remove(key);
+        self.pacing.forget(key);
+        self.publisher.serve(cx, key, sync).await
     }
+
+    /// Returns the queue priority of `key`.
+    pub(super) fn priority(&self, key: &ObjectKey) -> i32 {
+        if self.publisher.is_requested(key) {
+            URGENT_PRIORITY
+        } else {
+            0
+        }
+    }
+}
+
+/// Returns the pods to publish.
+pub(super) fn backends_of(service: &Service, pods: &Objects<TrimmedPod>) -> Vec<Arc<TrimmedPod>> {
+    let mut selected = pods.selected_by(service);
+    selected.retain(|pod| backends::is_backend(pod));
+    selected
 }
 
 /// Returns whether a backend may get traffic. A terminating one does if no other is ready.

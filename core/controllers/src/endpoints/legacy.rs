@@ -6,7 +6,7 @@
 use super::{
     HEADLESS,
     backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
-    batching::Batching,
+    batching::{Batching, backends_of},
 };
 use crate::{
     error::{Error, Result},
@@ -85,13 +85,14 @@ impl ControlLoop for EndpointsController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.batching.delay(cx, key).await {
-            return Ok(Next::After(wait));
-        }
+        self.batching.reconcile(cx, key, self.sync(cx, key)).await
+    }
+}
 
+impl EndpointsController {
+    async fn sync(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
-            self.batching.pacing.forget(key);
             self.expectations.forget(key);
             if let Some(e) = existing {
                 // The cache may be missing a new Service with the same name.
@@ -108,7 +109,7 @@ impl ControlLoop for EndpointsController {
         if !has_managed_endpoints(&service) {
             return Ok(Next::Done);
         }
-        let pods = self.batching.backends(cx, key, &service, &self.pods);
+        let pods = backends_of(&service, &self.pods);
 
         let mut subsets = subsets(&service, &pods);
         let truncated = truncate(&mut subsets, MAX_ADDRESSES);
@@ -171,9 +172,7 @@ impl ControlLoop for EndpointsController {
         }
         Ok(Next::Done)
     }
-}
 
-impl EndpointsController {
     /// Waits until the cache has a write, so that the next reconcile does not conflict with it.
     async fn observe(&self, key: &ObjectKey, version: u64) -> Result<Next> {
         self.expectations.record_write(key, version);

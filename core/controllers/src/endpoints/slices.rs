@@ -5,7 +5,7 @@
 
 use super::{
     backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
-    batching::Batching,
+    batching::{Batching, backends_of},
     packing::{Group, Groups, pack, port_key},
     slice_control::SliceControl,
     topology,
@@ -77,19 +77,20 @@ impl ControlLoop for EndpointSliceController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
-        if let Some(wait) = self.batching.delay(cx, key).await {
-            return Ok(Next::After(wait));
-        }
+        self.batching.reconcile(cx, key, self.sync(cx, key)).await
+    }
+}
 
+impl EndpointSliceController {
+    async fn sync(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let existing = self.slices.of(key, MANAGER).await;
         let Some(service) = self.services.get(key).filter(|s| has_managed_endpoints(s)) else {
             // The Service was deleted or no longer selects pods.
-            self.batching.pacing.forget(key);
             lock(&self.hinted).remove(key);
             return self.slices.clear(key, existing).await;
         };
         self.nodes.ready().await;
-        let pods = self.batching.backends(cx, key, &service, &self.pods);
+        let pods = backends_of(&service, &self.pods);
 
         let zone = |p: &TrimmedPod| {
             let name = node(p).unwrap_or("");
@@ -115,7 +116,6 @@ impl ControlLoop for EndpointSliceController {
         let zones = topology::is_requested(&service).then(|| {
             lock(&self.hinted).insert(key.clone());
             let nodes = self.nodes.list();
-            self.batching.pacing.record_work(cx, key, nodes.len(), 0);
             topology::cpu_by_zone(&nodes)
         });
         let mut changes_by_family = vec![];

@@ -5,7 +5,6 @@
 use crate::{
     error::{Error, Result},
     live,
-    pacing::Pacing,
     writer::Writer,
 };
 use ipnet::IpNet;
@@ -38,7 +37,6 @@ pub(crate) struct NodeIpamController {
     pub(crate) is_cache_complete: AtomicBool,
     /// The UIDs of the nodes that have got the event `CIDRNotAvailable`.
     pub(crate) reported: Mutex<BTreeSet<String>>,
-    pub(crate) pacing: Pacing<()>,
 }
 
 /// Returns the pod CIDRs of a node.
@@ -77,23 +75,13 @@ impl ControlLoop for NodeIpamController {
 
     fn sources(&self, s: &mut Sources<()>) {
         let nodes = self.nodes.when(|old, new| pod_cidrs(old) != pod_cidrs(new));
-        s.watch(&*nodes, |n: &Node| {
-            if pod_cidrs(n).is_empty() {
-                vec![()]
-            } else {
-                vec![]
-            }
-        });
+        // A deleted node frees its range for one that waits.
+        s.watch(&*nodes, |_: &Node| vec![()]);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &()) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
+    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next> {
         let mut nodes = self.nodes.list();
         if nodes.iter().all(|n| !pod_cidrs(n).is_empty()) {
-            self.pacing.record_work(cx, key, nodes.len(), 0);
             return Ok(Next::Done);
         }
 
@@ -117,7 +105,6 @@ impl ControlLoop for NodeIpamController {
 
         let mut newest = nodes.iter().map(|n| version_of(*n)).max().unwrap_or(0);
         let mut is_complete = true;
-        let mut assigned = 0;
         let mut unserved = BTreeSet::new();
         for node in waiting {
             let uid = node.metadata.uid.clone().unwrap_or_default();
@@ -148,9 +135,7 @@ impl ControlLoop for NodeIpamController {
                 Err(e) => return Err(e),
             }
             lock(&self.unconfirmed).remove(&uid);
-            assigned += 1;
         }
-        self.pacing.record_work(cx, key, nodes.len(), assigned);
 
         let exhausted = !unserved.is_empty();
         *lock(&self.reported) = unserved;

@@ -6,7 +6,6 @@
 use crate::{
     error::{Error, Result},
     live::concurrently,
-    pacing::Pacing,
     writer::{Writer, patch_params},
 };
 use futures::StreamExt;
@@ -35,7 +34,6 @@ pub(crate) struct TtlController {
     pub(crate) writer: Writer,
     /// The current index into [`STEPS`].
     pub(crate) step: AtomicUsize,
-    pub(crate) pacing: Pacing<()>,
 }
 
 fn step_for(nodes: usize, mut step: usize) -> usize {
@@ -71,19 +69,13 @@ impl ControlLoop for TtlController {
         }));
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &()) -> Result<Next> {
-        if let Some(wait) = self.pacing.pause(cx, key).await {
-            return Ok(Next::After(wait));
-        }
-
+    async fn reconcile(&self, _: &Ctx, (): &()) -> Result<Next> {
         self.nodes.ready().await;
         let mut nodes = self.nodes.list();
         let step = step_for(nodes.len(), self.step.load(Relaxed));
         self.step.store(step, Relaxed);
         let seconds = STEPS[step].2;
-        let visits = nodes.len();
         nodes.retain(|node| ttl(node) != Some(seconds));
-        self.pacing.record_work(cx, key, visits, nodes.len());
 
         let names = Vec::from_iter(nodes.iter().map(|node| node.name_any()));
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { ANNOTATION: seconds } } }));

@@ -26,7 +26,7 @@ pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The source of an object count.
 pub(super) enum Counted {
-    Cached(Objects<PartialObjectMeta>),
+    Cached(ApiResource, Objects<PartialObjectMeta>),
     NotServed,
     /// The discovery of the kind's group has failed.
     Unknown,
@@ -133,15 +133,14 @@ impl Kinds {
         let objects = self.informers.metadata(resource);
         let start = || self.existence(&objects, wanted.to_owned());
         self.watch(wanted, &resource.version, start).await;
-        Ok(Counted::Cached(objects))
+        Ok(Counted::Cached(resource.clone(), objects))
     }
 
     /// Watches the creations and deletions of a kind.
     fn existence(&self, objects: &Objects<PartialObjectMeta>, kind: String) -> Keys {
+        let changes = objects.when(|_, _| false);
         self.monitor
-            .watch(&objects.when(|_, _| false), move |_, name, _| {
-                (kind_of(name) == kind).then(|| usage::number(1))
-            })
+            .watch(&changes, |_| false, move |_, name| kind_of(name) == kind)
     }
 
     /// Ends the watch of a kind whose definition changes, since its cache may be replaced.

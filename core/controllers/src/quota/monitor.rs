@@ -5,17 +5,22 @@
 use super::usage;
 use futures::{StreamExt, future::ready, stream::BoxStream};
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaSpec};
-use kube::Resource;
+use kube::{Resource, ResourceExt};
 use luthier_core::Delta;
 use luthier_env::lock;
-use luthier_kube::{ObjectKey, Objects, ParsedQuantity, key_of};
+use luthier_kube::{ObjectKey, Objects, key_of, version_of};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
 };
 
-/// The resources whose objects have changed, each with the usage that was added, in billionths.
-pub(super) type Arrivals = BTreeMap<String, i128>;
+/// The changes that concern one quota.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) affects_pods: bool,
+    /// The highest resource version of an object that was deleted or has ended.
+    pub(super) released: Option<u64>,
+}
 
 /// A stream of the quotas to reconcile.
 pub(super) type Keys = BoxStream<'static, Vec<ObjectKey>>;
@@ -23,90 +28,74 @@ pub(super) type Keys = BoxStream<'static, Vec<ObjectKey>>;
 #[derive(Clone, Debug)]
 pub(super) struct Monitor {
     pub(super) quotas: Objects<ResourceQuota>,
-    arrivals: Arc<Mutex<BTreeMap<ObjectKey, Arrivals>>>,
+    changes: Arc<Mutex<BTreeMap<ObjectKey, Changes>>>,
 }
 
 impl Monitor {
     pub(super) fn new(quotas: Objects<ResourceQuota>) -> Self {
         Self {
             quotas,
-            arrivals: Arc::default(),
+            changes: Arc::default(),
         }
     }
 
     /// Returns the changes since the last call. The caches have all of them.
-    pub(super) fn take(&self, key: &ObjectKey) -> Arrivals {
-        lock(&self.arrivals).remove(key).unwrap_or_default()
+    pub(super) fn take(&self, key: &ObjectKey) -> Changes {
+        lock(&self.changes).remove(key).unwrap_or_default()
     }
 
-    /// Records the changes of `objects`, and streams the quotas that they concern. `charge` returns
-    /// an object's usage of a resource, or `None` if the quota does not count it for that.
+    /// Records the changes of `objects`, and streams the quotas that they concern. `uses` returns
+    /// whether objects of this kind can use a resource of a quota.
     pub(super) fn watch<K: Resource + Send + Sync + 'static>(
         &self,
         objects: &Objects<K>,
-        charge: impl Fn(&ResourceQuotaSpec, &str, &Arc<K>) -> Option<ParsedQuantity> + Send + 'static,
+        has_ended: fn(&K) -> bool,
+        uses: impl Fn(&ResourceQuotaSpec, &str) -> bool + Send + 'static,
     ) -> Keys {
         let monitor = self.clone();
         let is_initial = |delta: &Delta<K>| ready(!matches!(delta, Delta::Synced));
         let changes = objects.subscribe().skip_while(is_initial);
-        let keys = changes.map(move |delta| match &delta {
-            Delta::Upsert { old, new } => monitor.record(old.as_ref(), Some(new), &charge),
-            Delta::Delete(old) => monitor.record(Some(old), None, &charge),
-            _ => monitor.invalidate_all(),
+        let keys = changes.map(move |delta| {
+            let (object, is_release) = match &delta {
+                Delta::Upsert { old, new } => {
+                    let is_replaced = old.as_ref().is_some_and(|o| o.meta().uid != new.meta().uid);
+                    let ends = has_ended(new) && !old.as_deref().is_some_and(has_ended);
+                    (&**new, is_replaced || ends)
+                }
+                Delta::Delete(old) => (&**old, true),
+                // A count may have preceded some of the initial objects.
+                _ => return monitor.record(&monitor.quotas.list(), None, &uses),
+            };
+            let namespace = object.namespace().unwrap_or_default();
+            let quotas = monitor.quotas.by_index("namespace", &namespace);
+            monitor.record(&quotas, is_release.then(|| version_of(object)), &uses)
         });
         keys.filter(|keys| ready(!keys.is_empty())).boxed()
     }
 
-    /// Marks every resource as changed, because a count may have preceded some initial objects.
-    fn invalidate_all(&self) -> Vec<ObjectKey> {
-        let mut keys = vec![];
-        for quota in self.quotas.list() {
-            let key = key_of(&*quota);
-            for name in quota.spec.iter().flat_map(usage::limited) {
-                self.add(&key, name, 0);
-            }
-            keys.push(key);
-        }
-        keys
-    }
-
-    fn record<K: Resource>(
+    fn record(
         &self,
-        old: Option<&Arc<K>>,
-        new: Option<&Arc<K>>,
-        charge: &impl Fn(&ResourceQuotaSpec, &str, &Arc<K>) -> Option<ParsedQuantity>,
+        quotas: &[Arc<ResourceQuota>],
+        released: Option<u64>,
+        uses: &dyn Fn(&ResourceQuotaSpec, &str) -> bool,
     ) -> Vec<ObjectKey> {
-        let namespace = new.or(old).and_then(|o| o.meta().namespace.as_deref());
-        let is_same_object = old.map(|o| &o.meta().uid) == new.map(|o| &o.meta().uid);
-
         let mut keys = vec![];
-        for quota in self
-            .quotas
-            .by_index("namespace", namespace.unwrap_or_default())
-        {
+        for quota in quotas {
             let Some(spec) = &quota.spec else {
                 continue;
             };
-            let key = key_of(&*quota);
-            for name in usage::limited(spec) {
-                let before = old.and_then(|object| charge(spec, name, object));
-                let after = new.and_then(|object| charge(spec, name, object));
-                if before.is_some() || after.is_some() {
-                    let before = before.filter(|_| is_same_object).unwrap_or_default();
-                    let after = after.unwrap_or_default();
-                    self.add(&key, name, after.to_nano().saturating_sub(before.to_nano()));
-                    keys.push(key.clone());
-                }
+            let names = Vec::from_iter(usage::limited(spec).filter(|name| uses(spec, name)));
+            if names.is_empty() {
+                continue;
             }
-        }
-        keys.dedup();
-        keys
-    }
 
-    fn add(&self, key: &ObjectKey, name: &str, growth: i128) {
-        let mut all = lock(&self.arrivals);
-        let arrivals = all.entry(key.clone()).or_default();
-        let amount = arrivals.entry(name.to_owned()).or_default();
-        *amount = amount.saturating_add(growth.max(0));
+            let key = key_of(&**quota);
+            let mut all = lock(&self.changes);
+            let changes = all.entry(key.clone()).or_default();
+            changes.affects_pods |= names.into_iter().any(usage::is_pod_resource);
+            changes.released = changes.released.max(released);
+            keys.push(key);
+        }
+        keys
     }
 }

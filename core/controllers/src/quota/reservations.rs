@@ -1,120 +1,122 @@
-//! The usage that admission has charged for objects which the caches do not have yet.
+//! The usage that admission has charged, and for which the caches have no object.
 //!
-//! Admission adds an object's usage to the quota before it stores the object. A recount in between
-//! would undo that, and let further objects in over the limit. Each increase is therefore reserved
-//! until as much usage has arrived in the caches, or until it expires because its request failed.
+//! Admission adds an object's usage to the quota before it stores the object, so such an excess
+//! belongs to a request that is under way or has failed. Kubernetes keeps it until the next recount.
+//! Here it also ends once it has lasted for [`RESERVATION_TIME`].
 
+use super::{pod_counts::PodCount, usage};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use luthier_apimachinery::quantity::Quantity as Amount;
 use luthier_env::MonotonicTime;
-use std::time::Duration;
+use luthier_kube::ParsedQuantity;
+use std::{collections::BTreeMap, time::Duration};
 
-/// The time that an admitted object has to reach this controller's caches.
-const RESERVATION_TIME: Duration = Duration::from_secs(2);
+/// The time in which an admitted object is stored.
+pub(super) const RESERVATION_TIME: Duration = Duration::from_secs(2);
 
-/// The reservations for one resource of one quota. Amounts are in billionths.
+/// The state of one quota between reconciles. Losing it causes a recount.
 #[derive(Debug, Default)]
-pub(super) struct Reservations {
-    /// The usage in the status, as last read or written.
-    stored: Option<i128>,
-    /// The charges that wait for an object, oldest first.
-    charges: Vec<Entry>,
-    /// The objects that wait for their charge, because the cache of quotas lags.
-    arrivals: Vec<Entry>,
+pub(super) struct Ledger {
+    pub(super) uid: Option<String>,
+    pub(super) pods: Option<PodCount>,
+    /// The usage of the objects at the last count, or `None` while a recount is due.
+    pub(super) counted: Option<BTreeMap<String, i128>>,
+    /// The version of the last released object, and the time until which its charge may still
+    /// reach the cache of quotas.
+    pub(super) released: (u64, MonotonicTime),
+    pub(super) reservations: BTreeMap<String, Reservation>,
 }
 
-#[derive(Debug)]
-struct Entry {
-    amount: i128,
-    expires_at: MonotonicTime,
-}
+impl Ledger {
+    /// Returns whether the reservation of `name` has expired, and the last count lacked its objects.
+    pub(super) fn is_unused(&self, name: &str, now: MonotonicTime) -> bool {
+        let counted = self.counted.as_ref().and_then(|all| all.get(name));
+        let both = self.reservations.get(name).zip(counted);
+        both.is_some_and(|(reservation, counted)| reservation.unused(*counted, now) > 0)
+    }
 
-impl Reservations {
-    /// Returns the usage to report. `stored` is that in the status, `counted` that of the cached
-    /// objects, and `arrived` what they have added since the last call, regardless of deletions.
+    /// Replaces the stored usage in `used` with that to report, given the `counts` of the objects.
     pub(super) fn settle(
         &mut self,
-        stored: i128,
-        counted: i128,
-        arrived: i128,
+        used: &mut BTreeMap<String, Quantity>,
+        counts: &BTreeMap<String, Amount>,
         now: MonotonicTime,
-    ) -> i128 {
-        // To a new leader, all usage without an object may be a recent charge.
-        let charged = stored.saturating_sub(self.stored.replace(stored).unwrap_or(counted));
-        let expires_at = now + RESERVATION_TIME;
-        for (entries, amount) in [(&mut self.charges, charged), (&mut self.arrivals, arrived)] {
-            entries.retain(|entry| now < entry.expires_at);
-            if amount > 0 {
-                entries.push(Entry { amount, expires_at });
+    ) {
+        // An update or the end of a grace period releases usage too.
+        let mut before = self.counted.iter().flatten();
+        if before.any(|(name, was)| counts.get(name).is_some_and(|is| is.nano() < *was)) {
+            self.counted = None;
+        }
+
+        for (name, counted) in counts {
+            let mut total = counted.nano();
+            if self.counted.is_some() {
+                let reservation = self.reservations.get(name);
+                let unused = reservation.map_or(0, |r| r.unused(total, now));
+                total = total.max(used.get(name).map_or(0, nano).saturating_sub(unused));
+            }
+            used.insert(name.clone(), formatted(total, *counted, used.get(name)));
+        }
+    }
+
+    /// Records that the status has `used`, and returns the time at which a reservation expires.
+    pub(super) fn commit(
+        &mut self,
+        used: &BTreeMap<String, Quantity>,
+        counts: &BTreeMap<String, Amount>,
+        now: MonotonicTime,
+    ) -> Option<MonotonicTime> {
+        let earlier = std::mem::take(&mut self.reservations);
+        let counted = self.counted.insert(BTreeMap::new());
+        for (name, count) in counts {
+            counted.insert(name.clone(), count.nano());
+            let stored = used.get(name).map_or(0, nano);
+            if stored > count.nano() {
+                let running = earlier.get(name).copied().filter(|r| now < r.expires_at);
+                let reservation = running.unwrap_or(Reservation::new(stored, now));
+                self.reservations.insert(name.clone(), reservation);
             }
         }
-
-        // The newest go first. Otherwise each object would settle the charge of a failed request
-        // and leave its own, so that steady traffic would renew that reservation for ever.
-        while let Some((charge, arrival)) = self.charges.last_mut().zip(self.arrivals.last_mut()) {
-            let matched = charge.amount.min(arrival.amount);
-            charge.amount -= matched;
-            arrival.amount -= matched;
-            self.charges.pop_if(|entry| entry.amount == 0);
-            self.arrivals.pop_if(|entry| entry.amount == 0);
-        }
-
-        // An object may be counted before its arrival is reported, and must not be charged twice.
-        let reserved = self.charges.iter().map(|entry| entry.amount);
-        let total = reserved.fold(counted, i128::saturating_add);
-        total.min(stored.max(counted))
-    }
-
-    /// Records a write of the status. It had no conflict, so no earlier charge is still unseen.
-    pub(super) fn record_write(&mut self, usage: i128) {
-        self.stored = Some(usage);
-        self.arrivals.clear();
-    }
-
-    pub(super) fn next_expiry(&self) -> Option<MonotonicTime> {
-        self.charges.first().map(|entry| entry.expires_at)
+        self.reservations.values().map(|r| r.expires_at).min()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The usage of one resource, in billionths, at a time when it exceeded that of the objects.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reservation {
+    stored: i128,
+    pub(super) expires_at: MonotonicTime,
+}
 
-    /// Checks steps of half a second, each with the stored, counted, arrived and reported usage.
-    fn check(steps: &[[i128; 4]]) {
-        let mut reservations = Reservations::default();
-        for (step, &[stored, counted, arrived, expected]) in (0u32..).zip(steps) {
-            let now = MonotonicTime(Duration::from_millis(500) * step);
-            let usage = reservations.settle(stored, counted, arrived, now);
-            assert_eq!(usage, expected, "step {step}");
-            if usage != stored {
-                reservations.record_write(usage);
-            }
+impl Reservation {
+    fn new(stored: i128, now: MonotonicTime) -> Self {
+        Self {
+            stored,
+            expires_at: now + RESERVATION_TIME,
         }
     }
 
-    #[test]
-    fn deletion_is_released_while_another_charge_stays_reserved() {
-        check(&[[2, 2, 0, 2], [3, 2, 0, 3], [3, 1, 0, 2], [2, 2, 1, 2]]);
+    /// Returns the usage that is certain to belong to failed requests at `now`. Later charges do
+    /// not count, and later objects only lower the result.
+    fn unused(self, counted: i128, now: MonotonicTime) -> i128 {
+        if now < self.expires_at {
+            return 0;
+        }
+        self.stored.saturating_sub(counted).max(0)
     }
+}
 
-    #[test]
-    fn object_that_was_never_counted_is_released_whichever_cache_is_first() {
-        check(&[[0; 4], [1, 0, 0, 1], [1, 0, 1, 0]]);
-        check(&[[0; 4], [0, 0, 1, 0], [1, 0, 0, 0]]);
-    }
+/// Formats `total` billionths like the objects that were counted. The format of `previous` stays
+/// if the value does, or if all of it is reserved.
+fn formatted(total: i128, counted: Amount, previous: Option<&Quantity>) -> Quantity {
+    let format = match previous {
+        Some(previous) if nano(previous) == total => return previous.clone(),
+        _ if counted.nano() == 0 => usage::in_format_of(previous, ParsedQuantity::default()),
+        _ => counted,
+    };
+    Quantity(format.with_nano(total).to_string())
+}
 
-    #[test]
-    fn charge_of_a_failed_request_expires_under_steady_traffic() {
-        check(&[
-            [1, 0, 0, 1],
-            [2, 1, 1, 2],
-            [3, 2, 1, 3],
-            [4, 3, 1, 4],
-            [5, 4, 1, 4],
-        ]);
-    }
-
-    #[test]
-    fn object_without_a_charge_does_not_settle_a_later_one() {
-        check(&[[0; 4], [0, 1, 1, 1], [2, 1, 0, 2]]);
-    }
+pub(super) fn nano(quantity: &Quantity) -> i128 {
+    ParsedQuantity::of(quantity).unwrap_or_default().to_nano()
 }

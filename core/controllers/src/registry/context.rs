@@ -3,6 +3,7 @@
 use crate::{
     accounts::{MissingVerbs, account_of},
     options::Options,
+    pacing::{Pacing, Shared},
     writer::Writer,
 };
 use kube::Client;
@@ -130,12 +131,17 @@ pub(super) struct Scoped<'a> {
     pub(super) informers: Informers,
     pub(super) options: &'a Options,
     pub(super) authority: Option<Arc<CertificateAuthority>>,
+    pub(super) shared: Arc<Shared>,
     writer: Writer,
     context: &'a ControllerContext,
 }
 
 impl<'a> Scoped<'a> {
-    pub(super) fn new(context: &'a ControllerContext, controller: &'static str) -> Self {
+    pub(super) fn new(
+        context: &'a ControllerContext,
+        shared: Arc<Shared>,
+        controller: &'static str,
+    ) -> Self {
         let writer = match account_of(controller) {
             Some(account) => context.writer_as(account),
             None => Writer::new(context.client.clone()),
@@ -148,9 +154,14 @@ impl<'a> Scoped<'a> {
                 .with_client(writer.client().clone()),
             options: &context.options,
             authority: context.authority.clone(),
+            shared,
             writer,
             context,
         }
+    }
+
+    pub(super) fn pacing(&self) -> Pacing {
+        Pacing::new(self.shared.clone())
     }
 
     pub(super) fn writer(&self) -> Writer {

@@ -16,5 +16,6 @@ mod proportion;
 mod quotas;
 mod reclaiming;
 mod storage;
+mod timing;
 mod workload_faults;
 mod workloads;

@@ -13,15 +13,15 @@ use luthier_controllers::Options;
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
 
-const APPS: &str = "/apis/apps/v1/namespaces/default";
+pub const APPS: &str = "/apis/apps/v1/namespaces/default";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const NODES: &str = "/api/v1/nodes";
-const SERVICES: &str = "/api/v1/namespaces/default/services";
+pub const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
 /// Returns a workload whose pods have the label `app: NAME`, with `spec` added to its spec.
-fn workload(name: &str, mut spec: Value) -> Value {
+pub fn workload(name: &str, mut spec: Value) -> Value {
     let labels = json!({ "app": name });
     spec["selector"] = json!({ "matchLabels": labels });
     spec["template"]["metadata"] = json!({ "labels": labels });
@@ -35,17 +35,17 @@ fn job(name: &str, mut spec: Value) -> Value {
     workload(name, spec)
 }
 
-fn service(name: &str) -> Value {
+pub fn service(name: &str) -> Value {
     let spec = json!({ "selector": { "app": name }, "ports": [{ "port": 80 }] });
     json!({ "metadata": { "name": name }, "spec": spec })
 }
 
-fn name_of(object: &Value) -> &str {
+pub fn name_of(object: &Value) -> &str {
     object["metadata"]["name"].as_str().unwrap()
 }
 
 /// Starts some controllers, and the node `idle`, on which only the test changes pods.
-async fn start(controllers: &[&str]) -> FaultyCluster {
+pub async fn start(controllers: &[&str]) -> FaultyCluster {
     let cluster = FaultyCluster::idle(0).await;
     cluster.create(NODES, named("idle")).await;
     let names = controllers.iter().copied().chain(["serviceaccount"]);
@@ -55,19 +55,19 @@ async fn start(controllers: &[&str]) -> FaultyCluster {
 }
 
 /// Reports a pod as running, with an address that follows from `number`.
-async fn run_pod(cluster: &FaultyCluster, name: &str, number: usize, is_ready: bool) {
+pub async fn run_pod(cluster: &FaultyCluster, name: &str, number: usize, is_ready: bool) {
     let ready = json!({ "type": "Ready", "status": if is_ready { "True" } else { "False" } });
     let ip = format!("10.1.0.{}", number + 1);
     let status = json!({ "status": { "phase": "Running", "podIP": ip, "conditions": [ready] } });
     cluster.patch(PODS, &format!("{name}/status"), status).await;
 }
 
-async fn sleep_millis(cluster: &FaultyCluster, millis: u64) {
+pub async fn sleep_millis(cluster: &FaultyCluster, millis: u64) {
     cluster.inner.env.sleep(Duration::from_millis(millis)).await;
 }
 
 /// Returns the number of the controllers' writes whose method and path contain all `parts`.
-fn writes(cluster: &FaultyCluster, parts: &[&str]) -> usize {
+pub fn writes(cluster: &FaultyCluster, parts: &[&str]) -> usize {
     let has_all = |write: &&String| parts.iter().all(|part| write.contains(part));
     cluster.faults(|faults| faults.writes.iter().filter(has_all).count())
 }
@@ -76,14 +76,14 @@ fn reads(cluster: &FaultyCluster, path: &str) -> usize {
     cluster.faults(|faults| faults.reads.iter().filter(|read| *read == path).count())
 }
 
-fn forget_requests(cluster: &FaultyCluster) {
+pub fn forget_requests(cluster: &FaultyCluster) {
     cluster.faults(|faults| {
         faults.reads.clear();
         faults.writes.clear();
     });
 }
 
-async fn ready_endpoints(cluster: &FaultyCluster) -> usize {
+pub async fn ready_endpoints(cluster: &FaultyCluster) -> usize {
     let slices = cluster.items(SLICES).await;
     let lists = slices.iter().filter_map(|s| s["endpoints"].as_array());
     let ready = lists.flatten().filter(|e| e["conditions"]["ready"] == true);
@@ -134,26 +134,6 @@ async fn controllers_that_keep_up_report_each_ready_pod_at_once_with_one_write()
             let count = writes(&cluster, &[kind]);
             assert!(count <= 20, "{count} writes to {kind} for {collection}");
         }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn controller_with_a_backlog_holds_interim_statuses_for_a_bounded_time() {
-    let cluster = start(&["deployment"]).await;
-    let deployments = format!("{APPS}/deployments");
-    cluster.faults(|faults| faults.latency = Some(Duration::from_millis(200)));
-    for number in 0..40 {
-        let deployment = workload(&format!("d{number}"), json!({}));
-        cluster.create(&deployments, deployment).await;
-    }
-
-    sleep_millis(&cluster, 1500).await;
-    assert_eq!(writes(&cluster, &["POST", "/replicasets"]), 40);
-    assert!(writes(&cluster, &["/deployments/", "/status"]) <= 16);
-
-    cluster.sleep(10).await;
-    for deployment in cluster.items(&deployments).await {
-        assert_eq!(deployment["status"]["observedGeneration"], 1);
     }
 }
 
@@ -235,7 +215,7 @@ async fn endpoint_that_fails_is_withdrawn_at_once_while_other_pods_are_starting(
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_of_a_large_service_are_batched_and_a_single_one_is_published_at_once() {
+async fn changes_that_outrun_their_writes_are_batched_and_a_single_one_is_published_at_once() {
     let cluster = start(&["endpoint", "endpointslice"]).await;
     for number in 0..200 {
         let mut pod = pod(&format!("p{number}"), "idle", json!({}));
@@ -247,6 +227,7 @@ async fn changes_of_a_large_service_are_batched_and_a_single_one_is_published_at
     cluster.sleep(1).await;
     forget_requests(&cluster);
 
+    cluster.faults(|faults| faults.latency = Some(Duration::from_millis(40)));
     for number in 0..100 {
         run_pod(&cluster, &format!("p{number}"), number, false).await;
         sleep_millis(&cluster, 4).await;
@@ -256,6 +237,7 @@ async fn changes_of_a_large_service_are_batched_and_a_single_one_is_published_at
     assert!(writes(&cluster, &["/endpoints/"]) <= 15);
     assert!(writes(&cluster, &["/endpointslices/"]) <= 30);
 
+    cluster.faults(|faults| faults.latency = None);
     run_pod(&cluster, "p0", 0, true).await;
     sleep_millis(&cluster, 1).await;
     assert_eq!(ready_endpoints(&cluster).await, 101);

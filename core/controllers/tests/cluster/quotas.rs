@@ -1,6 +1,7 @@
 //! The time at which a quota releases usage.
 
 use crate::faults::{FaultyCluster, MAPS, PODS, SECRETS, named, pod};
+use kube::{api::PostParams, core::Request};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -70,17 +71,76 @@ async fn custom_object_is_released_at_once_also_after_its_kind_is_defined_again(
 }
 
 #[tokio::test(start_paused = true)]
-async fn recount_keeps_the_format_and_the_charge_of_an_uncached_object() {
-    let cluster = start(json!({ "requests.memory": "1Gi", "secrets": "1" })).await;
+async fn recount_keeps_the_format_of_the_requests() {
+    let cluster = start(json!({ "requests.memory": "1Gi" })).await;
     for name in ["a", "b"] {
         let mut pod = pod(name, "", json!({}));
         pod["spec"]["containers"][0]["resources"] = json!({ "requests": { "memory": "128M" } });
         cluster.create(PODS, pod).await;
     }
-    cluster.faults(|faults| faults.stale = Some("/secrets"));
-    cluster.create(SECRETS, named("a")).await;
 
     cluster.delete(PODS, "a").await;
     assert_eq!(used(&cluster, "requests.memory").await, "128M");
+}
+
+async fn create_duplicate(cluster: &FaultyCluster) {
+    let body = named("a").to_string().into();
+    let request = Request::new(SECRETS).create(&PostParams::default(), body);
+    let response = cluster
+        .inner
+        .client
+        .request::<Value>(request.unwrap())
+        .await;
+    assert!(matches!(response, Err(kube::Error::Api(status)) if status.code == 409));
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_of_any_counted_object_drops_the_charge_of_a_failed_create() {
+    let cluster = start(json!({ "secrets": "2", "configmaps": "9" })).await;
+    cluster.create(SECRETS, named("a")).await;
+    cluster.create(MAPS, named("a")).await;
+    for (collection, left) in [(MAPS, "1"), (SECRETS, "0")] {
+        create_duplicate(&cluster).await;
+        cluster.delete(collection, "a").await;
+        assert_eq!(used(&cluster, "secrets").await, left);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn charges_of_failed_creates_expire_while_more_fail() {
+    let cluster = start(json!({ "secrets": "7" })).await;
+    cluster.create(SECRETS, named("a")).await;
+    for _ in 0..20 {
+        create_duplicate(&cluster).await;
+        cluster.sleep(1).await;
+    }
+    cluster.sleep(4).await;
     assert_eq!(used(&cluster, "secrets").await, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn object_stays_charged_however_long_its_cache_lags() {
+    let cluster = start(json!({ "pods": "1", "secrets": "1" })).await;
+    for (collection, name, object) in [
+        (PODS, "pods", pod("a", "", json!({}))),
+        (SECRETS, "secrets", named("a")),
+    ] {
+        cluster.faults(|faults| faults.stale = Some(name));
+        cluster.create(collection, object).await;
+        cluster.sleep(10).await;
+        assert_eq!(used(&cluster, name).await, "1");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_that_is_seen_before_its_charge_is_released() {
+    let cluster = start(json!({ "secrets": "1" })).await;
+    cluster.faults(|faults| faults.stale = Some("/resourcequotas"));
+    cluster.create(SECRETS, named("a")).await;
+    cluster.delete(SECRETS, "a").await;
+    assert_eq!(used(&cluster, "secrets").await, "1");
+
+    cluster.faults(|faults| faults.stale = None);
+    cluster.sleep(1).await;
+    assert_eq!(used(&cluster, "secrets").await, "0");
 }
