@@ -281,8 +281,8 @@ fn ignored_failure_keeps_the_count_of_its_index() {
     w.reconcile();
     let marked = json!([{ "type": "DisruptionTarget", "status": "True" }]);
     for (n, conditions, expected) in [(0, json!([]), (1, 0)), (1, marked, (1, 1))] {
-        w.pods[n].status =
-            from_value(json!({ "phase": "Failed", "conditions": conditions })).unwrap();
+        let failed = json!({ "status": { "phase": "Failed", "conditions": conditions } });
+        w.pods[n].status = from_value::<TrimmedPod>(failed).unwrap().status;
         w.reconcile();
         w.now += 20;
         let request = w.reconcile().create[0];
