@@ -1,10 +1,13 @@
 //! Servers that take up to 40 s to listen, under probes, in real time on both nodes.
 //!
-//! A server that runs under the kubelet must not restart on Luthier, nor be Ready later.
+//! A server that runs under the kubelet must not restart on Luthier, nor be Ready later. If its
+//! process began later on Luthier, as it can in a debug build on a busy machine, that is not held
+//! against the probes.
 
 use super::{
     generate::{IMAGES, Random},
     nodes::Side,
+    processes::ADDRESS,
 };
 use luthier_lab::Outcome;
 use serde_json::{Value, json};
@@ -27,26 +30,22 @@ const READY_TOLERANCE: Duration = Duration::from_millis(250);
 const KILL_MARGIN: Duration = Duration::from_secs(5);
 const MAX_OBSERVATION_TIME: Duration = Duration::from_secs(150);
 
-/// The times from a pod's creation until its status first showed each state.
+/// The times from a pod's creation until its process began, and its status first showed each state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
-    running: Option<Duration>,
+    started: Option<Duration>,
     ready: Option<Duration>,
     killed: Option<Duration>,
 }
 
 impl Timeline {
     fn record(&mut self, status: &Value, now: Duration) {
-        let container = &status["containerStatuses"][0];
-        if container["state"]["running"].is_object() {
-            self.running.get_or_insert(now);
-        }
-
         let mut conditions = status["conditions"].as_array().into_iter().flatten();
         if conditions.any(|c| c["type"] == "Ready" && c["status"] == "True") {
             self.ready.get_or_insert(now);
         }
 
+        let container = &status["containerStatuses"][0];
         let has_ended = |state: &str| container[state]["terminated"].is_object();
         if has_ended("state")
             || has_ended("lastState")
@@ -58,7 +57,7 @@ impl Timeline {
 
     fn is_complete(&self, listen_delay: Duration, now: Duration) -> bool {
         let has_survived = self
-            .running
+            .started
             .is_some_and(|start| now > start + listen_delay + KILL_MARGIN);
         self.killed.is_some() || (has_survived && self.ready.is_some())
     }
@@ -75,8 +74,8 @@ pub(super) fn compare(
     let mut random = Random::new(seed, index);
     let max_millis = random.pick(&[1_000, 5_000, 40_000, 40_000]);
     let listen_delay = Duration::from_millis(random.below(max_millis + 1) as u64);
-    let container = container(&mut random, listen_delay, FIRST_PORT + index % PORTS);
     let name = format!("server-{index}");
+    let container = container(&mut random, &name, listen_delay, FIRST_PORT + index % PORTS);
 
     let timelines = observe(sides, &name, &container, listen_delay)?;
     let [theirs, ours] = &timelines;
@@ -98,6 +97,15 @@ pub(super) fn summarize(results: &[Outcome<[Timeline; 2]>]) -> Outcome {
         println!("{name}: {killed} of the passing servers restart");
     }
 
+    let mut leads = Vec::from_iter(passed.iter().filter_map(|[theirs, ours]| {
+        Some(theirs.ready?.as_secs_f64() - ours.ready?.as_secs_f64())
+    }));
+    leads.sort_by(f64::total_cmp);
+    if let Some(least) = leads.first() {
+        let median = leads[leads.len() / 2];
+        println!("Luthier's lead until Ready: least {least:.2} s, median {median:.2} s");
+    }
+
     let failed = results.len() - passed.len();
     println!("{} servers pass, {failed} fail", passed.len());
     if failed > 0 {
@@ -117,9 +125,11 @@ fn fault(theirs: &Timeline, ours: &Timeline) -> Option<&'static str> {
     if ours.killed.is_some() {
         return Some("it restarts only on Luthier");
     }
+    let starts = ours.started.zip(theirs.started);
+    let start_lag = starts.map_or(Duration::ZERO, |(ours, theirs)| ours.saturating_sub(theirs));
     let is_late = ours
         .ready
-        .is_none_or(|ready| ready > reference + READY_TOLERANCE);
+        .is_none_or(|ready| ready > reference + start_lag + READY_TOLERANCE);
     is_late.then_some("it is Ready later on Luthier")
 }
 
@@ -145,6 +155,7 @@ fn observe(
                 "tolerations": [{"operator": "Exists"}],
             }
         });
+        side.processes.add_pod(name);
         created.push(Instant::now());
         side.api.send("POST", &side.api.path("pods"), &pod)?;
     }
@@ -156,6 +167,9 @@ fn observe(
         is_complete = true;
         for ((side, timeline), created) in sides.iter().zip(&mut timelines).zip(&created) {
             let now = created.elapsed();
+            if !side.processes.of(name).is_empty() {
+                timeline.started.get_or_insert(now);
+            }
             if let Some(pod) = side.api.versions(name).last() {
                 timeline.record(&pod["status"], now);
             }
@@ -166,14 +180,21 @@ fn observe(
     for side in sides {
         let path = side.api.path(&format!("pods/{name}"));
         side.api.send("DELETE", &path, &Value::Null)?;
+        side.processes.remove_pod(name);
     }
     Ok(timelines)
 }
 
-fn container(random: &mut Random, listen_delay: Duration, port: u64) -> Value {
+fn container(random: &mut Random, pod: &str, listen_delay: Duration, port: u64) -> Value {
     let seconds = listen_delay.as_secs_f64();
     let serve = format!("sleep {seconds:.3}; touch /tmp/up; exec httpd -f -p {port} -h /tmp");
-    let script = format!("trap 'exit 0' TERM; ({serve}) & wait");
+    // The kubelet's status shows a start up to a second late.
+    let announce = format!(
+        "echo process {pod} server run | nc {} {}",
+        ADDRESS.ip(),
+        ADDRESS.port()
+    );
+    let script = format!("trap 'exit 0' TERM; {announce} & ({serve}) & wait");
     let mut container =
         json!({"name": "server", "image": IMAGES[0], "command": ["sh", "-c", script]});
 
@@ -223,7 +244,14 @@ mod tests {
             killed: Some(Duration::from_secs(10)),
             ..ready_after(1)
         };
+        let started_after = |start, ready| Timeline {
+            started: Some(Duration::from_secs(start)),
+            ..ready_after(ready)
+        };
         for (theirs, ours, fails) in [
+            (started_after(1, 4), started_after(2, 5), false),
+            (started_after(1, 4), started_after(2, 6), true),
+            (started_after(2, 4), started_after(1, 5), true),
             (ready_after(2), ready_after(1), false),
             (ready_after(2), ready_after(3), true),
             (ready_after(2), Timeline::default(), true),

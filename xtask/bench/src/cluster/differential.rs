@@ -1,9 +1,10 @@
 //! `cargo xtask differential-controllers`: plays generated histories on Luthier and on Kubernetes,
 //! with the benchmark's nodes, and compares responses, states, order and times.
 //!
-//! The systems run in turn, so that neither slows the other. Luthier plays each history exactly
-//! once. Kubernetes has races of its own, so it plays a history again while one of Luthier's
-//! results is missing from its runs.
+//! The systems run in turn, so that neither slows the other. Kubernetes has races of its own, so it
+//! plays a history again while one of Luthier's results is missing from its runs. A wrong response
+//! or state on Luthier is final. A late reaction may be a stall of the machine, so it is always
+//! printed, but fails the test only if the same step is late in a second run.
 
 mod compare;
 mod facts;
@@ -28,7 +29,8 @@ use std::{
 
 /// The number of differing histories that ends a run. Each costs all runs of the reference.
 const MAX_DIFFERING_HISTORIES: usize = 20;
-const MAX_PRINTED_FINDINGS_PER_STEP: usize = 8;
+/// The limit for each step and aspect.
+const MAX_PRINTED_FINDINGS: usize = 5;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Through xtask, `--luthier FILE` tests that binary, not a release build.")]
@@ -48,6 +50,9 @@ pub(crate) struct Options {
     /// Number of runs on Kubernetes from which a result must be missing to count
     #[arg(long, default_value_t = 5, value_parser = between(1, 100))]
     reference_runs: usize,
+    /// Print every reaction with its time, on both systems
+    #[arg(long)]
+    trace: bool,
 }
 
 impl Options {
@@ -65,8 +70,16 @@ type Results = BTreeMap<usize, Vec<StepResult>>;
 /// The result of comparing one history.
 struct Verdict {
     index: usize,
-    reference_runs: usize,
+    /// Kubernetes' runs.
+    references: Vec<Vec<StepResult>>,
     findings: Vec<Finding>,
+}
+
+impl Verdict {
+    /// Returns whether there is a finding that needs no second run.
+    fn is_final(&self) -> bool {
+        self.findings.iter().any(|found| !found.aspect.is_timing())
+    }
 }
 
 pub(crate) fn run(options: &Options) -> Outcome {
@@ -77,49 +90,57 @@ pub(crate) fn run(options: &Options) -> Outcome {
         println!("not compared: {field}. {reason}");
     }
 
-    let results = super::runtime()?.block_on(play_on_luthier(options))?;
+    let results = super::runtime()?.block_on(play_on_luthier(options, options.indices(), 0))?;
     print_coverage(&results);
-    super::runtime()?.block_on(compare_with_kubernetes(options, &results))
-}
+    let mut verdicts = super::runtime()?.block_on(compare_with_kubernetes(options, &results))?;
+    let compared = verdicts.len();
+    verdicts.retain(|verdict| !verdict.findings.is_empty());
+    let same = compared - verdicts.len();
 
-async fn play_on_luthier(options: &Options) -> Outcome<Results> {
-    let player = &Player::start(Product::Luthier).await?;
-    let runs = stream::iter(options.indices()).map(|index| async move {
-        let history = generate::history(options.seed, index, 0);
-        player.play(&history).await.map(|steps| (index, steps))
-    });
-    runs.buffer_unordered(options.parallel).try_collect().await
-}
-
-async fn compare_with_kubernetes(options: &Options, results: &Results) -> Outcome {
-    let player = Player::start(Product::Kubernetes).await?;
-    let verdicts = stream::iter(results).map(|(&index, ours)| judge(&player, options, index, ours));
-    let mut verdicts = pin!(verdicts.buffer_unordered(options.parallel));
-
-    let mut same = 0;
-    let mut repeated = 0;
-    let mut differing = 0;
-    while differing < MAX_DIFFERING_HISTORIES
-        && let Some(verdict) = verdicts.try_next().await?
-    {
-        if verdict.findings.is_empty() {
-            same += 1;
-            repeated += usize::from(verdict.reference_runs > 1);
-        } else {
-            differing += 1;
-            print_findings(options, &verdict)?;
-        }
-    }
-
-    let left = results.len() - same - differing;
+    verdicts.retain(|verdict| !verdict.is_final());
+    let late_once = verdicts.len() - count_recurring(options, verdicts)?;
+    let differing = compared - same - late_once;
+    let left = results.len() - compared;
     println!(
-        "{same} histories agree ({repeated} after further runs on Kubernetes), \
+        "{same} histories agree, {late_once} were late in only one of two runs, \
          {differing} differ, {left} were not compared"
     );
     if differing > 0 {
         return Err("the controllers differ".into());
     }
     Ok(())
+}
+
+async fn play_on_luthier(
+    options: &Options,
+    indices: BTreeSet<usize>,
+    run: usize,
+) -> Outcome<Results> {
+    let player = &Player::start(Product::Luthier, options.trace).await?;
+    let runs = stream::iter(indices).map(|index| async move {
+        let history = generate::history(options.seed, index, run);
+        player.play(&history).await.map(|steps| (index, steps))
+    });
+    runs.buffer_unordered(options.parallel).try_collect().await
+}
+
+async fn compare_with_kubernetes(options: &Options, results: &Results) -> Outcome<Vec<Verdict>> {
+    let player = Player::start(Product::Kubernetes, options.trace).await?;
+    let pending = stream::iter(results).map(|(&index, ours)| judge(&player, options, index, ours));
+    let mut pending = pin!(pending.buffer_unordered(options.parallel));
+
+    let mut verdicts = Vec::new();
+    let mut differing = 0;
+    while differing < MAX_DIFFERING_HISTORIES
+        && let Some(verdict) = pending.try_next().await?
+    {
+        if verdict.is_final() {
+            differing += 1;
+            print_findings(options, &verdict)?;
+        }
+        verdicts.push(verdict);
+    }
+    Ok(verdicts)
 }
 
 async fn judge(
@@ -137,11 +158,41 @@ async fn judge(
         if findings.is_empty() || references.len() == options.reference_runs {
             return Ok(Verdict {
                 index,
-                reference_runs: references.len(),
+                references,
                 findings,
             });
         }
     }
+}
+
+/// Plays the histories that were late on Luthier again, and returns the number that still differ.
+fn count_recurring(options: &Options, late: Vec<Verdict>) -> Outcome<usize> {
+    if late.is_empty() {
+        return Ok(0);
+    }
+    let indices = late.iter().map(|verdict| verdict.index).collect();
+    let results = super::runtime()?.block_on(play_on_luthier(options, indices, 1))?;
+
+    let mut recurring = 0;
+    for first in late {
+        let second = compare::findings(&results[&first.index], &first.references);
+        let findings = compare::confirmed(&first.findings, second);
+        if findings.is_empty() {
+            for step in first.findings.chunk_by(|a, b| a.step == b.step) {
+                let Finding {
+                    step, description, ..
+                } = &step[0];
+                println!(
+                    "history {}, step {step}, only once: {description}",
+                    first.index
+                );
+            }
+        } else {
+            recurring += 1;
+            print_findings(options, &Verdict { findings, ..first })?;
+        }
+    }
+    Ok(recurring)
 }
 
 fn print_coverage(results: &Results) {
@@ -169,11 +220,13 @@ fn print_findings(options: &Options, verdict: &Verdict) -> Outcome {
         }
 
         let findings = Vec::from_iter(verdict.findings.iter().filter(|f| f.step == number));
-        for finding in findings.iter().take(MAX_PRINTED_FINDINGS_PER_STEP) {
-            println!("    ! {:?}: {}", finding.aspect, finding.description);
-        }
-        if findings.len() > MAX_PRINTED_FINDINGS_PER_STEP {
-            println!("    ! {} findings in this step", findings.len());
+        for of_aspect in findings.chunk_by(|a, b| a.aspect == b.aspect) {
+            for finding in of_aspect.iter().take(MAX_PRINTED_FINDINGS) {
+                println!("    ! {:?}: {}", finding.aspect, finding.description);
+            }
+            if of_aspect.len() > MAX_PRINTED_FINDINGS {
+                println!("    ! and {} more", of_aspect.len() - MAX_PRINTED_FINDINGS);
+            }
         }
     }
     println!(

@@ -29,6 +29,20 @@ pub(super) enum Aspect {
     Time,
 }
 
+impl Aspect {
+    pub(super) fn is_timing(self) -> bool {
+        matches!(self, Self::Order | Self::Time)
+    }
+}
+
+/// Returns the findings of a second run, without late reactions in steps that were in time before.
+pub(super) fn confirmed(first: &[Finding], mut second: Vec<Finding>) -> Vec<Finding> {
+    second.retain(|found| {
+        !found.aspect.is_timing() || first.iter().any(|former| former.step == found.step)
+    });
+    second
+}
+
 /// Compares the steps of a history, up to the first whose end state differs.
 pub(super) fn findings(run: &[StepResult], references: &[Vec<StepResult>]) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -180,6 +194,23 @@ mod tests {
         let ours = run(403, &[]);
         assert_eq!(aspects(&ours, &[run(201, &[])]), [Aspect::Response]);
         assert!(aspects(&ours, &[run(201, &[]), run(403, &[])]).is_empty());
+    }
+
+    #[test]
+    fn second_run_confirms_any_wrong_result_but_a_delay_only_in_the_same_step() {
+        let finding = |step, aspect| Finding {
+            step,
+            aspect,
+            description: String::new(),
+        };
+        let first = [finding(1, Aspect::Time)];
+        for (step, aspect, count) in [
+            (1, Aspect::Order, 1),
+            (2, Aspect::Time, 0),
+            (2, Aspect::State, 1),
+        ] {
+            assert_eq!(confirmed(&first, vec![finding(step, aspect)]).len(), count);
+        }
     }
 
     #[test]

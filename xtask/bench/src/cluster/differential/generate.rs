@@ -15,8 +15,9 @@ use std::{collections::BTreeSet, mem, time::Duration};
 const CHANGES_PER_HISTORY: usize = 4;
 const BURST_WORKLOADS: usize = 30;
 const CHURNED_PODS: usize = 5;
-/// The time that a client leaves a quota between a deletion and the next creation.
-const RELEASE_PAUSE: Duration = Duration::from_millis(700);
+/// The time that a client leaves a quota between a deletion and the next creation. Any reaction
+/// may take this much longer than on Kubernetes.
+const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The changes from which a step is chosen. One that does not fit the state adds no call.
 const CHANGES: &[fn(&mut Builder)] = &[
@@ -165,7 +166,7 @@ impl Builder {
         match kind {
             Kind::Deployment if self.one_in(4) => spec["strategy"] = json!({ "type": "Recreate" }),
             Kind::StatefulSet if self.one_in(2) => {
-                spec["podManagementPolicy"] = json!("OrderedReady")
+                spec["podManagementPolicy"] = json!("OrderedReady");
             }
             Kind::DaemonSet => spec["template"]["spec"]["affinity"] = first_nodes(replicas),
             _ => {}

@@ -87,3 +87,22 @@ impl StepResult {
         self.reactions.values().max().copied().unwrap_or_default()
     }
 }
+
+impl fmt::Display for StepResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", Vec::from_iter(self.codes.iter().flatten()))?;
+
+        let mut reactions = Vec::from_iter(&self.reactions);
+        reactions.sort_by_key(|(_, time)| **time);
+        for (fact, time) in reactions {
+            let seconds = time.as_secs_f64();
+            let before = self.before.get(fact).unwrap_or(&0);
+            write!(
+                f,
+                "\n  {seconds:6.3} s  {fact}: {before} -> {}",
+                self.value(fact)
+            )?;
+        }
+        Ok(())
+    }
+}

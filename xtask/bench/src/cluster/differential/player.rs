@@ -46,6 +46,8 @@ const TRAFFIC_INTERVAL: Duration = Duration::from_millis(700);
 
 pub(super) struct Player {
     product: Product,
+    /// Whether each reaction is printed.
+    is_traced: bool,
     driver: Driver,
     view: Arc<Mutex<View>>,
     next_start: Cell<MonotonicTime>,
@@ -53,7 +55,7 @@ pub(super) struct Player {
 
 impl Player {
     /// Starts a system with its nodes, and waits until its controllers work.
-    pub(super) async fn start(product: Product) -> Outcome<Self> {
+    pub(super) async fn start(product: Product, is_traced: bool) -> Outcome<Self> {
         eprintln!("{product} ...");
         let env = Env::real();
         let plan = Plan {
@@ -80,6 +82,7 @@ impl Player {
 
         let player = Self {
             product,
+            is_traced,
             driver,
             view,
             next_start: Cell::new(env.now()),
@@ -103,13 +106,12 @@ impl Player {
 
             // The exit of a process or the failure of a node is the better error.
             self.check_health()?;
-            results.push(result.map_err(|why| {
-                let why = error_chain(&*why);
-                format!(
-                    "{}, {}, step {number}: {why}",
-                    self.product, history.namespace
-                )
-            })?);
+            let place = format!("{}, {}, step {number}", self.product, history.namespace);
+            let result = result.map_err(|why| format!("{place}: {}", error_chain(&*why)))?;
+            if self.is_traced {
+                println!("{place}: {result}");
+            }
+            results.push(result);
         }
         Ok(results)
     }
