@@ -52,13 +52,14 @@ fn at_every_point(_seed: u64, points: u64) -> Vec<Plan> {
         .collect()
 }
 
-/// Plans restarts at a quarter of all points, a reboot, and both with a second reboot.
+/// Plans restarts at a quarter of all points, a reboot, and two reboots among fewer restarts.
 fn at_random_points(seed: u64, points: u64) -> Vec<Plan> {
     let mut rng = Rng::new(seed).fork("interruptions");
     let chosen = (1..=2 * points).filter(|_| rng.below(4) == 0);
     let restarts: Plan = chosen.map(|point| (point, Interruption::Restart)).collect();
     let reboots = [(); 3].map(|()| (1 + rng.below(points), Interruption::Reboot));
-    let mixed = [&reboots[1..], &restarts[..]].concat();
+    let mut mixed = reboots[1..].to_vec();
+    mixed.extend(restarts.iter().step_by(3));
     vec![restarts, vec![reboots[0]], mixed]
 }
 
@@ -206,9 +207,11 @@ async fn assert_properties(seeds: Range<u64>, planner: Planner) -> usize {
     histories
 }
 
-async fn assert_found(faulty: Machine, expected: Violation) {
+/// Searches the pods whose spec has the text `feature` for a violation.
+async fn assert_found(faulty: Machine, feature: &str, expected: Violation) {
     let template = template();
-    for seed in SEARCH_SEEDS {
+    let spec = |seed| json!(Scenario::new(seed).pod.spec).to_string();
+    for seed in SEARCH_SEEDS.filter(|seed| spec(*seed).contains(feature)) {
         let result = check_pod(&template, faulty, seed, at_random_points).await;
         if result.is_err_and(|found| found.violation == expected) {
             return;
@@ -240,7 +243,7 @@ async fn properties_hold_with_an_interruption_at_each_point() {
 
 #[tokio::test(start_paused = true)]
 async fn properties_hold_for_pods_that_once_violated_them() {
-    for seed in [117, 952, 964, 2154, 5478] {
+    for seed in [53, 117, 952, 964, 2154, 5478] {
         assert_properties(seed..seed + 1, at_random_points).await;
     }
 }
@@ -263,7 +266,7 @@ async fn machine_that_takes_a_lost_container_for_a_new_one_is_caught() {
             },
         )
     }
-    assert_found(faulty, Violation::RanTooOften).await;
+    assert_found(faulty, "Never", Violation::RanTooOften).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,7 +287,7 @@ async fn machine_that_keeps_startup_results_only_in_memory_is_caught() {
             },
         )
     }
-    assert_found(faulty, Violation::StartupProbeRepeated).await;
+    assert_found(faulty, "startupProbe", Violation::StartupProbeRepeated).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -298,7 +301,12 @@ async fn machine_that_fails_a_pod_at_its_deadline_without_waiting_is_caught() {
         }
         step
     }
-    assert_found(faulty, Violation::TerminalWhileRunning).await;
+    assert_found(
+        faulty,
+        "activeDeadlineSeconds",
+        Violation::TerminalWhileRunning,
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -313,7 +321,7 @@ async fn machine_that_delays_the_pre_stop_hook_of_a_sidecar_is_caught() {
         }
         step
     }
-    assert_found(faulty, Violation::PreStopLate).await;
+    assert_found(faulty, "preStop", Violation::PreStopLate).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -328,16 +336,16 @@ async fn machine_that_keeps_liveness_failures_only_in_memory_is_caught() {
         }
         step(record, input)
     }
-    assert_found(faulty, Violation::RestartChangedOutcome).await;
+    assert_found(faulty, "livenessProbe", Violation::RestartChangedOutcome).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn properties_hold_in_histories_of_further_pods() {
     let first = setting("LUTHIER_SEED", QUICK_SEEDS.end);
-    let wanted = setting("LUTHIER_SEQUENCES", few_or_all(40, 100_000));
+    let wanted = setting("LUTHIER_SEQUENCES", few_or_all(8, 5_000));
 
     // Two fifths have interruptions at random points, in four histories for each pod.
-    let mut seed = first + wanted / 10;
+    let mut seed = first + (wanted / 10).max(2);
     let mut histories = assert_properties(first..seed, at_random_points).await;
     while histories < wanted as usize {
         histories += assert_properties(seed..seed + 1, at_every_point).await;

@@ -246,7 +246,8 @@ impl ContainerRuntime for Services {
     }
 
     async fn stop(&self, id: &ContainerId, grace: Duration) -> Result<()> {
-        self.call(|world| world.stop(id, grace)).await;
+        let deadline = Duration::from_nanos(self.env.wall().0) + grace;
+        self.call(|world| world.stop(id, deadline.as_secs())).await;
         Ok(())
     }
 

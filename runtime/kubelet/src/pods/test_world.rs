@@ -20,7 +20,7 @@ use luthier_runtime::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) const UID: &str = "u";
 const MAX_SYNCS_PER_SECOND: usize = 1000;
@@ -300,14 +300,12 @@ impl World {
         }
     }
 
-    pub(super) fn stop(&mut self, id: &ContainerId, grace: Duration) {
+    pub(super) fn stop(&mut self, id: &ContainerId, kill_at: u64) {
         let index = properties::index(id);
         let process = &mut self.processes[index];
         if process.is_running() {
             process.signalled.get_or_insert(self.now);
-            process.kill_at = process
-                .kill_at
-                .min(self.now + grace.as_secs_f64().round() as u64);
+            process.kill_at = process.kill_at.min(kill_at);
         } else if process.exit.is_none() {
             self.exit(index, 137);
         }
