@@ -97,7 +97,8 @@ pub(super) fn summarize(results: &[Outcome<[Timeline; 2]>]) -> Outcome {
         println!("{name}: {killed} of the passing servers restart");
     }
 
-    let mut leads = Vec::from_iter(passed.iter().filter_map(|[theirs, ours]| {
+    let compared = passed.iter().filter(|[theirs, _]| theirs.killed.is_none());
+    let mut leads = Vec::from_iter(compared.filter_map(|[theirs, ours]| {
         Some(theirs.ready?.as_secs_f64() - ours.ready?.as_secs_f64())
     }));
     leads.sort_by(f64::total_cmp);
