@@ -32,13 +32,10 @@ use std::{
     process::Command,
     sync::{Mutex, PoisonError},
     thread,
-    time::Duration,
 };
 
 /// The name of the kubelet's cgroup. It is set only inside the namespaces of the run.
 const CGROUP_ENV_VAR: &str = "LUTHIER_KUBELET_CGROUP";
-/// The time between the starts of the first servers. In a crowd, the kubelet would be slow.
-const SERVER_START_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(words: &[String]) -> Outcome {
     let options = Options::parse(words)?;
@@ -89,7 +86,7 @@ fn compare_pods(options: &Options, cgroup: &str) -> luthier_lab::Outcome {
     println!("the reference is the kubelet 1.{minor}");
 
     match options.suite {
-        Suite::Steps => summarize(&for_each_pod(options, Duration::ZERO, |index| {
+        Suite::Steps => summarize(&for_each_pod(options, |index| {
             let report = Session::new(sides, minor, options.seed, index).run(&histories);
             if let Err(why) = &report.result {
                 println!("pod {index}: {why}\n");
@@ -99,20 +96,17 @@ fn compare_pods(options: &Options, cgroup: &str) -> luthier_lab::Outcome {
         Suite::Servers => {
             #[expect(clippy::disallowed_methods, reason = "the kubelet ages in real time")]
             thread::sleep(servers::MAX_PROBE_PERIOD);
-            servers::summarize(&for_each_pod(options, SERVER_START_INTERVAL, |index| {
-                servers::compare(sides, options.seed, index, &histories)
+            let start_turn = Mutex::new(());
+            servers::summarize(&for_each_pod(options, |index| {
+                servers::compare(sides, &start_turn, options.seed, index, &histories)
                     .inspect_err(|why| println!("pod {index}: {why}\n"))
             }))
         }
     }
 }
 
-/// Calls `run` with the number of each pod, on threads that start `interval` apart.
-fn for_each_pod<T: Send>(
-    options: &Options,
-    interval: Duration,
-    run: impl Fn(u64) -> T + Sync,
-) -> Vec<T> {
+/// Calls `run` with the number of each pod, on several threads.
+fn for_each_pod<T: Send>(options: &Options, run: impl Fn(u64) -> T + Sync) -> Vec<T> {
     let indices = options.indices();
     let threads = options.parallel().min(indices.len() as u64);
     let queue = Mutex::new(indices.into_iter());
@@ -128,8 +122,6 @@ fn for_each_pod<T: Send>(
                     results.push(result);
                 }
             });
-            #[expect(clippy::disallowed_methods, reason = "the nodes use real time")]
-            thread::sleep(interval);
         }
     });
     results.into_inner().unwrap_or_else(PoisonError::into_inner)

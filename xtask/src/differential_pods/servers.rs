@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use std::{
     fs,
     path::Path,
+    sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
@@ -34,6 +35,7 @@ const MAX_OBSERVATION_TIME: Duration = Duration::from_secs(150);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
     started: Option<Duration>,
+    running: Option<Duration>,
     ready: Option<Duration>,
     killed: Option<Duration>,
 }
@@ -46,6 +48,10 @@ impl Timeline {
         }
 
         let container = &status["containerStatuses"][0];
+        if container["state"]["running"].is_object() {
+            self.running.get_or_insert(now);
+        }
+
         let has_ended = |state: &str| container[state]["terminated"].is_object();
         if has_ended("state")
             || has_ended("lastState")
@@ -67,6 +73,7 @@ impl Timeline {
 /// worse than the kubelet.
 pub(super) fn compare(
     sides: &[Side; 2],
+    start_turn: &Mutex<()>,
     seed: u64,
     index: u64,
     directory: &Path,
@@ -77,7 +84,7 @@ pub(super) fn compare(
     let name = format!("server-{index}");
     let container = container(&mut random, &name, listen_delay, FIRST_PORT + index % PORTS);
 
-    let timelines = observe(sides, &name, &container, listen_delay)?;
+    let timelines = observe(sides, start_turn, &name, &container, listen_delay)?;
     let [theirs, ours] = &timelines;
     let history = format!("  {container}\n  kubelet: {theirs:.2?}\n  luthier: {ours:.2?}");
     fs::write(directory.join(format!("{name}.txt")), &history)?;
@@ -135,13 +142,18 @@ fn fault(theirs: &Timeline, ours: &Timeline) -> Option<&'static str> {
 }
 
 /// Creates the pod on both nodes, follows it until its fate is certain, and deletes it.
+///
+/// It holds `start_turn` until both nodes report the start. At a fixed rate of starts, the nodes of
+/// a busy machine would fall ever further behind, and the times would be those of their queues.
 #[expect(clippy::disallowed_methods, reason = "the nodes use real time")]
 fn observe(
     sides: &[Side; 2],
+    start_turn: &Mutex<()>,
     name: &str,
     container: &Value,
     listen_delay: Duration,
 ) -> Outcome<[Timeline; 2]> {
+    let mut turn = Some(start_turn.lock());
     let mut created = Vec::new();
     for side in sides {
         let pod = json!({
@@ -175,6 +187,9 @@ fn observe(
                 timeline.record(&pod["status"], now);
             }
             is_complete &= timeline.is_complete(listen_delay, now);
+        }
+        if timelines.iter().all(|timeline| timeline.running.is_some()) {
+            drop(turn.take());
         }
     }
 
