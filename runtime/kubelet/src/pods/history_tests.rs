@@ -17,6 +17,7 @@ use crate::{
         step,
         stops::{StopStage, has_turn},
     },
+    spec::containers::pod_containers,
     test_node::TestNode,
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
@@ -238,12 +239,17 @@ async fn properties_hold_with_interruptions_at_random_points() {
 
 #[tokio::test(start_paused = true)]
 async fn properties_hold_with_an_interruption_at_each_point() {
-    assert_properties(0..few_or_all(1, 4), at_every_point).await;
+    // The cost grows with the square of the number of points.
+    let max_containers = few_or_all(1, usize::MAX);
+    let fits = |seed: &u64| pod_containers(&Scenario::new(*seed).pod).len() <= max_containers;
+    for seed in SEARCH_SEEDS.filter(fits).take(few_or_all(2, 4)) {
+        assert_properties(seed..seed + 1, at_every_point).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn properties_hold_for_pods_that_once_violated_them() {
-    for seed in [53, 117, 952, 964, 2154, 5478] {
+    for seed in [53, 117, 634, 952, 964, 2154, 5478] {
         assert_properties(seed..seed + 1, at_random_points).await;
     }
 }

@@ -8,9 +8,9 @@ use crate::{
         containers::{ContainerRole, PodContainer, pod_container, pod_containers},
         is_terminal,
     },
-    test_fixtures::seconds,
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
+use luthier_env::WallTime;
 use luthier_runtime::ContainerId;
 
 #[derive(Copy, Clone, Debug, PartialEq)]
@@ -143,7 +143,7 @@ pub(super) fn check_step(
     pod: &Pod,
     processes: &[Process],
     step: &Step,
-    now: u64,
+    now: WallTime,
 ) -> Result<(), Violation> {
     if matches!(step.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         require(
@@ -167,7 +167,7 @@ pub(super) fn check_step(
         let is_done = process.has_run_pre_stop;
         if action.stage == StopStage::PreStop {
             require(!is_done, Violation::HookRepeated)?;
-        } else if process.is_running() && !action.stop.grace.left(seconds(now)).is_zero() {
+        } else if process.is_running() && !action.stop.grace.left(now).is_zero() {
             let has_hook = pod_container(pod, &process.name)
                 .unwrap()
                 .pre_stop()

@@ -283,6 +283,12 @@ impl ContainerRuntime for Services {
         command: &[String],
         _: Duration,
     ) -> Result<ExecOutput> {
+        // An extra try waits for the next second, before which its result cannot change.
+        let now = Duration::from_nanos(self.env.wall().0);
+        if command[0] == "startupProbe" && now.subsec_millis() >= 100 {
+            self.ticked.notified().await;
+        }
+
         let mut result = self.call(|world| world.exec(id, &command[0])).await;
         while result.is_none() {
             self.ticked.notified().await;

@@ -161,7 +161,7 @@ impl World {
                 &self.pod,
                 &self.processes,
                 step,
-                self.now,
+                input.now,
             ));
         }
         self.has_unsaved_step =
