@@ -113,7 +113,11 @@ impl DataDir {
             Ok(id) => id.as_ref() == Some(&self.id),
             Err(_) => !is_same_inode,
         };
-        if is_still_there && !has_pods {
+        let is_renamed = !is_same_inode
+            && renamed::renamed_from(&old, &self.path)
+                .iter()
+                .any(|other| has_id(other, &self.id));
+        if (is_still_there || is_renamed) && !has_pods {
             Finding::Copy(old)
         } else if has_leftovers {
             Finding::Moved(old)

@@ -297,7 +297,7 @@ async fn restore_carries_the_defaults_and_the_flags() {
         .unwrap()
         .set_defaults(old)
         .unwrap();
-    lab.write("data/node-flags.json", "{}");
+    crate::data_dir::write_atomically(&lab.path("data/node-flags.json"), "{}").unwrap();
     lab.save().await.unwrap();
 
     lab.restore("new").await.unwrap();
