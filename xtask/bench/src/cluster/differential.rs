@@ -11,6 +11,7 @@ mod facts;
 mod generate;
 mod history;
 mod player;
+mod stalls;
 
 use super::between;
 use crate::{
@@ -45,7 +46,7 @@ pub(crate) struct Options {
     #[arg(long, value_delimiter = ',')]
     only: Vec<usize>,
     /// Number of histories at a time, each in its own namespace
-    #[arg(long, default_value_t = 32, value_parser = between(1, 50))]
+    #[arg(long, default_value_t = 16, value_parser = between(1, 50))]
     parallel: usize,
     /// Number of runs on Kubernetes from which a result must be missing to count
     #[arg(long, default_value_t = 5, value_parser = between(1, 100))]
@@ -121,7 +122,14 @@ async fn play_on_luthier(
         let history = generate::history(options.seed, index, run);
         player.play(&history).await.map(|steps| (index, steps))
     });
-    runs.buffer_unordered(options.parallel).try_collect().await
+    let results: Results = runs
+        .buffer_unordered(options.parallel)
+        .try_collect()
+        .await?;
+
+    let percent = 100.0 * player.stalled_share();
+    println!("luthier: stalls took {percent:.0}% of the run, and are left out of its times");
+    Ok(results)
 }
 
 async fn compare_with_kubernetes(options: &Options, results: &Results) -> Outcome<Vec<Verdict>> {

@@ -14,6 +14,15 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The least gap at which two reactions have an order. They arrive on separate watches.
 const MIN_ORDERED_GAP: Duration = Duration::from_millis(300);
 
+/// The ends of the facts by which a workload reports success.
+const SUCCESSES: [&str; 5] = [
+    " Available=True(MinimumReplicasAvailable)",
+    " Complete=True(CompletionsReached)",
+    " Progressing=True(NewReplicaSetAvailable)",
+    " availableReplicas",
+    " numberAvailable",
+];
+
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) step: usize,
@@ -114,14 +123,23 @@ fn delays(ours: &StepResult, theirs: &[&StepResult]) -> Vec<String> {
     found
 }
 
-/// Returns each reaction that another has overtaken, unlike on Kubernetes.
+/// Returns each reaction that an awaited one has overtaken, unlike on Kubernetes.
 fn inversions(ours: &StepResult, theirs: &[&StepResult]) -> Vec<String> {
     let facts = ours.reactions.keys().filter(|fact| is_compared(fact));
     let reached = Vec::from_iter(facts.filter_map(|fact| Some((fact, ours.reached_at(fact)?))));
+    let mut awaited = reached.clone();
+    awaited.retain(|(fact, _)| is_awaited(fact, ours.value(fact)));
+    // The contents of a namespace are deleted in no particular order.
+    if awaited
+        .iter()
+        .any(|(fact, _)| fact.starts_with("namespaces/"))
+    {
+        awaited.retain(|(fact, _)| fact.starts_with("namespaces/"));
+    }
 
     let mut found = Vec::new();
     for &(late, late_at) in &reached {
-        for &(early, early_at) in &reached {
+        for &(early, early_at) in &awaited {
             let gap = late_at.saturating_sub(early_at);
             if gap >= MIN_ORDERED_GAP && are_related(early, late) && precedes(late, early, theirs) {
                 found.push(format!("`{late}` follows `{early}` by {gap:.2?}"));
@@ -130,6 +148,15 @@ fn inversions(ours: &StepResult, theirs: &[&StepResult]) -> Vec<String> {
         }
     }
     found
+}
+
+/// Returns whether a client would go on after this value: a success, or the end of a deletion.
+/// Interim values have no order, because a controller may publish or skip each of them.
+fn is_awaited(fact: &str, value: i64) -> bool {
+    if value == 0 {
+        return fact.ends_with(" count");
+    }
+    SUCCESSES.iter().any(|&success| fact.ends_with(success))
 }
 
 /// Returns whether `first` comes first in some run, and clearly second in none.
@@ -211,6 +238,17 @@ mod tests {
         ] {
             assert_eq!(confirmed(&first, vec![finding(step, aspect)]).len(), count);
         }
+    }
+
+    #[test]
+    fn interim_status_that_comes_sooner_than_on_kubernetes_is_no_inversion() {
+        let interim_at = |millis| {
+            run(
+                201,
+                &[("deployments/web replicas", millis), (ENDPOINT, 500)],
+            )
+        };
+        assert!(aspects(&interim_at(10), &[interim_at(510)]).is_empty());
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::{
     facts::{RESOURCES, View},
     generate,
     history::{Call, History, Load, StepResult},
+    stalls::Stalls,
 };
 use crate::{
     Outcome,
@@ -50,6 +51,9 @@ pub(super) struct Player {
     is_traced: bool,
     driver: Driver,
     view: Arc<Mutex<View>>,
+    /// Empty for Kubernetes, whose stalls cannot cause a finding.
+    stalls: Arc<Stalls>,
+    created: MonotonicTime,
     next_start: Cell<MonotonicTime>,
 }
 
@@ -80,11 +84,22 @@ impl Player {
             });
         }
 
+        let stalls = Arc::new(Stalls::default());
+        if product == Product::Luthier {
+            let client = driver.admin.clone();
+            let stalls = stalls.clone();
+            driver
+                .admin
+                .spawn("stalls", async move { stalls.measure(&client).await });
+        }
+
         let player = Self {
             product,
             is_traced,
             driver,
             view,
+            stalls,
+            created: env.now(),
             next_start: Cell::new(env.now()),
         };
         player.play(&generate::warm_up()).await?;
@@ -114,6 +129,19 @@ impl Player {
             results.push(result);
         }
         Ok(results)
+    }
+
+    /// Returns the part of the time so far in which the machine was stalled, from 0 to 1.
+    pub(super) fn stalled_share(&self) -> f64 {
+        let now = self.driver.env.now();
+        self.stalls
+            .between(self.created, now)
+            .div_duration_f64(now - self.created)
+    }
+
+    /// Returns the time between `from` and `to`, without stalls.
+    fn working_time(&self, from: MonotonicTime, to: MonotonicTime) -> Duration {
+        (to - from).saturating_sub(self.stalls.between(from, to.max(from)))
     }
 
     fn check_health(&self) -> Outcome {
@@ -162,7 +190,9 @@ impl Player {
             codes,
             before,
             after: state.facts.clone(),
-            reactions: changes.map(|(fact, at)| (fact, at - started)).collect(),
+            reactions: changes
+                .map(|(fact, at)| (fact, self.working_time(started, at)))
+                .collect(),
         })
     }
 
@@ -241,7 +271,7 @@ impl Player {
         let is_quiet = state
             .changed_at
             .values()
-            .all(|&at| now - at >= QUIET_PERIOD);
+            .all(|&at| self.working_time(at, now) >= QUIET_PERIOD);
         is_quiet && state.unfinished().is_none()
     }
 }
