@@ -14,6 +14,8 @@ use std::{collections::BTreeSet, mem, time::Duration};
 
 const CHANGES_PER_HISTORY: usize = 4;
 const BURST_WORKLOADS: usize = 30;
+/// Services without pods are cheap, so that even a slow machine gets a high rate of writes.
+const BURST_SERVICES: usize = 150;
 const CHURNED_PODS: usize = 5;
 /// The time that a client leaves a quota between a deletion and the next creation. Any reaction
 /// may take this much longer than on Kubernetes.
@@ -51,6 +53,11 @@ pub(super) fn history(seed: u64, index: usize, run: usize) -> History {
         for _ in 0..BURST_WORKLOADS {
             builder.install(Kind::Deployment, 1);
         }
+        for _ in 0..BURST_SERVICES {
+            builder.create_idle_service();
+        }
+        builder.end_step();
+        builder.install(Kind::Deployment, 1);
         builder.install_unschedulable();
     }
     builder.install_any();
@@ -61,8 +68,14 @@ pub(super) fn history(seed: u64, index: usize, run: usize) -> History {
     }
     builder.end_step();
 
-    if !builder.one_in(4) {
+    // Even a run of ten histories releases an object's count, at rest and under traffic.
+    let releases_count = index.is_multiple_of(5);
+    if !builder.one_in(4) || releases_count {
         builder.set_quota();
+        builder.end_step();
+    }
+    if releases_count {
+        builder.replace_secret();
         builder.end_step();
     }
     for _ in 0..CHANGES_PER_HISTORY {
@@ -175,6 +188,11 @@ impl Builder {
         self.create(self.path("services"), parse(&manifests::service(&workload)));
         self.create(workload.collection(), object);
         self.workloads.push(workload);
+    }
+
+    fn create_idle_service(&mut self) {
+        let absent = self.new_workload("idle", Kind::Deployment, 0);
+        self.create(self.path("services"), parse(&manifests::service(&absent)));
     }
 
     /// Creates a Deployment that exceeds its progress deadline.
@@ -303,7 +321,7 @@ impl Builder {
             "configmaps": "900",
             "count/deployments.apps": "100",
             "requests.memory": "10G",
-            "services": "100",
+            "services": "900",
         } });
         if self.max_pods.replace(max_pods).is_some() {
             self.patch_spec(self.path("resourcequotas/quota"), spec);
