@@ -115,7 +115,7 @@ impl DataDir {
 }
 
 impl Ownership {
-    fn remove_below(&mut self, directory: &str) -> Result<(), Error> {
+    fn remove_below(&self, directory: &str) -> Result<(), Error> {
         // Only paths that were found here, so that no record can point outside the directory.
         let mut found = candidates(&self.root);
         // The ID is last, so that the directory is still recognized after a failure.
@@ -139,7 +139,6 @@ impl Ownership {
             {
                 if !is_linked(&whole) {
                     remove_entries(&whole, proof, patterns).map_err(|e| explain(&whole, &e))?;
-                    self.record.owned.remove(&path);
                 }
             } else if self.owns(&path) || (is_empty && !path.starts_with(VOLUMES)) {
                 remove(&self.root, &path)?;

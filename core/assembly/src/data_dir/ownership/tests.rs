@@ -262,3 +262,17 @@ fn keys_that_are_put_back_with_another_mode_stop_no_start() {
 
     data.reserve(Part::Server).unwrap();
 }
+
+#[cfg(feature = "rootless")]
+#[test]
+fn own_folder_that_keeps_a_users_file_can_be_used_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::open(&dir).unwrap();
+    write(dir.path(), "network/ipam/leases", "");
+    write(dir.path(), "network/ipam/notes", "mine");
+
+    data.remove_own_files("network").unwrap();
+
+    assert_eq!(Vec::from_iter(names(&data.join("network/ipam"))), ["notes"]);
+    data.reserve(Part::Network).unwrap();
+}
