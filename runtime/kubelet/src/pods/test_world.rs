@@ -6,7 +6,11 @@ use super::{
     test_scenario::{Event, Scenario},
 };
 use crate::{
-    lifecycle::{Input, Step, record::PodRecord, status::time},
+    lifecycle::{
+        Input, Step,
+        record::{PodRecord, RunState},
+        status::time,
+    },
     spec::is_terminal,
     test_fixtures::seconds,
     test_node::merge,
@@ -441,7 +445,21 @@ impl World {
         }
     }
 
+    /// Undoes the exits of this second that the agent has yet to record. Once the runtime has lost
+    /// them, nothing tells them from a kill by the power cut.
+    fn lose_fresh_exits(&mut self) {
+        for run in &self.written.runs {
+            if run.state == RunState::Launched {
+                let process = &mut self.processes[properties::index(&ContainerId(run.id.clone()))];
+                process.exit.take_if(|(at, _)| *at == self.now);
+            }
+        }
+    }
+
     fn cut_power(&mut self) {
+        if !self.scenario.keeps_containers {
+            self.lose_fresh_exits();
+        }
         let last = self.processes.len().saturating_sub(1).to_string();
         let is_launched = self.written.runs.iter().any(|run| run.id == last);
         self.written.clone_from(&self.synced);
