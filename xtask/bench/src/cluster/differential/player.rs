@@ -215,7 +215,12 @@ impl Player {
                 self.send(Verb::Create, &path, &eviction).await?
             }
             Call::Pause(time) => {
-                self.driver.env.sleep(*time).await;
+                let env = &self.driver.env;
+                let started = env.now();
+                env.sleep(*time).await;
+                while self.working_time(started, env.now()) < *time {
+                    env.sleep(POLL_INTERVAL).await;
+                }
                 return Ok(None);
             }
         };
