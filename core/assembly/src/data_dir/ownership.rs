@@ -133,7 +133,18 @@ impl DataDir {
     pub(crate) fn is_foreign(&self, path: &str) -> bool {
         let mut ownership = lock(&self.lock.ownership);
         ownership.adopt();
-        let mut owned = ownership.record.owned.iter();
+
+        // A purge leaves a listed folder behind if the user has files in it.
+        let has_own_content = |own: &&String| {
+            let listed = LAYOUT.iter().find(|(pattern, ..)| pattern == own);
+            match listed {
+                Some((.., proof @ Proof::Holds(_))) => {
+                    proof.holds(&self.join(own.as_str()), &|_| true)
+                }
+                _ => true,
+            }
+        };
+        let mut owned = ownership.record.owned.iter().filter(has_own_content);
         !is_vacant(&self.join(path)) && !owned.any(|own| Path::new(own).starts_with(path))
     }
 }

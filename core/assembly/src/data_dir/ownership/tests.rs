@@ -275,4 +275,5 @@ fn own_folder_that_keeps_a_users_file_can_be_used_again() {
 
     assert_eq!(Vec::from_iter(names(&data.join("network/ipam"))), ["notes"]);
     data.reserve(Part::Network).unwrap();
+    assert!(data.is_foreign("network"));
 }
