@@ -212,8 +212,15 @@ impl StatusBuilder<'_> {
             .spec
             .as_ref()
             .and_then(|s| s.init_containers.as_ref());
-        status.state = if let Some(reason) = self.actions.waiting.get(pod_container.name()) {
+
+        let name = pod_container.name();
+        status.state = if let Some(reason) = self.actions.waiting.get(name) {
             waiting(&reason.reason, &reason.message)
+        } else if let Some(failure) = self.history.results.failures.get(name)
+            && self.actions.will_start(name)
+        {
+            // The reason of a failure stays during the next try (pkg/kubelet/reason_cache.go).
+            waiting(&failure.then.reason, &failure.then.message)
         } else if inits.is_some_and(|i| !i.is_empty()) {
             waiting("PodInitializing", "")
         } else {
