@@ -348,7 +348,7 @@ async fn machine_that_keeps_liveness_failures_only_in_memory_is_caught() {
 #[tokio::test(start_paused = true)]
 async fn properties_hold_in_histories_of_further_pods() {
     let first = setting("LUTHIER_SEED", QUICK_SEEDS.end);
-    let wanted = setting("LUTHIER_SEQUENCES", few_or_all(8, 5_000));
+    let wanted = setting("LUTHIER_SEQUENCES", few_or_all(8, 100_000));
 
     // Two fifths have interruptions at random points, in four histories for each pod.
     let mut seed = first + (wanted / 10).max(2);
