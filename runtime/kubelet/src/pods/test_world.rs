@@ -446,7 +446,7 @@ impl World {
     }
 
     /// Undoes the exits of this second that the agent has yet to record. Once the runtime has lost
-    /// them, nothing tells them from a kill by the power cut.
+    /// them, they look like kills by the power cut.
     fn lose_fresh_exits(&mut self) {
         for run in &self.written.runs {
             if run.state == RunState::Launched {

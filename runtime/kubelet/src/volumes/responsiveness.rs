@@ -5,7 +5,7 @@
 //! made here, where it holds up nothing but the next check of the same path.
 //!
 //! A mount may also freeze after that. The hanging call then keeps the pod's lock, since it may yet
-//! change the directory, but whoever waits for the call or the lock gets an error.
+//! change the directory, but each wait for the call or the lock ends in an error.
 
 #[cfg(not(target_os = "linux"))]
 use super::without_linux::clone_mount;

@@ -87,7 +87,7 @@ impl Users {
             .collect()
     }
 
-    /// Returns the directories whose lock file is open, whoever owns them.
+    /// Returns the directories whose lock file is open, regardless of their owner.
     #[cfg(feature = "server")]
     pub(super) fn locked(self) -> impl Iterator<Item = PathBuf> {
         self.0
