@@ -116,8 +116,11 @@ impl StateMachine {
             return Err(e.clone());
         }
         let now = core.state.revision;
-        let oldest = core.oldest_for(&request);
         let after = request.after.unwrap_or(now);
+        let oldest = match core.state.gap_at(after) {
+            Some(gap) => gap.end,
+            None => core.oldest_for(&request),
+        };
         if after < oldest {
             let e = Error::new(ErrorKind::Compacted { oldest }, "watch");
             return Err(e.with_key(request.keys.start()));

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
 
+pub(crate) use unused_revision::Gap;
+
 /// The MVCC state of a store, as a deterministic state machine.
 ///
 /// The same commands in the same order produce the same results and the same state. It uses no
@@ -51,6 +53,8 @@ pub struct State {
     pub(crate) leases: OrdMap<LeaseId, LeaseState>,
     pub(crate) leased: OrdSet<(LeaseId, Bytes)>,
     pub(crate) no_space: bool,
+    /// The gaps that end after the compacted revision, in order.
+    pub(crate) gaps: Vec<Gap>,
 }
 
 /// The replicated state of a lease, which does not depend on a clock.
@@ -135,6 +139,7 @@ impl State {
             leases: OrdMap::new(),
             leased: OrdSet::new(),
             no_space: false,
+            gaps: Vec::new(),
         }
     }
 
@@ -218,9 +223,15 @@ impl State {
     /// get [`Compacted`](ErrorKind::Compacted) and list again.
     #[doc(alias = "bump_revision")]
     pub fn skip(&mut self, revisions: u64) {
+        let pending_end = self.pending_gap().map(|gap| gap.end);
         self.revision.0 += revisions;
         self.compacted = self.revision;
         self.at_compaction = None;
+
+        self.gaps.clear();
+        if let Some(end) = pending_end {
+            self.open_gap(end);
+        }
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResponse> {
@@ -229,8 +240,7 @@ impl State {
         let mut plan = Vec::new();
         self.evaluate_compares(txn, &mut plan);
         self.validate(txn, &mut plan.iter().copied())?;
-        let before = self.revision;
-        let mut response = self.run(txn, before.next(), &mut plan.into_iter());
+        let mut response = self.run(txn, self.next_revision(), &mut plan.into_iter());
         set_revision(&mut response, self.revision);
         Ok(response)
     }
@@ -369,7 +379,7 @@ impl State {
     }
 
     fn revoke(&mut self, leases: &[LeaseId]) -> ApplyResult {
-        let at = self.revision.next();
+        let at = self.next_revision();
         for id in leases {
             self.leases.remove(id);
             for key in self.leased_keys(*id) {

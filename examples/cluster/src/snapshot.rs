@@ -39,16 +39,9 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             if let Some(count) = args.bump_revision {
                 snapshot.bump_revision(count)?;
             }
-            let exact = snapshot.status().revision;
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
             outln!("{dir} is the only member of a new cluster: {summary}")?;
-            if restored.status.revision == exact {
-                remark(
-                    "revisions may repeat: restart every client of the old cluster, or restore \
-                     with --bump-revision 1000000000",
-                );
-            }
             if let Some(keys) = restored.missing_keys {
                 outln!(
                     "Before starting a server, copy the old cluster's keys to {}: it cannot start \

@@ -19,9 +19,13 @@ impl State {
             let current = self.revision;
             return Err(Error::new(ErrorKind::Future { current }, "compact"));
         }
+
+        // The compacted revision must stay readable.
+        let revision = self.gap_at(revision).map_or(revision, |gap| gap.end);
         if revision > self.compacted {
             self.at_compaction = self.changes_without_prev(revision);
             self.compacted = revision;
+            self.gaps.retain(|gap| gap.end > revision);
         }
         Ok(ApplyResult::Done(self.revision))
     }

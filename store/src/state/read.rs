@@ -15,12 +15,13 @@ impl State {
         })
     }
 
-    /// Checks that the requested revision is neither compacted nor in the future.
+    /// Checks that the requested revision is not compacted, in a gap or in the future.
     pub(super) fn check_readable(&self, request: &RangeRequest, op: &'static str) -> Result<()> {
         let (oldest, current) = (self.compacted, self.revision);
         let kind = match request.at {
             Some(at) if at > current => ErrorKind::Future { current },
             Some(at) if at < oldest => ErrorKind::Compacted { oldest },
+            Some(at) if let Some(gap) = self.gap_at(at) => ErrorKind::Compacted { oldest: gap.end },
             _ => return Ok(()),
         };
         Err(Error::new(kind, op).with_key(request.keys.start()))

@@ -5,7 +5,7 @@ use crate::{
     BackupStream, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Result, Revision, State,
     history::Change,
     record::{Meta, Record},
-    state::{LeaseState, compaction::tombstone},
+    state::{Gap, LeaseState, compaction::tombstone},
 };
 use bytes::Bytes;
 use luthier_env::Env;
@@ -96,6 +96,11 @@ impl State {
             key: Bytes::copy_from_slice(change.keys().0),
             put: matches!(change, Change::Put(..)),
         };
+        let gap = |gap: &Gap| SavedGap {
+            start: gap.start.0,
+            end: gap.end.0,
+        };
+        let pending_gaps = u64::from(self.pending_gap().is_some());
         Header {
             at_compaction: self.at_compaction.as_ref().map(|changes| CompactedChanges {
                 all: changes.iter().map(compacted_change).collect(),
@@ -104,7 +109,8 @@ impl State {
             compacted: self.compacted.0,
             leases: self.leases.iter().map(grant).collect(),
             no_space: self.no_space,
-            entries: self.versions.live().keys() + more.sum::<usize>() as u64,
+            entries: self.versions.live().keys() + more.sum::<usize>() as u64 + pending_gaps,
+            gaps: self.gaps.iter().map(gap).collect(),
         }
     }
 
@@ -165,10 +171,12 @@ impl Loader {
     pub fn finish(mut self) -> Result<State> {
         let (revision, entries) = self.expected.ok_or_else(|| invalid("empty snapshot"))?;
         let unchanged = self.state.revision == self.state.compacted;
-        if entries != self.entries || !unchanged && self.state.revision != revision {
+        let is_at_revision = unchanged || self.state.revision == revision;
+        self.state.revision = revision;
+        let pending_gaps = u64::from(self.state.pending_gap().is_some());
+        if entries != self.entries + pending_gaps || !is_at_revision {
             return Err(invalid("truncated snapshot"));
         }
-        self.state.revision = revision;
         if let Some(CompactedChanges { all }) = self.at_compaction {
             let changes = all
                 .into_iter()
@@ -185,6 +193,15 @@ impl Loader {
         if header.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
             return Err(invalid("lease"));
         }
+        let bounds = header.gaps.iter().flat_map(|gap| [gap.start, gap.end]);
+        if !bounds.chain([i64::MAX as u64]).is_sorted() {
+            return Err(invalid("gap"));
+        }
+        let gap = |gap: &SavedGap| Gap {
+            start: Revision(gap.start),
+            end: Revision(gap.end),
+        };
+        self.state.gaps = header.gaps.iter().map(gap).collect();
         let granted = |g: &Grant| LeaseState {
             seconds: g.seconds,
             renewed: g.renewed,
@@ -253,13 +270,24 @@ struct Header {
     compacted: u64,
     #[prost(message, repeated, tag = "3")]
     leases: Vec<Grant>,
-    /// The number of keys and changes that follow.
+    /// The number of keys and changes that follow, plus one if the next write is after a gap. A
+    /// release without gaps would give that write another revision, and so must reject the state.
     #[prost(uint64, tag = "4")]
     entries: u64,
     #[prost(bool, tag = "5")]
     no_space: bool,
     #[prost(message, optional, tag = "6")]
     at_compaction: Option<CompactedChanges>,
+    #[prost(message, repeated, tag = "7")]
+    gaps: Vec<SavedGap>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SavedGap {
+    #[prost(uint64, tag = "1")]
+    start: u64,
+    #[prost(uint64, tag = "2")]
+    end: u64,
 }
 
 /// The changes of the compacted revision, in order.

@@ -203,8 +203,8 @@ pub(crate) struct Restore {
     #[command(flatten)]
     pub(crate) data: DataDir,
     /// Advance the revision by N and compact all earlier ones, so that clients of the old cluster
-    /// relist; 0 keeps the revision and history, and a billion or more is a minimum [default: to an
-    /// unused revision for Kubernetes objects, otherwise 0]
+    /// relist; 0 keeps the revision and history. Later writes get unused revisions in any case
+    /// [default: to an unused revision for Kubernetes objects, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(crate) bump_revision: Option<u64>,
 }

@@ -265,6 +265,12 @@ fn snapshot_restore_keeps_or_bumps_revisions() {
     assert_eq!(sh(&p, "ctl 2 get a --rev 2"), "a\n1\n");
     assert_eq!(sh(&p, "ctl 3 get a --rev 1003"), "a\n2\n");
     assert_fails(&p, "ctl 3 get a --rev 3", "has been compacted");
+
+    // A client of the old cluster may have seen revision 4, which is lost.
+    let written = sh(&p, "ctl 2 put a 3; ctl 2 put a 4; ctl 2 get a --rev 2");
+    assert!(written.ends_with("a\n1\n"), "{written}");
+    assert_fails(&p, "ctl 2 get a --rev 4", "has been compacted");
+    assert_fails(&p, "ctl 2 watch a --rev 5", "has been compacted");
 }
 
 #[test]

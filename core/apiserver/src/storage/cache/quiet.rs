@@ -103,8 +103,21 @@ async fn scan(store: &dyn Store, loaded: Revision) -> Result<Quiet> {
     }
 
     // All keys, so that the revision `loaded` has an event, which marks the end.
-    let request = WatchRequest::new(KeyRange::all()).with_after(Revision(quiet.start));
-    let mut history = store.watch(request.with_prev()).await?;
+    let watch = |start| {
+        let request = WatchRequest::new(KeyRange::all()).with_after(Revision(start));
+        store.watch(request.with_prev())
+    };
+    let mut history = match watch(quiet.start).await {
+        // The start is among the revisions that a restore has skipped.
+        Err(error)
+            if let ErrorKind::Compacted { oldest } = *error.kind()
+                && oldest < loaded =>
+        {
+            quiet.start = oldest.0;
+            watch(quiet.start).await?
+        }
+        watched => watched?,
+    };
     while let Some(changes) = history.next().await {
         let changes = changes?;
         for event in &changes.events {

@@ -384,17 +384,24 @@ async fn backup_of_version_1_restores_keys_and_the_metadata_that_its_files_carry
 }
 
 #[tokio::test]
-async fn restores_of_a_store_without_kubernetes_share_no_revision_with_the_customary_bump() {
+async fn restores_of_one_snapshot_give_their_writes_different_revisions_whatever_the_bump() {
     let lab = Lab::new();
-    let mut last = 0;
-    for name in ["a", "b"] {
+    let mut last = 1_000_000_001;
+    for bump in [None, None, Some(0), Some(7), Some(1_000_000_000)] {
         let mut snapshot = Snapshot::new(State::new());
-        snapshot.bump_revision(1_000_000_000).unwrap();
+        if let Some(count) = bump {
+            snapshot.bump_revision(count).unwrap();
+        }
+        let dir = lab.path(&format!("after-{last}"));
 
-        let restored = snapshot.restore(&lab.env, lab.path(name)).await.unwrap();
+        let restored = snapshot.restore(&lab.env, &dir).await.unwrap();
 
-        let revision = restored.status.revision.0;
-        assert!(revision > last + 10, "{revision} after {last}");
-        last = revision;
+        assert_eq!(restored.status.revision.0, 1 + bump.unwrap_or(0));
+        let mut state = crate::admin::check(&lab.env, &dir).await.unwrap().state;
+        let put = luthier_store::Txn::new().then(luthier_store::Put::new("k", "v"));
+        state.apply(&luthier_store::Command::Txn(put)).unwrap();
+        let written = state.status().revision.0;
+        assert!(written > last + 10, "{bump:?}: {written} after {last}");
+        last = written;
     }
 }
