@@ -41,6 +41,8 @@ pub mod cron;
 pub mod duration;
 mod error;
 #[doc(hidden)]
+pub mod inherited;
+#[doc(hidden)]
 pub mod name;
 #[doc(hidden)]
 pub mod pod;

@@ -11,6 +11,8 @@ mod proof;
 #[cfg(feature = "worker")]
 mod run_dir;
 
+#[cfg(feature = "server")]
+pub(crate) use place::Rival;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use place::VolumeRoots;
 pub(crate) use place::check_unshared;

@@ -13,6 +13,7 @@ mod encryption;
 mod external_ips;
 mod hook;
 mod host_programs;
+mod inherited;
 mod limits;
 mod namespace;
 mod node;
@@ -92,6 +93,7 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         Arc::new(revocation::NodeRevocation),
         Arc::new(pod_ranges::NODE_POD_RANGES),
         Arc::new(host_programs::HOST_PROGRAMS),
+        Arc::new(inherited::InheritedVolumes),
     ];
     if settings.denies_external_ips {
         plugins.push(Arc::new(external_ips::DENY));

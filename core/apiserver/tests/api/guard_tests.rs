@@ -5,6 +5,7 @@ mod admission_tests;
 mod encryption_tests;
 mod escalation_tests;
 mod host_program_tests;
+mod inherited_volume_tests;
 mod network_view_tests;
 mod node_tests;
 pub(super) mod plugin_tests;

@@ -27,8 +27,6 @@ use std::{
 
 /// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
 const MAX_BUMPED_REVISION: u64 = 1 << 62;
-/// The bump that etcd's manual suggests, to get past all that any client has seen.
-const CUSTOMARY_BUMP_REVISIONS: u64 = 1_000_000_000;
 
 /// A verified snapshot of a store, in memory.
 ///
@@ -54,8 +52,8 @@ const CUSTOMARY_BUMP_REVISIONS: u64 = 1_000_000_000;
 /// ```
 pub struct Snapshot {
     pub(super) state: State,
-    /// Whether a restore skips to a revision that no client has seen.
-    needs_unused_revision: bool,
+    /// Whether the caller has chosen the revision of the restored store.
+    is_bumped: bool,
 }
 
 /// The outcome of [`Snapshot::restore`].
@@ -108,10 +106,9 @@ impl Snapshot {
     }
 
     pub(super) fn new(state: State) -> Self {
-        let objects = RangeRequest::new(KeyRange::prefix("/registry/")).with_limit(1);
         Self {
-            needs_unused_revision: state.range(&objects).is_ok_and(|found| found.count > 0),
             state,
+            is_bumped: false,
         }
     }
 
@@ -140,9 +137,6 @@ impl Snapshot {
     /// Advances the revision by `count` and compacts all earlier ones, so that clients of the old
     /// cluster relist. A count of 0 keeps the revision and the history.
     ///
-    /// A count below one billion is exact, so two restores with it use the same revisions. After a
-    /// larger one, [`restore`](Self::restore) advances further, to a revision that no client has seen.
-    ///
     /// # Errors
     /// Fails if the revision would exceed 2<sup>62</sup>.
     pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
@@ -153,7 +147,7 @@ impl Snapshot {
             let error = Error::message(ErrorKind::Config, message);
             return Err(error.with_op("restore"));
         }
-        self.needs_unused_revision = count >= CUSTOMARY_BUMP_REVISIONS;
+        self.is_bumped = true;
         if count > 0 {
             self.state.skip(count);
         }
@@ -165,8 +159,10 @@ impl Snapshot {
     /// The server that starts there takes over the Node of its name, with its local volumes. Agents
     /// accept its older state, and stop the pods that it lacks.
     ///
-    /// Without a [`bump_revision`](Self::bump_revision), a store of Kubernetes objects continues at
-    /// a revision that no client has seen. Any other keeps its revision and history, as in etcd.
+    /// The first write to the restored store gets a revision that no client has seen, and a watch
+    /// after one that was lost fails as compacted. Until then the store has the snapshot's revision
+    /// and history, as in etcd. A store of Kubernetes objects skips ahead at once, unless
+    /// [`bump_revision`](Self::bump_revision) was called.
     ///
     /// # Errors
     /// Fails if the directory is in use, has a store already, or cannot be written.
@@ -207,16 +203,23 @@ fn seen_revision(env: &Env, data: &DataDir) -> Revision {
     Revision(revision.unwrap_or(0))
 }
 
+fn has_key_below(state: &State, prefix: &'static str) -> bool {
+    let keys = RangeRequest::new(KeyRange::prefix(prefix)).with_limit(1);
+    state.range(&keys).is_ok_and(|found| found.count > 0)
+}
+
 async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, Error> {
     check_vacant(&data)?;
     let mut state = saved.state;
-    if saved.needs_unused_revision {
-        state.skip_to_unused_revision(env, seen_revision(env, &data));
+    let seen = seen_revision(env, &data);
+    if has_key_below(&state, "/registry/") && !saved.is_bumped {
+        state.skip_to_unused_revision(env, seen);
+    } else {
+        state.continue_at_unused_revision(env, seen);
     }
 
     let [store, keys] = ["store", "pki"].map(|name| data.join(name));
-    let objects = RangeRequest::new(KeyRange::prefix("/registry/core/")).with_limit(1);
-    let has_api_objects = state.range(&objects).is_ok_and(|found| found.count > 0);
+    let has_api_objects = has_key_below(&state, "/registry/core/");
     let status = state.status();
 
     // Restore under another name first: a server would treat a partial store as a new one.
@@ -227,6 +230,9 @@ async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, 
 
     // From here on, a restore that is interrupted leaves a directory that misses its store.
     Choice::Raft.record(&data)?;
+    let has_served =
+        [CLUSTER_ID_FILE, "kubeconfig"].map(|name| DataDir::has_own(data.path(), name));
+    data.expect_rival(has_served.contains(&true))?;
     remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
     remove_file(&data.join(POSITION_FILE))?;
     if has_api_objects {

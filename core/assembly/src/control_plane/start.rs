@@ -14,6 +14,7 @@ use crate::{
         bindings,
         datastore::Choice,
         identity::Remembered,
+        inherited_disks,
         inherited_nodes::{GuardedDialer, InheritedNodes},
         keys,
         options::Options,
@@ -384,6 +385,12 @@ impl Starting {
         data.follow_defaults(settings.defaults())?;
         let upkeep = Upkeep::load(env, data, &keys, store.clone(), &self.resources).await?;
         let guard = remembered.begin_timeline(env, &*store).await?;
+        let has_own_store = self
+            .resources
+            .raft
+            .get()
+            .is_some_and(|raft| raft.is_alone());
+        inherited_disks::protect(&*store, data, !has_own_store).await?;
         let ranges = [&settings.pods[..], &settings.services[..]].concat();
         Ok(State {
             guard,

@@ -34,8 +34,9 @@ pub enum Defaults {
     /// Node ports answer on all addresses, the firewall is opened for the cluster's traffic, and
     /// pods have fixed resource limits.
     V0_1_1,
-    /// As 0.1.1, but `luthier backup save` fails if the backup is incomplete, and no volume is created
-    /// where every user of the machine could reach it.
+    /// As 0.1.1, but `luthier backup save` fails if the backup is incomplete, no volume is created
+    /// where every user of the machine could reach it, and a copied or restored server leaves its CSI
+    /// volumes alone even if it cannot see its original.
     V0_1_2,
 }
 

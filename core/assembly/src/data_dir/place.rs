@@ -15,6 +15,7 @@ mod copy;
 mod heartbeats;
 mod record;
 mod renamed;
+mod rival;
 #[cfg(test)]
 mod tests;
 #[cfg(all(feature = "server", feature = "net-linux"))]
@@ -24,6 +25,7 @@ mod users;
 mod volumes;
 
 pub(crate) use copy::{check_unshared, is_hard_linked_copy};
+pub(crate) use rival::Rival;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use volumes::VolumeRoots;
 
@@ -152,7 +154,11 @@ impl DataDir {
             copy::check_replaces(&self.path, original)?;
         } else if let Some(original) = &copy_of {
             // A move to another disk looks like a copy, but leaves no original.
-            record.has_inherited_disks |= copy::find_original(&self.path, original).is_some();
+            if copy::find_original(&self.path, original).is_some() {
+                record.suspect(Rival::Likely);
+            } else if read_id(&original.path.join("id")).is_err() {
+                record.suspect(Rival::Possible);
+            }
         }
         if copy_of.is_some() || self.moved_from.is_some() {
             record.write_as_home(&self.path)?;
@@ -166,9 +172,9 @@ impl DataDir {
         #[cfg(feature = "server")]
         if self.join(super::RESTORED_FILE).exists() {
             record.heartbeats = Some(record::Inherited::All);
-            // A member shares its store, so the volumes there are no copies.
-            record.has_inherited_disks =
-                !is_member && (record.has_inherited_disks || self.has_running_original());
+            if self.has_running_original() {
+                record.suspect(Rival::Likely);
+            }
             record.write(&self.path)?;
         }
         Ok(())

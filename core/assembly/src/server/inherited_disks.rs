@@ -1,147 +1,140 @@
-//! The guard that keeps the CSI drivers of a copied or restored cluster from deleting its original's
-//! disks.
+//! The guard that keeps a copied or restored cluster away from the disks of its original.
 //!
-//! The inherited volumes get the reclaim policy `Retain` if the original is on the machine, or if a
-//! backup was restored at another path. A move, and a recovery at the old path, change no object.
+//! Its CSI volumes and snapshots get the [label](luthier_apimachinery::inherited) before the API
+//! starts, so that no driver comes first and no webhook can object.
 
-use super::served::Resources;
-use crate::{DataDir, Error};
-use k8s_openapi::api::core::v1::PersistentVolume;
-use kube::{
-    Api, Client, ResourceExt,
-    api::{ListParams, Patch, PatchParams},
-};
-use luthier_env::Env;
-use serde_json::json;
-use std::time::Duration;
+use super::store::failed;
+use crate::{DataDir, Defaults, Error, ErrorKind, data_dir::Rival};
+use futures::{StreamExt, TryStreamExt, stream};
+use luthier_apimachinery::inherited::{LABEL, SNAPSHOT_RESOURCES};
+use luthier_object::tree::Tree;
+use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
+use std::collections::BTreeSet;
 
-/// The label of a volume whose policy was `Delete`. Its value is the ID of the data directory.
-const LABEL: &str = "luthier.dev/inherited";
-const UNDO_PATCH: &str = r#"{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}"#;
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const VOLUMES: (&str, &str) = ("core", "persistentvolumes");
+const CLAIMS: (&str, &str) = ("core", "persistentvolumeclaims");
+const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
+const LOCAL_PROVISIONERS: [&str; 2] = ["rancher.io/local-path", "kubernetes.io/no-provisioner"];
+const MAX_PARALLEL_WRITES: usize = 64;
 
-/// Retains the CSI volumes of a store that was just copied or restored. Call it before any driver
-/// can reach the API.
+struct StoredObject {
+    plural: &'static str,
+    stored: KeyValue,
+    tree: Tree,
+}
+
+impl StoredObject {
+    fn text(&self, path: &[&str]) -> String {
+        self.tree.text(self.tree.root(), path).into_owned()
+    }
+}
+
+/// Labels the CSI volumes and snapshots of a store that was just copied or restored. `is_shared` is
+/// whether other servers use the store, which is then no copy.
 pub(crate) async fn protect(
-    env: &Env,
-    client: Client,
+    store: &dyn Store,
     data: &DataDir,
-    resources: &Resources,
+    is_shared: bool,
 ) -> Result<(), Error> {
-    let Some(until) = data.inherited_disks_until()? else {
+    let Some(rival) = data.rival()? else {
         return Ok(());
     };
-    let id = data.id().to_owned();
-    let volumes = Api::<PersistentVolume>::all(client);
-    let retained = env
-        .timeout(START_TIMEOUT, retain(&volumes, &id, until))
-        .await;
-    if matches!(retained, Ok(Ok(()))) {
-        if let Err(error) = data.forget_inherited_disks() {
-            warn!("cannot record that the inherited CSI volumes are retained: {error}");
-        }
-        return Ok(());
-    }
+    let inherited = if is_shared {
+        Vec::new()
+    } else {
+        list(store).await?
+    };
+    let plurals = BTreeSet::from_iter(inherited.iter().map(|object| object.plural));
+    let plurals = Vec::from_iter(plurals).join(",");
 
-    // The writes may need a webhook whose pod runs only after this start.
-    let clock = env.clone();
-    resources.spawn(env, "inherited disks", async move {
-        while let Err(error) = retain(&volumes, &id, until).await {
-            warn!("deleting a claim may still delete a disk of the original cluster: {error}");
-            clock.sleep(RETRY_INTERVAL).await;
-        }
-    });
-    Ok(())
-}
-
-/// Changes each volume from before `until` once, so that a repetition undoes no user's choice.
-async fn retain(volumes: &Api<PersistentVolume>, id: &str, until: Duration) -> kube::Result<()> {
-    let patch = Patch::Merge(json!({
-        "metadata": { "labels": { LABEL: id } },
-        "spec": { "persistentVolumeReclaimPolicy": "Retain" },
-    }));
-    let mut listed = volumes
-        .list(&ListParams::default().match_any())
-        .await?
-        .items;
-    listed.retain(|volume| {
-        let created = volume.creation_timestamp().map_or(0, |at| at.0.as_second());
-        is_deleted_by_driver(volume)
-            && u64::try_from(created).unwrap_or(0) <= until.as_secs()
-            && volume.labels().get(LABEL).is_none_or(|by| by != id)
-    });
-
-    for volume in listed {
-        let name = volume.name_any();
-        volumes
-            .patch(&name, &PatchParams::default(), &patch)
-            .await?;
+    if inherited.is_empty() {
+        // Nothing is at risk.
+    } else if rival == Rival::Possible && Defaults::of(data.path())? < Defaults::V0_1_2 {
         warn!(
-            "the volume {name} now has the reclaim policy Retain, because the cluster from which \
-             this one was copied or restored may still use its disk. If that cluster is gone, \
-             undo this with `kubectl patch pv {name} -p '{UNDO_PATCH}'`"
+            "this server was copied or restored, and uses the CSI volumes of its original. If that \
+             still runs, stop this server before its drivers change or delete those disks"
         );
+    } else {
+        match label(store, inherited).await {
+            Ok(()) => warn!(
+                "this server was copied or restored, so it neither uses nor deletes the CSI volumes \
+                 and snapshots of its original. Once that is gone for good, run `kubectl label \
+                 {plurals} --all -A {LABEL}-`"
+            ),
+            // Only a running server can free space. Its next start tries again.
+            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => {
+                warn!("the CSI volumes of this server's original are not protected: {error}");
+                return Ok(());
+            }
+            Err(error) => return Err(failed(ErrorKind::Store, "write")(error)),
+        }
+    }
+
+    if let Err(error) = data.forget_rival() {
+        warn!("the next start will take all CSI volumes for inherited ones: {error}");
     }
     Ok(())
 }
 
-fn is_deleted_by_driver(volume: &PersistentVolume) -> bool {
-    volume.spec.as_ref().is_some_and(|spec| {
-        spec.csi.is_some() && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
-    })
+/// Returns the objects through which a CSI driver can reach data that the original has too.
+async fn list(store: &dyn Store) -> Result<Vec<StoredObject>, Error> {
+    let mut found = read(store, VOLUMES).await?;
+    found.retain(|volume| volume.tree.path(&["spec", "csi"]).is_some());
+
+    let mut classes = read(store, CLASSES).await?;
+    classes.retain(|class| !LOCAL_PROVISIONERS.contains(&&*class.text(&["provisioner"])));
+    let classes = BTreeSet::from_iter(classes.iter().map(|it| it.text(&["metadata", "name"])));
+    if !classes.is_empty() {
+        // A claim without a class gets the default one as soon as there is one.
+        let mut claims = read(store, CLAIMS).await?;
+        claims.retain(|claim| {
+            let class = claim.text(&["spec", "storageClassName"]);
+            claim.text(&["spec", "volumeName"]).is_empty()
+                && (class.is_empty() || classes.contains(&class))
+        });
+        found.extend(claims);
+    }
+
+    for resource in SNAPSHOT_RESOURCES {
+        found.extend(read(store, resource).await?);
+    }
+    Ok(found)
+}
+
+async fn read(
+    store: &dyn Store,
+    (group, plural): (&str, &'static str),
+) -> Result<Vec<StoredObject>, Error> {
+    let keys = KeyRange::prefix(format!("/registry/{group}/{plural}/"));
+    let listed = store.range(RangeRequest::new(keys)).await;
+    let listed = listed.map_err(failed(ErrorKind::Store, "read"))?;
+
+    // The API does not serve a value that cannot be parsed, so no driver acts on it.
+    let parse = |stored: KeyValue| {
+        let tree = Tree::parse_stored(stored.value.clone()).ok()?;
+        Some(StoredObject {
+            plural,
+            stored,
+            tree,
+        })
+    };
+    Ok(listed.kvs.into_iter().filter_map(parse).collect())
+}
+
+/// Nothing else writes to the store yet, so no update conflicts.
+async fn label(store: &dyn Store, all: Vec<StoredObject>) -> luthier_store::Result<()> {
+    let write = |StoredObject {
+                     stored, mut tree, ..
+                 }| {
+        let metadata = tree.object_at(tree.root(), "metadata");
+        let labels = tree.object_at(metadata, "labels");
+        tree.set(labels, LABEL, "true");
+        store.update(stored.key, stored.modified, tree.bytes())
+    };
+    let writes = Vec::from_iter(all.into_iter().map(write));
+    let written = stream::iter(writes).buffer_unordered(MAX_PARALLEL_WRITES);
+    written.try_collect::<Vec<_>>().await.map(drop)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ControlPlane;
-    use luthier_apiserver::Identity;
-    use std::path::Path;
-
-    /// Runs a server that creates the CSI volume `name`, and returns the volumes that are retained.
-    async fn run(dir: &Path, name: &str) -> Vec<String> {
-        let builder = ControlPlane::builder(Env::real()).data_dir(dir);
-        let cluster = builder.listen("127.0.0.1:0").start().await.unwrap();
-        let volumes = Api::<PersistentVolume>::all(cluster.api().client(Identity::admin()));
-        let volume = json!({
-            "metadata": { "name": name },
-            "spec": {
-                "accessModes": ["ReadWriteOnce"],
-                "capacity": { "storage": "1Gi" },
-                "csi": { "driver": "example.com", "volumeHandle": name },
-                "persistentVolumeReclaimPolicy": "Delete",
-            },
-        });
-        let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
-        volumes.create(&Default::default(), &volume).await.unwrap();
-
-        let mut listed = volumes.list(&ListParams::default()).await.unwrap().items;
-        cluster.stop().await;
-        listed.retain(|volume| !is_deleted_by_driver(volume));
-        listed.iter().map(ResourceExt::name_any).collect()
-    }
-
-    #[tokio::test]
-    async fn copy_retains_only_the_csi_volumes_that_it_has_inherited() {
-        let temp = tempfile::tempdir().unwrap();
-        let [original, copy] = ["a", "b"].map(|name| temp.path().join(name));
-        run(&original, "inherited").await;
-        luthier_fstree::copy(&original, &copy).unwrap();
-
-        assert_eq!(run(&copy, "own").await, ["inherited"]);
-        assert_eq!(run(&copy, "later").await, ["inherited"]);
-        assert!(run(&original, "later").await.is_empty());
-    }
-
-    #[tokio::test]
-    async fn move_to_another_disk_changes_no_volume() {
-        let temp = tempfile::tempdir().unwrap();
-        let [old, new] = ["a", "b"].map(|name| temp.path().join(name));
-        run(&old, "first").await;
-        luthier_fstree::copy(&old, &new).unwrap();
-        luthier_fstree::remove(&old).unwrap();
-
-        assert!(run(&new, "second").await.is_empty());
-    }
-}
+mod tests;

@@ -3,7 +3,7 @@
 //! Its Nodes list their addresses, and they accept its keys. So it connects to a kubelet only once
 //! that has renewed its Lease in this store. Times are compared for equality, as clocks may differ.
 
-use super::{inherited_disks, served::Resources};
+use super::served::Resources;
 use crate::{DataDir, Error, ErrorKind};
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -65,7 +65,7 @@ impl InheritedNodes {
         })))
     }
 
-    /// Reads the heartbeats and protects the disks. Call it before any node can reach the API.
+    /// Reads the heartbeats. Call it before any node can reach the API.
     pub(crate) async fn load(
         &self,
         client: Client,
@@ -81,7 +81,6 @@ impl InheritedNodes {
             .filter_map(|lease| lease.metadata.name.clone().zip(heartbeat(lease)))
             .collect();
         *lock(&self.silent) = data.inherited_heartbeats(current, own_node)?;
-        inherited_disks::protect(&self.env, client.clone(), data, resources).await?;
 
         let client = Arc::new(client);
         self.client.get_or_init(|| Arc::downgrade(&client));

@@ -4,6 +4,7 @@ use super::{Context, KUBELET_DIR};
 use crate::{Defaults, Error, ErrorKind, data_dir::VolumeRoots};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
+use luthier_apimachinery::inherited;
 use luthier_controllers::LocalDirectories;
 use luthier_core::{Options, Runner};
 use luthier_env::lock;
@@ -152,6 +153,10 @@ pub(super) fn configure(
         }
     });
     Ok(kubelet.locate_local_volumes(move |volume| {
+        if volume.labels().contains_key(inherited::LABEL) {
+            let why = inherited::refusal("persistentvolumes", &volume.name_any());
+            return Err(io::Error::other(why));
+        }
         let created = volume.creation_timestamp().map_or(0, |at| at.0.as_second());
         let created = Duration::from_secs(created.try_into().unwrap_or(0));
         let checked = originals.check(&roots, &volume.name_any(), created, |of| locate(of, volume));

@@ -44,6 +44,24 @@ fn pods_share_a_volume_that_is_attached_and_staged_once() {
 }
 
 #[test]
+fn inherited_volume_is_neither_attached_nor_mounted_until_its_label_is_removed() {
+    let lab = Lab::start(1);
+    lab.add_volume("disk", "Filesystem");
+    lab.sh("kubectl label pv disk luthier.dev/inherited=true");
+
+    lab.add_pod("user", "disk", "echo hello > /data/file");
+
+    let remedy = "kubectl label persistentvolumes disk luthier.dev/inherited-";
+    eventually("the pod's event has the remedy", || {
+        check(lab.mount_failures("user"), |text| text.contains(remedy))
+    });
+    assert_eq!(lab.files.read("begun"), "");
+    lab.sh(remedy);
+    lab.await_output("user", "cat /data/file", "hello\n");
+    lab.assert_clean_removal();
+}
+
+#[test]
 fn inline_volume_is_published_with_its_attributes_and_without_an_attachment() {
     let lab = Lab::start(1);
     let source =

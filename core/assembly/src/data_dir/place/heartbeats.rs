@@ -1,27 +1,13 @@
-//! The record of the heartbeats and disks that came with a copied or restored store.
+//! The record of the heartbeats that came with a copied or restored store.
 
 use super::record::{Inherited, Record};
 use crate::{DataDir, Error};
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 impl DataDir {
     /// Returns whether the store was ever copied or restored.
     pub(crate) fn has_inherited_store(&self) -> Result<bool, Error> {
         Ok(Record::read(&self.path)?.is_some_and(|record| record.heartbeats.is_some()))
-    }
-
-    /// Returns the time since the Unix epoch up to which CSI volumes may have another cluster's
-    /// disks, unless there are none or they are retained.
-    pub(crate) fn inherited_disks_until(&self) -> Result<Option<Duration>, Error> {
-        let record = Record::read(&self.path)?.filter(|record| record.has_inherited_disks);
-        Ok(record.map(|record| record.derived_at.unwrap_or(Duration::MAX)))
-    }
-
-    /// Records that the inherited CSI volumes are retained.
-    pub(crate) fn forget_inherited_disks(&self) -> Result<(), Error> {
-        let mut record = Record::of(self)?;
-        record.has_inherited_disks = false;
-        record.write(&self.path)
     }
 
     /// Records and returns those of the `current` heartbeats, by node, that another server received.

@@ -3,7 +3,10 @@
 //! Earlier releases wrote none. Without it, or if it is damaged, the place is the one that the
 //! directory's pods name, or else the present one.
 
-use super::users;
+use super::{
+    rival::{Machine, Rival},
+    users,
+};
 use crate::{
     DataDir, Error,
     ErrorKind::DataDir as Kind,
@@ -28,6 +31,7 @@ pub(super) struct Record {
     pub(super) path: PathBuf,
     inode: Inode,
     boot_id: String,
+    machine: Option<Machine>,
     /// Set from the detection of a copy to its first start.
     pub(super) copy_of: Option<Original>,
     /// The time since the Unix epoch at which the directory began as a copy or a backup, if it did.
@@ -47,9 +51,11 @@ pub(super) struct Record {
     pub(super) disks: BTreeMap<PathBuf, PathBuf>,
     /// Absent unless the store was copied or restored.
     pub(super) heartbeats: Option<Inherited>,
-    /// Set from the first sign of a living original until a server has protected the disks of the CSI volumes.
+    /// Set from the first sign of one until a server has protected the disks of the CSI volumes.
+    pub(super) rival: Option<Rival>,
+    /// Whether `rival` was ever set, so that the directory may not be its cluster's original.
     #[serde(default)]
-    pub(super) has_inherited_disks: bool,
+    pub(super) has_had_rival: bool,
 }
 
 /// The heartbeats in a store that nodes have sent to another server.
@@ -96,6 +102,7 @@ impl Record {
             path: users::path_known_to_pods(dir, id).unwrap_or_else(|| dir.to_owned()),
             inode: Inode::of(dir)?,
             boot_id: boot_id(),
+            machine: None,
             copy_of: None,
             derived_at: None,
             former_paths: BTreeSet::new(),
@@ -104,7 +111,8 @@ impl Record {
             link_targets: BTreeSet::new(),
             disks: BTreeMap::new(),
             heartbeats: None,
-            has_inherited_disks: false,
+            rival: None,
+            has_had_rival: false,
         })
     }
 
@@ -133,13 +141,28 @@ impl Record {
         self.former_paths.insert(self.path.clone());
         self.former_paths.remove(dir);
         dir.clone_into(&mut self.path);
-        if !self.has_inode_of(dir) {
-            // A copy on another machine may have its original's path.
+
+        // A copy on another machine may have its original's path, and a clone even its inode.
+        let has_same_inode = self.has_inode_of(dir);
+        let machine = Machine::this();
+        let before = self.machine.as_ref();
+        let is_elsewhere = before.is_some_and(|it| it.is_left_behind(&machine, has_same_inode));
+        if is_elsewhere {
+            self.suspect(Rival::Possible);
+        }
+        if is_elsewhere || !has_same_inode {
             self.heartbeats = Some(Inherited::All);
         }
+
         self.inode = Inode::of(dir)?;
         self.boot_id = boot_id();
+        self.machine = Some(machine);
         self.write(dir)
+    }
+
+    pub(super) fn suspect(&mut self, rival: Rival) {
+        self.rival = self.rival.max(Some(rival));
+        self.has_had_rival = true;
     }
 
     pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {

@@ -342,5 +342,5 @@ fn reboot_is_not_taken_for_a_copy() {
     let data = disk.open("a");
 
     assert!(!data.has_inherited_store().unwrap());
-    assert_eq!(data.inherited_disks_until().unwrap(), None);
+    assert_eq!(data.rival().unwrap(), None);
 }

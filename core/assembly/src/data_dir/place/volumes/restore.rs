@@ -5,7 +5,7 @@ use crate::{
     DataDir, Error,
     data_dir::{
         place::{
-            is_same_file,
+            Rival, is_same_file,
             record::{Original, Record},
         },
         read_id,
@@ -22,7 +22,7 @@ impl VolumeRoots {
             let mut record = Record::of(data)?;
             record.derive(dir)?;
             // A recovery uses the old path, so this may be a rehearsal.
-            record.has_inherited_disks = true;
+            record.suspect(Rival::Likely);
             record.former_paths.insert(origin.to_owned());
             if let Ok(Some(id)) = read_id(&origin.join("id")) {
                 let path = origin.to_owned();

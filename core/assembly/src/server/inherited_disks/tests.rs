@@ -1,0 +1,148 @@
+use super::LABEL;
+use crate::{ControlPlane, DataDir, Defaults};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::{Api, ResourceExt, api::ListParams};
+use luthier_apiserver::Identity;
+use luthier_env::Env;
+use serde_json::{Value, json};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+use tempfile::TempDir;
+
+/// Runs a server that creates the CSI volume `name`, and returns the volumes with the label.
+async fn run(dir: &Path, name: &str) -> Vec<String> {
+    let builder = ControlPlane::builder(Env::real()).data_dir(dir);
+    let cluster = builder.listen("127.0.0.1:0").start().await.unwrap();
+    let volumes = Api::<PersistentVolume>::all(cluster.api().client(Identity::admin()));
+    let volume = json!({
+        "metadata": { "name": name },
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": { "storage": "1Gi" },
+            "csi": { "driver": "example.com", "volumeHandle": name },
+            "persistentVolumeReclaimPolicy": "Delete",
+        },
+    });
+    let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+    volumes.create(&Default::default(), &volume).await.unwrap();
+
+    let labelled = ListParams::default().labels(LABEL);
+    let listed = volumes.list(&labelled).await.unwrap().items;
+    cluster.stop().await;
+    listed.iter().map(ResourceExt::name_any).collect()
+}
+
+/// Returns a directory whose server has created the volume `old`, and a free path beside it.
+async fn original(defaults: Defaults) -> (TempDir, PathBuf, PathBuf) {
+    let temp = tempfile::tempdir().unwrap();
+    let [dir, free] = ["a", "b"].map(|name| temp.path().join(name));
+    DataDir::open(&dir).unwrap().set_defaults(defaults).unwrap();
+    run(&dir, "old").await;
+    (temp, dir, free)
+}
+
+/// Leaves a copy at `to`, and nothing at `from`.
+fn move_to_another_disk(from: &Path, to: &Path) {
+    luthier_fstree::copy(from, to).unwrap();
+    luthier_fstree::remove(from).unwrap();
+}
+
+fn pretend_to_come_from_another_machine(dir: &Path) {
+    let file = dir.join("place.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    record["machine"]["id"] = "other".into();
+    fs::write(file, record.to_string()).unwrap();
+}
+
+#[tokio::test]
+async fn copy_beside_its_original_labels_only_the_volumes_that_it_has_inherited() {
+    for defaults in [Defaults::V0_1_1, Defaults::LATEST] {
+        let (_temp, original, copy) = original(defaults).await;
+        luthier_fstree::copy(&original, &copy).unwrap();
+
+        assert_eq!(run(&copy, "own").await, ["old"]);
+        assert_eq!(run(&copy, "later").await, ["old"]);
+        assert!(run(&original, "later").await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn move_to_another_disk_changes_no_volume() {
+    let (_temp, old, new) = original(Defaults::LATEST).await;
+    move_to_another_disk(&old, &new);
+
+    assert!(run(&new, "own").await.is_empty());
+}
+
+#[tokio::test]
+async fn copy_from_another_machine_labels_its_volumes_unless_it_has_older_defaults() {
+    for (defaults, labelled) in [(Defaults::V0_1_1, &[][..]), (Defaults::LATEST, &["old"])] {
+        let (_temp, old, new) = original(defaults).await;
+        move_to_another_disk(&old, &new);
+        pretend_to_come_from_another_machine(&new);
+
+        assert_eq!(run(&new, "own").await, labelled, "{defaults}");
+    }
+}
+
+#[cfg(feature = "etcd")]
+#[tokio::test]
+async fn restore_labels_the_volumes_unless_it_replaces_the_store_of_the_original() {
+    use crate::admin::Snapshot;
+
+    let (temp, original, trial) = original(Defaults::LATEST).await;
+    let env = Env::real();
+    let file = temp.path().join("snapshot");
+    Snapshot::save(&env, &original, &file).await.unwrap();
+    let restore = async |dir: &Path| {
+        luthier_fstree::remove(dir.join("store")).unwrap();
+        let snapshot = Snapshot::read(&file).unwrap();
+        let restored = snapshot.restore(&env, dir).await.unwrap();
+        if let Some(keys) = restored.missing_keys {
+            luthier_fstree::copy(&original.join("pki"), &keys).unwrap();
+        }
+    };
+
+    for rehearsal in ["first", "second"] {
+        restore(&trial).await;
+        assert_eq!(run(&trial, "own").await, ["old"], "{rehearsal}");
+    }
+
+    for recovery in ["first", "second"] {
+        restore(&original).await;
+        restore(&original).await;
+        assert!(run(&original, "own").await.is_empty(), "{recovery}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_unbound_claims_that_a_driver_may_provision_are_inherited() {
+    use luthier_store::{MemoryStore, StoreExt};
+
+    let store = MemoryStore::new(&Env::real());
+    for (name, provisioner) in [("cloud", "example.com"), ("local", "rancher.io/local-path")] {
+        let class = json!({ "metadata": { "name": name }, "provisioner": provisioner });
+        let key = format!("/registry/storage.k8s.io/storageclasses/{name}");
+        store.put(key, class.to_string()).await.unwrap();
+    }
+    for (name, spec) in [
+        (
+            "bound",
+            json!({ "storageClassName": "cloud", "volumeName": "v" }),
+        ),
+        ("classless", json!({})),
+        ("local", json!({ "storageClassName": "local" })),
+        ("pending", json!({ "storageClassName": "cloud" })),
+    ] {
+        let claim = json!({ "metadata": { "name": name }, "spec": spec });
+        let key = format!("/registry/core/persistentvolumeclaims/default/{name}");
+        store.put(key, claim.to_string()).await.unwrap();
+    }
+
+    let found = super::list(&store).await.unwrap();
+
+    let names = Vec::from_iter(found.iter().map(|claim| claim.text(&["metadata", "name"])));
+    assert_eq!(names, ["classless", "pending"]);
+}
