@@ -63,6 +63,7 @@ mod compat;
 pub mod confine;
 mod container;
 mod error;
+mod facility;
 mod feature;
 mod hints;
 mod image;
@@ -107,6 +108,7 @@ pub use container::{
     NO_GRACE, Propagation, Resources, SeLinux, Seccomp, User,
 };
 pub use error::{Error, ErrorKind, ImageFailure, Result};
+pub use facility::Facility;
 pub use feature::Feature;
 pub use hints::HintBroadcaster;
 pub use image::{

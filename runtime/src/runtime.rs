@@ -1,9 +1,9 @@
 //! The [`ContainerRuntime`] trait and the description of a runtime's capabilities.
 
 use crate::{
-    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
-    MappedIds, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result, Sandbox,
-    SandboxConfig, SandboxId, Session, StreamRequest,
+    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Facility, Feature, Hint,
+    ImageService, MappedIds, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result,
+    Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
@@ -277,8 +277,8 @@ pub struct Capabilities {
     pub features: BTreeMap<String, BTreeSet<Feature>>,
     /// Prefixes of image names that it rejects whatever `images` lists, each with the reason.
     pub refused_images: BTreeMap<String, String>,
-    /// Whether containers have no processes and no sockets. The agent then sends probes and hooks
-    /// through [`StreamRequest::PortForward`], and never to an address.
+    /// Whether containers have no processes, sockets or files. It is short for declining every
+    /// [`Facility`]. Read it through [`uses`](Self::uses).
     pub simulated: bool,
     /// The limits that it accepts and does not enforce, because it runs without root and lacks
     /// their cgroup controllers. A container that has one gets a
@@ -292,6 +292,7 @@ pub struct Capabilities {
     pub node_network: bool,
     /// Whether `host:` programs run as the agent's user, whatever ID a pod gives for that user.
     pub fixed_host_user: bool,
+    pub(crate) unused_facilities: BTreeSet<Facility>,
 }
 
 impl Capabilities {
@@ -318,6 +319,7 @@ impl Capabilities {
             mapped_ids: None,
             node_network: false,
             fixed_host_user: false,
+            unused_facilities: BTreeSet::new(),
         }
     }
 

@@ -92,7 +92,8 @@
 //! the attachment's limits; a pod whose limits the plugin cannot enforce is rejected.
 //!
 //! # Simulated containers
-//! With a simulated runtime, probes and hooks open no socket, also in real time, and a pod waits
+//! A runtime declares which [facilities](luthier_runtime::Facility) of the machine it uses. A
+//! simulated one uses none, so probes and hooks open no socket, also in real time. A pod still waits
 //! for the ConfigMaps and Secrets that it mounts. If the runtime has a
 //! [memory disk](luthier_runtime::ContainerRuntime::memory_disk), volumes, logs and termination
 //! messages are kept there. A volume that would need a driver is then an empty directory, a claim's

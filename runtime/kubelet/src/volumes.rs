@@ -64,7 +64,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::{Env, error_chain, lock};
-use luthier_runtime::ContainerRuntime;
+use luthier_runtime::{ContainerRuntime, Facility};
 use nix::unistd::geteuid;
 use std::{
     fs, io,
@@ -165,11 +165,9 @@ pub(crate) async fn prepare(
     }
 }
 
-/// Returns whether the agent mounts volumes. Simulated containers use no files, so their nodes
-/// leave no mounts behind.
+/// Returns whether the agent mounts file systems for the volumes of a pod.
 pub(crate) fn may_mount(handlers: &RuntimeHandlers, pod: &Pod) -> bool {
-    let runtime = handlers.capabilities(pod);
-    geteuid().is_root() && !runtime.simulated && runtime.name != "simulated"
+    geteuid().is_root() && handlers.capabilities(pod).uses(Facility::Mounts)
 }
 
 /// Creates `<root>/pods`, and closes it to the node's other users. Volumes have the modes that

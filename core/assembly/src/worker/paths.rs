@@ -14,6 +14,7 @@ use crate::{DataDir, Error, ErrorKind, wording::Wording};
 use claim::{Held, LINKS, LOGS, Obstacle, ROOT, release_in, take};
 use luthier_env::Env;
 use luthier_net_kube::NodeConditions;
+use luthier_runtime::Facility;
 use std::path::{Path, PathBuf};
 
 /// The condition of a Node that wants the paths and does not have them.
@@ -103,6 +104,8 @@ pub(super) async fn release(env: &Env, data: &DataDir) -> Result<(), Error> {
 fn is_wanted(settings: &Settings) -> bool {
     let programs = BuiltInRuntime::from(RuntimeKind::Process);
     let has_containers = runtime::built_ins(settings).iter().any(|r| *r != programs)
-        || settings.own_runtimes().any(|r| !r.capabilities().simulated);
+        || settings
+            .own_runtimes()
+            .any(|r| r.capabilities().uses(Facility::Files));
     settings.wants_standard_paths && has_containers && crate::rootless::is_machine_root()
 }

@@ -9,16 +9,16 @@ use luthier_devices::{DEVICE_PLUGIN, DevicePlugins, DraDrivers, PodResources};
 use luthier_env::Cancel;
 use luthier_kubelet::Builder;
 use luthier_plugins::{CSI_PLUGIN, DRA_PLUGIN, HandlerError, Plugin, PluginHandler, Watcher};
-use luthier_runtime::ContainerRuntime;
+use luthier_runtime::{ContainerRuntime, Facility};
 use std::{fs, sync::Arc};
 
-/// Returns the volume plugin for CSI drivers. Simulated containers could use none of their volumes.
+/// Returns the volume plugin for CSI drivers, if containers can open the files of their volumes.
 pub(super) async fn open_csi(
     cx: &Context,
     runtime: &dyn ContainerRuntime,
     metrics: MetricRecorder,
 ) -> Result<Option<Arc<Csi>>, Error> {
-    if runtime.capabilities().simulated {
+    if !runtime.capabilities().uses(Facility::Files) {
         return Ok(None);
     }
 

@@ -25,7 +25,7 @@ use luthier_env::Env;
 use luthier_kube::{Informers, Objects};
 use luthier_net::NetworkPlugin;
 use luthier_pki::ServerTls;
-use luthier_runtime::ContainerRuntime;
+use luthier_runtime::{ContainerRuntime, Facility};
 use rustls::ServerConfig;
 use std::{
     collections::BTreeMap,
@@ -121,8 +121,10 @@ impl Builder {
     pub(super) fn new(env: Env, client: Client, runtime: Arc<dyn ContainerRuntime>) -> Self {
         let (machine, host) = match env.os() {
             None => (Some(Machine::simulated(4000, 16 << 30, 110)), None),
-            Some(_) if runtime.capabilities().simulated => (None, None),
-            Some(_) => (None, Some(Host::LOCAL)),
+            Some(_) if runtime.capabilities().uses(Facility::Processes) => {
+                (None, Some(Host::LOCAL))
+            }
+            Some(_) => (None, None),
         };
         let (resolv_conf, metrics) = match host {
             Some(_) => (ResolvConf::System, MetricRecorder::enabled()),

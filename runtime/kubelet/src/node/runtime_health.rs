@@ -3,7 +3,7 @@
 use crate::agent::{local_node::LocalNode, node_state::NodeState, runtime_calls};
 use k8s_openapi::api::core::v1::ContainerImage;
 use luthier_env::{Env, Impact};
-use luthier_runtime::{ContainerRuntime, RuntimeStatus};
+use luthier_runtime::{ContainerRuntime, Facility, RuntimeStatus};
 use std::{sync::Arc, time::Duration};
 
 const POLL_PERIOD: Duration = Duration::from_secs(2);
@@ -23,10 +23,9 @@ pub(crate) struct RuntimeMonitor {
     pub(crate) node_state: Arc<NodeState>,
 }
 
-/// Returns whether a loop polls the runtime's status. A simulated runtime has no daemon, and is
-/// asked only when the Node's status is due.
+/// Returns whether a loop polls the runtime's status. If not, it is read when the Node's is due.
 pub(crate) fn is_monitored(runtime: &dyn ContainerRuntime) -> bool {
-    !runtime.capabilities().simulated
+    runtime.capabilities().uses(Facility::LiveStatus)
 }
 
 /// Reads the runtime's status and images once.
