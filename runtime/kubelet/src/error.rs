@@ -12,7 +12,8 @@ pub(crate) fn needs_linux(feature: &str) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::Unsupported, why)
 }
 
-/// An error that prevents a kubelet from starting, or its volumes from being unmounted.
+/// An error that prevents a kubelet from starting or from reporting its Node, or its volumes from
+/// being unmounted.
 ///
 /// `Display` omits the cause, which [`source`](std::error::Error::source) returns.
 /// [`error_chain`](luthier_env::error_chain) formats both.

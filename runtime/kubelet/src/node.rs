@@ -148,11 +148,15 @@ impl NodeManager {
             .check(name, &*self.context.node.name, impact)
     }
 
+    fn api_error(&self, op: &'static str, cause: kube::Error) -> Error {
+        Error::new(ErrorKind::Refused, op, &self.context.node.name).with_source(cause)
+    }
+
     async fn claim(&self, takes_over: bool) -> Result<Report, RegisterError> {
         let api = Api::<Node>::all(self.context.client.clone());
         let name = &self.context.node.name;
         let fails = |e: kube::Error| {
-            let error = Error::new(ErrorKind::Refused, "register", name).with_source(e);
+            let error = self.api_error("register", e);
             match error.api_status() {
                 Some(400 | 401 | 403 | 422) => RegisterError::Permanent(error),
                 _ => RegisterError::Transient(error),
@@ -268,7 +272,7 @@ impl NodeManager {
                     let report = self.report(&mut last, trusts_watch);
                     match Box::pin(report).await {
                         Ok(()) => reported.passed(),
-                        Err(cause) => reported.failed(cause),
+                        Err(e) => reported.failed(describe(&e)),
                     }
                     luthier_env::select! {
                         () = self.context.env.sleep_until(next) => break,
@@ -281,7 +285,7 @@ impl NodeManager {
         luthier_env::select! { () = rounds => {}, () = cancel.cancelled() => {} }
     }
 
-    async fn report(&self, last: &mut Report, trusts_watch: bool) -> Result<(), String> {
+    async fn report(&self, last: &mut Report, trusts_watch: bool) -> Result<(), Error> {
         let context = &self.context;
         let now = context.env.now();
         if !runtime_health::is_monitored(&*context.runtime) {
@@ -317,21 +321,19 @@ impl NodeManager {
                 let node = Arc::new(node);
                 context.node.set_last_read(node.clone());
                 if is_recent && !drift::has_status_drifted(&status, &last.stored, &node) {
-                    return self.repair_labels(&node).await.map_err(|e| describe(&e));
+                    return self.repair_labels(&node).await;
                 }
                 let written = self.write(status, node.status.as_ref()).await;
-                written.map_err(|e| describe(&e))?
+                written.map_err(|e| self.api_error("write the status of node", e))?
             }
-            Err(e) if !e.is_not_found() => return Err(describe(&e)),
-            _ => self.register_again().await.map_err(|e| describe(&e))?,
+            Err(e) if !e.is_not_found() => return Err(self.api_error("read node", e)),
+            _ => self.register_again().await?,
         };
 
         context.node_state.written.notify_waiters();
         status::record_transitions(&context.events, &context.node, &last.status, &report.status);
         *last = report;
-        self.repair_labels(&last.stored)
-            .await
-            .map_err(|e| describe(&e))
+        self.repair_labels(&last.stored).await
     }
 
     async fn register_again(&self) -> Result<Report, Error> {
@@ -346,7 +348,7 @@ impl NodeManager {
         })
     }
 
-    async fn repair_labels(&self, node: &Node) -> Result<(), kube::Error> {
+    async fn repair_labels(&self, node: &Node) -> Result<(), Error> {
         let labels = drift::wrong_labels(self.all_labels(), node);
         if labels.is_empty() {
             return Ok(());
@@ -356,7 +358,10 @@ impl NodeManager {
         let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
         let params = PatchParams::default();
         let request = api.patch(&self.context.node.name, &params, &patch);
-        self.context.api().call(request).await.map(drop)
+        let patched = self.context.api().call(request).await;
+        patched
+            .map(drop)
+            .map_err(|e| self.api_error("label node", e))
     }
 
     /// Renews or creates the Lease. Returns its duration, or `None` after a failure.
