@@ -11,11 +11,12 @@ pub(crate) mod events;
 pub(crate) mod fetch;
 pub(crate) mod id_ranges;
 pub(crate) mod local_node;
+pub(crate) mod mailbox;
 pub(crate) mod node_state;
 pub(crate) mod pages;
 pub(crate) mod pod_manager;
 pub(crate) mod pod_network;
-pub(crate) mod pod_timings;
+pub(crate) mod probe_runs;
 pub(crate) mod qos;
 pub(crate) mod records;
 pub(crate) mod runtime_calls;
@@ -25,7 +26,7 @@ pub(crate) mod timed_runtime;
 pub(crate) mod timings;
 pub(crate) mod volume_plugin;
 pub(crate) mod watches;
-pub(crate) mod worker_state;
+pub(crate) mod worker_handle;
 pub(crate) mod write_limit;
 
 use crate::{

@@ -5,7 +5,8 @@
 //! the next sync. So a slow pod blocks no other, and a restarted agent resumes where it was.
 //!
 //! [`Task`] lists the child tasks. [`pacing`](crate::lifecycle::pacing) decides when a sync or a
-//! status waits, and when a worker [rests](crate::agent::worker_state::HeldPod).
+//! status waits, and when a worker [rests](crate::agent::worker_handle::HeldPod). [`worker`] has
+//! the state that one sync leaves for the next.
 //!
 //! Source: `pkg/kubelet/pod_workers.go`.
 
@@ -24,6 +25,7 @@ mod static_pods;
 mod stopping;
 mod storage;
 mod work;
+mod worker;
 
 #[cfg(test)]
 mod device_tests;
@@ -49,14 +51,11 @@ pub(crate) use qos_groups::{QosGroups, maintain_qos_groups};
 pub(crate) use static_pods::StaticPods;
 
 use crate::{
-    agent::{
-        Agent, pod_manager::Source, pod_timings::PodTimings, records::RecordStore, runtime_calls,
-        timings, worker_state::PodWorkerState,
-    },
+    agent::{Agent, pod_manager::Source, records::RecordStore, runtime_calls, timings},
+    containers::termination_message::add_termination_messages,
     lifecycle::{
         self, Input, Step,
         record::{EndCause, PodRecord},
-        task::Task,
     },
     spec::{is_mirror, is_terminal, uid_of},
 };
@@ -67,9 +66,10 @@ use luthier_env::lock;
 use luthier_kube::{Objects, key_of};
 use luthier_macros::async_impl;
 use luthier_runtime::{Error, Hint};
-use pod_sync::{PodSync, postponement};
+use pod_sync::{PodSync, Underway, postponement};
 use std::{fmt, sync::Arc};
 use tracing::Instrument;
+use worker::{Loan, WorkerPool};
 
 /// The state machine whose steps the workers carry out.
 trait StateMachine: fmt::Debug + Send + Sync {
@@ -92,6 +92,7 @@ pub(crate) struct PodWorkers {
     pods: Objects<Pod>,
     source: Source,
     machine: Arc<dyn StateMachine>,
+    workers: WorkerPool,
 }
 
 impl PodWorkers {
@@ -102,6 +103,23 @@ impl PodWorkers {
             pods,
             source: Source::Api,
             machine: Arc::new(Lifecycle),
+            workers: WorkerPool::default(),
+        }
+    }
+
+    /// Drops the last traces of a pod. One that is `undeleted` starts anew.
+    fn forget(&self, uid: &str, worker: Loan<'_>, undeleted: Option<&Pod>) {
+        let agent = &self.agent;
+        agent.records.forget(uid);
+        agent.handlers.forget(uid);
+        worker.retire();
+
+        if let Some(pod) = undeleted {
+            lock(&agent.tracker).observe(pod);
+            let mut entries = lock(&agent.pods.entries);
+            entries.entry(uid.to_owned()).or_default().key = Some(key_of(pod));
+            drop(entries);
+            agent.pods.request_sync(uid);
         }
     }
 }
@@ -189,78 +207,70 @@ impl ControlLoop for PodWorkers {
         if pods.source(uid) != self.source {
             return Ok(Next::Done);
         }
-        if let Some(delay) = postponement(cx, pods, uid) {
+        let mut worker = self.workers.lend(agent, uid);
+        worker.receive(agent);
+        if let Some(delay) = postponement(cx, &worker, pods.by_uid(uid).as_deref()) {
             return Ok(Next::After(delay));
         }
 
         let begun = agent.env.now();
-        let is_working = cx.running(&Task::SetUp.name()) || cx.running(&Task::Resize.name());
-        let is_writing = cx.running(&Task::WriteStatus.name());
-        let view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await?;
-        let entry = lock(&pods.entries).entry(uid.clone()).or_default().clone();
-        let pod_sync = PodSync {
-            agent,
-            cx,
-            view,
-            is_working,
-            is_writing,
-            machine: &*self.machine,
-            state: entry.state,
-        };
+        let underway = Underway::of(cx);
+        let mut view = runtime_calls::read(&agent.env, agent.runtime.view(uid)).await?;
+        worker.receive(agent);
 
-        let name = entry.key.as_ref().map(tracing::field::display);
+        let key = pods.key(uid);
+        let name = key.as_ref().map(tracing::field::display);
         let span = tracing::info_span!("pod_sync", pod = name, %uid);
-        let current = entry.key.and_then(|key| pods.current(&key, uid));
-        if !pod_sync.state.try_wake(current.as_ref()) {
+        let current = key.and_then(|key| pods.current(&key, uid));
+        if !worker.try_wake(current.as_ref()) {
             return Ok(Next::Done); // the delta of the change wakes the worker and starts a sync
         }
-        let next = match current {
+
+        let is_wanted = |pod: &&Arc<Pod>| !is_mirror(pod) && !is_undeleted(&agent.records, pod);
+        let wanted = current.as_ref().filter(is_wanted).cloned();
+        if let Some(pod) = &wanted {
+            worker.time_start(agent, pod);
+            agent.handlers.adopt(pod, &view);
+            let messages = add_termination_messages(
+                &agent.env,
+                &*agent.runtime,
+                &agent.directories,
+                pod,
+                &mut view,
+                &mut worker.seen.messages,
+            );
+            messages.instrument(span.clone()).await;
+        }
+
+        let mut pod_sync = PodSync {
+            agent,
+            cx,
+            view: &view,
+            underway,
+            machine: &*self.machine,
+            worker: &mut worker,
+        };
+        let next = if let Some(pod) = wanted {
+            pod_sync.sync_pod(pod).instrument(span).await
+        } else if let Some(mirror) = current.as_ref().filter(|pod| is_mirror(pod)) {
             // This agent has no static pods.
-            Some(pod) if is_mirror(&pod) => {
-                span.in_scope(|| report::delete(&pod_sync, &pod));
-                Next::Done
+            span.in_scope(|| report::delete(&mut pod_sync, mirror));
+            Next::Done
+        } else {
+            lock(&agent.tracker).release(uid);
+            let next = span.in_scope(|| pod_sync.clean_up());
+            if next.is_none() {
+                self.forget(uid, worker, current.as_deref());
             }
-            Some(pod) if !is_undeleted(&agent.records, &pod) => {
-                time_start(agent, &pod_sync.state, &pod);
-                pod_sync.sync_pod(pod).instrument(span).await
-            }
-            undeleted => {
-                lock(&agent.tracker).release(uid);
-                let next = span.in_scope(|| pod_sync.clean_up());
-                if next.is_none() {
-                    agent.records.forget(uid);
-                    agent.handlers.forget(uid);
-                    lock(&pods.entries).remove(uid);
-                    if let Some(pod) = undeleted {
-                        lock(&agent.tracker).observe(&pod);
-                        lock(&pods.entries).entry(uid.clone()).or_default().key =
-                            Some(key_of(&*pod));
-                        pods.request_sync(uid);
-                    }
-                }
-                next.unwrap_or(Next::Done)
-            }
+            next.unwrap_or(Next::Done)
         };
         timings::pod_work(&agent.node_state.metrics, "sync", agent.env.now() - begun);
-        pods.synced.notify_waiters();
         Ok(next)
     }
 
     /// Retries without a back-off, so that pods are synced soon after the runtime is back.
     fn on_error(&self, _: &String, _: &Error) -> Retry {
         Retry::After(runtime_calls::RETRY_DELAY)
-    }
-}
-
-/// Measures the time until a pod runs, if the node records metrics.
-fn time_start(agent: &Agent, state: &PodWorkerState, pod: &Pod) {
-    let recorder = &agent.node_state.metrics;
-    if recorder.is_enabled() {
-        let now = agent.env.now();
-        let new = || Box::new(PodTimings::new(pod, now));
-        lock(&state.timings)
-            .get_or_insert_with(new)
-            .follow(recorder, pod, now);
     }
 }
 

@@ -2,7 +2,11 @@
 //! their workers.
 
 use crate::{
-    agent::{config::PodConfig, worker_state::PodWorkerState, write_limit::WriteQueue},
+    agent::{
+        config::PodConfig,
+        worker_handle::{HeldPod, Snapshot, WorkerHandle, WorkerRequest},
+        write_limit::WriteQueue,
+    },
     lifecycle::{record::Termination, stage::Stage},
     spec::{self, is_mirror, rejection::Rejection, uid_of},
 };
@@ -32,7 +36,7 @@ pub(crate) enum Source {
 pub(crate) struct Entry {
     /// The pod's key in its source. `None` for an orphan that is only in the runtime or on disk.
     pub(crate) key: Option<ObjectKey>,
-    pub(crate) state: Arc<PodWorkerState>,
+    pub(crate) worker: Arc<WorkerHandle>,
 }
 
 /// The UIDs that one control loop is asked to sync.
@@ -58,7 +62,7 @@ pub(crate) struct PodManager {
     sync_requests: [SyncRequests; 2],
     /// Notified after each sync.
     pub(crate) synced: Notify,
-    /// Notified when the active pods or their requests have changed.
+    /// Notified when the CPU that the active Burstable pods request has changed.
     pub(crate) requests_changed: Notify,
     /// Each status write and deletion waits for its turn here.
     pub(crate) writes: WriteQueue,
@@ -108,15 +112,15 @@ impl PodManager {
     pub(crate) fn active(&self) -> Vec<Arc<Pod>> {
         let entries = lock(&self.entries).clone();
         let active = entries.iter().filter_map(|(uid, entry)| {
-            if !entry.state.is_active() {
+            let worker = entry.worker.snapshot();
+            if !worker.is_active() {
                 return None;
             }
-            let held = lock(&entry.state.held);
-            if !held.is_resting() {
-                return held.pod.clone();
+            match worker.held {
+                HeldPod::Nothing => None,
+                HeldPod::Synced(pod) => Some(pod),
+                HeldPod::Resting { .. } => self.current(entry.key.as_ref()?, uid),
             }
-            drop(held);
-            self.current(entry.key.as_ref()?, uid)
         });
         active.collect()
     }
@@ -127,7 +131,7 @@ impl PodManager {
         let entries = lock(&self.entries).clone();
         let mut images = BTreeSet::new();
         for (uid, entry) in entries {
-            if let Some(needed) = &lock(&entry.state.held).resting_images {
+            if let HeldPod::Resting { images: needed, .. } = entry.worker.snapshot().held {
                 images.extend(needed.iter().cloned());
                 continue;
             }
@@ -138,17 +142,48 @@ impl PodManager {
     }
 
     /// Returns the version of a pod that was synced last, with its allocated resources. Returns
-    /// `None` for the moment between a change of a resting pod and its delta.
+    /// `None` for the moment between a change of a resting pod and the sync that follows.
     pub(crate) fn last_synced(&self, uid: &str) -> Option<Arc<Pod>> {
         let entry = lock(&self.entries).get(uid)?.clone();
-        let current = entry.key.and_then(|key| self.current(&key, uid));
-
-        let held = lock(&entry.state.held);
-        let unchanged = current.filter(|pod| held.is_resting() && held.is_delivered(pod));
-        unchanged.or_else(|| held.pod.clone())
+        match entry.worker.snapshot().held {
+            HeldPod::Nothing => None,
+            HeldPod::Synced(pod) => Some(pod),
+            HeldPod::Resting { version, .. } => {
+                let current = self.current(&entry.key?, uid);
+                current.filter(|pod| version_of(&**pod) == version)
+            }
+        }
     }
 
-    /// Wakes the worker of an API pod that has changed, and records the version that is delivered.
+    /// Returns the state that a pod's worker has published.
+    pub(crate) fn snapshot(&self, uid: &str) -> Option<Snapshot> {
+        self.worker(uid).map(|worker| worker.snapshot())
+    }
+
+    /// Returns the newest version of a pod that has an entry.
+    pub(crate) fn by_uid(&self, uid: &str) -> Option<Arc<Pod>> {
+        self.current(&self.key(uid)?, uid)
+    }
+
+    pub(crate) fn key(&self, uid: &str) -> Option<ObjectKey> {
+        lock(&self.entries).get(uid)?.key.clone()
+    }
+
+    /// Returns the handle of a pod's worker, and creates the pod's entry if it has none.
+    pub(crate) fn register(&self, uid: &str) -> Arc<WorkerHandle> {
+        let mut entries = lock(&self.entries);
+        entries.entry(uid.to_owned()).or_default().worker.clone()
+    }
+
+    /// Removes the entry of a pod of which nothing is left.
+    pub(crate) fn unregister(&self, uid: &str) {
+        let entry = lock(&self.entries).remove(uid);
+        if entry.is_some_and(|entry| entry.worker.snapshot().active_burstable_millicores() != 0) {
+            self.requests_changed.notify_one();
+        }
+    }
+
+    /// Sends a change of an API pod to its worker. The caller triggers the sync.
     pub(crate) fn receive(&self, delta: &Delta<Pod>) {
         let (old, new) = match delta {
             Delta::Upsert { old, new } => (old.as_ref(), Some(new)),
@@ -157,24 +192,24 @@ impl PodManager {
         };
 
         if let Some(old) = old
-            && let Some(state) = self.state(uid_of(old))
+            && let Some(worker) = self.worker(uid_of(old))
         {
-            state.supersede(old);
+            worker.requests.send(WorkerRequest::Superseded(old.clone()));
         }
         if let Some(new) = new.filter(|new| !is_mirror(new)) {
-            let uid = uid_of(new).to_owned();
-            let state = lock(&self.entries).entry(uid).or_default().state.clone();
-            lock(&state.held).delivered = Some(version_of(&**new)).filter(|version| *version > 0);
+            let worker = self.register(uid_of(new));
+            let version = version_of(&**new);
+            if version > 0 {
+                worker.requests.send(WorkerRequest::Delivered(version));
+            }
         }
     }
 
     /// Returns the CPU that the active Burstable pods request.
     pub(crate) fn burstable_millicores(&self) -> i128 {
-        let states = Vec::from_iter(lock(&self.entries).values().map(|e| e.state.clone()));
-        let active = states.iter().filter(|state| state.is_active());
-        active
-            .map(|state| lock(&state.resize).burstable_millicores)
-            .sum()
+        let entries = lock(&self.entries);
+        let workers = entries.values().map(|entry| entry.worker.snapshot());
+        workers.map(|w| w.active_burstable_millicores()).sum()
     }
 
     /// Returns a pod of this node. The name or UID of a mirror pod gives its static pod.
@@ -225,16 +260,10 @@ impl PodManager {
     }
 
     pub(crate) fn request_termination(&self, uid: &str, termination: Termination) {
-        let Some(state) = self.state(uid) else {
-            return;
-        };
-        {
-            let grace = termination.grace;
-            let mut requested = lock(&state.termination);
-            let first = requested.get_or_insert(termination);
-            first.grace = first.grace.into_iter().chain(grace).min();
+        if let Some(worker) = self.worker(uid) {
+            worker.requests.send(WorkerRequest::Terminate(termination));
+            self.request_sync(uid);
         }
-        self.request_sync(uid);
     }
 
     pub(crate) fn request_sync(&self, uid: &str) {
@@ -287,10 +316,10 @@ impl PodManager {
         }
     }
 
-    fn state(&self, uid: &str) -> Option<Arc<PodWorkerState>> {
+    fn worker(&self, uid: &str) -> Option<Arc<WorkerHandle>> {
         lock(&self.entries)
             .get(uid)
-            .map(|entry| entry.state.clone())
+            .map(|entry| entry.worker.clone())
     }
 
     /// Waits until `is_done` holds or the pod is gone.
@@ -298,8 +327,8 @@ impl PodManager {
         loop {
             let synced = self.synced.notified();
             if self
-                .state(uid)
-                .is_none_or(|state| is_done(&lock(&state.stage)))
+                .snapshot(uid)
+                .is_none_or(|worker| is_done(&worker.stage))
             {
                 return;
             }

@@ -73,6 +73,7 @@ impl DeviceHost for Host {
         let pod = entry.key.and_then(|key| pods.current(&key, pod_uid));
         let is_wanted =
             pod.is_some_and(|pod| !is_terminal(&pod) && pod.metadata.deletion_timestamp.is_none());
-        is_wanted && entry.state.is_active() && lock(&entry.state.stage).is_live()
+        let worker = entry.worker.snapshot();
+        is_wanted && worker.is_active() && worker.stage.is_live()
     }
 }

@@ -4,7 +4,8 @@
 //! period. Here the *regular runs* begin at the end of that period, and only their failures count.
 //! A container that waits to be started or ready also gets *extra tries*, from the beginning of
 //! that period. So a starting container fails no sooner than at any phase of the ticker, and passes
-//! at most one try later than at the best.
+//! at most one try later than at the best. Tries never overlap: they would queue up in a slow
+//! server, and make it fail a probe that it passes in Kubernetes.
 //!
 //! Extra tries would defeat `successThreshold`, so they end with the first success. Further
 //! successes are a period apart, but for the runs that Kubernetes' syncs of the pod would add.
@@ -24,7 +25,7 @@ use crate::{
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use luthier_env::{MonotonicTime, WallTime};
 use luthier_runtime::ContainerId;
-use std::{fmt, time::Duration};
+use std::{fmt, ops::Range, time::Duration};
 
 /// The time that Kubernetes can take to see a container run.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
@@ -33,13 +34,15 @@ const RELIST_PERIOD: Duration = Duration::from_secs(1);
 const FIRST_SYNCS_PERIOD: Duration = Duration::from_secs(3);
 /// The shortest interval of Kubernetes' periodic syncs.
 const RESYNC_PERIOD: Duration = Duration::from_secs(60);
+/// The shortest period of a probe.
+const MIN_PERIOD: Duration = Duration::from_secs(1);
 /// The time after the initial delay in which extra tries are frequent, and their pauses.
 const EAGER_PERIOD: Duration = Duration::from_secs(60);
 const MIN_EAGER_PAUSE: Duration = Duration::from_millis(100);
 const MAX_EAGER_PAUSE: Duration = Duration::from_millis(250);
 /// The pause between later tries.
 const STEADY_PAUSE: Duration = Duration::from_secs(1);
-/// The pause as a multiple of a try's duration. It bounds the load from probes that are costly.
+/// The pause as a multiple of a command's duration. It bounds the load from those that are costly.
 const EAGER_PAUSE_FACTOR: u32 = 5;
 const STEADY_PAUSE_FACTOR: u32 = 20;
 
@@ -128,8 +131,18 @@ impl ProbeType {
         }
     }
 
-    /// Returns whether the probe should be running. A failed startup or liveness probe stops,
-    /// because its container is about to be killed. Neither runs while the container `is_spared`.
+    /// Returns whether the probe has no further run after this result. A startup or liveness probe
+    /// that has failed has none, because its container is about to be killed.
+    pub(crate) fn is_final(self, result: Option<bool>) -> bool {
+        match self {
+            Self::Startup => result.is_some(),
+            Self::Liveness => result == Some(false),
+            Self::Readiness => false,
+        }
+    }
+
+    /// Returns whether the probe should be running. Only a readiness probe runs while the container
+    /// `is_spared`.
     pub(crate) fn should_run(
         self,
         c: &Container,
@@ -139,9 +152,10 @@ impl ProbeType {
         let started = c.startup_probe.is_none() || results.startup == Some(true);
         let result = *self.result_mut(&mut results);
         self.of(c).is_some()
+            && !self.is_final(result)
             && match self {
-                Self::Startup => result.is_none() && !is_spared,
-                Self::Liveness => started && result != Some(false) && !is_spared,
+                Self::Startup => !is_spared,
+                Self::Liveness => started && !is_spared,
                 Self::Readiness => started,
             }
     }
@@ -172,6 +186,8 @@ pub(crate) struct ProbeWorker {
     /// The times of the next runs towards `successThreshold`: by the period, and for a sync.
     next_tick: MonotonicTime,
     next_sync: MonotonicTime,
+    /// The start and the end of the last run that has failed.
+    last_failure: Option<Range<MonotonicTime>>,
     /// The numbers of consecutive results that count. One of them is zero.
     successes: i32,
     failures: i32,
@@ -230,6 +246,7 @@ impl ProbeWorker {
             is_waiting,
             next_tick: regular,
             next_sync: regular,
+            last_failure: None,
             successes: 0,
             failures: 0,
         }
@@ -265,6 +282,10 @@ impl ProbeWorker {
             self.regular = self.regular.max(started + period(probe));
         }
 
+        if result == Some(false) {
+            self.last_failure = Some(started..ended);
+        }
+
         let was_waiting = self.is_waiting;
         let verdict = result.filter(|has_passed| self.count(probe, *has_passed, is_regular));
         if let Some(has_passed) = verdict {
@@ -279,31 +300,45 @@ impl ProbeWorker {
         } else if self.successes == 0 {
             self.regular.min(ended + self.pause(probe, started, ended))
         } else {
-            let is_first = result.is_some() && self.successes == 1;
-            self.schedule_confirmation(probe, started, is_first)
+            if result.is_some() && self.successes == 1 {
+                self.begin_confirmation(probe, started);
+            } else if started >= self.next_tick {
+                self.next_tick = started + period(probe);
+            } else {
+                self.next_sync = self.resync_after(started);
+            }
+            self.next_tick.min(self.next_sync)
         };
         verdict
     }
 
-    /// Returns the time of the next run of a probe that passes, but not yet often enough.
-    fn schedule_confirmation(
-        &mut self,
-        probe: &Probe,
-        started: MonotonicTime,
-        is_first: bool,
-    ) -> MonotonicTime {
-        let is_tick = started >= self.next_tick;
-        if is_first || is_tick {
-            self.next_tick = started + period(probe);
-        }
+    /// Schedules the runs after the first of several successes, which began at `started`.
+    fn begin_confirmation(&mut self, probe: &Probe, started: MonotonicTime) {
+        let failure = self.last_failure.take().unwrap_or(started..started);
 
-        if is_first && started < self.first_syncs_end {
-            self.next_sync = started + MAX_EAGER_PAUSE;
-        } else if is_first || !is_tick {
-            let syncs = (started - self.created).as_secs() / RESYNC_PERIOD.as_secs();
-            self.next_sync = self.created + RESYNC_PERIOD * (syncs as u32 + 1);
-        }
-        self.next_tick.min(self.next_sync)
+        // A run that outlasts the period leaves Kubernetes a tick, on which the next follows early.
+        let has_overrun = failure.end - failure.start > period(probe);
+        self.next_tick = started
+            + if has_overrun {
+                MIN_PERIOD
+            } else {
+                period(probe)
+            };
+
+        // Kubernetes may have had its first success as soon as the last failure began, and counts
+        // the runs of all syncs since.
+        let soon = started + MIN_EAGER_PAUSE;
+        self.next_sync = if failure.start < self.first_syncs_end {
+            soon
+        } else {
+            self.resync_after(failure.start).max(soon)
+        };
+    }
+
+    /// Returns the earliest time of Kubernetes' next periodic sync.
+    fn resync_after(&self, time: MonotonicTime) -> MonotonicTime {
+        let syncs = (time - self.created).as_secs() / RESYNC_PERIOD.as_secs();
+        self.created + RESYNC_PERIOD * (syncs as u32 + 1)
     }
 
     /// Counts a result, and returns whether it has reached its threshold.
@@ -321,24 +356,25 @@ impl ProbeWorker {
 
     /// Returns the pause between a run that has failed and an extra try.
     fn pause(&self, probe: &Probe, started: MonotonicTime, ended: MonotonicTime) -> Duration {
-        let took = ended - started;
+        // A command takes CPU time from the container that it waits for. A request that is slow
+        // only waits.
+        let cost = if probe.exec.is_some() {
+            ended - started
+        } else {
+            Duration::ZERO
+        };
+
         let waited = ended - self.allowed;
         if waited >= EAGER_PERIOD {
-            return (took * STEADY_PAUSE_FACTOR).clamp(STEADY_PAUSE, RESYNC_PERIOD);
+            return (cost * STEADY_PAUSE_FACTOR).clamp(STEADY_PAUSE, RESYNC_PERIOD);
         }
-
-        let pause = (waited / 4).clamp(MIN_EAGER_PAUSE, MAX_EAGER_PAUSE);
-        if probe.exec.is_some() {
-            // A command takes CPU time from the container that it waits for.
-            (took * EAGER_PAUSE_FACTOR).clamp(pause, STEADY_PAUSE)
-        } else {
-            pause
-        }
+        let shortest = (waited / 4).clamp(MIN_EAGER_PAUSE, MAX_EAGER_PAUSE);
+        (cost * EAGER_PAUSE_FACTOR).clamp(shortest, STEADY_PAUSE)
     }
 }
 
 fn period(probe: &Probe) -> Duration {
-    seconds(probe.period_seconds, 10).max(Duration::from_secs(1))
+    seconds(probe.period_seconds, 10).max(MIN_PERIOD)
 }
 
 pub(crate) fn seconds(value: Option<i32>, default: u64) -> Duration {

@@ -88,6 +88,13 @@ impl Stage {
         }
     }
 
+    /// Takes the Node that was read to confirm a rejection.
+    pub(crate) fn confirm_node(&mut self, node: Arc<Node>) {
+        if let Self::Placing(confirmed) = self {
+            *confirmed = Some(node);
+        }
+    }
+
     pub(crate) fn finish_teardown(&mut self) {
         match self {
             Self::Stopping => *self = Self::Released,

@@ -14,7 +14,7 @@ pub(crate) enum Task {
     /// Applies allocated resources to the sandbox and containers. It never runs beside `SetUp`.
     Resize,
     PostStart,
-    /// Runs a probe until its result changes.
+    /// Runs a probe, and reports each change of its result.
     Probe(ContainerId, ProbeType),
     /// Keeps mounted files up to date.
     RefreshFiles,

@@ -2,7 +2,7 @@
 //!
 //! Source: `HandlePodAdditions` in `pkg/kubelet/kubelet.go`.
 
-use super::{pod_sync::PodSync, preemption};
+use super::{pod_sync::PodSync, preemption, worker::Progress};
 use crate::{
     admission::{self, placement},
     agent::{
@@ -29,15 +29,14 @@ const API_RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// # Errors
 /// The delay after which to retry.
 pub(super) fn decide(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Arc<Pod>,
     now: MonotonicTime,
 ) -> Result<(), Duration> {
     let agent = pod_sync.agent;
     let uid = &pod_sync.view.pod_uid;
     loop {
-        let state = lock(&pod_sync.state.stage).clone();
-        let next = match state {
+        let next = match pod_sync.worker.stage.clone() {
             Stage::Admitted
             | Stage::Stopping
             | Stage::Released
@@ -52,7 +51,7 @@ pub(super) fn decide(
                 if now < at {
                     return Err(at - now);
                 }
-                lock(&pod_sync.state.termination).get_or_insert(*verdict);
+                pod_sync.worker.termination.get_or_insert(*verdict);
                 return Ok(());
             }
             Stage::New
@@ -78,14 +77,14 @@ pub(super) fn decide(
                             .events
                             .about_pod(pod, true, "FieldHasNoEffect", warning);
                     }
-                    lock(&pod_sync.state.setup).admitted_generation = pod.metadata.generation;
+                    pod_sync.worker.setup.admitted_generation = pod.metadata.generation;
                     Stage::Placing(None)
                 }
                 Err(rejection) => reject(&agent.env, &agent.events, &agent.tracker, pod, rejection),
             },
             Stage::Placing(confirmed) => check_placement(pod_sync, pod, confirmed)?,
         };
-        *lock(&pod_sync.state.stage) = next;
+        pod_sync.worker.stage = next;
     }
 }
 
@@ -107,7 +106,7 @@ pub(super) fn reject(
 }
 
 fn check_placement(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Pod,
     confirmed: Option<Arc<Node>>,
 ) -> Result<Stage, Duration> {
@@ -170,14 +169,10 @@ fn check_placement(
     pod_sync.spawn(
         Task::ReadNode,
         &rejection.reason,
-        |agent, state| async move {
+        |agent, link| async move {
             let nodes = Api::<Node>::all(agent.client.clone());
             match agent.api().call(nodes.get_opt(&agent.node.name)).await {
-                Ok(found) => {
-                    if let Stage::Placing(confirmed) = &mut *lock(&state.stage) {
-                        *confirmed = Some(found.map_or(node, Arc::new));
-                    }
-                }
+                Ok(found) => link.send(Progress::NodeRead(found.map_or(node, Arc::new))),
                 Err(e) => {
                     tracing::warn!(
                         node = agent.node.name,

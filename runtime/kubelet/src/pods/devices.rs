@@ -1,19 +1,19 @@
 //! The steps of a pod's life that involve its devices.
 
-use super::admit;
+use super::{
+    admit,
+    worker::{Progress, TaskLink},
+};
 use crate::{
-    agent::{
-        Agent, device_manager::DeviceError, devices::DeviceManagers, worker_state::PodWorkerState,
-    },
+    agent::{Agent, device_manager::DeviceError, devices::DeviceManagers},
     spec::{containers::pod_container, is_terminal, rejection::Rejection, uid_of},
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use luthier_env::lock;
 
 /// Prepares the devices of a pod that needs a sandbox. Returns false if the pod was rejected.
 pub(super) async fn prepare(
     agent: &Agent,
-    state: &PodWorkerState,
+    link: &TaskLink,
     pod: &Pod,
     has_containers: bool,
 ) -> Result<bool, DeviceError> {
@@ -23,7 +23,8 @@ pub(super) async fn prepare(
         Err(error) if error.is_rejection => {
             let rejection = Rejection::new(error.reason, error.message);
             let rejected = admit::reject(&agent.env, &agent.events, &agent.tracker, pod, rejection);
-            lock(&state.stage).decide(rejected);
+            link.send(Progress::Rejected(rejected));
+            agent.pods.request_sync(uid_of(pod));
 
             // The pod may stay Pending for minutes. Its teardown repeats a release that fails.
             if !has_containers {

@@ -1,5 +1,10 @@
 //! Fetches the objects for a pod's environment, and sets up and refreshes its volumes.
 
+mod follower;
+
+pub(super) use follower::{Follower, subscribe};
+
+use super::worker::{Progress, TaskLink};
 use crate::{
     agent::{
         api::ApiServer,
@@ -8,31 +13,24 @@ use crate::{
         fetch,
         local_node::LocalNode,
         qos,
-        watches::{Source, VolumeWatches, Watch},
-        worker_state::{PodWorkerState, Refreshed},
+        watches::{Source, VolumeWatches},
     },
     settings::addresses::NodeAddresses,
     spec::{
-        api_objects::Fetched,
+        api_objects::{Fetched, Token},
         environment::{References, namespace},
         has_late_volume,
         quantity::ResourceList,
+        uid_of,
     },
     volumes::{self, Storage},
 };
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Service};
-use luthier_env::{Env, WallTime, lock};
+use luthier_env::Env;
 use luthier_kube::{ObjectKey, Objects};
 use luthier_runtime::ContainerRuntime;
 use std::{sync::Arc, time::Duration};
 
-/// The interval at which files are updated while they are not known to be current.
-const REFRESH_PERIOD: Duration = Duration::from_secs(60);
-/// The longest sleep of a pod whose files are current.
-const MAX_REST: Duration = Duration::from_secs(24 * 3600);
-const REFRESH_RETRY: Duration = Duration::from_secs(10);
-/// The minimum interval between two updates of one pod's files.
-const MIN_REFRESH_GAP: Duration = Duration::from_millis(200);
 /// The time that a restarting container waits for the API before it reuses its earlier environment.
 const RESTART_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The ConfigMap with the API server's CA.
@@ -54,6 +52,69 @@ pub(crate) struct PodFiles<'a> {
     pub(crate) storage: Storage<'a>,
 }
 
+/// The state of a pod's volumes and environment in its worker.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    /// The objects from which containers last got their environment.
+    pub(super) environment: Option<Arc<Fetched>>,
+    /// Whether this agent has set up all volumes.
+    pub(super) is_mounted: bool,
+    /// A number that grows whenever the files have to be written again.
+    pub(super) revision: u64,
+    /// The inputs of the files that a setup wrote, until a [`Follower`] takes them.
+    pub(super) first_write: Option<Box<Refreshed>>,
+}
+
+/// The part of [`Files`] that a setup builds on.
+pub(super) struct Prepared {
+    environment: Option<Arc<Fetched>>,
+    is_mounted: bool,
+    revision: u64,
+}
+
+impl Files {
+    pub(super) fn prepared(&self) -> Prepared {
+        Prepared {
+            environment: self.environment.clone(),
+            is_mounted: self.is_mounted,
+            revision: self.revision,
+        }
+    }
+
+    pub(super) fn finish_mount(&mut self, written: Option<Box<Refreshed>>) {
+        self.is_mounted = true;
+        self.first_write = written;
+    }
+
+    /// Makes the running [`Follower`] write the files again, if a setup has written them beside it.
+    /// Either of the two may have had the older objects.
+    pub(super) fn supersede_first_write(&mut self) {
+        if self.first_write.take().is_some() {
+            self.revision += 1;
+        }
+    }
+}
+
+/// The inputs of an update of a pod's volumes.
+#[derive(Debug)]
+pub(super) struct Refreshed {
+    /// The resourceVersion of each mounted object that exists.
+    versions: Vec<(Source, String)>,
+    /// The tokens, by the volume's name and the path in it. The text is empty if a simulated volume
+    /// has it.
+    tokens: Vec<((String, String), Token)>,
+    /// The [revision](Files::revision) of the pod.
+    revision: u64,
+}
+
+/// The extent of an update of a pod's volumes.
+#[derive(Copy, Clone)]
+enum Scope<'a> {
+    AllVolumes,
+    /// The volumes with files from the API. Holds their previous update, whose tokens are reused.
+    ApiFiles(Option<&'a Refreshed>),
+}
+
 /// The containers that have run in the pod's live sandbox, possibly under an earlier agent.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum RunHistory {
@@ -64,30 +125,35 @@ pub(super) enum RunHistory {
 }
 
 /// Prepares the volumes and references for starting containers. Volumes are set up once, and
-/// [`follow`] keeps them current, so a container restarts without the API and after its ConfigMap
+/// a [`Follower`] keeps them current, so a container restarts without the API and after its ConfigMap
 /// was deleted. Also returns whether containers must take their environment from their checkpoints.
 ///
 /// The references lack the pod's addresses, which may not be known yet.
 pub(super) async fn prepare(
     pod_files: PodFiles<'_>,
-    state: &PodWorkerState,
+    link: &TaskLink,
+    prepared: &Prepared,
     pod: &Pod,
     history: RunHistory,
 ) -> Result<(References, bool), String> {
     tracing::debug!(reason = "a container is due", "preparing the volumes");
     let mount = async {
-        let is_first = history == RunHistory::Nothing && !lock(&state.files).mounted;
+        let is_first = history == RunHistory::Nothing && !prepared.is_mounted;
         // A plugin may have skipped a volume that no container used.
         let is_late = history == RunHistory::OtherContainers
             && volumes::in_use::may_use_plugins(&pod_files.storage.pods.config, pod)
             && has_late_volume(pod);
         if is_first || is_late {
-            refresh(pod_files, state, pod, true).await?;
-            lock(&state.files).mounted = true;
+            let (written, _) =
+                refresh(pod_files, pod, prepared.revision, Scope::AllVolumes).await?;
+            link.send(Progress::Mounted(written));
+            // A pull may follow, during which the files are to be kept current.
+            pod_files.storage.pods.request_sync(uid_of(pod));
         }
         Ok::<(), String>(())
     };
-    let (mounted, fetched) = futures::join!(mount, environment(pod_files, state, pod, history));
+    let fetch = environment(pod_files, link, prepared, pod, history);
+    let (mounted, fetched) = futures::join!(mount, fetch);
     mounted?;
     let fetched = fetched?;
     let from_checkpoint = fetched.is_none();
@@ -131,132 +197,28 @@ fn resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequirements>> {
     })
 }
 
-/// Returns the watches of the objects that the pod mounts, for [`follow`].
-pub(super) fn subscribe(
-    watches: &VolumeWatches,
-    state: &PodWorkerState,
-    pod: &Pod,
-) -> Vec<Arc<Watch>> {
-    let changed = state.files_changed.clone();
-    let sources = fetch::sources(pod).into_iter();
-    sources
-        .map(|source| watches.subscribe(namespace(pod), source, &changed))
-        .collect()
-}
-
-/// Keeps the pod's mounted files current for as long as it is polled.
-///
-/// Nearly every pod has this task for all its life, so it holds neither a version of the pod nor
-/// the services, and its updates are boxed.
-pub(super) async fn follow<'a>(
-    pod_files: impl Fn() -> PodFiles<'a>,
-    uid: &str,
-    state: &PodWorkerState,
-    watches: &[Arc<Watch>],
-) {
-    let env = pod_files().env;
-    let changed = state.files_changed.clone();
-    let mut due = env.now() + REFRESH_PERIOD;
-    let mut was_current = false;
-    changed.notify_one();
-    loop {
-        let hinted = luthier_env::select! {
-            () = env.sleep_until(due) => false,
-            () = changed.notified() => true,
-        };
-        if is_current(state, watches, env.wall()) {
-            was_current = true;
-            due = env.now() + rest(state, watches, env.wall());
-            continue;
-        }
-        if hinted && !was_current && !is_stale(state, watches) {
-            continue;
-        }
-
-        was_current = false;
-        let wait = Box::pin(update(pod_files(), uid, state)).await;
-        due = env.now() + wait;
-        env.sleep(MIN_REFRESH_GAP).await;
-    }
-}
-
-/// Returns the time for which current files need no check, unless a watch asks for one.
-fn rest(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> Duration {
-    let files = lock(&state.files);
-    let tokens = files.refreshed.iter().flat_map(|last| &last.tokens);
-    let Some(renew) = tokens.map(|(_, token)| token.renew.0).min() else {
-        return MAX_REST;
-    };
-
-    // Only a watch reports that the wall clock has jumped.
-    if watches.is_empty() {
-        return REFRESH_PERIOD;
-    }
-    Duration::from_nanos(renew.saturating_sub(now.0)).clamp(MIN_REFRESH_GAP, MAX_REST)
-}
-
-/// Returns whether the files are known to be out of date.
-fn is_stale(state: &PodWorkerState, watches: &[Arc<Watch>]) -> bool {
-    lock(&state.files).refreshed.as_ref().is_none_or(|last| {
-        let has_changed = |watch: &Arc<Watch>| watch.differs_from(last.version(watch.source()));
-        last.is_outdated || watches.iter().any(has_changed)
-    })
-}
-
-/// Returns whether the files are known to be up to date.
-fn is_current(state: &PodWorkerState, watches: &[Arc<Watch>], now: WallTime) -> bool {
-    lock(&state.files).refreshed.as_ref().is_some_and(|last| {
-        let is_confirmed = |watch: &Arc<Watch>| watch.confirms(last.version(watch.source()));
-        !last.is_outdated
-            && !state.is_failing("volume-refresh")
-            && watches.iter().all(is_confirmed)
-            && last.tokens.iter().all(|(_, token)| token.renew > now)
-    })
-}
-
-/// Updates the files of a running pod. Returns the time until they are checked again.
-async fn update(pod_files: PodFiles<'_>, uid: &str, state: &PodWorkerState) -> Duration {
-    let Some(pod) = pod_files.storage.pods.last_synced(uid) else {
-        return MIN_REFRESH_GAP;
-    };
-    let (wait, failure) = match refresh(pod_files, state, &pod, false).await {
-        Ok(stale) => (REFRESH_PERIOD, stale),
-        Err(e) => {
-            let note = format!("Unable to update volumes: {e}");
-            pod_files.events.about_pod(&pod, true, "FailedMount", note);
-            (REFRESH_RETRY, Some(e))
-        }
-    };
-    state.record_about(
-        pod_files.env,
-        Some(&pod),
-        "volume-refresh",
-        failure.as_deref(),
-    );
-    wait
-}
-
-/// Sets up `all` volumes, or only those with files from the API. Returns the cause if a volume kept
-/// its old files.
+/// Updates the volumes for this `revision` of the pod. Returns the inputs of the files if the node
+/// has files, and the cause if a volume kept its old ones.
 async fn refresh(
     pod_files: PodFiles<'_>,
-    state: &PodWorkerState,
     pod: &Pod,
-    all: bool,
-) -> Result<Option<String>, String> {
+    revision: u64,
+    scope: Scope<'_>,
+) -> Result<(Option<Box<Refreshed>>, Option<String>), String> {
     if !pod_files.directories.has_files(pod_files.runtime) {
         volumes::simulated::check_sources(pod_files.api, pod_files.node, pod).await?;
-        return Ok(None);
+        return Ok((None, None));
     }
+    let (all, last) = match scope {
+        Scope::AllVolumes => (true, None),
+        Scope::ApiFiles(last) => (false, last),
+    };
 
     // A token is a large part of a simulated pod's memory, so only its volume keeps the text.
     let in_volume = |(volume, path): &(String, String)| {
         volumes::simulated::read_file(pod_files.runtime.memory_disk()?, pod, volume, path)
     };
-    let tokens = lock(&state.files)
-        .refreshed
-        .as_ref()
-        .map(|r| r.tokens.clone());
+    let tokens = last.map(|last| last.tokens.clone());
     let tokens = tokens.into_iter().flatten().filter_map(|(key, mut token)| {
         if token.text.is_empty() {
             token.text = in_volume(&key)?;
@@ -301,35 +263,23 @@ async fn refresh(
         tokens.push((key, token));
     }
 
-    lock(&state.files).refreshed = Some(Refreshed {
+    let written = Refreshed {
         versions,
         tokens,
-        is_outdated: false,
-    });
-    let held = lock(&state.held);
-    let is_newest = match &held.pod {
-        Some(newest) => show_the_same(newest, pod),
-        None => held.is_delivered(pod),
+        revision,
     };
-    drop(held);
-    if !is_newest {
-        state.outdate_files();
-    }
-    if all {
-        // A concurrent `follow` may have written newer files than these, and gone to rest.
-        state.files_changed.notify_one();
-    }
-    Ok(stale)
+    Ok((Some(Box::new(written)), stale))
 }
 
 /// Fetches the objects for the pod's environment. Returns `None` if only the checkpoints have it.
 async fn environment(
     pod_files: PodFiles<'_>,
-    state: &PodWorkerState,
+    link: &TaskLink,
+    prepared: &Prepared,
     pod: &Pod,
     history: RunHistory,
 ) -> Result<Option<Arc<Fetched>>, String> {
-    let before = lock(&state.files).environment.clone();
+    let before = prepared.environment.clone();
     let before = before.filter(|before| before.covers_environment(pod));
     let has_checkpoint =
         history == RunHistory::SameContainer && pod_files.directories.root.is_some();
@@ -343,7 +293,7 @@ async fn environment(
         fetch.await?
     };
     let fetched = Arc::new(fetched);
-    lock(&state.files).environment = Some(fetched.clone());
+    link.send(Progress::EnvironmentFetched(fetched.clone()));
     Ok(Some(fetched))
 }
 

@@ -161,6 +161,8 @@ impl Agent {
             env: &self.env,
             runtime: &*self.runtime,
             events: &self.events,
+            pods: &self.pods,
+            has_metrics: self.node_state.metrics.is_enabled(),
             dialer: self.dialer(),
         }
     }

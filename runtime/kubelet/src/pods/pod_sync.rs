@@ -4,16 +4,18 @@
 //! Source: `SyncPod` in `pkg/kubelet/kubelet.go`.
 
 use super::{
-    StateMachine, admit, devices, files, probe_workers,
+    StateMachine, admit, devices,
+    files::{self, Follower},
+    probe_workers,
     report::{self, StatusSync},
-    resize, storage, work,
+    resize, storage,
+    work::{self, SetupInput},
+    worker::{Activity, TaskLink, Worker},
 };
 use crate::{
     admission,
-    agent::{
-        Agent, capacity::AdmissionState, pod_manager::PodManager, worker_state::PodWorkerState,
-    },
-    containers::{hooks, termination_message::add_termination_messages},
+    agent::{Agent, capacity::AdmissionState, worker_handle::HeldPod},
+    containers::hooks,
     lifecycle::{
         Input, Request, Step,
         actions::{PodActions, PodSyncState, format_pod},
@@ -37,66 +39,64 @@ use tracing::Instrument;
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns the time for which a pod's sync can wait for a child task, whose end starts one.
-pub(super) fn postponement(cx: &Ctx, pods: &PodManager, uid: &str) -> Option<Duration> {
-    let entry = lock(&pods.entries).get(uid)?.clone();
-    let pod = entry.key.and_then(|key| pods.current(&key, uid));
-
-    let synced = lock(&entry.state.held).pod.clone();
-    let must_fail = lock(&entry.state.termination).is_some();
-    let change = match (synced, pod) {
-        (Some(old), Some(new)) if !must_fail => Change::between(&old, &new),
+pub(super) fn postponement(cx: &Ctx, worker: &Worker, pod: Option<&Pod>) -> Option<Duration> {
+    let change = match (worker.held.pod(), pod) {
+        (Some(old), Some(new)) if worker.termination.is_none() => Change::between(old, new),
         _ => Change::Other,
     };
-    lock(&entry.state.pacing).postponement(change, |task| cx.running(&task.name()), cx.env.now())
+    let is_running = |task: &Task| cx.running(&task.name());
+    worker.pacing.postponement(change, is_running, cx.env.now())
+}
+
+/// The tasks that ran when a sync began to read the runtime and the pod, which may therefore lack
+/// their effects. The sync starts none of them: their end triggers another.
+#[derive(Copy, Clone)]
+pub(super) struct Underway {
+    /// Whether a setup or a resize ran.
+    pub(super) work: bool,
+    pub(super) status_write: bool,
+}
+
+impl Underway {
+    pub(super) fn of(cx: &Ctx) -> Self {
+        Self {
+            work: cx.running(&Task::SetUp.name()) || cx.running(&Task::Resize.name()),
+            status_write: cx.running(&Task::WriteStatus.name()),
+        }
+    }
 }
 
 /// The context of one sync of one pod.
 pub(super) struct PodSync<'a> {
     pub(super) agent: &'a Arc<Agent>,
     pub(super) cx: &'a Ctx,
-    pub(super) view: PodStatus,
-    /// Whether a setup or resize ran when `view` was requested. The view may then lack their
-    /// effects, and starts neither: their end triggers another sync.
-    pub(super) is_working: bool,
-    /// Whether a status write ran before the pod was read, which may then lack it.
-    pub(super) is_writing: bool,
+    pub(super) view: &'a PodStatus,
+    pub(super) underway: Underway,
     pub(super) machine: &'a dyn StateMachine,
-    pub(super) state: Arc<PodWorkerState>,
+    pub(super) worker: &'a mut Worker,
 }
 
 impl PodSync<'_> {
     /// Syncs a pod that exists in its source.
-    pub(super) async fn sync_pod(mut self, pod: Arc<Pod>) -> Next {
-        self.agent.handlers.adopt(&pod, &self.view);
-        let mut messages = std::mem::take(&mut lock(&self.state.seen).messages);
-        add_termination_messages(
-            &self.agent.env,
-            &*self.agent.runtime,
-            &self.agent.directories,
-            &pod,
-            &mut self.view,
-            &mut messages,
-        )
-        .await;
-        lock(&self.state.seen).messages = messages;
-
-        let saved = resize::saved_allocation(&self, &pod).await;
+    pub(super) async fn sync_pod(&mut self, pod: Arc<Pod>) -> Next {
+        let saved = resize::saved_allocation(self, &pod).await;
+        self.worker.receive(self.agent);
         let now = self.agent.env.now();
         if !self.is_ending(&pod)
-            && let Err(wait) = admit::decide(&self, &pod, now)
+            && let Err(wait) = admit::decide(self, &pod, now)
         {
             return Next::After(wait);
         }
         let source = pod;
-        let (pod, deferred) =
-            resize::allocate(&self, &source, saved.as_ref(), self.is_ending(&source));
+        let is_ending = self.is_ending(&source);
+        let (pod, deferred) = resize::allocate(self, &source, saved.as_ref(), is_ending);
         let results = self.observe(&pod);
-        let changes = resize::changes(&self, &pod);
-        let termination = lock(&self.state.termination).clone();
+        let changes = resize::changes(self, &pod);
+        let refusal = self.refusal(&pod);
         let step = self.step(&Input {
-            request: termination.as_ref().map(Request::Fail),
+            request: self.worker.termination.as_ref().map(Request::Fail),
             resized: &changes.restarts,
-            refusal: self.refusal(&pod),
+            refusal,
             context: StatusContext {
                 runtime: self.agent.handlers.capabilities(&pod).name.clone(),
                 host_ips: self.agent.addresses.get(),
@@ -109,8 +109,9 @@ impl PodSync<'_> {
         // A failed write holds nothing up, because stopping pods is what frees a full disk.
         let saved = self.agent.records.save(&self.agent.env, &pod).await;
         let failure = saved.err().map(|e| e.to_string());
-        self.state
-            .record(&self.agent.env, "pod-record", failure.as_deref());
+        self.worker
+            .record(&self.agent.env, Activity::Record, failure.as_deref());
+        self.worker.receive(self.agent);
 
         let has_probes = !step.probes.is_empty();
         let delays = [
@@ -124,9 +125,10 @@ impl PodSync<'_> {
             return Next::After(delay);
         }
 
-        let stage = lock(&self.state.stage).clone();
-        if pacing::may_rest(&source, &stage, has_probes, |task| self.is_running(task)) {
-            self.state.try_rest(&source);
+        if pacing::may_rest(&source, &self.worker.stage, has_probes, |task| {
+            self.is_running(task)
+        }) {
+            self.worker.try_rest(&source);
         }
         Next::Done
     }
@@ -134,11 +136,11 @@ impl PodSync<'_> {
     pub(super) fn input<'a>(&'a self, pod: &'a Pod, results: &'a PodSyncState) -> Input<'a> {
         let mut sandboxes = self.view.sandboxes.iter();
         Input {
-            is_working: self.is_working,
+            is_working: self.underway.work,
             is_attached: sandboxes.any(|s| self.agent.network.needs_detach(&s.id))
                 || self.has_devices(),
             max_back_off: self.agent.options.crash_loop.max_back_off,
-            ..Input::new(pod, &self.view, results, self.agent.env.wall())
+            ..Input::new(pod, self.view, results, self.agent.env.wall())
         }
     }
 
@@ -161,16 +163,16 @@ impl PodSync<'_> {
 
     /// Starts a child task in the span of this sync and logs its reason, unless it is running.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
-        &self,
+        &mut self,
         task: Task,
         reason: &str,
-        work: impl FnOnce(Arc<Agent>, Arc<PodWorkerState>) -> F,
+        work: impl FnOnce(Arc<Agent>, Arc<TaskLink>) -> F,
     ) {
         if !self.is_running(&task) {
             let name = task.name();
             tracing::debug!(task = &*name, reason, "starting a task");
-            lock(&self.state.pacing).begin_task(task, self.agent.env.now());
-            let work = work(self.agent.clone(), self.state.clone());
+            self.worker.pacing.begin_task(task, self.agent.env.now());
+            let work = work(self.agent.clone(), self.worker.link.clone());
             self.cx.child(name, work.in_current_span());
         }
     }
@@ -188,44 +190,46 @@ impl PodSync<'_> {
         self.agent.records.end_cause(&self.view.pod_uid).is_some()
             || is_terminal(pod)
             || pod.metadata.deletion_timestamp.is_some()
-            || lock(&self.state.termination).is_some()
+            || self.worker.termination.is_some()
     }
 
     /// Brings the worker's state in line with this version of the pod. Returns the results of its
     /// probes and starts.
-    fn observe(&self, pod: &Arc<Pod>) -> PodSyncState {
-        let before = lock(&self.state.held).pod.replace(pod.clone());
-        if before.is_none_or(|before| !files::show_the_same(&before, pod)) {
-            self.state.outdate_files();
-            self.state.readiness_due.notify_waiters();
+    fn observe(&mut self, pod: &Arc<Pod>) -> PodSyncState {
+        let before = self.worker.held.pod();
+        let has_changed = before.is_none_or(|before| !files::show_the_same(before, pod));
+        self.worker.held = HeldPod::Synced(pod.clone());
+        if has_changed {
+            self.worker.files.revision += 1;
+        }
+
+        // The tasks that are woken read the pod from the snapshot.
+        self.worker.publish(self.agent);
+        if has_changed {
+            self.worker.link.readiness_due.notify_waiters();
             // The task starts again with this version, and refreshes the volumes at once.
             if self.is_running(&Task::RefreshVolumes) {
-                self.state.volumes_outdated.notify_one();
+                self.worker.link.volumes_outdated.notify_one();
             }
         }
 
         self.prune_state();
-        let probes = lock(&self.state.probes).results.clone();
+        let probes = self.worker.probes.results.clone();
 
         // As in Kubernetes, a back-off belongs to one image.
-        let mut setup = lock(&self.state.setup);
+        let setup = &mut self.worker.setup;
         setup.failures.retain(|name, (_, image)| {
             pod_container(pod, name).is_some_and(|c| c.container.image == *image)
         });
-        let failures = setup
-            .failures
-            .iter()
-            .map(|(name, (failure, _))| (name.clone(), failure.clone()))
-            .collect();
         PodSyncState {
             probes,
-            failures,
+            failures: setup.start_failures(),
             ..PodSyncState::default()
         }
     }
 
     /// Starts and stops the child tasks for a step. Returns the time until a failed one is retried.
-    fn act(&self, pod: &Arc<Pod>, step: &Step, changes: resize::Changes) -> Option<Duration> {
+    fn act(&mut self, pod: &Arc<Pod>, step: &Step, changes: resize::Changes) -> Option<Duration> {
         let uid = &self.view.pod_uid;
         let life = &step.record.life;
         self.sync_stops(pod, &step.stops);
@@ -251,7 +255,7 @@ impl PodSync<'_> {
     }
 
     fn keep_running(
-        &self,
+        &mut self,
         pod: &Arc<Pod>,
         step: &Step,
         changes: resize::Changes,
@@ -264,7 +268,7 @@ impl PodSync<'_> {
         self.follow_files(pod);
         self.refresh_plugin_volumes(pod);
 
-        let back_off = lock(&self.state.setup).back_off;
+        let back_off = self.worker.setup.back_off;
         let setup_retry = back_off
             .map(|(until, _)| until - now)
             .filter(|left| !left.is_zero());
@@ -272,7 +276,7 @@ impl PodSync<'_> {
     }
 
     /// Runs the postStart hook that is `due`, and cancels that of a container which stops.
-    fn sync_post_start(&self, pod: &Arc<Pod>, due: Option<&ContainerId>) {
+    fn sync_post_start(&mut self, pod: &Arc<Pod>, due: Option<&ContainerId>) {
         let Some(container) = due.and_then(|id| self.view.by_id(id)).cloned() else {
             return self.cancel(&Task::PostStart);
         };
@@ -287,7 +291,7 @@ impl PodSync<'_> {
     }
 
     /// Writes the status of a step. Returns the time until a delayed write is due.
-    fn report(&self, pod: &Arc<Pod>, step: Step) -> Option<Duration> {
+    fn report(&mut self, pod: &Arc<Pod>, step: Step) -> Option<Duration> {
         let Step {
             record,
             actions,
@@ -325,7 +329,7 @@ impl PodSync<'_> {
     }
 
     /// Turns each of the runtime's notices into one event.
-    fn report_notices(&self, pod: &Pod) {
+    fn report_notices(&mut self, pod: &Pod) {
         for container in self
             .view
             .containers
@@ -333,7 +337,7 @@ impl PodSync<'_> {
             .filter(|c| !c.notices.is_empty())
         {
             let (id, all) = (container.id.clone(), &container.notices);
-            let reported = lock(&self.state.seen).notices.insert(id, all.len());
+            let reported = self.worker.seen.notices.insert(id, all.len());
             for notice in all.iter().skip(reported.unwrap_or(0)) {
                 if let Some(pod_container) = pod_container(pod, &container.name) {
                     self.agent.events.about_container(
@@ -349,10 +353,9 @@ impl PodSync<'_> {
     }
 
     /// Returns the reason for which a pod without a sandbox would no longer be admitted.
-    fn refusal(&self, pod: &Pod) -> Option<String> {
-        let admitted = lock(&self.state.setup).admitted_generation;
+    fn refusal(&mut self, pod: &Pod) -> Option<String> {
         if self.view.sandbox().is_some_and(|s| s.ready)
-            || (admitted.is_some() && admitted == pod.metadata.generation)
+            || self.worker.setup.has_admitted(pod)
             || self.agent.handlers.name(pod).is_none()
             || self.is_ending(pod)
         {
@@ -362,7 +365,7 @@ impl PodSync<'_> {
         let why = admission::check_spec(self.agent.checks(), pod)
             .err()?
             .message;
-        if !std::mem::replace(&mut lock(&self.state.seen).refused, true) {
+        if !std::mem::replace(&mut self.worker.seen.refused, true) {
             self.agent
                 .events
                 .about_pod(pod, true, "FailedCreatePodSandBox", &why);
@@ -370,25 +373,29 @@ impl PodSync<'_> {
         Some(why)
     }
 
-    fn follow_files(&self, pod: &Arc<Pod>) {
-        let started =
-            !self.view.containers.is_empty() || lock(&self.state.files).refreshed.is_some();
+    fn follow_files(&mut self, pod: &Arc<Pod>) {
+        if self.is_running(&Task::RefreshFiles) {
+            return self.worker.files.supersede_first_write();
+        }
+
+        let written = self.worker.files.first_write.take();
+        let is_started = !self.view.containers.is_empty() || written.is_some();
         let has_files = self.agent.directories.has_files(&*self.agent.runtime)
             && volumes(pod).any(is_projected);
-        if started && has_files && !self.is_running(&Task::RefreshFiles) {
-            let subscriptions = files::subscribe(&self.agent.watches, &self.state, pod);
-            let uid = self.view.pod_uid.clone();
+        if is_started && has_files {
+            let watches = files::subscribe(&self.agent.watches, &self.worker.link, pod);
+            let mut follower = Follower::new(self.view.pod_uid.clone(), watches, written);
             self.spawn(
                 Task::RefreshFiles,
                 "volumes have files from the API",
-                |agent, state| async move {
-                    files::follow(|| agent.pod_files(), &uid, &state, &subscriptions).await;
+                |agent, link| async move {
+                    follower.run(|| agent.pod_files(), &link).await;
                 },
             );
         }
     }
 
-    fn refresh_plugin_volumes(&self, pod: &Arc<Pod>) {
+    fn refresh_plugin_volumes(&mut self, pod: &Arc<Pod>) {
         // The containers of an earlier sandbox may have run before a reboot.
         let live = self.view.sandbox().filter(|sandbox| sandbox.ready);
         let mut containers = self.view.containers.iter();
@@ -398,14 +405,14 @@ impl PodSync<'_> {
             self.spawn(
                 Task::RefreshVolumes,
                 "a plugin may provide volumes",
-                |agent, state| async move {
-                    in_use::keep_refreshed(agent.storage(), &pod, &state.volumes_outdated).await;
+                |agent, link| async move {
+                    in_use::keep_refreshed(agent.storage(), &pod, &link.volumes_outdated).await;
                 },
             );
         }
     }
 
-    pub(super) fn start_work(&self, pod: &Arc<Pod>, actions: &PodActions, now: MonotonicTime) {
+    pub(super) fn start_work(&mut self, pod: &Arc<Pod>, actions: &PodActions, now: MonotonicTime) {
         let ready = self.view.sandbox().filter(|s| s.ready);
         let nothing = actions.sandbox.is_none()
             && actions.start.is_empty()
@@ -413,28 +420,33 @@ impl PodSync<'_> {
             && ready.is_none_or(|s| {
                 network::addresses(&self.agent.network, &self.agent.addresses, s).is_some()
             });
-        let setup_back_off = lock(&self.state.setup).back_off;
+        let setup_back_off = self.worker.setup.back_off;
         let waits = nothing || setup_back_off.is_some_and(|(until, _)| until > now);
-        if waits || self.is_working || self.is_running(&Task::Resize) {
+        if waits || self.underway.work || self.is_running(&Task::Resize) {
             return;
         }
         if self.view.sandboxes.is_empty() {
-            lock(&self.state.pacing).begin_setup(now);
+            self.worker.pacing.begin_setup(now);
         }
 
-        let pod = pod.clone();
-        let view = self.view.clone();
-        let actions = actions.clone();
+        let input = SetupInput {
+            pod: pod.clone(),
+            view: self.view.clone(),
+            actions: actions.clone(),
+            is_admitted: self.worker.setup.has_admitted(pod),
+            failures: self.worker.setup.start_failures(),
+            files: self.worker.files.prepared(),
+        };
         self.spawn(
             Task::SetUp,
             "the runtime differs from the spec",
-            |agent, state| async move {
-                work::work(&agent, &state, &pod, &view, &actions).await;
+            |agent, link| async move {
+                work::work(&agent, &link, &input).await;
             },
         );
     }
 
-    fn report_back_off(&self, pod: &Pod, actions: &PodActions) {
+    fn report_back_off(&mut self, pod: &Pod, actions: &PodActions) {
         for (name, waits) in &actions.waiting {
             if waits.reason != "CrashLoopBackOff" {
                 continue;
@@ -442,9 +454,7 @@ impl PodSync<'_> {
             let Some(last) = self.view.container(name) else {
                 continue;
             };
-            if lock(&self.state.seen)
-                .back_off_reported
-                .insert(last.id.clone())
+            if self.worker.seen.back_off_reported.insert(last.id.clone())
                 && let Some(pod_container) = pod_container(pod, name)
             {
                 let of = format_pod(pod);
@@ -457,25 +467,25 @@ impl PodSync<'_> {
     }
 
     /// Drops the state of containers that no longer exist, and records the sandbox's addresses.
-    fn prune_state(&self) {
-        let exists = |id: &ContainerId| self.view.by_id(id).is_some();
-        lock(&self.state.probes).results.retain(|id, _| exists(id));
-        let mut seen = lock(&self.state.seen);
+    fn prune_state(&mut self) {
+        let view = self.view;
+        let exists = |id: &ContainerId| view.by_id(id).is_some();
+        self.worker.probes.results.retain(|id, _| exists(id));
+        let seen = &mut self.worker.seen;
         seen.back_off_reported.retain(|id| exists(id));
         seen.notices.retain(|id, _| exists(id));
-        drop(seen);
 
         let ready = self.view.sandbox().filter(|s| s.ready);
         if let Some(addresses) =
             ready.and_then(|s| network::addresses(&self.agent.network, &self.agent.addresses, s))
         {
-            lock(&self.state.setup).addresses = Some(addresses);
+            self.worker.setup.addresses = Some(addresses);
         }
     }
 
     /// Returns the pod's addresses, or those in its API status while it has none.
     fn addresses(&self, pod: &Pod) -> Vec<IpAddr> {
-        let now = lock(&self.state.setup).addresses.clone();
+        let now = self.worker.setup.addresses.clone();
         now.unwrap_or_else(|| {
             if spec::uses_host_network(pod) {
                 return self.agent.addresses.get();

@@ -2,23 +2,27 @@
 //!
 //! Source: `pkg/kubelet/prober/prober_manager.go`.
 
-use super::pod_sync::PodSync;
+use super::{
+    pod_sync::PodSync,
+    worker::{Progress, TaskLink},
+};
 use crate::{
-    agent::{events::Events, runtime_calls, worker_state::PodWorkerState},
+    agent::{events::Events, pod_manager::PodManager, runtime_calls},
     containers::{
         network_check::Dialer,
         probe::{Outcome, run_once},
     },
     lifecycle::{
+        actions::ProbeResults,
         probe_schedule::{Age, ProbeType, ProbeWorker},
         task::Task,
     },
-    spec::containers::pod_container,
+    spec::{containers::pod_container, uid_of},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Env, lock};
+use luthier_env::Env;
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
-use std::{ops::ControlFlow, sync::Arc};
+use std::{collections::BTreeMap, future::pending, ops::ControlFlow, pin::pin, sync::Arc};
 
 /// The services that run probes and report their failures.
 #[derive(Copy, Clone)]
@@ -26,143 +30,169 @@ pub(crate) struct Prober<'a> {
     pub(crate) env: &'a Env,
     pub(crate) runtime: &'a dyn ContainerRuntime,
     pub(crate) events: &'a Events,
+    pub(crate) pods: &'a PodManager,
+    /// Whether the node counts the runs.
+    pub(crate) has_metrics: bool,
     pub(crate) dialer: Dialer<'a>,
+}
+
+/// The state of a pod's probes in its worker.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    /// The probes that were due at the last sync.
+    due: Vec<(ContainerId, ProbeType)>,
+    pub(super) results: BTreeMap<ContainerId, ProbeResults>,
+}
+
+/// The state of the task that runs one probe of one container.
+struct ProbeTask {
+    container: String,
+    id: ContainerId,
+    probe_type: ProbeType,
+    schedule: ProbeWorker,
+    /// The result that the pod's worker has.
+    result: Option<bool>,
 }
 
 /// Starts the probe workers that are `due`, and stops the others.
 pub(super) fn sync_probes(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Arc<Pod>,
     due: &[(ContainerId, ProbeType)],
 ) {
-    let mut workers = Vec::from_iter(lock(&pod_sync.state.probes).workers.keys().cloned());
-    workers.retain(|key| !due.contains(key));
-    for key in workers {
-        pod_sync.cancel(&Task::Probe(key.0.clone(), key.1));
-        lock(&pod_sync.state.probes).workers.remove(&key);
+    let earlier = std::mem::replace(&mut pod_sync.worker.probes.due, due.to_vec());
+    for (id, probe_type) in earlier.into_iter().filter(|key| !due.contains(key)) {
+        pod_sync.cancel(&Task::Probe(id, probe_type));
     }
 
-    for key in due {
-        let (id, probe_type) = key.clone();
-        let task = Task::Probe(id.clone(), probe_type);
+    for (id, probe_type) in due {
+        let task = Task::Probe(id.clone(), *probe_type);
         if !pod_sync.is_running(&task)
-            && let Some(container) = pod_sync.view.by_id(&id)
-            && let State::Running { started } = container.state
-            && let Some(spec) = pod_container(pod, &container.name)
-            && let Some(probe) = probe_type.of(&spec.container)
+            && let Some(mut probe) = ProbeTask::new(pod_sync, pod, id, *probe_type)
         {
-            let env = &pod_sync.agent.env;
-            let age = Age::new(started, env.wall());
-            let worker = ProbeWorker::new(
-                probe_type,
-                probe,
-                spec.container.startup_probe.as_ref(),
-                env.now(),
-                age,
-            );
-            lock(&pod_sync.state.probes)
-                .workers
-                .entry(key.clone())
-                .or_insert(worker);
-
-            let name = container.name.clone();
-            pod_sync.spawn(task, "the probe is due", |agent, state| async move {
-                run(agent.prober(), &state, &name, &id, probe_type).await;
+            pod_sync.spawn(task, "the probe is due", |agent, link| async move {
+                probe.run(agent.prober(), &link).await;
             });
         }
     }
 }
 
-/// Runs a probe periodically until its result changes. Returning triggers a sync of the pod.
-///
-/// Between two runs the task holds neither a version of the pod nor the state of a run.
-async fn run(
-    prober: Prober<'_>,
-    state: &PodWorkerState,
-    name: &str,
-    id: &ContainerId,
-    probe_type: ProbeType,
-) {
-    let key = (id.clone(), probe_type);
-    loop {
-        let Some(worker) = lock(&state.probes).workers.get(&key).cloned() else {
-            return;
+impl ProbeTask {
+    /// Returns `None` unless the container runs and has the probe.
+    fn new(
+        pod_sync: &PodSync<'_>,
+        pod: &Pod,
+        id: &ContainerId,
+        probe_type: ProbeType,
+    ) -> Option<Self> {
+        let container = pod_sync.view.by_id(id)?;
+        let State::Running { started } = container.state else {
+            return None;
         };
-        luthier_env::select! {
-            () = prober.env.sleep_until(worker.next) => {},
-            () = state.readiness_due.notified() => {
-                if probe_type != ProbeType::Readiness || !worker.accepts_try(prober.env.now()) {
-                    continue;
-                }
-            },
+        let spec = pod_container(pod, &container.name)?;
+        let probe = probe_type.of(&spec.container)?;
+        let startup = spec.container.startup_probe.as_ref();
+
+        let env = &pod_sync.agent.env;
+        let age = Age::new(started, env.wall());
+        let results = pod_sync.worker.probes.results.get(id).copied();
+        Some(Self {
+            container: container.name.clone(),
+            id: id.clone(),
+            probe_type,
+            schedule: ProbeWorker::new(probe_type, probe, startup, env.now(), age),
+            result: *probe_type.result_mut(&mut results.unwrap_or_default()),
+        })
+    }
+
+    /// Runs the probe periodically, and reports each new result.
+    ///
+    /// Between two runs the task holds neither a version of the pod nor the state of a run.
+    async fn run(&mut self, prober: Prober<'_>, link: &TaskLink) {
+        // As in Kubernetes, a trigger that arrives during a run is kept for the next.
+        let mut trigger = pin!(link.readiness_due.notified());
+        while !self.probe_type.is_final(self.result) {
+            let is_triggered = luthier_env::select! {
+                () = prober.env.sleep_until(self.schedule.next) => false,
+                () = &mut trigger => true,
+            };
+            trigger.set(link.readiness_due.notified());
+            let accepts_trigger = self.probe_type == ProbeType::Readiness
+                && self.schedule.accepts_try(prober.env.now());
+            if is_triggered && !accepts_trigger {
+                continue;
+            }
+
+            let before = self.result;
+            if Box::pin(self.run_once(prober, link)).await.is_break() {
+                return;
+            }
+            if self.result != before && (self.result == Some(true) || before.is_some()) {
+                link.readiness_due.notify_waiters();
+                trigger.set(link.readiness_due.notified());
+            }
         }
-        if Box::pin(probe_once(prober, state, name, &key, &worker))
-            .await
-            .is_break()
+
+        // A sync that has not seen the result yet would start a task again that has ended.
+        pending().await
+    }
+
+    /// Runs the probe, and reports its result if that has changed. Breaks if the probe is gone.
+    async fn run_once(&mut self, prober: Prober<'_>, link: &TaskLink) -> ControlFlow<()> {
+        let (name, probe_type) = (&self.container, self.probe_type);
+        let Some(pod) = link.handle.snapshot().held.pod().cloned() else {
+            return ControlFlow::Break(());
+        };
+        let Some(pod_container) = pod_container(&pod, name) else {
+            return ControlFlow::Break(());
+        };
+        let container = &pod_container.container;
+        let Some(probe) = probe_type.of(container) else {
+            return ControlFlow::Break(());
+        };
+
+        // The period counts from the start of a run, like the ticker in pkg/kubelet/prober/worker.go.
+        let started = prober.env.now();
+        let mut outcome = run_once(
+            prober.runtime,
+            prober.dialer,
+            &pod,
+            container,
+            &self.id,
+            probe,
+        )
+        .await;
+        let ended = prober.env.now();
+        let is_reported = self.schedule.is_reported(started);
+
+        // Probes pass through the runtime, whose outage must not get a healthy container killed.
+        if is_reported
+            && matches!(outcome, Outcome::Failure(_))
+            && !runtime_calls::is_responsive(prober.env, prober.runtime).await
         {
-            return;
+            outcome = Outcome::Skipped;
         }
-    }
-}
-
-/// Runs a probe and records its result. Breaks if that has changed, or the container is gone.
-async fn probe_once(
-    prober: Prober<'_>,
-    state: &PodWorkerState,
-    name: &str,
-    key: &(ContainerId, ProbeType),
-    schedule: &ProbeWorker,
-) -> ControlFlow<()> {
-    let (id, probe_type) = key;
-    let Some(pod) = lock(&state.held).pod.clone() else {
-        return ControlFlow::Break(());
-    };
-    let Some(pod_container) = pod_container(&pod, name) else {
-        return ControlFlow::Break(());
-    };
-    let container = &pod_container.container;
-    let Some(probe) = probe_type.of(container) else {
-        return ControlFlow::Break(());
-    };
-
-    // The period counts from the start of a run, like the ticker in pkg/kubelet/prober/worker.go.
-    let started = prober.env.now();
-    let mut outcome = run_once(prober.runtime, prober.dialer, &pod, container, id, probe).await;
-    let ended = prober.env.now();
-    let is_reported = schedule.is_reported(started);
-
-    // Probes pass through the runtime, whose outage must not get a healthy container killed.
-    if is_reported
-        && matches!(outcome, Outcome::Failure(_))
-        && !runtime_calls::is_responsive(prober.env, prober.runtime).await
-    {
-        outcome = Outcome::Skipped;
-    }
-    if is_reported || outcome.result() == Some(true) {
-        if let Some((reason, note)) = outcome.event(*probe_type) {
-            prober
-                .events
-                .about_container(&pod, &pod_container, true, reason, note);
+        if is_reported || outcome.result() == Some(true) {
+            if let Some((reason, note)) = outcome.event(probe_type) {
+                prober
+                    .events
+                    .about_container(&pod, &pod_container, true, reason, note);
+            }
+            if prober.has_metrics {
+                let metrics = &link.handle.probe_metrics;
+                metrics.count(name, probe_type, outcome.result(), ended - started);
+            }
         }
-        if let Some(timings) = &mut *lock(&state.timings) {
-            timings.count_probe(name, *probe_type, outcome.result(), ended - started);
-        }
-    }
 
-    let mut probes = lock(&state.probes);
-    let Some(worker) = probes.workers.get_mut(key) else {
-        return ControlFlow::Break(()); // the container is gone
-    };
-    let result = worker.record(probe, outcome.result(), started, ended);
-    let results = probes.results.entry(id.clone()).or_default();
-    let before = probe_type.result_mut(results);
-    if result.is_none() || *before == result {
-        return ControlFlow::Continue(());
+        let result = self
+            .schedule
+            .record(probe, outcome.result(), started, ended);
+        if let Some(has_passed) = result.filter(|_| result != self.result) {
+            tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
+            self.result = result;
+            link.send(Progress::Probed(self.id.clone(), probe_type, has_passed));
+            prober.pods.request_sync(uid_of(&pod));
+        }
+        ControlFlow::Continue(())
     }
-    tracing::debug!(container = name, %probe_type, ?result, "a probe has a new result");
-    if result == Some(true) || before.is_some() {
-        state.readiness_due.notify_waiters();
-    }
-    *before = result;
-    ControlFlow::Break(())
 }

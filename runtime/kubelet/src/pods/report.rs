@@ -2,9 +2,12 @@
 //!
 //! Source: `pkg/kubelet/status/status_manager.go`.
 
-use super::pod_sync::PodSync;
+use super::{
+    pod_sync::PodSync,
+    worker::{Activity, Progress, TaskLink},
+};
 use crate::{
-    agent::{api::ApiServer, pod_manager::PodManager},
+    agent::{Agent, api::ApiServer, pod_manager::PodManager},
     error::describe,
     lifecycle::{
         pacing::Report,
@@ -23,7 +26,10 @@ use luthier_env::{Env, WallTime, lock};
 use luthier_kube::{ApiError, key_of, version_of};
 use serde::Deserialize;
 use serde_json::json;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
 
 /// The maximum time to wait for the cache to reflect a write.
 const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,6 +39,45 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay before a deletion that the API server has accepted is sent again.
 const REPEAT_DELETE_DELAY: Duration = Duration::from_secs(30);
+
+/// The statuses on their way to the API.
+#[derive(Debug, Default)]
+pub(super) struct StatusWrites {
+    /// The input of the task that waits for its turn to write.
+    queued: Weak<QueuedStatus>,
+    /// The last write, until the cache shows it.
+    pub(super) sent: Option<Box<SentStatus>>,
+}
+
+/// A status and the version of the pod that it patches. The worker can replace or withdraw them
+/// until the writing task takes them.
+type QueuedStatus = Mutex<Option<Box<(PodStatus, Arc<Pod>)>>>;
+
+#[derive(Debug)]
+pub(super) struct SentStatus {
+    status: PodStatus,
+    /// The pod's resourceVersion after the write.
+    version: u64,
+}
+
+impl StatusWrites {
+    /// Cancels a write that still waits for its turn.
+    pub(super) fn withdraw(&mut self) {
+        if let Some(queued) = std::mem::take(&mut self.queued).upgrade() {
+            *lock(&queued) = None;
+        }
+    }
+
+    /// Gives a newer status to a write that still waits for its turn.
+    fn amend(&self, mut status: PodStatus, pod: &Arc<Pod>) {
+        if let Some(queued) = self.queued.upgrade()
+            && let Some(queued) = lock(&queued).as_deref_mut()
+        {
+            status.start_time = queued.0.start_time.take().or(status.start_time);
+            *queued = (status, pod.clone());
+        }
+    }
+}
 
 /// The state of a pod's status in the API.
 pub(super) enum StatusSync {
@@ -61,7 +106,7 @@ impl StatusSync {
 ///
 /// [`pacing`](crate::lifecycle::pacing) decides whether the write waits.
 pub(super) fn status(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Arc<Pod>,
     mut status: PodStatus,
     is_replacing: bool,
@@ -69,16 +114,16 @@ pub(super) fn status(
 ) -> StatusSync {
     set_transition_times(pod, &mut status, now);
     if has_status(pod.status.as_ref(), &status) {
-        lock(&pod_sync.state.pacing).end_status_delay();
-        let mut writes = lock(&pod_sync.state.status);
-        writes.queued = None;
-        writes.sent.take_if(|sent| sent.1 <= version_of(&**pod));
-        drop(writes);
+        let worker = &mut *pod_sync.worker;
+        worker.pacing.end_status_delay();
+        worker.status.withdraw();
+        worker
+            .status
+            .sent
+            .take_if(|sent| sent.version <= version_of(&**pod));
 
         if pod.metadata.deletion_timestamp.is_none() {
-            pod_sync
-                .state
-                .record(&pod_sync.agent.env, "pod-status", None);
+            worker.record(&pod_sync.agent.env, Activity::Status, None);
         }
         return StatusSync::Synced;
     }
@@ -89,20 +134,18 @@ pub(super) fn status(
         pods.update_static(key_of(&**pod), |pod| pod.status = Some(status));
         return StatusSync::InFlight;
     }
-    if pod_sync.is_writing {
-        let mut writes = lock(&pod_sync.state.status);
-        if let Some(queued) = writes.queued.as_deref_mut().filter(|_| !is_replacing) {
-            status.start_time = queued.0.start_time.take().or(status.start_time);
-            *queued = (status, pod.clone());
+    if pod_sync.underway.status_write {
+        if !is_replacing {
+            pod_sync.worker.status.amend(status, pod);
         }
         return StatusSync::InFlight;
     }
 
     // The API stores a normalized form. At another version, another client may have overwritten the
     // status, as the node lifecycle controller does.
-    if let Some((sent, at)) = lock(&pod_sync.state.status).sent.as_deref()
-        && *sent == status
-        && *at == version_of(&**pod)
+    if let Some(sent) = &pod_sync.worker.status.sent
+        && sent.status == status
+        && sent.version == version_of(&**pod)
     {
         return StatusSync::Synced;
     }
@@ -110,67 +153,74 @@ pub(super) fn status(
     if let Some(delay) = hold_back(pod_sync, pod, &status, is_replacing) {
         return StatusSync::Delayed(delay);
     }
-    lock(&pod_sync.state.status).queued = Some(Box::new((status, pod.clone())));
+    let writes = &mut pod_sync.worker.status;
+    let queued = Arc::new(Mutex::new(Some(Box::new((status, pod.clone())))));
+    writes.queued = Arc::downgrade(&queued);
+    let previous = writes.sent.as_ref().map(|sent| sent.status.clone());
     pod_sync.spawn(
         Task::WriteStatus,
         "the status has changed",
-        |agent, state| async move {
-            let turn = agent.pods.writes.turn().await;
-            let queued = lock(&state.status).queued.take();
-            let Some((status, pod)) = queued.map(|queued| *queued) else {
-                return; // the API has the status by now, or the pod is gone
-            };
-            let written = write_status(agent.api(), &pod, &status).await;
-            drop(turn);
-
-            match written {
-                Ok(version) => {
-                    let sent = lock(&state.status).sent.as_ref().map(|sent| sent.0.clone());
-                    let earlier = [pod.status.as_ref(), sent.as_ref()];
-                    agent
-                        .node_state
-                        .counters
-                        .count_terminations(&earlier, &status);
-                    lock(&state.status).sent = Some(Box::new((status, version)));
-                    state.record(&agent.env, "pod-status", None);
-                    until_cached(&agent.env, &agent.pods, version).await;
-
-                    // After a restore that kept the revisions, the cache is at a later version until
-                    // it lists again, and still lacks this write.
-                    let cached = agent.pods.api.get(&key_of(&*pod));
-                    let is_unchanged =
-                        cached.is_some_and(|cached| version_of(&*cached) == version_of(&*pod));
-                    if is_unchanged && version != version_of(&*pod) {
-                        agent.env.sleep(RETRY_DELAY).await;
-                    }
-                }
-                Err(e) if e.is_not_found() || e.is_conflict() => {
-                    // The pod was deleted or replaced. The cache will reflect that shortly.
-                    agent.env.sleep(Duration::from_millis(100)).await;
-                }
-                Err(e) => {
-                    state.record(&agent.env, "pod-status", Some(&describe(&e)));
-                    agent.env.sleep(RETRY_DELAY).await;
-                }
-            }
-        },
+        |agent, link| async move { write_queued(&agent, &link, &queued, previous.as_ref()).await },
     );
     StatusSync::InFlight
 }
 
+/// Writes the status that is `queued` when its turn comes, and waits until the cache has it. The
+/// cache may still lack the `previous` one.
+async fn write_queued(
+    agent: &Agent,
+    link: &TaskLink,
+    queued: &QueuedStatus,
+    previous: Option<&PodStatus>,
+) {
+    let turn = agent.pods.writes.turn().await;
+    let Some((status, pod)) = lock(queued).take().map(|queued| *queued) else {
+        return; // the API has the status by now, or the pod is gone
+    };
+    let written = write_status(agent.api(), &pod, &status).await;
+    drop(turn);
+
+    let version = match written {
+        Ok(version) => version,
+        Err(e) if e.is_not_found() || e.is_conflict() => {
+            // The pod was deleted or replaced. The cache will reflect that shortly.
+            return agent.env.sleep(Duration::from_millis(100)).await;
+        }
+        Err(e) => {
+            link.report_failure(Activity::Status, describe(&e));
+            return agent.env.sleep(RETRY_DELAY).await;
+        }
+    };
+
+    let counters = &agent.node_state.counters;
+    counters.count_terminations(&[pod.status.as_ref(), previous], &status);
+    link.send(Progress::StatusWritten(Box::new(SentStatus {
+        status,
+        version,
+    })));
+    until_cached(&agent.env, &agent.pods, version).await;
+
+    // After a restore that kept the revisions, the cache is at a later version until it lists
+    // again, and still lacks this write.
+    let cached = agent.pods.api.get(&key_of(&*pod));
+    let is_unchanged = cached.is_some_and(|cached| version_of(&*cached) == version_of(&*pod));
+    if is_unchanged && version != version_of(&*pod) {
+        agent.env.sleep(RETRY_DELAY).await;
+    }
+}
+
 /// Returns the time for which a changed status waits.
 fn hold_back(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Pod,
     status: &PodStatus,
     is_replacing: bool,
 ) -> Option<Duration> {
-    let stage = lock(&pod_sync.state.stage).clone();
     let devices = &pod_sync.agent.pods.config.devices;
     let report = Report {
         pod,
         status,
-        stage: &stage,
+        stage: &pod_sync.worker.stage,
         is_replacing,
         awaits_devices: pod_sync.view.sandboxes.is_empty()
             && !devices.managed_resources(pod).is_empty(),
@@ -178,8 +228,9 @@ fn hold_back(
     };
 
     let now = pod_sync.agent.env.now();
-    let mut pacing = lock(&pod_sync.state.pacing);
-    let delay = pacing.status_delay(report, |task| pod_sync.is_running(task), now);
+    let cx = pod_sync.cx;
+    let pacing = &mut pod_sync.worker.pacing;
+    let delay = pacing.status_delay(report, |task| cx.running(&task.name()), now);
     if delay.is_none() {
         pacing.end_status_delay();
     }
@@ -245,7 +296,7 @@ pub(super) async fn delete_now(api: ApiServer<'_>, pod: &Pod) -> kube::Result<()
 ///
 /// A pod that stays in the cache is deleted again after a pause: the watch may only be stale, but
 /// a restore of the store may also have undone the deletion.
-pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
+pub(super) fn delete(pod_sync: &mut PodSync<'_>, pod: &Arc<Pod>) {
     let pods = &pod_sync.agent.pods;
     if pods.is_static_uid(&pod_sync.view.pod_uid) {
         return pods.statics.remove(&key_of(&**pod));
@@ -260,7 +311,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
     pod_sync.spawn(
         Task::Delete,
         "nothing of the pod runs",
-        |agent, state| async move {
+        |agent, link| async move {
             let turn = agent.pods.writes.turn().await;
             let deleted = delete_now(agent.api(), &pod).await;
             drop(turn);
@@ -271,7 +322,7 @@ pub(super) fn delete(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
                 Err(e) if e.is_conflict() => agent.env.sleep(RETRY_DELAY).await,
                 Err(e) => {
                     let cause = format!("cannot delete the pod: {}", describe(&e));
-                    state.record(&agent.env, "pod-status", Some(&cause));
+                    link.report_failure(Activity::Status, cause);
                     agent.env.sleep(RETRY_DELAY).await;
                 }
             }

@@ -5,19 +5,16 @@
 //! and the status reports those in force.
 
 mod actuate;
+mod state;
 mod totals;
 
 pub(super) use actuate::{Changes, apply, changes};
+pub(super) use state::{Resize, Resized};
 
 use super::pod_sync::PodSync;
 use crate::{
     admission::fields,
-    agent::{
-        Agent, capacity,
-        qos::{NodeLimits, Sizing},
-        runtime_class::RuntimeHandlers,
-        worker_state::{InForce, Requirements, Resize, SandboxInForce, StoredRequirements},
-    },
+    agent::{Agent, capacity, qos::NodeLimits, runtime_class::RuntimeHandlers},
     containers::checkpoint,
     lifecycle::{
         actions::api_status,
@@ -34,37 +31,16 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, Resour
 use luthier_env::lock;
 use luthier_kube::rules::{QosClass, qos_class};
 use serde_json::{Value, json};
+use state::Requirements;
 use std::{sync::Arc, time::Duration};
 
 /// The retry interval of a deferred or failed resize.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
 
-impl Resize {
-    /// Records that a container has the resources of this version of its pod.
-    pub(super) fn record_container(&mut self, pod: &Pod, container: &Container, attempt: u32) {
-        self.set_in_force(InForce {
-            name: container.name.clone(),
-            attempt,
-            requirements: StoredRequirements::new(&container.resources),
-            of_pod: StoredRequirements::new(pod_requirements(pod)),
-            is_certain: true,
-        });
-    }
-
-    /// Records that the sandbox has the resources of this version of its pod.
-    pub(super) fn record_sandbox(&mut self, sizing: Sizing<'_>, pod: &Pod) {
-        self.sandbox = SandboxInForce {
-            resources: actuate::resizable(NodeLimits::of(sizing, pod).pod(pod)),
-            requirements: StoredRequirements::new(pod_requirements(pod)),
-            is_certain: true,
-        };
-    }
-}
-
 /// Returns the pod as an earlier agent last allocated it, if its spec may have changed since.
 pub(super) async fn saved_allocation(pod_sync: &PodSync<'_>, pod: &Pod) -> Option<Pod> {
     let agent = pod_sync.agent;
-    let is_known = lock(&pod_sync.state.resize).allocated.is_some();
+    let is_known = pod_sync.worker.held.pod().is_some();
     if is_known || !may_be_resized(&agent.handlers, pod) {
         return None;
     }
@@ -76,13 +52,13 @@ pub(super) async fn saved_allocation(pod_sync: &PodSync<'_>, pod: &Pod) -> Optio
 /// Allocates the desired resources if possible, unless the pod `stops`. Returns the pod with its
 /// allocated resources, and when to try a deferred resize again.
 pub(super) fn allocate(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Arc<Pod>,
     saved: Option<&Pod>,
     stops: bool,
 ) -> (Arc<Pod>, Option<Duration>) {
     let agent = pod_sync.agent;
-    let before = lock(&pod_sync.state.resize).allocated.clone();
+    let before = pod_sync.worker.held.pod().cloned();
     let allocated = before.unwrap_or_else(|| adopt(pod_sync, pod, saved));
     let is_same = containers(pod)
         .zip(containers(&allocated))
@@ -105,13 +81,12 @@ pub(super) fn allocate(
         let of_pod = pod_requirements(&allocated).clone();
         Arc::new(with_requirements(pod, of_pod, |c| of(c)?.resources.clone()))
     };
-    let resize = &mut *lock(&pod_sync.state.resize);
+    let resize = &mut pod_sync.worker.resize;
     if is_granted {
         agent
             .events
             .about_pod(pod, false, "ResizeStarted", summary(pod, "started", None));
         resize.burstable_millicores = burstable_millicores(pod, &capacity::requests(pod));
-        agent.pods.requests_changed.notify_one();
         (resize.started, resize.error) = (pod.metadata.generation, None);
     }
     if let Some(Rejection { reason, message }) = &pending
@@ -124,12 +99,12 @@ pub(super) fn allocate(
             summary(pod, reason, Some(message)),
         );
     }
-    (resize.allocated, resize.pending) = (Some(allocated.clone()), pending);
+    resize.pending = pending;
     (allocated, is_deferred.then_some(RETRY_PERIOD))
 }
 
 /// Returns the pod with the resources that its status reports, or with its own if it is new.
-fn adopt(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, saved: Option<&Pod>) -> Arc<Pod> {
+fn adopt(pod_sync: &mut PodSync<'_>, pod: &Arc<Pod>, saved: Option<&Pod>) -> Arc<Pod> {
     let agent = pod_sync.agent;
     let reported = pod
         .status
@@ -154,10 +129,9 @@ fn adopt(pod_sync: &PodSync<'_>, pod: &Arc<Pod>, saved: Option<&Pod>) -> Arc<Pod
     let millicores = burstable_millicores(&allocated, &requests);
     lock(&agent.tracker).set_requests(uid_of(pod), requests);
 
-    let resize = &mut *lock(&pod_sync.state.resize);
+    let resize = &mut pod_sync.worker.resize;
     resize.burstable_millicores = millicores;
-    agent.pods.requests_changed.notify_one();
-    resize.record_sandbox(agent.sizing(), &allocated);
+    resize.apply(Resized::sandbox(agent.sizing(), &allocated));
     resize.sandbox.is_certain = !may_be_resized(&agent.handlers, pod);
     allocated
 }
@@ -220,7 +194,7 @@ fn reserve(agent: &Agent, pod: &Pod, allocated: &Pod) -> Result<(), Rejection> {
 
 /// Puts the allocated resources, those in force and the resize conditions into `status`.
 pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, terminating: bool) {
-    let resize = &*lock(&pod_sync.state.resize);
+    let resize = &pod_sync.worker.resize;
     let lists = [
         &mut status.container_statuses,
         &mut status.init_container_statuses,

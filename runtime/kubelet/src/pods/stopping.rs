@@ -3,7 +3,7 @@
 //!
 //! Source: `pkg/kubelet/kubelet.go`.
 
-use super::{pod_sync::PodSync, probe_workers, report, storage, work};
+use super::{pod_sync::PodSync, probe_workers, report, storage, work, worker::Activity};
 use crate::{
     containers::{checkpoint, hooks, termination},
     lifecycle::{
@@ -18,23 +18,22 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::Next;
-use luthier_env::lock;
 use luthier_runtime::ContainerStatus;
 use std::sync::Arc;
 
 impl PodSync<'_> {
     /// Terminates and removes a pod that is not in its source. Returns `None` once nothing is left.
-    pub(super) fn clean_up(&self) -> Option<Next> {
-        lock(&self.state.status).queued = None;
+    pub(super) fn clean_up(&mut self) -> Option<Next> {
+        self.worker.status.withdraw();
 
         let exists = !(self.view.sandboxes.is_empty() && self.view.containers.is_empty());
-        if !exists && matches!(*lock(&self.state.stage), Stage::Removed) {
+        if !exists && matches!(self.worker.stage, Stage::Removed) {
             self.cancel(&Task::Delete);
             return None;
         }
 
-        let known = lock(&self.state.held).pod.clone();
-        if exists || known.is_some() || self.is_working || self.has_devices() {
+        let known = self.worker.held.pod().cloned();
+        if exists || known.is_some() || self.underway.work || self.has_devices() {
             let pod = known.clone().unwrap_or_default();
             let results = PodSyncState::default();
             let step = self.step(&Input {
@@ -54,8 +53,8 @@ impl PodSync<'_> {
             self.spawn(
                 Task::Remove,
                 "the pod is not in its source",
-                |agent, state| async move {
-                    work::remove(&agent, &state, known.as_deref(), &view).await;
+                |agent, link| async move {
+                    work::remove(&agent, &link, known.as_deref(), &view).await;
                 },
             );
         }
@@ -63,22 +62,16 @@ impl PodSync<'_> {
     }
 
     /// Cancels the setup of an ending pod, and tears it down once its containers have exited.
-    pub(super) fn terminate(&self, pod: Option<&Arc<Pod>>, life: &Life) {
+    pub(super) fn terminate(&mut self, pod: Option<&Arc<Pod>>, life: &Life) {
         for task in &Task::OF_LIVE_POD {
             self.cancel(task);
         }
-        self.state.withdraw_failures();
+        self.worker.checks.withdraw();
 
-        let mut stage = lock(&self.state.stage);
-        let before = stage.clone();
-        stage.follow(life);
-        let after = stage.clone();
-        drop(stage);
-
-        if after.has_ended() != before.has_ended() {
-            self.agent.pods.requests_changed.notify_one();
-        }
-        if before.is_live() && self.agent.directories.root.is_some() {
+        let was_live = self.worker.stage.is_live();
+        self.worker.stage.follow(life);
+        self.worker.publish(self.agent);
+        if was_live && self.agent.directories.root.is_some() {
             let uid = self.view.pod_uid.clone();
             self.spawn(
                 Task::RetireCheckpoint,
@@ -90,36 +83,36 @@ impl PodSync<'_> {
         }
 
         // A container that the cancelled setup has just started must get its grace period.
-        let is_quiet = !self.is_working
+        let is_quiet = !self.underway.work
             && self
                 .view
                 .containers
                 .iter()
                 .all(|c| c.state.exit().is_some());
-        if is_quiet && !after.is_torn_down() {
+        if is_quiet && !self.worker.stage.is_torn_down() {
             let pod = pod.cloned();
             let view = self.view.clone();
             self.spawn(
                 Task::TearDown,
                 "all containers have exited",
-                |agent, state| async move {
-                    work::tear_down(&agent, &state, pod.as_deref(), &view).await;
+                |agent, link| async move {
+                    work::tear_down(&agent, &link, pod.as_deref(), &view).await;
                 },
             );
         }
     }
 
     /// Takes the last steps of a pod that has ended.
-    pub(super) fn finish(&self, pod: &Arc<Pod>, is_evicted: bool, has_final_status: bool) {
-        if !lock(&self.state.stage).is_torn_down() {
+    pub(super) fn finish(&mut self, pod: &Arc<Pod>, is_evicted: bool, has_final_status: bool) {
+        if !self.worker.stage.is_torn_down() {
             return;
         }
 
         // The status cannot come first if the full disk is also the API's.
-        let may_reclaim = has_final_status || self.state.is_failing("pod-status");
+        let may_reclaim = has_final_status || self.worker.checks.contains(Activity::Status);
         let is_freed = !is_evicted || (may_reclaim && storage::reclaim(self));
         if has_final_status && is_freed {
-            lock(&self.state.stage).settle();
+            self.worker.stage.settle();
         }
         if has_final_status && pod.metadata.deletion_timestamp.is_some() {
             report::delete(self, pod);
@@ -127,8 +120,8 @@ impl PodSync<'_> {
     }
 
     /// Gives each stop the child task for its stage, and ends the tasks of finished stops.
-    pub(super) fn sync_stops(&self, pod: &Arc<Pod>, stops: &[StopAction]) {
-        let earlier = std::mem::replace(&mut lock(&self.state.seen).stops, stops.to_vec());
+    pub(super) fn sync_stops(&mut self, pod: &Arc<Pod>, stops: &[StopAction]) {
+        let earlier = std::mem::replace(&mut self.worker.seen.stops, stops.to_vec());
         for old in earlier
             .iter()
             .filter(|old| stops.iter().all(|new| new.id != old.id))
@@ -158,7 +151,7 @@ impl PodSync<'_> {
         }
     }
 
-    fn begin_stage(&self, pod: Arc<Pod>, container: ContainerStatus, action: &StopAction) {
+    fn begin_stage(&mut self, pod: Arc<Pod>, container: ContainerStatus, action: &StopAction) {
         let task = Task::Stop(action.id.clone());
         self.cancel(&task);
 

@@ -1,7 +1,7 @@
 //! Evicts a pod that exceeds an `emptyDir`'s `sizeLimit` or a limit on `ephemeral-storage`, and
 //! frees the storage of evicted pods (Kubernetes: pkg/kubelet/eviction).
 
-use super::pod_sync::PodSync;
+use super::{pod_sync::PodSync, worker::Progress};
 use crate::{
     agent::{
         directories::Directories, events::Events, pod_manager::PodManager, runtime_calls,
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
-use luthier_env::{Env, lock};
+use luthier_env::Env;
 use luthier_kube::rules::{Side, Totals, pod_totals};
 use luthier_runtime::ContainerRuntime;
 use std::{sync::Arc, time::Duration};
@@ -38,7 +38,7 @@ pub(crate) struct StorageMonitor<'a> {
 }
 
 /// Starts measuring the disk usage of a pod that has a storage limit.
-pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
+pub(super) fn watch(pod_sync: &mut PodSync<'_>, pod: &Arc<Pod>) {
     if pod_sync.agent.directories.root.is_none()
         || pod_sync.view.containers.is_empty()
         || pod_sync.is_running(&Task::MeasureStorage)
@@ -60,8 +60,8 @@ pub(super) fn watch(pod_sync: &PodSync<'_>, pod: &Arc<Pod>) {
 
 /// Frees the disk space of an evicted pod that has ended. Its logs stay. Returns true once that is
 /// done.
-pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
-    if lock(&pod_sync.state.stage).is_reclaimed() {
+pub(super) fn reclaim(pod_sync: &mut PodSync<'_>) -> bool {
+    if pod_sync.worker.stage.is_reclaimed() {
         return true;
     }
 
@@ -69,7 +69,7 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
     pod_sync.spawn(
         Task::Reclaim,
         "the pod was evicted",
-        |agent, state| async move {
+        |agent, link| async move {
             let steps = async {
                 crate::volumes::remove(
                     &*agent.runtime,
@@ -87,7 +87,7 @@ pub(super) fn reclaim(pod_sync: &PodSync<'_>) -> bool {
                 Ok::<(), String>(())
             };
             match steps.await {
-                Ok(()) => lock(&state.stage).finish_reclaim(),
+                Ok(()) => link.send(Progress::Reclaimed),
                 Err(e) => {
                     tracing::warn!(
                         pod = view.pod_uid,

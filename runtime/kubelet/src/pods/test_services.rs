@@ -65,7 +65,7 @@ pub(super) async fn run(env: &Env, template: &Agent, world: &Arc<Mutex<World>>) 
         let evicts = lock(world).advance(second);
         if evicts {
             // The workers may not have seen the pod yet.
-            lock(&agent.pods.entries).entry(UID.to_owned()).or_default();
+            agent.pods.register(UID);
             agent
                 .pods
                 .request_termination(UID, Termination::new("Evicted", ""));

@@ -2,25 +2,26 @@
 
 use super::{
     devices,
-    files::{self, RunHistory},
+    files::{self, Prepared, RunHistory},
+    resize::Resized,
+    worker::{Activity, Progress, StartResult, TaskLink},
 };
 use crate::{
-    agent::{Agent, events::Events, runtime_calls, timings, worker_state::PodWorkerState},
+    agent::{Agent, events::Events, runtime_calls, timings},
     containers::{
         checkpoint,
         launch::{SandboxContext, has_run},
         sandbox,
     },
-    lifecycle::{actions::PodActions, stage::Stage},
+    lifecycle::actions::{PodActions, StartFailure},
     network::{self, mode},
     spec::containers::pod_container,
     volumes,
 };
 use futures::TryFutureExt;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::lock;
 use luthier_runtime::{ContainerStatus, NetworkOwner, PodStatus, SandboxStatus};
-use std::{net::IpAddr, path::Path, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 /// The time that a pod waits for the node's network before an event is recorded.
 const NETWORK_EVENT_DELAY: Duration = Duration::from_secs(2);
@@ -32,18 +33,24 @@ const TEARDOWN_RETRY: Duration = Duration::from_secs(1);
 /// The reason and message of the event for a failed setup.
 type SetupError = (&'static str, String);
 
+/// The input of a setup.
+pub(super) struct SetupInput {
+    pub(super) pod: Arc<Pod>,
+    pub(super) view: PodStatus,
+    pub(super) actions: PodActions,
+    /// Whether this agent has admitted this generation of the pod.
+    pub(super) is_admitted: bool,
+    /// The last failed start of each container, by name.
+    pub(super) failures: BTreeMap<String, StartFailure>,
+    pub(super) files: Prepared,
+}
+
 /// Performs the actions: removes old containers, creates the sandbox, attaches its network and
 /// starts containers.
-pub(super) async fn work(
-    agent: &Agent,
-    state: &PodWorkerState,
-    pod: &Pod,
-    view: &PodStatus,
-    actions: &PodActions,
-) {
+pub(super) async fn work(agent: &Agent, link: &TaskLink, input: &SetupInput) {
     let begun = agent.env.now();
-    let done = steps(agent, state, pod, view, actions).await;
-    let operation = if view.containers.is_empty() {
+    let done = steps(agent, link, input).await;
+    let operation = if input.view.containers.is_empty() {
         "create"
     } else {
         "update"
@@ -54,38 +61,33 @@ pub(super) async fn work(
         agent.env.now() - begun,
     );
 
-    let failure = done.as_ref().err().map(|(_, note)| note.as_str());
-    state.record(&agent.env, "pod-setup", failure);
-    match done {
-        Ok(()) => lock(&state.setup).back_off = None,
-        Err((reason, note)) => {
-            agent.events.about_pod(pod, true, reason, note);
-            lock(&state.setup).failed(agent.env.now());
-        }
+    if let Err((reason, note)) = &done {
+        agent.events.about_pod(&input.pod, true, reason, note);
     }
+    link.send(Progress::SetUp {
+        failure: done.err().map(|(_, note)| note),
+        at: agent.env.now(),
+    });
 }
 
-async fn steps(
-    agent: &Agent,
-    state: &PodWorkerState,
-    pod: &Pod,
-    view: &PodStatus,
-    actions: &PodActions,
-) -> Result<(), SetupError> {
+async fn steps(agent: &Agent, link: &TaskLink, input: &SetupInput) -> Result<(), SetupError> {
+    let SetupInput {
+        pod, view, actions, ..
+    } = input;
     for old in &actions.remove {
         remove_old_run(agent, pod, view, old).await;
     }
     if let Some(attempt) = actions.sandbox {
         // Until its RuntimeClass is read, the pod is not admitted.
         if agent.handlers.name(pod).is_some() {
-            let prepared = devices::prepare(agent, state, pod, !view.containers.is_empty()).await;
+            let prepared = devices::prepare(agent, link, pod, !view.containers.is_empty()).await;
             if !prepared.map_err(|e| (e.reason, e.message))? {
                 return Ok(());
             }
         }
 
         // The next sync continues with the new sandbox.
-        let created = create_sandbox(agent, state, pod, view, attempt).await;
+        let created = create_sandbox(agent, link, pod, view, attempt).await;
         return created.map_err(|e| {
             (
                 "FailedCreatePodSandBox",
@@ -112,7 +114,7 @@ async fn steps(
     } else {
         RunHistory::Nothing
     };
-    let preparing = files::prepare(agent.pod_files(), state, pod, history);
+    let preparing = files::prepare(agent.pod_files(), link, &input.files, pod, history);
 
     // Volumes need no address, so they are set up meanwhile. During a wait for the node's network
     // they would grow stale, and `SyncPod` in pkg/kubelet/kubelet.go mounts none either.
@@ -136,44 +138,37 @@ async fn steps(
     refs.pod_ips = addresses;
 
     checkpoint::save_pod(&agent.handlers, &agent.directories, pod, &refs.pod_ips).await;
-    let admitted = lock(&state.setup).admitted_generation;
     let context = SandboxContext {
         launcher: agent.launcher(),
         pod,
         sandbox: ready,
         refs: &refs,
         from_checkpoint,
-        is_admitted: admitted.is_some() && admitted == pod.metadata.generation,
+        is_admitted: input.is_admitted,
     };
     for start in &actions.start {
         let Some(pod_container) = pod_container(pod, &start.name) else {
             continue;
         };
-        let before = lock(&state.setup)
-            .failures
-            .get(&start.name)
-            .map(|(failure, _)| failure.clone());
         if view
             .container(&start.name)
             .is_none_or(|c| c.attempt != start.attempt)
         {
-            lock(&state.resize).record_container(pod, &pod_container.container, start.attempt);
+            link.report_resize(Resized::container(
+                pod,
+                &pod_container.container,
+                start.attempt,
+            ));
         }
-        let done = context.start(&pod_container, start, before.as_ref()).await;
+
+        let before = input.failures.get(&start.name);
+        let done = context.start(&pod_container, start, before).await;
         let awaits_hook = done.is_ok() && pod_container.post_start().is_some();
-        let failure = {
-            let failures = &mut lock(&state.setup).failures;
-            let image = pod_container.container.image.clone();
-            match done {
-                Ok(()) => drop(failures.remove(&start.name)),
-                Err(failure) => drop(failures.insert(start.name.clone(), (failure, image))),
-            }
-            failures
-                .values()
-                .next()
-                .map(|(failure, _)| failure.first.message.clone())
-        };
-        state.record(&agent.env, "container-start", failure.as_deref());
+        link.send(Progress::Started(Box::new(StartResult {
+            container: start.name.clone(),
+            image: pod_container.container.image.clone(),
+            failure: done.err(),
+        })));
         if awaits_hook {
             break; // the containers after it start once the hook has returned
         }
@@ -223,7 +218,7 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
 /// for the network it returns without one, so that the pod is checked again.
 async fn create_sandbox(
     agent: &Agent,
-    state: &PodWorkerState,
+    link: &TaskLink,
     pod: &Pod,
     view: &PodStatus,
     attempt: u32,
@@ -267,7 +262,7 @@ async fn create_sandbox(
     let counters = &agent.node_state.counters;
     let config = sandbox::config(agent.sandboxes(), pod, attempt).await;
     let config = config.inspect_err(|_| counters.count_sandbox(pod, true))?;
-    lock(&state.resize).record_sandbox(agent.sizing(), pod);
+    link.report_resize(Resized::sandbox(agent.sizing(), pod));
     let created = runtime_calls::write(&agent.env, agent.runtime.create_sandbox(&config)).await;
     counters.count_sandbox(pod, created.is_err());
     created.map(drop).map_err(|e| e.to_string())
@@ -337,12 +332,7 @@ fn has_reported_containers(pod: &Pod) -> bool {
 
 /// Tears down a pod's network, mounts, devices and sandbox. The containers' exit statuses remain.
 /// The sandbox stops after the mounts, so an agent that is killed here repeats the teardown.
-pub(super) async fn tear_down(
-    agent: &Agent,
-    state: &PodWorkerState,
-    pod: Option<&Pod>,
-    view: &PodStatus,
-) {
+pub(super) async fn tear_down(agent: &Agent, link: &TaskLink, pod: Option<&Pod>, view: &PodStatus) {
     let steps = async {
         for sandbox in &view.sandboxes {
             network::detach(&agent.env, &agent.network, sandbox).await?;
@@ -357,14 +347,14 @@ pub(super) async fn tear_down(
             let stopped = runtime_calls::write(&agent.env, agent.runtime.stop_sandbox(&sandbox.id));
             stopped.await.map_err(|e| e.to_string())?;
         }
-        lock(&state.stage).finish_teardown();
+        link.send(Progress::TornDown);
         Ok::<(), String>(())
     };
     // Neither waits for the other, since each may depend on a driver that hangs.
     let (stopped, released) =
         futures::join!(steps, agent.pods.config.devices.release(&view.pod_uid));
     let failure = stopped.err().or(released.err().map(|e| e.message));
-    state.record(&agent.env, "pod-teardown", failure.as_deref());
+    link.send(Progress::Outcome(Activity::Teardown, failure.clone()));
     if let Some(e) = failure {
         if let Some(pod) = pod {
             agent.events.about_pod(
@@ -379,12 +369,7 @@ pub(super) async fn tear_down(
 }
 
 /// Removes the sandboxes, volumes and logs of a pod whose containers have all exited.
-pub(super) async fn remove(
-    agent: &Agent,
-    state: &PodWorkerState,
-    pod: Option<&Pod>,
-    view: &PodStatus,
-) {
+pub(super) async fn remove(agent: &Agent, link: &TaskLink, pod: Option<&Pod>, view: &PodStatus) {
     let of_view = || {
         let sandbox = view.sandbox()?;
         agent
@@ -405,7 +390,7 @@ pub(super) async fn remove(
         if let Err(e) =
             runtime_calls::write(&agent.env, agent.runtime.remove_sandbox(&sandbox.id)).await
         {
-            state.record(&agent.env, "pod-teardown", Some(&e.to_string()));
+            link.report_failure(Activity::Teardown, e.to_string());
             agent.env.sleep(TEARDOWN_RETRY).await;
             return;
         }
@@ -419,7 +404,7 @@ pub(super) async fn remove(
     )
     .await
     {
-        state.record(&agent.env, "pod-teardown", Some(&e));
+        link.report_failure(Activity::Teardown, e);
         return agent.env.sleep(TEARDOWN_RETRY).await;
     }
     if let Some(disk) = agent.runtime.memory_disk() {
@@ -429,5 +414,5 @@ pub(super) async fn remove(
         tracing::warn!(pod = view.pod_uid, "cannot remove the pod's record: {e}");
     }
     agent.id_ranges.release(&view.pod_uid);
-    *lock(&state.stage) = Stage::Removed;
+    link.send(Progress::Removed);
 }

@@ -10,6 +10,22 @@ use std::time::Duration;
 /// The resolution of all generated times, and so of the phases that can differ.
 const STEP_MILLIS: u64 = 100;
 
+/// The intervals at which a dropped connection attempt is repeated here, and by the kernel.
+const REDIAL_MILLIS: u64 = 250;
+const RETRANSMIT_MILLIS: u64 = 1000;
+
+/// The fate of a run that begins before the server listens.
+#[derive(Copy, Clone, Debug, PartialEq)]
+enum Early {
+    Refused,
+    /// It waits in the backlog of the socket, and is answered if that happens within the timeout.
+    Queued,
+    /// Its packets are dropped, and a repeated one may get through.
+    Dropped,
+    /// It times out, whatever happens meanwhile.
+    Lost,
+}
+
 /// A probe's first verdict that matters, with its time.
 #[derive(Copy, Clone, Debug)]
 enum Verdict {
@@ -24,8 +40,7 @@ struct Case {
     /// The fraction of a second that the container's `startedAt` lacks.
     truncated: u64,
     listens_at: u64,
-    /// The duration of a failing run: none if it is refused, else the timeout.
-    failure_takes: u64,
+    early: Early,
 }
 
 impl Case {
@@ -40,23 +55,35 @@ impl Case {
             exec: (pick(&[0, 1]) == Some(1)).then(ExecAction::default),
             ..Default::default()
         };
-        let steps = [30, 400, 2000][rng.below(3) as usize];
+        let fates: &[Early] = if probe.exec.is_some() {
+            &[Early::Refused, Early::Lost]
+        } else {
+            &[Early::Refused, Early::Queued, Early::Dropped, Early::Lost]
+        };
+        let steps = [30, 700, 400, 2000][rng.below(4) as usize];
         Self {
             probe_type,
             truncated: rng.below(10) * STEP_MILLIS,
             listens_at: rng.below(steps) * STEP_MILLIS,
-            failure_takes: rng.below(2) * millis(probe.timeout_seconds),
+            early: fates[rng.below(fates.len() as u64) as usize],
             probe,
         }
     }
 
-    /// Returns the result and the end of a run.
-    fn run(&self, now: u64) -> (bool, u64) {
+    /// Returns the result and the end of a run that repeats a dropped packet every `repeat` ms.
+    fn run(&self, now: u64, repeat: u64) -> (bool, u64) {
         if now >= self.listens_at {
-            (true, now)
-        } else {
-            (false, now + self.failure_takes)
+            return (true, now);
         }
+
+        let deadline = now + millis(self.probe.timeout_seconds);
+        let answered = match self.early {
+            Early::Refused => return (false, now),
+            Early::Queued => self.listens_at,
+            Early::Dropped => now + (self.listens_at - now).next_multiple_of(repeat),
+            Early::Lost => deadline,
+        };
+        (answered < deadline, answered.min(deadline))
     }
 
     fn ours(&self, begin: u64, startup: Option<&Probe>) -> Verdict {
@@ -66,7 +93,7 @@ impl Case {
         loop {
             let started = now.max(worker.next.0.as_millis() as u64);
             assert!(started + self.truncated >= millis(self.probe.initial_delay_seconds));
-            let (has_passed, ended) = self.run(started);
+            let (has_passed, ended) = self.run(started, REDIAL_MILLIS);
             now = ended;
             match worker.record(&self.probe, Some(has_passed), at(started), at(ended)) {
                 Some(true) => return Verdict::Passed(now),
@@ -79,21 +106,38 @@ impl Case {
     }
 
     /// Returns Kubernetes' verdict at each phase, for a container that it sees from `seen` on.
-    fn upstream(&self, seen: u64) -> impl Iterator<Item = Verdict> {
-        let phases = 0..millis(self.probe.period_seconds) / STEP_MILLIS;
-        phases.map(move |phase| self.upstream_at(seen, phase * STEP_MILLIS))
+    fn upstream(&self, seen: u64) -> Vec<Verdict> {
+        // Each sync triggers a readiness probe, but may come before the worker sees the container.
+        let first_syncs: &[&[u64]] = if self.probe_type == ProbeType::Readiness {
+            &[&[], &[seen], &[seen + 1000], &[seen + 1000, seen]]
+        } else {
+            &[&[]]
+        };
+
+        let mut verdicts = Vec::new();
+        for syncs in first_syncs {
+            // A sync at the beginning sets the phase.
+            let period = millis(self.probe.period_seconds);
+            let phases = if syncs.contains(&seen) {
+                0..1
+            } else {
+                0..period
+            };
+            for phase in phases.step_by(STEP_MILLIS as usize) {
+                verdicts.push(self.upstream_at(seen, phase, syncs.to_vec()));
+            }
+        }
+        verdicts
     }
 
-    fn upstream_at(&self, seen: u64, phase: u64) -> Verdict {
+    /// Follows `run` in pkg/kubelet/prober/worker.go. The last of `syncs` is the first to happen.
+    fn upstream_at(&self, seen: u64, phase: u64, mut syncs: Vec<u64>) -> Verdict {
         let period = millis(self.probe.period_seconds);
         let is_readiness = self.probe_type == ProbeType::Readiness;
-        let mut syncs = if is_readiness {
-            vec![seen + 1000, seen]
-        } else {
-            Vec::new()
-        };
-        // The first periodic sync, at its earliest. Its jitter is beyond any schedule.
-        if is_readiness && self.listens_at < 50_000 {
+
+        // The first periodic sync, at its earliest. For a server that listens later, one may follow
+        // any first success at once, and to keep up with that would defeat `successThreshold`.
+        if is_readiness && self.listens_at < 60_000 {
             syncs.insert(0, seen + 61_000);
         }
         let mut tick = seen + phase;
@@ -113,7 +157,7 @@ impl Case {
                 continue;
             }
 
-            let (has_passed, ended) = self.run(now);
+            let (has_passed, ended) = self.run(now, RETRANSMIT_MILLIS);
             now = ended;
             successes += i32::from(has_passed);
             failures += i32::from(!has_passed);
@@ -128,16 +172,25 @@ impl Case {
 
     /// Returns the time by which a try can miss the moment at which the server listens.
     fn tolerance(&self) -> u64 {
-        let is_late = self.listens_at + 1000 > 60_000 - self.failure_takes;
-        if self.failure_takes == 0 {
-            return if is_late { 1000 } else { 250 };
-        }
+        let timeout = millis(self.probe.timeout_seconds);
+        let is_late = self.listens_at > 60_000;
+        let pause = if is_late { 1000 } else { 250 };
 
-        // After a timeout, Kubernetes' pending tick brings two of its runs closer than a period.
-        let is_bunched = self.probe.success_threshold > Some(1);
-        let periods = u64::from(is_bunched) + u64::from(is_late);
-        let pause = if self.probe.exec.is_some() { 1000 } else { 250 };
-        pause + self.failure_takes + periods * millis(self.probe.period_seconds)
+        // Further successes count from the start of the first, which may have waited.
+        let confirmation = if self.probe.success_threshold > Some(1) {
+            timeout
+        } else {
+            0
+        };
+        match self.early {
+            Early::Refused => pause,
+            Early::Queued => pause + confirmation,
+            Early::Dropped => pause + REDIAL_MILLIS + confirmation,
+            Early::Lost if self.probe.exec.is_none() => pause + timeout,
+            // A command that hangs for more than a minute is left to its period.
+            Early::Lost if is_late => millis(self.probe.period_seconds).max(timeout),
+            Early::Lost => 1000 + timeout,
+        }
     }
 
     fn assert_no_worse(&self, ours: Verdict, theirs: Verdict) {
@@ -174,11 +227,31 @@ fn probe_fails_no_sooner_and_passes_at_most_one_try_later_than_at_any_phase() {
             // The worker begins with the container, or with a restarted agent.
             for begin in [0, rng.below(300) * STEP_MILLIS] {
                 let ours = case.ours(begin, None);
-                for theirs in case.upstream(begin).chain(case.upstream(begin + 1000)) {
+                for theirs in [begin, begin + 1000]
+                    .into_iter()
+                    .flat_map(|seen| case.upstream(seen))
+                {
                     case.assert_no_worse(ours, theirs);
                 }
             }
         }
+    }
+}
+
+#[test]
+fn successes_are_a_period_apart_but_for_one_run_each_minute() {
+    for seed in 0..few_or_all(500, 20_000) {
+        let mut case = Case::new(&mut Rng::new(seed), ProbeType::Readiness);
+        case.early = Early::Refused;
+        case.listens_at += 5000; // after the first syncs
+        let Verdict::Passed(ready) = case.ours(0, None) else {
+            unreachable!("a readiness probe kills nothing");
+        };
+
+        let syncs = ready / 60_000 - (case.listens_at - 1000) / 60_000;
+        let further = case.probe.success_threshold.unwrap() as u64 - 1;
+        let span = further.saturating_sub(syncs) * millis(case.probe.period_seconds);
+        assert!(ready >= case.listens_at + span, "{ready}: {case:?}");
     }
 }
 
@@ -192,10 +265,13 @@ fn early_success_of_the_startup_probe_neither_advances_liveness_nor_delays_readi
         later.truncated = startup.truncated;
         later.listens_at += startup.listens_at;
 
-        let passes = startup.upstream(1000).filter_map(|verdict| match verdict {
-            Verdict::Passed(time) => Some(time),
-            Verdict::Killed(_) => None,
-        });
+        let passes = startup
+            .upstream(1000)
+            .into_iter()
+            .filter_map(|verdict| match verdict {
+                Verdict::Passed(time) => Some(time),
+                Verdict::Killed(_) => None,
+            });
         if let Some(latest) = passes.max()
             && let Verdict::Passed(started) = startup.ours(0, None)
         {

@@ -212,10 +212,7 @@ fn with_volumes(set: MetricSet, pods: &PodManager, views: &[PodStatus]) -> Metri
         let mut all = views.iter();
         all.any(|view| view.pod_uid == uid && !view.containers.is_empty())
     };
-    let is_mounted = |uid: &str| {
-        let entry = lock(&pods.entries).get(uid).cloned();
-        entry.is_some_and(|entry| lock(&entry.state.files).mounted)
-    };
+    let is_mounted = |uid: &str| pods.snapshot(uid).is_some_and(|worker| worker.is_mounted);
 
     let mut desired = 0;
     let mut actual = 0;

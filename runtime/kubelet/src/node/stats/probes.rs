@@ -11,11 +11,10 @@ pub(crate) fn render(pods: &PodManager) -> String {
     let entries = lock(&pods.entries).clone();
     for (uid, entry) in &entries {
         if let Some(key) = &entry.key
-            && entry.state.is_active()
-            && let Some(timings) = &*lock(&entry.state.timings)
+            && entry.worker.snapshot().is_active()
         {
-            let all = timings.probes.iter();
-            probes.extend(all.map(|runs| (uid, key, runs.probe_type.to_string(), runs.clone())));
+            let all = entry.worker.probe_metrics.read().into_iter();
+            probes.extend(all.map(|runs| (uid, key, runs.probe_type.to_string(), runs)));
         }
     }
 

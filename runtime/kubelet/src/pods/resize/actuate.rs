@@ -3,23 +3,26 @@
 //!
 //! The pod's cgroup grows before its containers do, and shrinks after them.
 
-use super::{RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for, summary};
+use super::{
+    RETRY_PERIOD, may_be_resized, pod_requirements, restarts_for,
+    state::{InForce, Requirements, Resized, StoredRequirements},
+    summary,
+};
 use crate::{
     agent::{
         qos::{NodeLimits, Sizing},
         runtime_calls,
-        worker_state::{InForce, PodWorkerState, Requirements, StoredRequirements},
     },
     containers::checkpoint,
     lifecycle::{
         actions::{PodActions, api_status},
         task::Task,
     },
-    pods::pod_sync::PodSync,
+    pods::{pod_sync::PodSync, worker::TaskLink},
     spec::{quantity::milli, resources::containers, uid_of},
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
-use luthier_env::{Env, lock};
+use luthier_env::Env;
 use luthier_runtime::{
     ContainerId, ContainerRuntime, ErrorKind, Resources, SandboxId, SandboxStatus,
 };
@@ -54,7 +57,7 @@ pub(in crate::pods) struct Changes {
 
 /// Starts the updates that are due. Returns the time until a failed one is retried.
 pub(in crate::pods) fn apply(
-    pod_sync: &PodSync<'_>,
+    pod_sync: &mut PodSync<'_>,
     pod: &Arc<Pod>,
     changes: Changes,
     actions: &PodActions,
@@ -62,7 +65,7 @@ pub(in crate::pods) fn apply(
     let agent = pod_sync.agent;
     let sandbox = idle_sandbox(pod_sync)?;
     let Changes { updates, restarts } = changes;
-    let resize = &mut *lock(&pod_sync.state.resize);
+    let resize = &mut pod_sync.worker.resize;
     let wanted = resizable(NodeLimits::of(agent.sizing(), pod).pod(pod));
     let before = resize.sandbox.resources.clone();
     let raised = highest(&before, &wanted);
@@ -78,7 +81,7 @@ pub(in crate::pods) fn apply(
     if plan.raised.is_none() && plan.updates.is_empty() && plan.lowered.is_none() {
         resize.error = None;
         if !is_restarting && actions.start.is_empty() && resize.started.take().is_some() {
-            resize.record_sandbox(agent.sizing(), pod);
+            resize.apply(Resized::sandbox(agent.sizing(), pod));
             agent.events.about_pod(
                 pod,
                 false,
@@ -93,15 +96,15 @@ pub(in crate::pods) fn apply(
         return Some(*retry - now);
     }
     let pod = pod.clone();
+    let addresses = pod_sync.worker.setup.addresses.clone();
     pod_sync.spawn(
         Task::Resize,
         "other resources are allocated",
-        |agent, state| async move {
+        |agent, link| async move {
             let error = plan
-                .run(&agent.env, &*agent.runtime, agent.sizing(), &state, &pod)
+                .run(&agent.env, &*agent.runtime, agent.sizing(), &link, &pod)
                 .await
                 .err();
-            let addresses = lock(&state.setup).addresses.clone();
             if let Some(addresses) = addresses {
                 checkpoint::save_pod(&agent.handlers, &agent.directories, &pod, &addresses).await;
             }
@@ -113,29 +116,30 @@ pub(in crate::pods) fn apply(
                     summary(&pod, "error", error.as_deref()),
                 );
             }
-            lock(&state.resize).error = error.map(|e| (e, agent.env.now() + RETRY_PERIOD));
+            let retry = agent.env.now() + RETRY_PERIOD;
+            link.report_resize(Resized::Ended(error.map(|e| (e, retry))));
         },
     );
     None
 }
 
 /// Returns the ready sandbox, unless a running task may have outdated the view.
-fn idle_sandbox<'a>(pod_sync: &'a PodSync<'_>) -> Option<&'a SandboxStatus> {
+fn idle_sandbox<'a>(pod_sync: &PodSync<'a>) -> Option<&'a SandboxStatus> {
     pod_sync
         .view
         .sandbox()
-        .filter(|s| s.ready && !pod_sync.is_working)
+        .filter(|s| s.ready && !pod_sync.underway.work)
 }
 
 /// Compares the resources in force with the allocated ones.
-pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
+pub(in crate::pods) fn changes(pod_sync: &mut PodSync<'_>, pod: &Pod) -> Changes {
     if idle_sandbox(pod_sync).is_none() {
         return Changes::default();
     }
 
     let mut updates = Vec::new();
     let mut restarts = Vec::new();
-    let resize = &mut *lock(&pod_sync.state.resize);
+    let resize = &mut pod_sync.worker.resize;
     for c in containers(pod) {
         let Some(running) = pod_sync
             .view
@@ -183,7 +187,7 @@ pub(in crate::pods) fn changes(pod_sync: &PodSync<'_>, pod: &Pod) -> Changes {
                 lowers_memory: new("memory").1 < old("memory").1,
             });
         } else if requirements != c.resources {
-            resize.record_container(pod, c, running.attempt);
+            resize.apply(Resized::container(pod, c, running.attempt));
         }
     }
     updates.sort_by_key(|update| !update.lowers_memory);
@@ -196,10 +200,10 @@ impl Plan {
         env: &Env,
         runtime: &dyn ContainerRuntime,
         sizing: Sizing<'_>,
-        state: &PodWorkerState,
+        link: &TaskLink,
         pod: &Pod,
     ) -> Result<(), String> {
-        self.update_sandbox(env, runtime, state, self.raised.as_ref())
+        self.update_sandbox(env, runtime, link, self.raised.as_ref())
             .await?;
         self.check_memory(env, runtime, sizing, pod).await?;
         for Update {
@@ -213,9 +217,9 @@ impl Plan {
             resources.oom_score_adj = None;
             let updated = runtime_calls::write(env, runtime.update(id, &resources)).await;
             updated.map_err(|e| format!("cannot resize container {}: {e}", container.name))?;
-            lock(&state.resize).record_container(pod, container, *attempt);
+            link.report_resize(Resized::container(pod, container, *attempt));
         }
-        self.update_sandbox(env, runtime, state, self.lowered.as_ref())
+        self.update_sandbox(env, runtime, link, self.lowered.as_ref())
             .await
     }
 
@@ -223,7 +227,7 @@ impl Plan {
         &self,
         env: &Env,
         runtime: &dyn ContainerRuntime,
-        state: &PodWorkerState,
+        link: &TaskLink,
         resources: Option<&Resources>,
     ) -> Result<(), String> {
         let Some(resources) = resources else {
@@ -231,13 +235,12 @@ impl Plan {
         };
         let limits = |r: &Resources| (r.cpu_quota, r.memory_limit);
         let is_only_weight = limits(resources) == limits(&self.before);
-        lock(&state.resize).sandbox.is_certain = false;
+        link.report_resize(Resized::CgroupChanging);
         match runtime_calls::write(env, runtime.update_sandbox(&self.sandbox, resources)).await {
             Err(e) if is_only_weight && matches!(e.kind, ErrorKind::Unsupported(_)) => {}
             other => other.map_err(|e| format!("cannot resize the pod's cgroup: {e}"))?,
         }
-        let sandbox = &mut lock(&state.resize).sandbox;
-        (sandbox.resources, sandbox.is_certain) = (resources.clone(), true);
+        link.report_resize(Resized::CgroupChanged(resources.clone()));
         Ok(())
     }
 
