@@ -6,6 +6,7 @@
 mod grpc;
 mod http;
 mod origin;
+mod redial;
 mod route;
 mod tls;
 mod transport;

@@ -4,7 +4,7 @@
 //! there, a check that names another `host` connects from the pod's network namespace, so that it
 //! reaches nothing that the pod could not. So does a check of a pod to which the node has no route.
 
-use super::{CheckError, Duplex, check_error, route, transport::Transport};
+use super::{CheckError, Duplex, check_error, redial, route, transport::Transport};
 use crate::{
     agent::{directories::Directories, pod_network::PodNetwork},
     network,
@@ -150,10 +150,11 @@ impl<'a> Origin<'a> {
         {
             return result;
         }
-        match early {
-            Ok(result) => result.map_err(connect_error),
-            Err(_) => from_node.await.map_err(connect_error),
-        }
+        let connected = match early {
+            Ok(result) => result,
+            Err(_) => redial::race(self.env, from_node, || TcpStream::connect(address)).await,
+        };
+        connected.map_err(connect_error)
     }
 
     /// Returns `None` if the node cannot enter the pod's network, as with a kernel of its own.
