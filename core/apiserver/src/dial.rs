@@ -6,7 +6,6 @@ mod local;
 pub mod nodes;
 mod owner;
 mod pool;
-mod splice;
 mod target;
 pub(crate) mod timeouts;
 mod tls;

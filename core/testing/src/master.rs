@@ -19,6 +19,7 @@ use luthier_store::{
     self as store, Leases, RangeRequest, RangeResponse, Revision, Store, StoreStatus, Txn,
     TxnResponse, WatchRequest, WatchStream,
 };
+use luthier_tunnel::splice::{EXEC_DELIVERY_TIMEOUT, splice};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 const LEASE_DURATION: Duration = Duration::from_secs(15);
@@ -209,15 +210,16 @@ impl Dialer {
     }
 
     /// Returns a connection that leads to `remote` until `node` is cut off.
-    fn carry(&self, node: &str, mut remote: NodeStream) -> NodeStream {
+    fn carry(&self, node: &str, remote: NodeStream) -> NodeStream {
         let network = self.shared.network.clone();
         let master = self.master.clone();
         let node = node.to_owned();
-        let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
+        let env = self.env.clone();
+        let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let relay = async move {
             select! {
                 () = until_cut_is(&network, &master, &node, true) => {}
-                _ = tokio::io::copy_bidirectional(&mut far, &mut remote) => {}
+                () = splice(&env, far, remote, || EXEC_DELIVERY_TIMEOUT) => {}
             }
         };
         self.env.spawn("connection to a node", relay).detach();

@@ -48,6 +48,8 @@ mod dial;
 pub mod handshake;
 mod liveness;
 mod node;
+#[doc(hidden)]
+pub mod splice;
 mod stream;
 #[cfg(test)]
 mod tests;

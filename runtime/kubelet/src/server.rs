@@ -245,6 +245,7 @@ impl KubeletServer {
         Box::pin(revocable::relay(
             &self.context.env,
             stream,
+            &granted,
             serve,
             is_allowed,
         ))

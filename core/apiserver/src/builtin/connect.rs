@@ -17,6 +17,7 @@ use luthier_object::{
     status::{Result, Status},
     tree::Tree,
 };
+use luthier_tunnel::splice;
 use proxy::PageBuffers;
 use std::sync::Arc;
 
@@ -140,9 +141,9 @@ impl Connection<'_> {
 
     fn relay(&self, response: http::Response<Incoming>) -> ApiResponse {
         let delivery_timeout = if self.request.info.subresource == "exec" {
-            exchange::EXEC_DELIVERY_TIMEOUT
+            splice::EXEC_DELIVERY_TIMEOUT
         } else {
-            exchange::DELIVERY_TIMEOUT
+            splice::DELIVERY_TIMEOUT
         };
         exchange::relay(&self.cx.env, &self.input, response, delivery_timeout)
     }

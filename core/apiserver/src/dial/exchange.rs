@@ -1,6 +1,6 @@
 //! One HTTP exchange with another server on behalf of a client.
 
-use super::{nodes::NodeStream, splice::splice};
+use super::nodes::NodeStream;
 use crate::{
     extend::Input,
     response::{ApiResponse, Body, Incoming, erase, header_items},
@@ -13,6 +13,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
 use luthier_object::status::{Result, Status};
+use luthier_tunnel::splice::splice;
 use std::time::Duration;
 
 /// Headers that concern one connection, and the client's credentials.
@@ -31,11 +32,6 @@ const STRIPPED_HEADERS: [&str; 9] = [
 /// The read buffer of a connection, and so the largest head of a response. A stream whose client
 /// does not read holds a few of them.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
-
-/// The time that a backend gets to read the rest from a client whose connection has failed.
-pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for the command of an exec: the idle timeout of Kubernetes' streaming server.
-pub(crate) const EXEC_DELIVERY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 pub(super) type Sender = http1::SendRequest<Full<Bytes>>;
 
@@ -66,7 +62,7 @@ pub(crate) fn relay(
         };
         let Ok(near) = near.await else { return };
         luthier_env::select! {
-            () = splice(&clock, TokioIo::new(near), TokioIo::new(far), delivery_timeout) => {}
+            () = splice(&clock, TokioIo::new(near), TokioIo::new(far), || delivery_timeout) => {}
             () = closing.cancelled() => {}
         }
     };

@@ -5,11 +5,12 @@
 use super::MAX_BUFFER_BYTES;
 use http::{Request, request::Parts};
 use luthier_env::{Env, lock};
+use luthier_tunnel::splice::{DELIVERY_TIMEOUT, EXEC_DELIVERY_TIMEOUT, splice};
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, copy_bidirectional, duplex};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, duplex};
 
 const REVIEW_PERIOD: Duration = Duration::from_secs(5);
 
@@ -29,22 +30,27 @@ impl Granted {
     pub(super) fn get(&self) -> Option<Parts> {
         lock(&self.0).clone()
     }
+
+    /// Returns the time that the request gets to read the rest from a client that has left.
+    fn delivery_timeout(&self) -> Duration {
+        match self.get() {
+            Some(head) if head.uri.path().starts_with("/exec/") => EXEC_DELIVERY_TIMEOUT,
+            _ => DELIVERY_TIMEOUT,
+        }
+    }
 }
 
 /// Relays `stream` to `serve` while `is_allowed`. After an upgrade, a stream outlives `serve`, so
 /// only a relay can still close it.
 pub(super) async fn relay<S: Future<Output = ()>, A: Future<Output = bool>>(
     env: &Env,
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite,
+    granted: &Granted,
     serve: impl FnOnce(DuplexStream) -> S,
     is_allowed: impl Fn() -> A,
 ) {
-    let (mut near, far) = duplex(MAX_BUFFER_BYTES);
-    let copy = async move {
-        if let Err(error) = copy_bidirectional(&mut stream, &mut near).await {
-            tracing::debug!("a node's connection to the kubelet ended: {error}");
-        }
-    };
+    let (near, far) = duplex(MAX_BUFFER_BYTES);
+    let copy = splice(env, stream, near, || granted.delivery_timeout());
     let served = futures::future::join(copy, serve(far));
 
     let denied = async {
@@ -77,7 +83,7 @@ mod tests {
             ready(())
         };
         let is_allowed = || ready(env.now() - start < Duration::from_secs(12));
-        relay(&env, accepted, serve, is_allowed).await;
+        relay(&env, accepted, &Granted::default(), serve, is_allowed).await;
 
         assert_eq!((env.now() - start).as_secs(), 15);
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);

@@ -1,6 +1,7 @@
 //! Tests of the kubelet API with each client protocol, over in-memory connections in virtual time.
 
 mod departure_tests;
+mod node_client_tests;
 
 use super::{KubeletServer, Peer, linger::LINGER_TIMEOUT};
 use crate::{agent::directories::Directories, test_node::TestNode};
@@ -48,6 +49,16 @@ async fn send_get(
     } else {
         Peer::Anonymous
     };
+    send_as(node, api, peer, path, headers).await
+}
+
+async fn send_as(
+    node: &TestNode,
+    api: &KubeletServer,
+    peer: Peer,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Response<Incoming> {
     let (near, far) = tokio::io::duplex(64 << 10);
     let env = &node.agent.env;
     env.spawn("server", api.clone().serve(far, peer)).detach();
@@ -78,6 +89,16 @@ async fn websocket(
     path: &str,
     protocol: &str,
 ) -> WebSocketStream<TokioIo<Upgraded>> {
+    websocket_as(node, api, Peer::Trusted, path, protocol).await
+}
+
+async fn websocket_as(
+    node: &TestNode,
+    api: &KubeletServer,
+    peer: Peer,
+    path: &str,
+    protocol: &str,
+) -> WebSocketStream<TokioIo<Upgraded>> {
     let headers = [
         ("connection", "Upgrade"),
         ("upgrade", "websocket"),
@@ -86,7 +107,7 @@ async fn websocket(
         ("sec-websocket-protocol", protocol),
     ];
     let headers: Vec<_> = headers.into_iter().filter(|(_, v)| !v.is_empty()).collect();
-    let response = send_get(node, api, true, path, &headers).await;
+    let response = send_as(node, api, peer, path, &headers).await;
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
     assert_eq!(
         response.headers()["sec-websocket-accept"],

@@ -15,6 +15,7 @@ use crate::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use luthier_object::status::{Result, Status};
+use luthier_tunnel::splice;
 use std::net::IpAddr;
 
 impl Aggregator {
@@ -106,7 +107,7 @@ impl Aggregator {
             &cx.env,
             &input,
             response,
-            exchange::DELIVERY_TIMEOUT,
+            splice::DELIVERY_TIMEOUT,
         ))
     }
 }

@@ -9,7 +9,7 @@ const MESSAGES: usize = 3 * Session::CHANNEL_CAPACITY;
 
 /// A runtime that leaves its end of each session to the test.
 #[derive(Debug)]
-struct WithPeers(Simulated, mpsc::Sender<SessionPeer>);
+pub(super) struct WithPeers(pub(super) Simulated, pub(super) mpsc::Sender<SessionPeer>);
 
 #[async_trait::async_trait]
 impl RuntimeWrapper for WithPeers {
@@ -59,7 +59,7 @@ async fn send_and_leave(node: &TestNode, api: &KubeletServer, path: &str, depart
 }
 
 /// Acts as a process that writes 3 MiB before it reads. Returns its input.
-async fn write_then_read(peer: &mut SessionPeer) -> Vec<u8> {
+pub(super) async fn write_then_read(peer: &mut SessionPeer) -> Vec<u8> {
     for _ in 0..100 {
         let chunk = Output::Stdout(vec![0_u8; 32 << 10].into());
         peer.output.send(chunk).await.unwrap();

@@ -1,4 +1,4 @@
-//! Joins a client's upgraded connection to that of a backend.
+//! The relay by which API servers and kubelets join a client's connection to that of a backend.
 
 use luthier_env::Env;
 use std::{
@@ -7,6 +7,11 @@ use std::{
     time::Duration,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// The time that a backend gets to read the rest from a client whose connection has failed.
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for the command of an exec: the idle timeout of Kubernetes' streaming server.
+pub const EXEC_DELIVERY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// After the backend's end, a client that sends nothing in one such period is disconnected.
 const LINGER_PERIOD: Duration = Duration::from_secs(300);
@@ -27,12 +32,12 @@ enum End {
 /// The client's socket outlives the backend's. A slow client may have megabytes left to read, and
 /// the kernel would discard them if one of its pings arrived at a closed socket. Likewise the
 /// backend's socket outlives the client's, so that its output does not cost it the end of an upload.
-/// It gets `delivery_timeout` to read the rest.
-pub(super) async fn splice(
+/// Once the client has failed, `delivery_timeout` returns the time that it gets to read the rest.
+pub async fn splice(
     env: &Env,
     client: impl AsyncRead + AsyncWrite,
     backend: impl AsyncRead + AsyncWrite,
-    delivery_timeout: Duration,
+    delivery_timeout: impl FnOnce() -> Duration,
 ) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_backend, mut to_backend) = tokio::io::split(backend);
@@ -75,7 +80,7 @@ pub(super) async fn splice(
     };
     let undelivered = async {
         client_failed.cancelled().await;
-        env.sleep(delivery_timeout).await;
+        env.sleep(delivery_timeout()).await;
     };
     luthier_env::select! {
         () = undelivered => {}
@@ -109,7 +114,7 @@ mod tests {
     use super::*;
     use tokio::io::duplex;
 
-    const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3600);
+    const TIMEOUT: Duration = Duration::from_secs(3600);
 
     #[tokio::test(start_paused = true)]
     async fn backend_that_writes_without_end_to_a_departed_client_is_dropped() {
@@ -126,7 +131,7 @@ mod tests {
                 assert!(written < 2 * MAX_DISCARDED_BYTES);
             }
         };
-        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), write);
+        futures::join!(splice(&env, near, far, || TIMEOUT), write);
     }
 
     #[tokio::test(start_paused = true)]
@@ -146,8 +151,7 @@ mod tests {
             assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
             env.now()
         };
-        let ((), last_ping) =
-            futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), read_slowly);
+        let ((), last_ping) = futures::join!(splice(&env, near, far, || TIMEOUT), read_slowly);
         assert!((LINGER_PERIOD..=2 * LINGER_PERIOD).contains(&(env.now() - last_ping)));
     }
 
@@ -164,7 +168,7 @@ mod tests {
             backend.write_all(b"late").await.unwrap();
             backend.shutdown().await.unwrap();
         };
-        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), respond);
+        futures::join!(splice(&env, near, far, || TIMEOUT), respond);
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert_eq!(response, "late");
@@ -182,11 +186,11 @@ mod tests {
         let mut input = Vec::new();
         let write_then_read = async {
             backend.write_all(&[0; 100]).await.unwrap();
-            env.sleep(DELIVERY_TIMEOUT / 2).await;
+            env.sleep(TIMEOUT / 2).await;
             backend.read_to_end(&mut input).await.unwrap();
         };
-        futures::join!(splice(&env, near, far, DELIVERY_TIMEOUT), write_then_read);
+        futures::join!(splice(&env, near, far, || TIMEOUT), write_then_read);
         assert_eq!(input, [7; 100]);
-        assert!(env.now() - begun < 2 * DELIVERY_TIMEOUT);
+        assert!(env.now() - begun < 2 * TIMEOUT);
     }
 }
