@@ -5,12 +5,10 @@
 use crate::{
     action::{Candidates, ExtenderRequest},
     config_file::ExtenderFile,
-    informer_caches::InformerCaches,
+    informer_caches::{InformerCaches, StaleCache},
 };
 use connection::Connection;
-use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, Client};
 use luthier_env::Env;
 use luthier_kube::ObjectKey;
 use luthier_outbound::Proxies;
@@ -19,15 +17,12 @@ use luthier_sched::{
     Resolution, Snapshot,
 };
 use serde_json::{Map, Value, json};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 mod connection;
 
 /// Extenders score from 0 to 10, plugins from 0 to 100.
 const SCORE_SCALE: i64 = 10;
-
-/// The timeout for reading a pod from the API server.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configured extenders, in call order.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +37,6 @@ pub(crate) struct Extender {
 /// The context of one extender call.
 struct CallContext<'a> {
     env: &'a Env,
-    client: &'a Client,
     caches: &'a InformerCaches,
     pod: &'a Pod,
     cluster: &'a Snapshot,
@@ -88,15 +82,15 @@ impl Extenders {
     pub(crate) async fn call(
         &self,
         env: &Env,
-        client: &Client,
         caches: &InformerCaches,
         request: ExtenderRequest,
     ) -> Result<ExtenderResponse, String> {
-        let pod = read_pod(env, client, &request.pod).await?;
-        let pod = pod.ok_or("the pod was deleted")?;
+        let cached = caches.whole_pod(env, &request.pod).await;
+        let pod = cached
+            .map_err(|e| e.to_string())?
+            .ok_or("the pod was deleted")?;
         let cx = CallContext {
             env,
-            client,
             caches,
             pod: &pod,
             cluster: &request.cluster,
@@ -125,21 +119,6 @@ impl Extenders {
                     .any(|r| pod.requests.others.contains_key(&*r.name))
         })
     }
-}
-
-/// Reads a pod from the API server, because an extender may need fields that the cache lacks.
-/// Returns `None` if the pod was deleted or replaced.
-async fn read_pod(env: &Env, client: &Client, pod: &PodInfo) -> Result<Option<Pod>, String> {
-    let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
-    let fault = format!("cannot read the pod {}/{}", pod.namespace, pod.name);
-    let response = env.timeout(READ_TIMEOUT, api.get_opt(&pod.name)).await;
-    let response = response.map_err(|_| format!("{fault}: timed out"))?;
-    let Some(mut object) = response.map_err(|e| format!("{fault}: {e}"))? else {
-        return Ok(None);
-    };
-
-    object.metadata.managed_fields = None;
-    Ok((object.metadata.uid.as_deref() == Some(&*pod.uid.0)).then_some(object))
 }
 
 async fn choose(
@@ -249,7 +228,11 @@ impl Extender {
     }
 
     /// Returns the victims in the form that this extender takes: as UIDs or as whole pods.
-    async fn victims(&self, cx: &CallContext<'_>, pods: &[Arc<PodInfo>]) -> Result<Value, String> {
+    async fn victims(
+        &self,
+        cx: &CallContext<'_>,
+        pods: &[Arc<PodInfo>],
+    ) -> Result<Value, StaleCache> {
         if self.file.node_cache_capable {
             return Ok(pods
                 .iter()
@@ -257,9 +240,12 @@ impl Extender {
                 .collect());
         }
 
-        let reads = Vec::from_iter(pods.iter().map(|pod| read_pod(cx.env, cx.client, pod)));
-        let objects = try_join_all(reads).await?;
-        Ok(objects.iter().flatten().map(to_value).collect())
+        let mut objects = vec![];
+        for pod in pods {
+            let cached = cx.caches.whole_pod(cx.env, pod).await?;
+            objects.extend(cached.map(|pod| to_value(&*pod)));
+        }
+        Ok(objects.into())
     }
 
     /// Calls the preempt verb. Returns the accepted candidates, with the victims that the extender
@@ -271,7 +257,8 @@ impl Extender {
     ) -> Result<Vec<PreemptionCandidate>, String> {
         let mut offered = Map::new();
         for candidate in rooms {
-            let pods = self.victims(cx, &candidate.victims).await?;
+            let pods = self.victims(cx, &candidate.victims).await;
+            let pods = pods.map_err(|e| e.to_string())?;
             let victims = json!({ "Pods": pods, "NumPDBViolations": candidate.violations });
             offered.insert(cx.cluster.name(candidate.node).into(), victims);
         }

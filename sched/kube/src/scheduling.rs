@@ -82,7 +82,7 @@ impl Scheduling {
         informers: &Informers,
         profiles: Profiles,
     ) -> Self {
-        let caches = InformerCaches::new(informers, profiles.pod_groups());
+        let caches = InformerCaches::new(informers, &profiles);
         Self {
             executor: Arc::new(Executor::new(env, client, caches, profiles)),
             wakeup: Arc::default(),

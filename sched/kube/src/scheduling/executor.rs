@@ -83,7 +83,7 @@ impl Executor {
                 let answer = self
                     .profiles
                     .extenders
-                    .call(&self.env, &self.client, &self.caches, *request)
+                    .call(&self.env, &self.caches, *request)
                     .await;
                 return Some(Box::new(move |cache, _| cache.extenders_responded(answer)));
             }

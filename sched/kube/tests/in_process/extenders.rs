@@ -215,3 +215,34 @@ async fn extender_selects_victims_and_binds() {
     let binding = received.try_recv().unwrap();
     assert_eq!([&binding["PodName"], &binding["Node"]], ["fire", "b"]);
 }
+
+#[tokio::test]
+async fn extender_gets_whole_pods_and_victims_without_a_request_for_them() {
+    let (calls, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let url = extender(move |_, args| {
+        calls.send(args).ok();
+        json!({})
+    });
+    let extenders = json!([{ "urlPrefix": url.await, "preemptVerb": "preempt" }]);
+    let cluster = TestCluster::bare(Env::real(), |_| true).await;
+    cluster.node("a", "1").await;
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let paths = requests.clone();
+    let profiles = configured(json!({ "extenders": extenders }));
+    cluster.schedule(&cluster.env, profiles, move |path, call| {
+        paths.lock().unwrap().push(path.to_owned());
+        call
+    });
+
+    cluster.pod("victim", "1", json!({ "nodeName": "a" })).await;
+    cluster
+        .pod("p", "1", json!({ "priorityClassName": "urgent" }))
+        .await;
+    let args = received.recv().await.unwrap();
+
+    for pod in [&args["Pod"], &args["NodeNameToVictims"]["a"]["Pods"][0]] {
+        assert_eq!(pod["spec"]["serviceAccountName"], "default", "{pod}");
+    }
+    let is_read = |path: &String| path.ends_with("/pods/p") || path.ends_with("/pods/victim");
+    assert!(!requests.lock().unwrap().iter().any(is_read));
+}
