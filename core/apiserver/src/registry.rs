@@ -26,6 +26,7 @@ mod watch;
 pub use crate::compat::{Selector, ServiceRanges};
 pub(crate) use admission::{admit, mutate};
 pub(crate) use call::Call;
+pub(crate) use create::already_exists;
 pub(crate) use decode::{check_patch, decode, own_fields, patch};
 pub(crate) use metadata::{metadata, text};
 pub(crate) use projection::view_of;

@@ -36,6 +36,8 @@ pub struct Request {
     /// The version that the client named, if [`in_version`](Self::in_version) has replaced it.
     pub(crate) original_version: Option<String>,
     notes: Arc<Mutex<Notes>>,
+    /// The usage that earlier attempts have charged, in billionths, by quota, object and resource.
+    pub(crate) charges: Mutex<BTreeMap<[String; 3], i128>>,
 }
 
 /// The additions of all stages to the response and to the audit event.
@@ -315,6 +317,7 @@ impl Request {
             headers,
             original_version: None,
             notes: Arc::default(),
+            charges: Mutex::default(),
         }
     }
 
@@ -329,6 +332,7 @@ impl Request {
             headers: self.headers.clone(),
             original_version: self.original_version.clone().filter(|_| is_same_resource),
             notes: self.notes.clone(),
+            charges: Mutex::default(),
         }
     }
 

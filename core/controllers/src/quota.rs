@@ -19,7 +19,7 @@ use crate::{
     pacing::URGENT_PRIORITY,
     pod_status::is_terminal,
     time::{now, requeue, until},
-    writer::Writer,
+    writer::{Writer, subject},
 };
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::{
@@ -88,14 +88,20 @@ impl ControlLoop for ResourceQuotaController {
             quotas.count("namespace", namespace) > 0 && usage::has_changed(old, new)
         });
         let monitor = &self.monitor;
-        s.stream(monitor.watch(&pods, is_terminal, |_, name| usage::is_pod_resource(name)));
-        s.stream(monitor.watch(&self.services, |_| false, |_, name| counts_services(name)));
-        s.stream(monitor.watch(&self.claims, |_| false, counts_volume_claims));
+        s.stream(monitor.watch(&pods, pod_releases, |_, name| usage::is_pod_resource(name)));
+        s.stream(monitor.watch(&self.services, service_releases, |_, name| {
+            counts_services(name)
+        }));
+        s.stream(monitor.watch(&self.claims, |_, _| false, counts_volume_claims));
     }
 
     fn priority(&self, key: &ObjectKey) -> i32 {
-        // Admission enforces the limits in the status, so new ones must not wait.
-        let is_urgent = self.quotas.get(key).is_some_and(|quota| is_edited(&quota));
+        // Admission decides by the status, so neither new limits nor a release may wait.
+        let is_urgent = self.quotas.get(key).is_some_and(|quota| is_edited(&quota))
+            || self.monitor.has_release(key)
+            || lock(&self.ledgers)
+                .get(key)
+                .is_some_and(Ledger::is_recount_due);
         if is_urgent { URGENT_PRIORITY } else { 0 }
     }
 
@@ -153,7 +159,7 @@ impl ResourceQuotaController {
             if began_at < reservation.expires_at {
                 continue;
             }
-            if ledger.is_unused(&name, began_at) && self.is_current(cx, key, &spec, &name).await {
+            if !ledger.is_recount_due() && self.is_current(cx, key, &spec, &name).await {
                 ledger.pods = None;
             } else {
                 ledger.reservations.remove(&name); // A remaining excess is reserved again.
@@ -162,12 +168,7 @@ impl ResourceQuotaController {
 
         // Taken before the count, which therefore has these changes.
         let changes = self.monitor.take(key);
-        if let Some(version) = changes.released {
-            ledger.released = (version, began_at + RESERVATION_TIME);
-        }
-        let (version, until_cached) = ledger.released;
-        let precedes_release = version_of(quota) < version && began_at < until_cached;
-        if changes.released.is_some() || precedes_release || is_edited(quota) {
+        if changes.has_release || is_edited(quota) {
             ledger.counted = None;
         }
 
@@ -186,19 +187,25 @@ impl ResourceQuotaController {
         let mut used = old_used.clone();
         used.retain(|name, _| hard.contains_key(name));
         ledger.settle(&mut used, &counts, began_at);
-        if is_edited(quota) || old_used != used {
+        let stored = if is_edited(quota) || old_used != used {
             let status = ResourceQuotaStatus {
                 hard: Some(hard),
                 used: Some(used.clone()),
             };
-            match self.write(quota, &status).await {
-                // The newer version queues the quota. A backoff would grow with every admission.
-                Err(e) if e.kind() == ErrorKind::Conflict => {
-                    cx.env.sleep(CONFLICT_DELAY).await;
-                    return Ok(Next::After(RESERVATION_TIME));
-                }
-                result => result?,
+            self.write(quota, &status).await
+        } else if ledger.is_recount_due() {
+            // The cached status may lack a charge that makes up for the release.
+            self.confirm(quota).await
+        } else {
+            Ok(())
+        };
+        match stored {
+            // The newer version queues the quota. A backoff would grow with every admission.
+            Err(e) if e.kind() == ErrorKind::Conflict => {
+                cx.env.sleep(CONFLICT_DELAY).await;
+                return Ok(Next::After(RESERVATION_TIME));
             }
+            result => result?,
         }
 
         let expiry = ledger.commit(&used, &counts, began_at);
@@ -219,6 +226,14 @@ impl ResourceQuotaController {
         let version = written.await?;
         self.quotas.observed(version).await;
         Ok(())
+    }
+
+    /// Fails with a conflict unless `quota` is the stored version.
+    async fn confirm(&self, quota: &ResourceQuota) -> Result<()> {
+        match self.writer.get_live(quota).await? {
+            Some(live) if version_of(&live) == version_of(quota) => Ok(()),
+            _ => Err(Error::conflict("recount", subject(quota))),
+        }
     }
 
     /// Returns the usage of the cached objects, for each resource whose kind can be read.
@@ -341,7 +356,7 @@ impl ResourceQuotaController {
         let of_classes = classes.subscribe().map(move |_| quotas.keys());
 
         let all = self.informers.optional::<ResourceClaim>();
-        let of_claims = self.monitor.watch(&all, |_| false, counts_devices);
+        let of_claims = self.monitor.watch(&all, |_, _| false, counts_devices);
         futures::stream::select(of_classes, of_claims).boxed()
     }
 
@@ -395,6 +410,25 @@ fn is_edited(quota: &ResourceQuota) -> bool {
     wanted.ne(quota.status.iter().flat_map(|s| &s.hard).flatten())
 }
 
+/// Returns whether a pod has ended, or has moved to the scope `Terminating`.
+fn pod_releases(old: Option<&TrimmedPod>, new: &TrimmedPod) -> bool {
+    let has_deadline = |pod: &TrimmedPod| {
+        let spec = pod.spec.as_ref();
+        spec.is_some_and(|spec| spec.active_deadline_seconds.is_some())
+    };
+    let has_ended = is_terminal(new) && !old.is_some_and(is_terminal);
+    has_ended || old.is_some_and(|old| has_deadline(old) != has_deadline(new))
+}
+
+/// Returns whether a Service has changed its type.
+fn service_releases(old: Option<&Service>, new: &Service) -> bool {
+    old.is_some_and(|old| service_type(old) != service_type(new))
+}
+
+fn service_type(service: &Service) -> Option<&str> {
+    service.spec.as_ref()?.type_.as_deref()
+}
+
 fn counts_services(name: &str) -> bool {
     service_usage(&Service::default(), name).is_some()
 }
@@ -436,8 +470,7 @@ fn decimal(amount: ParsedQuantity) -> Amount {
 
 /// Returns a Service's usage of `name`, or `None` if Services do not use that resource.
 fn service_usage(service: &Service, name: &str) -> Option<ParsedQuantity> {
-    let service_type = service.spec.as_ref().and_then(|s| s.type_.as_deref());
-    let count = match (name, service_type) {
+    let count = match (name, service_type(service)) {
         ("services" | "count/services", _) | ("services.loadbalancers", Some("LoadBalancer")) => 1,
         ("services.nodeports", Some("LoadBalancer" | "NodePort")) => {
             let all = service.spec.iter().flat_map(|s| &s.ports).flatten();

@@ -104,7 +104,7 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
     plugins.extend(dynamic::validating(settings.dialer));
     plugins.push(validating_hooks);
     // Last, so that a rejected request is not charged.
-    plugins.push(Arc::new(quota::ResourceQuota));
+    plugins.push(Arc::new(quota::ResourceQuota::default()));
     plugins
         .into_iter()
         .for_each(|plugin| extensions.add_admission(plugin));

@@ -14,6 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use luthier_object::{
+    kinds::Kind,
     limits::Attempts,
     status::{Result, Status},
     tree::Tree,
@@ -112,13 +113,15 @@ impl Call {
             let stored = if self.request.dry_run() {
                 tree = self.as_read_back(tree).await?;
                 match self.newest(name).await? {
-                    Some(old) => return Err(self.exists(&old)),
+                    Some(old) => return Err(already_exists(&self.kind, &old)),
                     None => None,
                 }
             } else {
                 match self.commit(name, 0, Some(encoded), &claims).await? {
                     Committed::Done(_, stored) => stored,
-                    Committed::Otherwise(Some(old)) => return Err(self.exists(&old)),
+                    Committed::Otherwise(Some(old)) => {
+                        return Err(already_exists(&self.kind, &old));
+                    }
                     Committed::Otherwise(None) | Committed::Taken => continue,
                 }
             };
@@ -129,12 +132,13 @@ impl Call {
             });
         }
     }
+}
 
-    fn exists(&self, old: &Object) -> Status {
-        let mut status = Status::already_exists(&self.kind.group, &self.kind.plural, old.name());
-        if old.is_terminating() {
-            status.message = format!("object is being deleted: {}", status.message);
-        }
-        status
+/// Returns the 409 for a create of the name that `old` has.
+pub(crate) fn already_exists(kind: &Kind, old: &Object) -> Status {
+    let mut status = Status::already_exists(&kind.group, &kind.plural, old.name());
+    if old.is_terminating() {
+        status.message = format!("object is being deleted: {}", status.message);
     }
+    status
 }

@@ -10,6 +10,7 @@ mod network_view_tests;
 mod node_tests;
 pub(super) mod plugin_tests;
 mod pod_security_tests;
+mod quota_tests;
 mod reserved_tests;
 mod resource_tests;
 mod subresource_tests;

@@ -140,7 +140,7 @@ impl Kinds {
     fn existence(&self, objects: &Objects<PartialObjectMeta>, kind: String) -> Keys {
         let changes = objects.when(|_, _| false);
         self.monitor
-            .watch(&changes, |_| false, move |_, name| kind_of(name) == kind)
+            .watch(&changes, |_, _| false, move |_, name| kind_of(name) == kind)
     }
 
     /// Ends the watch of a kind whose definition changes, since its cache may be replaced.

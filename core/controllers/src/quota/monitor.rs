@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaSpec};
 use kube::{Resource, ResourceExt};
 use luthier_core::Delta;
 use luthier_env::lock;
-use luthier_kube::{ObjectKey, Objects, key_of, version_of};
+use luthier_kube::{ObjectKey, Objects, key_of};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -18,8 +18,8 @@ use std::{
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     pub(super) affects_pods: bool,
-    /// The highest resource version of an object that was deleted or has ended.
-    pub(super) released: Option<u64>,
+    /// Whether an object was deleted, or has given up usage.
+    pub(super) has_release: bool,
 }
 
 /// A stream of the quotas to reconcile.
@@ -44,12 +44,18 @@ impl Monitor {
         lock(&self.changes).remove(key).unwrap_or_default()
     }
 
-    /// Records the changes of `objects`, and streams the quotas that they concern. `uses` returns
-    /// whether objects of this kind can use a resource of a quota.
+    pub(super) fn has_release(&self, key: &ObjectKey) -> bool {
+        let changes = lock(&self.changes);
+        changes.get(key).is_some_and(|changes| changes.has_release)
+    }
+
+    /// Records the changes of `objects`, and streams the quotas that they concern. `releases`
+    /// returns whether a change from an old state, if any, gives up usage. `uses` returns whether
+    /// objects of this kind can use a resource of a quota.
     pub(super) fn watch<K: Resource + Send + Sync + 'static>(
         &self,
         objects: &Objects<K>,
-        has_ended: fn(&K) -> bool,
+        releases: fn(Option<&K>, &K) -> bool,
         uses: impl Fn(&ResourceQuotaSpec, &str) -> bool + Send + 'static,
     ) -> Keys {
         let monitor = self.clone();
@@ -59,16 +65,15 @@ impl Monitor {
             let (object, is_release) = match &delta {
                 Delta::Upsert { old, new } => {
                     let is_replaced = old.as_ref().is_some_and(|o| o.meta().uid != new.meta().uid);
-                    let ends = has_ended(new) && !old.as_deref().is_some_and(has_ended);
-                    (&**new, is_replaced || ends)
+                    (&**new, is_replaced || releases(old.as_deref(), new))
                 }
                 Delta::Delete(old) => (&**old, true),
                 // A count may have preceded some of the initial objects.
-                _ => return monitor.record(&monitor.quotas.list(), None, &uses),
+                _ => return monitor.record(&monitor.quotas.list(), false, &uses),
             };
             let namespace = object.namespace().unwrap_or_default();
             let quotas = monitor.quotas.by_index("namespace", &namespace);
-            monitor.record(&quotas, is_release.then(|| version_of(object)), &uses)
+            monitor.record(&quotas, is_release, &uses)
         });
         keys.filter(|keys| ready(!keys.is_empty())).boxed()
     }
@@ -76,7 +81,7 @@ impl Monitor {
     fn record(
         &self,
         quotas: &[Arc<ResourceQuota>],
-        released: Option<u64>,
+        is_release: bool,
         uses: &dyn Fn(&ResourceQuotaSpec, &str) -> bool,
     ) -> Vec<ObjectKey> {
         let mut keys = vec![];
@@ -93,7 +98,7 @@ impl Monitor {
             let mut all = lock(&self.changes);
             let changes = all.entry(key.clone()).or_default();
             changes.affects_pods |= names.into_iter().any(usage::is_pod_resource);
-            changes.released = changes.released.max(released);
+            changes.has_release |= is_release;
             keys.push(key);
         }
         keys

@@ -1,8 +1,8 @@
 //! The usage that admission has charged, and for which the caches have no object.
 //!
 //! Admission adds an object's usage to the quota before it stores the object, so such an excess
-//! belongs to a request that is under way or has failed. Kubernetes keeps it until the next recount.
-//! Here it also ends once it has lasted for [`RESERVATION_TIME`].
+//! belongs to a request that is under way or has failed. A recount drops it. Kubernetes also recounts
+//! every five minutes; here an excess ends once it has lasted for [`RESERVATION_TIME`].
 
 use super::{pod_counts::PodCount, usage};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -11,8 +11,8 @@ use luthier_env::MonotonicTime;
 use luthier_kube::ParsedQuantity;
 use std::{collections::BTreeMap, time::Duration};
 
-/// The time in which an admitted object is stored.
-pub(super) const RESERVATION_TIME: Duration = Duration::from_secs(2);
+/// The time in which an admitted object is stored: an API server's limit for a request.
+pub(super) const RESERVATION_TIME: Duration = Duration::from_secs(60);
 
 /// The state of one quota between reconciles. Losing it causes a recount.
 #[derive(Debug, Default)]
@@ -21,18 +21,12 @@ pub(super) struct Ledger {
     pub(super) pods: Option<PodCount>,
     /// The usage of the objects at the last count, or `None` while a recount is due.
     pub(super) counted: Option<BTreeMap<String, i128>>,
-    /// The version of the last released object, and the time until which its charge may still
-    /// reach the cache of quotas.
-    pub(super) released: (u64, MonotonicTime),
     pub(super) reservations: BTreeMap<String, Reservation>,
 }
 
 impl Ledger {
-    /// Returns whether the reservation of `name` has expired, and the last count lacked its objects.
-    pub(super) fn is_unused(&self, name: &str, now: MonotonicTime) -> bool {
-        let counted = self.counted.as_ref().and_then(|all| all.get(name));
-        let both = self.reservations.get(name).zip(counted);
-        both.is_some_and(|(reservation, counted)| reservation.unused(*counted, now) > 0)
+    pub(super) fn is_recount_due(&self) -> bool {
+        self.counted.is_none()
     }
 
     /// Replaces the stored usage in `used` with that to report, given the `counts` of the objects.
@@ -52,7 +46,7 @@ impl Ledger {
             let mut total = counted.nano();
             if self.counted.is_some() {
                 let reservation = self.reservations.get(name);
-                let unused = reservation.map_or(0, |r| r.unused(total, now));
+                let unused = reservation.map_or(0, |r| r.unused(now));
                 total = total.max(used.get(name).map_or(0, nano).saturating_sub(unused));
             }
             used.insert(name.clone(), formatted(total, *counted, used.get(name)));
@@ -70,10 +64,13 @@ impl Ledger {
         let counted = self.counted.insert(BTreeMap::new());
         for (name, count) in counts {
             counted.insert(name.clone(), count.nano());
-            let stored = used.get(name).map_or(0, nano);
-            if stored > count.nano() {
-                let running = earlier.get(name).copied().filter(|r| now < r.expires_at);
-                let reservation = running.unwrap_or(Reservation::new(stored, now));
+            let excess = used.get(name).map_or(0, nano).saturating_sub(count.nano());
+            if excess > 0 {
+                let running = earlier.get(name).filter(|r| now < r.expires_at);
+                let reservation = Reservation {
+                    amount: running.map_or(excess, |r| r.amount.min(excess)),
+                    expires_at: running.map_or(now + RESERVATION_TIME, |r| r.expires_at),
+                };
                 self.reservations.insert(name.clone(), reservation);
             }
         }
@@ -81,28 +78,22 @@ impl Ledger {
     }
 }
 
-/// The usage of one resource, in billionths, at a time when it exceeded that of the objects.
+/// A period throughout which the usage of one resource has exceeded that of the objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reservation {
-    stored: i128,
+    /// The least excess so far, in billionths. Later charges do not raise it.
+    amount: i128,
     pub(super) expires_at: MonotonicTime,
 }
 
 impl Reservation {
-    fn new(stored: i128, now: MonotonicTime) -> Self {
-        Self {
-            stored,
-            expires_at: now + RESERVATION_TIME,
-        }
-    }
-
-    /// Returns the usage that is certain to belong to failed requests at `now`. Later charges do
-    /// not count, and later objects only lower the result.
-    fn unused(self, counted: i128, now: MonotonicTime) -> i128 {
+    /// Returns the usage that has had no object for longer than a request can take.
+    fn unused(self, now: MonotonicTime) -> i128 {
         if now < self.expires_at {
-            return 0;
+            0
+        } else {
+            self.amount
         }
-        self.stored.saturating_sub(counted).max(0)
     }
 }
 

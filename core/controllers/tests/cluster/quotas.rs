@@ -1,7 +1,7 @@
 //! The time at which a quota releases usage.
 
 use crate::faults::{FaultyCluster, MAPS, PODS, SECRETS, named, pod};
-use kube::{api::PostParams, core::Request};
+use luthier_controllers::Options;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -83,15 +83,13 @@ async fn recount_keeps_the_format_of_the_requests() {
     assert_eq!(used(&cluster, "requests.memory").await, "128M");
 }
 
-async fn create_duplicate(cluster: &FaultyCluster) {
-    let body = named("a").to_string().into();
-    let request = Request::new(SECRETS).create(&PostParams::default(), body);
-    let response = cluster
-        .inner
-        .client
-        .request::<Value>(request.unwrap())
-        .await;
-    assert!(matches!(response, Err(kube::Error::Api(status)) if status.code == 409));
+/// Charges one Secret as admission does, for a request that has yet to store it or has failed.
+async fn charge_secret(cluster: &FaultyCluster) {
+    let quota = cluster.get(QUOTAS, "all").await;
+    let used = quota["status"]["used"]["secrets"].as_str().unwrap();
+    let used = used.parse::<u32>().unwrap() + 1;
+    let status = json!({ "status": { "used": { "secrets": used.to_string() } } });
+    cluster.patch(QUOTAS, "all/status", status).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,22 +98,35 @@ async fn deletion_of_any_counted_object_drops_the_charge_of_a_failed_create() {
     cluster.create(SECRETS, named("a")).await;
     cluster.create(MAPS, named("a")).await;
     for (collection, left) in [(MAPS, "1"), (SECRETS, "0")] {
-        create_duplicate(&cluster).await;
+        charge_secret(&cluster).await;
         cluster.delete(collection, "a").await;
         assert_eq!(used(&cluster, "secrets").await, left);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn charges_of_failed_creates_expire_while_more_fail() {
+async fn each_charge_without_an_object_outlasts_the_time_limit_of_its_request() {
     let cluster = start(json!({ "secrets": "7" })).await;
-    cluster.create(SECRETS, named("a")).await;
-    for _ in 0..20 {
-        create_duplicate(&cluster).await;
-        cluster.sleep(1).await;
-    }
-    cluster.sleep(4).await;
+    charge_secret(&cluster).await;
+    cluster.sleep(59).await;
     assert_eq!(used(&cluster, "secrets").await, "1");
+
+    charge_secret(&cluster).await;
+    for (seconds, left) in [(2, "1"), (57, "1"), (3, "0")] {
+        cluster.sleep(seconds).await;
+        assert_eq!(used(&cluster, "secrets").await, left);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn charge_of_a_failed_create_expires_while_other_objects_are_created() {
+    let cluster = start(json!({ "secrets": "99" })).await;
+    charge_secret(&cluster).await;
+    for index in 0..61 {
+        cluster.sleep(1).await;
+        cluster.create(SECRETS, named(&format!("s{index}"))).await;
+    }
+    assert_eq!(used(&cluster, "secrets").await, "61");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +138,7 @@ async fn object_stays_charged_however_long_its_cache_lags() {
     ] {
         cluster.faults(|faults| faults.stale = Some(name));
         cluster.create(collection, object).await;
-        cluster.sleep(10).await;
+        cluster.sleep(200).await;
         assert_eq!(used(&cluster, name).await, "1");
     }
 }
@@ -143,4 +154,44 @@ async fn deletion_that_is_seen_before_its_charge_is_released() {
     cluster.faults(|faults| faults.stale = None);
     cluster.sleep(1).await;
     assert_eq!(used(&cluster, "secrets").await, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_is_released_although_the_count_equals_a_stale_status() {
+    let cluster = start(json!({ "secrets": "2" })).await;
+    cluster.create(SECRETS, named("a")).await;
+    cluster.sleep(1).await;
+
+    cluster.faults(|faults| faults.stale = Some("/resourcequotas"));
+    cluster.create(SECRETS, named("b")).await;
+    cluster.delete(SECRETS, "a").await;
+    cluster.sleep(3).await;
+
+    cluster.faults(|faults| faults.stale = None);
+    cluster.sleep(1).await;
+    assert_eq!(used(&cluster, "secrets").await, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_passes_the_backlog_of_other_quotas() {
+    let cluster = FaultyCluster::idle(0).await;
+    let first_leader = cluster.run(Options::default());
+    for index in 0..200 {
+        let mut quota = named(&format!("a{index}"));
+        quota["spec"] = json!({ "hard": { "services": "9" } });
+        cluster.create(QUOTAS, quota).await;
+    }
+    let quota = json!({ "metadata": { "name": "all" }, "spec": { "hard": { "pods": "1" } } });
+    cluster.create(QUOTAS, quota).await;
+    cluster.sleep(3).await;
+    cluster.create(PODS, pod("a", "", json!({}))).await;
+    first_leader.cancel();
+
+    // The new leader's eight workers need 12 s to reach the last quota.
+    cluster.faults(|faults| faults.latency = Some(Duration::from_millis(500)));
+    cluster.run(Options::default());
+    cluster.sleep(3).await;
+    cluster.delete(PODS, "a").await;
+    cluster.sleep(2).await;
+    assert_eq!(used(&cluster, "pods").await, "0");
 }

@@ -88,7 +88,7 @@ async fn quota_reserved_by_admission_is_kept_until_its_object_can_appear() {
     let params = Default::default();
     let reserve = kube::api::Patch::Merge(json!({ "status": { "used": { "pods": "1" } } }));
     quotas.patch_status("all", &params, &reserve).await.unwrap();
-    for (wait, expected) in [(500, "1"), (5000, "0")] {
+    for (wait, expected) in [(500, "1"), (59_000, "1"), (1000, "0")] {
         w.env.sleep(Duration::from_millis(wait)).await;
         let status = quotas.get("all").await.unwrap().status.unwrap();
         assert_eq!(status.used.unwrap()["pods"].0, expected);

@@ -2,11 +2,13 @@
 //!
 //! The usage of a new object is added to the quota's `status.used` by compare-and-swap, so that two
 //! concurrent requests cannot both take the remainder. The quota controller recounts the usage,
-//! which releases the charges for deleted objects and failed requests.
+//! which releases the charges for deleted objects and failed requests. That can take a minute, so a
+//! request avoids each charge that it would not use.
 //!
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/resourcequota/controller.go`.
 
 mod scope;
+mod turns;
 mod usage;
 
 use super::{
@@ -15,9 +17,11 @@ use super::{
 };
 use crate::{
     extend::{Admission, Context, Review},
+    registry::already_exists,
     request::{Operation, Write},
     storage::{Claims, Commit, Committed, Encoded, Object},
 };
+use luthier_env::lock;
 use luthier_macros::async_impl;
 use luthier_object::{
     limits::Attempts,
@@ -25,6 +29,7 @@ use luthier_object::{
     tree::{NodeId, Tree},
 };
 use std::{collections::BTreeSet, sync::Arc};
+use turns::Turns;
 
 const COLLECTION: &str = "/resourcequotas";
 /// The groups and plurals that no quota counts.
@@ -44,7 +49,18 @@ const REQUIRED_RESOURCES: [&str; 6] = [
     "limits.memory",
 ];
 
-pub(super) struct ResourceQuota;
+#[derive(Default)]
+pub(super) struct ResourceQuota {
+    turns: Turns,
+}
+
+/// The usage that a write adds to one quota.
+struct Charge {
+    stored: Arc<Object>,
+    /// The quota with the amounts added.
+    charged: Tree,
+    amounts: Quantities,
+}
 
 #[async_impl]
 impl Admission for ResourceQuota {
@@ -75,23 +91,50 @@ impl Admission for ResourceQuota {
         let Some(new) = new.filter(|new| !is_neutral(review, new)) else {
             return Ok(());
         };
-        let quotas = Vec::from_iter(
-            cx.view()
-                .collection(COLLECTION)
-                .namespace(review.namespace)
-                .cloned(),
-        );
-        // Every quota is checked before the first is written, so that a rejection charges nothing.
-        let mut charged = Vec::new();
-        for quota in quotas {
-            charged.extend(charge(cx, review, new, &quota)?.map(|tree| (quota, tree)));
+        if charges(cx, review, new)?.is_empty() || review.is_dry_run() {
+            return Ok(());
         }
-        if !review.is_dry_run() {
-            for (quota, tree) in charged {
-                commit(cx, review, new, quota, tree).await?;
-            }
+        reject_duplicate(cx, review).await?;
+
+        // Concurrent requests would all charge the first quota, and then find the second one full.
+        let _turn = self.turns.wait(&cx.env, review.namespace).await?;
+        for charge in charges(cx, review, new)? {
+            commit(cx, review, new, charge).await?;
         }
         Ok(())
+    }
+}
+
+/// Checks every quota of the namespace, so that a rejection comes before the first charge.
+fn charges(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<Vec<Charge>> {
+    let view = cx.view();
+    let mut all = Vec::new();
+    for quota in view.collection(COLLECTION).namespace(write.namespace) {
+        all.extend(charge(cx, write, new, quota)?);
+    }
+    Ok(all)
+}
+
+/// Fails a create whose name is taken as the store would, but before it is charged.
+async fn reject_duplicate(cx: &Context, write: &Write<'_>) -> Result<()> {
+    let Write {
+        kind,
+        namespace,
+        name,
+        ..
+    } = *write;
+    let is_cached = cx
+        .view()
+        .get(&kind.group, &kind.plural, namespace, name)
+        .is_some();
+    // An apply or an update would go on to change that object.
+    if write.request.info.verb != "create" || !is_cached {
+        return Ok(());
+    }
+
+    match cx.read(kind, namespace, name).await? {
+        Some(old) => Err(already_exists(kind, &old)),
+        None => Ok(()),
     }
 }
 
@@ -102,43 +145,65 @@ fn is_neutral(write: &Write<'_>, new: &Tree) -> bool {
 }
 
 /// Stores a charged quota, and charges it anew whenever a concurrent write was first.
-async fn commit(
-    cx: &Context,
-    write: &Write<'_>,
-    new: &Tree,
-    mut quota: Arc<Object>,
-    mut charged: Tree,
-) -> Result<()> {
+async fn commit(cx: &Context, write: &Write<'_>, new: &Tree, mut pending: Charge) -> Result<()> {
     let mut attempts = Attempts::default();
     let claims = Claims::default();
-    let key = quota.key().clone();
+    let key = pending.stored.key().clone();
     loop {
         attempts.count()?;
-        let encoded = Encoded::new(COLLECTION, &key, &charged)
+        let encoded = Encoded::new(COLLECTION, &key, &pending.charged)
             .ok_or_else(|| Status::internal("a quota has no metadata"))?;
         let commit = Commit {
             resource: COLLECTION,
             key: &key,
-            expected: quota.revision(),
+            expected: pending.stored.revision(),
             new: Some(encoded),
             claims: &claims,
             fence: None,
             ttl: None,
         };
-        match cx.storage.commit(commit).await? {
-            Committed::Done(..) | Committed::Otherwise(None) => return Ok(()),
-            Committed::Otherwise(Some(newer)) => quota = newer,
-            Committed::Taken => {}
-        }
+        let quota = match cx.storage.commit(commit).await? {
+            Committed::Done(..) => break,
+            Committed::Otherwise(None) => return Ok(()),
+            Committed::Otherwise(Some(newer)) => newer,
+            Committed::Taken => pending.stored,
+        };
         match charge(cx, write, new, &quota)? {
-            Some(tree) => charged = tree,
+            Some(again) => pending = again,
             None => return Ok(()),
+        }
+    }
+
+    let mut earlier = lock(&write.request.charges);
+    for (resource, amount) in &pending.amounts {
+        let id = charge_id(&pending.stored, write, resource);
+        let total = earlier.entry(id).or_default();
+        *total = total.saturating_add(amount.nano());
+    }
+    Ok(())
+}
+
+fn charge_id(quota: &Object, write: &Write<'_>, resource: &str) -> [String; 3] {
+    [&**quota.key(), write.name, resource].map(str::to_owned)
+}
+
+/// Subtracts the charges of earlier attempts. Admission runs again when a write loses to another.
+fn subtract_earlier(requested: &mut Quantities, quota: &Object, write: &Write<'_>) {
+    let earlier = lock(&write.request.charges);
+    for (resource, amount) in requested {
+        if let Some(charged) = earlier.get(&charge_id(quota, write, resource)) {
+            *amount = amount.with_nano(amount.nano().saturating_sub(*charged).max(0));
         }
     }
 }
 
-/// Returns the quota with the write's usage added, or `None` if the write uses none of it.
-fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Result<Option<Tree>> {
+/// Returns the write's charge, or `None` if it uses none of the quota.
+fn charge(
+    cx: &Context,
+    write: &Write<'_>,
+    new: &Tree,
+    stored: &Arc<Object>,
+) -> Result<Option<Charge>> {
     let mut quota = stored.tree();
     let name = stored.name();
     let view = cx.view();
@@ -165,6 +230,7 @@ fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Resul
     if let Some(old) = write.old.filter(|old| scope::covers(&quota, write, old)) {
         usage::subtract(&mut requested, usage::of(&view, write, old));
     }
+    subtract_earlier(&mut requested, stored, write);
     requested.retain(|resource, amount| amount.nano() > 0 && hard.contains_key(resource));
     let status = quota.object_at(quota.root(), "status");
     let at = quota.object_at(status, "used");
@@ -178,7 +244,11 @@ fn charge(cx: &Context, write: &Write<'_>, new: &Tree, stored: &Object) -> Resul
         }
     }
     if exceeded.is_empty() {
-        return Ok((!requested.is_empty()).then_some(quota));
+        return Ok((!requested.is_empty()).then(|| Charge {
+            stored: stored.clone(),
+            charged: quota,
+            amounts: requested,
+        }));
     }
     let list = |of: &Quantities| {
         Vec::from_iter(exceeded.iter().map(|name| format!("{name}={}", of[*name]))).join(",")
