@@ -2,7 +2,7 @@
 
 use super::Builder;
 use crate::election::{self, Candidacy, IsSoleServer};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList;
+use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{
     ControlLoop, Leadership, MetricRecorder, Metrics, Observer, ReconcileEvent, Runner,
@@ -53,6 +53,8 @@ pub(crate) struct Components {
     pub(crate) is_sole_server: Option<IsSoleServer>,
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
+    /// Whether the embedder's cache of pods starts before its first use.
+    has_whole_pods: bool,
     #[cfg(any(feature = "controllers", feature = "scheduler"))]
     packing: Option<luthier_core::Packing>,
     observers: Vec<Observer>,
@@ -194,11 +196,10 @@ impl Builder {
         )
     }
 
-    /// Does nothing. Pods from [`informers`](crate::ControlPlane::informers) are always whole, and
-    /// the built-in loops always cache only the fields that they read.
-    #[deprecated(note = "pods from `ControlPlane::informers` are whole without it")]
-    #[doc(hidden)]
-    pub fn with_whole_pods(self) -> Self {
+    /// Starts the cache of whole pods in [`informers`](crate::ControlPlane::informers) with the
+    /// control plane. Otherwise it starts at its first use, and is empty until it is ready.
+    pub fn with_whole_pods(mut self) -> Self {
+        self.components.has_whole_pods = true;
         self
     }
 
@@ -342,6 +343,9 @@ impl Components {
         let informers = Informers::new(env.clone(), api.client(manager.clone()));
         #[cfg(any(feature = "controllers", feature = "scheduler"))]
         let informers = super::packed_kinds::pack(informers, self.packing);
+        if self.has_whole_pods {
+            informers.all::<Pod>(); // The factory keeps the cache.
+        }
         let mut tasks = Vec::from_iter(self.release_abandoned(env, api));
         let observer = combine(self.observers);
         let server = self.is_sole_server.unwrap_or_else(|| Arc::new(|| false));

@@ -169,6 +169,17 @@ fn embedder_gets_whole_pods_from_the_shared_informers() {
 }
 
 #[test]
+fn cache_of_whole_pods_is_filled_before_its_first_use_on_request() {
+    run(1, async |sim| {
+        let cluster = start(ControlPlane::builder(sim.env.clone()).with_whole_pods()).await;
+        deploy(&cluster).await;
+        assert!(has_pod(&cluster).await);
+
+        assert_eq!(cluster.informers().all::<Pod>().list().len(), 1);
+    });
+}
+
+#[test]
 fn standalone_controllers_impersonate_each_account_that_has_a_role() {
     run(1, async |sim| {
         let cluster = start(ControlPlane::builder(sim.env.clone()).without_controllers()).await;
