@@ -364,12 +364,13 @@ impl ProbeWorker {
             Duration::ZERO
         };
 
-        let waited = ended - self.allowed;
-        if waited >= EAGER_PERIOD {
-            return (cost * STEADY_PAUSE_FACTOR).clamp(STEADY_PAUSE, RESYNC_PERIOD);
+        if started - self.allowed < EAGER_PERIOD {
+            let waited = ended - self.allowed;
+            let shortest = (waited / 4).clamp(MIN_EAGER_PAUSE, MAX_EAGER_PAUSE);
+            (cost * EAGER_PAUSE_FACTOR).clamp(shortest, STEADY_PAUSE)
+        } else {
+            (cost * STEADY_PAUSE_FACTOR).clamp(STEADY_PAUSE, RESYNC_PERIOD)
         }
-        let shortest = (waited / 4).clamp(MIN_EAGER_PAUSE, MAX_EAGER_PAUSE);
-        (cost * EAGER_PAUSE_FACTOR).clamp(shortest, STEADY_PAUSE)
     }
 }
 

@@ -57,6 +57,22 @@ async fn successes_are_a_period_apart_unless_the_pod_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn change_of_the_pod_during_a_run_causes_another_right_after_it() {
+    let probe = json!({
+        "exec": {"command": ["sleep", "3"]},
+        "timeoutSeconds": 5, "periodSeconds": 60, "successThreshold": 3
+    });
+    let node = node_with_server(0, probe);
+    node.after(4.5).await;
+    node.update("a", |spec| spec["activeDeadlineSeconds"] = json!(600));
+
+    node.after(4.0).await;
+    assert_eq!(node.summary("a"), "Running c#0:runs");
+    node.after(1.5).await;
+    assert_eq!(node.summary("a"), "Running ready c#0:runs");
+}
+
+#[tokio::test(start_paused = true)]
 async fn liveness_probe_waits_for_the_first_start_of_a_later_container() {
     let node = TestNode::new(1, |runtime| {
         runtime.with_programs(|c| {
