@@ -150,6 +150,9 @@ fn client(services: Arc<Services>) -> Client {
                     json!({"kind": "Status", "status": "Failure", "code": code}),
                 ),
             };
+
+            // The watch event arrives first, so that the worker syncs once for both.
+            tokio::task::yield_now().await;
             let response = Full::new(bytes::Bytes::from(response.to_string()));
             Ok::<_, Infallible>(Response::builder().status(code).body(response).unwrap())
         }
@@ -265,6 +268,8 @@ impl ContainerRuntime for Services {
     }
 
     async fn view(&self, _: &str) -> Result<PodStatus> {
+        // As with a real runtime, tasks go on meanwhile, and their events cause only one more sync.
+        tokio::task::yield_now().await;
         Ok(lock(&self.world).view.clone())
     }
 

@@ -66,41 +66,49 @@ impl RestartPolicy {
 /// # Ok::<(), serde_json::Error>(())
 /// ```
 pub fn pod_containers(pod: &Pod) -> Vec<PodContainer<'_>> {
-    let Some(spec) = &pod.spec else {
-        return Vec::new();
-    };
-    let pod_container = |role, container| PodContainer {
-        role,
-        container: Cow::Borrowed(container),
-    };
-    let init = spec.init_containers.iter().flatten().map(|c| {
-        pod_container(
-            if is_sidecar(c) {
-                ContainerRole::Sidecar
-            } else {
-                ContainerRole::Init
-            },
-            c,
-        )
-    });
-    let main = spec
-        .containers
-        .iter()
-        .map(|c| pod_container(ContainerRole::Main, c));
-    let ephemeral = spec
-        .ephemeral_containers
-        .iter()
-        .flatten()
-        .map(|c| PodContainer {
-            role: ContainerRole::Ephemeral,
-            container: Cow::Owned(to_container(c)),
-        });
-    init.chain(main).chain(ephemeral).collect()
+    let ephemeral = ephemeral_containers(pod).map(PodContainer::ephemeral);
+    permanent_containers(pod).chain(ephemeral).collect()
 }
 
 /// Returns the pod's container with the given name.
 pub fn pod_container<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
-    pod_containers(pod).into_iter().find(|m| m.name() == name)
+    // The conversion of an ephemeral container is costly, so only the one that is wanted gets it.
+    let permanent = permanent_containers(pod).find(|c| c.name() == name);
+    permanent.or_else(|| {
+        let ephemeral = ephemeral_containers(pod).find(|c| c.name == name);
+        ephemeral.map(PodContainer::ephemeral)
+    })
+}
+
+/// Returns the init containers and sidecars, and then the main containers.
+fn permanent_containers(pod: &Pod) -> impl Iterator<Item = PodContainer<'_>> {
+    let spec = pod.spec.as_ref();
+    let init = spec
+        .and_then(|spec| spec.init_containers.as_deref())
+        .unwrap_or_default();
+    let main = spec.map_or(&[][..], |spec| &spec.containers);
+
+    let init = init.iter().map(|c| {
+        let role = if is_sidecar(c) {
+            ContainerRole::Sidecar
+        } else {
+            ContainerRole::Init
+        };
+        (role, c)
+    });
+    let main = main.iter().map(|c| (ContainerRole::Main, c));
+    init.chain(main).map(|(role, container)| PodContainer {
+        role,
+        container: Cow::Borrowed(container),
+    })
+}
+
+fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> {
+    let all = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.ephemeral_containers.as_deref());
+    all.unwrap_or_default().iter()
 }
 
 const RESTART_ALL_ACTION: &str = "RestartAllContainers";
@@ -114,6 +122,13 @@ pub(crate) fn can_restart_all(pod: &Pod) -> bool {
 }
 
 impl PodContainer<'_> {
+    fn ephemeral(container: &EphemeralContainer) -> Self {
+        Self {
+            role: ContainerRole::Ephemeral,
+            container: Cow::Owned(to_container(container)),
+        }
+    }
+
     /// Returns the container's name.
     pub fn name(&self) -> &str {
         &self.container.name
