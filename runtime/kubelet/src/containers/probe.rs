@@ -3,7 +3,7 @@
 
 use crate::{
     containers::network_check::{self, CheckError, Dialer, Origin, Purpose, excerpt},
-    lifecycle::probe_schedule::{ProbeType, seconds},
+    lifecycle::probe_schedule::{self, ProbeType},
     spec::environment::{Budget, ConfigError},
 };
 use k8s_openapi::{
@@ -69,7 +69,7 @@ pub(crate) async fn run_once(
     id: &ContainerId,
     probe: &Probe,
 ) -> Outcome {
-    let timeout = seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1));
+    let timeout = probe_schedule::timeout(probe);
     if let Some(exec) = &probe.exec {
         return match exec_command(exec, container) {
             Ok(command) => run_command(runtime, id, &command, timeout).await,

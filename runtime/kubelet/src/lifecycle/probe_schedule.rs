@@ -7,6 +7,10 @@
 //! at most one try later than at the best. Tries never overlap: they would queue up in a slow
 //! server, and make it fail a probe that it passes in Kubernetes.
 //!
+//! A request that has timed out may still occupy the server, so none follows it within a period.
+//! Instead one request is [left open](ProbeWorker::wants_open_request), whose response shows that a
+//! try is worthwhile again.
+//!
 //! Extra tries would defeat `successThreshold`, so they end with the first success. Further
 //! successes are a period apart, but for the runs that Kubernetes' syncs of the pod would add.
 //!
@@ -188,6 +192,8 @@ pub(crate) struct ProbeWorker {
     next_sync: MonotonicTime,
     /// The start and the end of the last run that has failed.
     last_failure: Option<Range<MonotonicTime>>,
+    /// The number of consecutive requests that have timed out.
+    timeouts: u32,
     /// The numbers of consecutive results that count. One of them is zero.
     successes: i32,
     failures: i32,
@@ -226,7 +232,7 @@ impl ProbeWorker {
 
         // Without extra tries, the startup probe might have passed only at its next run.
         let head_start = startup.map_or(Duration::ZERO, |startup| {
-            period(startup).max(seconds(startup.timeout_seconds, 1))
+            period(startup).max(timeout(startup))
         });
         let unseen = match probe_type {
             ProbeType::Liveness => RELIST_PERIOD + head_start,
@@ -247,6 +253,7 @@ impl ProbeWorker {
             next_tick: regular,
             next_sync: regular,
             last_failure: None,
+            timeouts: 0,
             successes: 0,
             failures: 0,
         }
@@ -255,6 +262,19 @@ impl ProbeWorker {
     /// Returns whether the probe may run before its time.
     pub(crate) fn accepts_try(&self, now: MonotonicTime) -> bool {
         self.is_waiting && now >= self.allowed
+    }
+
+    /// Returns whether the container waits for a server whose last request has timed out.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.is_waiting && self.timeouts > 0
+    }
+
+    /// Returns whether to send a request without a time limit now, and to try again at its response.
+    ///
+    /// That is so once after the server has stopped responding. One that listens before it accepts
+    /// is then Ready at once, and one that is only slow gets two more requests than in Kubernetes.
+    pub(crate) fn wants_open_request(&self) -> bool {
+        self.is_waiting && self.timeouts == 1
     }
 
     /// Returns whether a failure of the run that began at `started` causes an event.
@@ -285,11 +305,22 @@ impl ProbeWorker {
         if result == Some(false) {
             self.last_failure = Some(started..ended);
         }
+        let has_timed_out =
+            result == Some(false) && probe.exec.is_none() && ended - started >= timeout(probe);
+        self.timeouts = if has_timed_out {
+            self.timeouts.saturating_add(1)
+        } else {
+            0
+        };
 
         let was_waiting = self.is_waiting;
         let verdict = result.filter(|has_passed| self.count(probe, *has_passed, is_regular));
         if let Some(has_passed) = verdict {
             self.is_waiting = !has_passed;
+        }
+        if !was_waiting {
+            // The timeouts that made the container unready have had no open request.
+            self.timeouts = self.timeouts.min(1);
         }
 
         self.next = if !self.is_waiting {
@@ -297,6 +328,8 @@ impl ProbeWorker {
         } else if !was_waiting {
             // The sync that reports a container as unready probes it again.
             ended + MIN_EAGER_PAUSE
+        } else if has_timed_out {
+            self.regular.min(started + period(probe))
         } else if self.successes == 0 {
             self.regular.min(ended + self.pause(probe, started, ended))
         } else {
@@ -378,6 +411,10 @@ fn period(probe: &Probe) -> Duration {
     seconds(probe.period_seconds, 10).max(MIN_PERIOD)
 }
 
-pub(crate) fn seconds(value: Option<i32>, default: u64) -> Duration {
+pub(crate) fn timeout(probe: &Probe) -> Duration {
+    seconds(probe.timeout_seconds, 1).max(Duration::from_secs(1))
+}
+
+fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(value.map_or(default, |v| v.max(0) as u64))
 }

@@ -2,6 +2,8 @@
 //!
 //! Source: `pkg/kubelet/prober/prober_manager.go`.
 
+mod open_request;
+
 use super::{
     pod_sync::PodSync,
     worker::{Progress, TaskLink},
@@ -22,7 +24,10 @@ use crate::{
 use k8s_openapi::api::core::v1::Pod;
 use luthier_env::Env;
 use luthier_runtime::{ContainerId, ContainerRuntime, State};
+use open_request::OpenRequest;
 use std::{collections::BTreeMap, future::pending, ops::ControlFlow, pin::pin, sync::Arc};
+
+const OPEN_REQUEST_TIMEOUT_SECONDS: i32 = 3600;
 
 /// The services that run probes and report their failures.
 #[derive(Copy, Clone)]
@@ -111,9 +116,11 @@ impl ProbeTask {
     async fn run(&mut self, prober: Prober<'_>, link: &TaskLink) {
         // As in Kubernetes, a trigger that arrives during a run is kept for the next.
         let mut trigger = pin!(link.readiness_due.notified());
+        let mut open = OpenRequest::None;
         while !self.probe_type.is_final(self.result) {
             let is_triggered = luthier_env::select! {
                 () = prober.env.sleep_until(self.schedule.next) => false,
+                () = open.take_response() => false,
                 () = &mut trigger => true,
             };
             trigger.set(link.readiness_due.notified());
@@ -124,8 +131,14 @@ impl ProbeTask {
             }
 
             let before = self.result;
-            if Box::pin(self.run_once(prober, link)).await.is_break() {
+            let run = Box::pin(self.run_once(prober, link));
+            if open.beside(run).await.is_break() {
                 return;
+            }
+            if self.schedule.wants_open_request() {
+                open = self.open_request(prober, link).unwrap_or(OpenRequest::None);
+            } else if !self.schedule.is_unresponsive() {
+                open = OpenRequest::None;
             }
             if self.result != before && (self.result == Some(true) || before.is_some()) {
                 link.readiness_due.notify_waiters();
@@ -135,6 +148,19 @@ impl ProbeTask {
 
         // A sync that has not seen the result yet would start a task again that has ended.
         pending().await
+    }
+
+    /// Sends the probe's request without its time limit. The result does not count.
+    fn open_request<'a>(&self, prober: Prober<'a>, link: &TaskLink) -> Option<OpenRequest<'a>> {
+        let pod = link.handle.snapshot().held.pod()?.clone();
+        let container = pod_container(&pod, &self.container)?.container.into_owned();
+        let mut probe = self.probe_type.of(&container)?.clone();
+        probe.timeout_seconds = Some(OPEN_REQUEST_TIMEOUT_SECONDS);
+
+        let id = self.id.clone();
+        Some(OpenRequest::Waiting(Box::pin(async move {
+            run_once(prober.runtime, prober.dialer, &pod, &container, &id, &probe).await;
+        })))
     }
 
     /// Runs the probe, and reports its result if that has changed. Breaks if the probe is gone.

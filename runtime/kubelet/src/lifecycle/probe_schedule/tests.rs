@@ -90,8 +90,10 @@ impl Case {
         let age = age(self.truncated, self.truncated + begin);
         let mut worker = ProbeWorker::new(self.probe_type, &self.probe, startup, at(begin), age);
         let mut now = begin;
+        let mut response = None;
         loop {
-            let started = now.max(worker.next.0.as_millis() as u64);
+            let due = worker.next.0.as_millis() as u64;
+            let started = now.max(response.take_if(|at| *at <= due).unwrap_or(due));
             assert!(started + self.truncated >= millis(self.probe.initial_delay_seconds));
             let (has_passed, ended) = self.run(started, REDIAL_MILLIS);
             now = ended;
@@ -102,6 +104,22 @@ impl Case {
                 }
                 _ => {}
             }
+
+            if worker.wants_open_request() {
+                response = self.open_request(now);
+            } else if !worker.is_unresponsive() {
+                response = None;
+            }
+        }
+    }
+
+    /// Returns the time at which a request without a time limit gets its response.
+    fn open_request(&self, now: u64) -> Option<u64> {
+        let remaining = self.listens_at.saturating_sub(now);
+        match self.early {
+            Early::Dropped => Some(now + remaining.next_multiple_of(REDIAL_MILLIS)),
+            Early::Lost if remaining > 0 => None,
+            _ => Some(now + remaining),
         }
     }
 
@@ -186,7 +204,10 @@ impl Case {
             Early::Refused => pause,
             Early::Queued => pause + confirmation,
             Early::Dropped => pause + REDIAL_MILLIS + confirmation,
-            Early::Lost if self.probe.exec.is_none() => pause + timeout,
+            // Such a server cannot be told from one that still works on the lost requests.
+            Early::Lost if self.probe.exec.is_none() => {
+                millis(self.probe.period_seconds).max(timeout)
+            }
             // A command that hangs for more than a minute is left to its period.
             Early::Lost if is_late => millis(self.probe.period_seconds).max(timeout),
             Early::Lost => 1000 + timeout,
@@ -305,4 +326,25 @@ fn command_that_never_passes_is_tried_less_often_the_longer_it_takes() {
             "{runs_by_minute:?}"
         );
     }
+}
+
+#[test]
+fn server_that_is_too_slow_for_its_probe_gets_two_more_requests_than_periods() {
+    let probe = Probe::default();
+    let mut worker = ProbeWorker::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
+    let mut requests = 0;
+    let mut response = None;
+    let mut now = at(0);
+    while worker.next < at(600_000) {
+        let started = now.max(response.take().unwrap_or(worker.next));
+        now = started + Duration::from_secs(1);
+        worker.record(&probe, Some(false), started, now);
+        requests += 1;
+        if worker.wants_open_request() {
+            response = Some(now + Duration::from_secs(5));
+            requests += 1;
+        }
+    }
+
+    assert!((60..=62).contains(&requests), "{requests}");
 }
