@@ -14,6 +14,11 @@ impl<T> Mailbox<T> {
         lock(&self.0).push(message);
     }
 
+    /// Returns the first result of `select` for a message that has not been taken.
+    pub(crate) fn find_map<R>(&self, select: impl FnMut(&T) -> Option<R>) -> Option<R> {
+        lock(&self.0).iter().find_map(select)
+    }
+
     /// Removes and returns all messages, the oldest first.
     pub(crate) fn take(&self) -> Vec<T> {
         std::mem::take(&mut *lock(&self.0))

@@ -21,7 +21,15 @@ pub(crate) struct WorkerHandle {
 
 impl WorkerHandle {
     pub(crate) fn snapshot(&self) -> Snapshot {
-        lock(&self.snapshot).clone()
+        let mut snapshot = lock(&self.snapshot).clone();
+
+        // The cache has lost the version at which the pod rests, and its sync may wait for a slot.
+        if matches!(snapshot.held, HeldPod::Resting { .. })
+            && let Some(pod) = self.requests.find_map(WorkerRequest::superseded)
+        {
+            snapshot.held = HeldPod::Synced(pod);
+        }
+        snapshot
     }
 
     /// Replaces the snapshot, and returns the previous one. Only the worker calls this.
@@ -39,6 +47,15 @@ pub(crate) enum WorkerRequest {
     Superseded(Arc<Pod>),
     /// The cache has delivered the pod with this resourceVersion.
     Delivered(u64),
+}
+
+impl WorkerRequest {
+    fn superseded(&self) -> Option<Arc<Pod>> {
+        match self {
+            Self::Superseded(pod) => Some(pod.clone()),
+            Self::Terminate(_) | Self::Delivered(_) => None,
+        }
+    }
 }
 
 /// The state that a worker has published.
@@ -96,5 +113,29 @@ impl HeldPod {
             Self::Synced(pod) => Some(pod),
             Self::Nothing | Self::Resting { .. } => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resting_pod_that_was_superseded_shows_its_last_version_before_the_next_sync() {
+        let handle = WorkerHandle::default();
+        let images = [].into();
+        handle.publish(Snapshot {
+            held: HeldPod::Resting { version: 1, images },
+            ..Snapshot::default()
+        });
+        assert!(handle.snapshot().held.pod().is_none());
+
+        let versions = [Arc::<Pod>::default(), Arc::default()];
+        for pod in &versions {
+            handle.requests.send(WorkerRequest::Superseded(pod.clone()));
+        }
+
+        let held = handle.snapshot().held;
+        assert!(Arc::ptr_eq(held.pod().unwrap(), &versions[0]));
     }
 }

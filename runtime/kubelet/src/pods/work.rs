@@ -15,7 +15,7 @@ use crate::{
     },
     lifecycle::actions::{PodActions, StartFailure},
     network::{self, mode},
-    spec::containers::pod_container,
+    spec::{containers::pod_container, uid_of},
     volumes,
 };
 use futures::TryFutureExt;
@@ -163,13 +163,16 @@ async fn steps(agent: &Agent, link: &TaskLink, input: &SetupInput) -> Result<(),
 
         let before = input.failures.get(&start.name);
         let done = context.start(&pod_container, start, before).await;
-        let awaits_hook = done.is_ok() && pod_container.post_start().is_some();
+        let has_started = done.is_ok();
         link.send(Progress::Started(Box::new(StartResult {
             container: start.name.clone(),
             image: pod_container.container.image.clone(),
             failure: done.err(),
         })));
-        if awaits_hook {
+        if !has_started {
+            // The next container's pull must not delay the report.
+            agent.pods.request_sync(uid_of(pod));
+        } else if pod_container.post_start().is_some() {
             break; // the containers after it start once the hook has returned
         }
     }
