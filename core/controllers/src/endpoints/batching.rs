@@ -1,7 +1,8 @@
 //! The pod changes that wake the endpoints controllers, and the batching of their writes.
 //!
 //! Under a backlog, new endpoints are held so that one write publishes several. The hold ends when
-//! another controller is about to report one of their pods as ready. A withdrawal is never held.
+//! another controller is about to report one of their pods as ready. A withdrawal waits only for
+//! the pause that any reconcile may have under a backlog.
 
 use super::backends::{self, addresses, has_managed_endpoints};
 use crate::{

@@ -32,6 +32,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 /// does not block all deletions.
 const MAX_FAILURE_TIME: Duration = Duration::from_secs(30);
 const MAX_FAILED_ROUNDS: u32 = 3;
+/// The pause between checks of an owner with so many dependents that their events do not queue it.
+const BLOCKED_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of patches that are prepared at once.
 const MAX_BATCH_PATCHES: usize = 256;
 
@@ -74,7 +76,7 @@ impl GarbageCollector {
             self.queue(keys).await;
             if dependents.iter().any(|d| self.kinds.is_blocking(d, &owner)) {
                 if dependents.len() > FEW_DEPENDENTS {
-                    return Ok(Next::After(LAG_INTERVAL));
+                    return Ok(Next::After(BLOCKED_INTERVAL));
                 }
                 return Ok(Next::Done);
             }
