@@ -410,14 +410,17 @@ fn is_edited(quota: &ResourceQuota) -> bool {
     wanted.ne(quota.status.iter().flat_map(|s| &s.hard).flatten())
 }
 
-/// Returns whether a pod has ended, or has moved to the scope `Terminating`.
+/// Returns whether a pod has ended, has shrunk, or has moved to the scope `Terminating`.
 fn pod_releases(old: Option<&TrimmedPod>, new: &TrimmedPod) -> bool {
     let has_deadline = |pod: &TrimmedPod| {
         let spec = pod.spec.as_ref();
         spec.is_some_and(|spec| spec.active_deadline_seconds.is_some())
     };
     let has_ended = is_terminal(new) && !old.is_some_and(is_terminal);
-    has_ended || old.is_some_and(|old| has_deadline(old) != has_deadline(new))
+    has_ended
+        || old.is_some_and(|old| {
+            has_deadline(old) != has_deadline(new) || usage::has_shrunk(old, new)
+        })
 }
 
 /// Returns whether a Service has changed its type.

@@ -44,7 +44,13 @@ impl Ledger {
 
         for (name, counted) in counts {
             let mut total = counted.nano();
-            if self.counted.is_some() {
+
+            // The first count of a resource is a recount too. Its cache may have synced late.
+            let was_counted = self
+                .counted
+                .as_ref()
+                .is_some_and(|all| all.contains_key(name));
+            if was_counted {
                 let reservation = self.reservations.get(name);
                 let unused = reservation.map_or(0, |r| r.unused(now));
                 total = total.max(used.get(name).map_or(0, nano).saturating_sub(unused));

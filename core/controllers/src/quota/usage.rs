@@ -104,6 +104,15 @@ pub(super) fn has_changed(old: &TrimmedPod, new: &TrimmedPod) -> bool {
         || differs(Side::Limits)
 }
 
+/// Returns whether an update of a pod lowers its usage of any resource.
+pub(super) fn has_shrunk(old: &TrimmedPod, new: &TrimmedPod) -> bool {
+    [Side::Requests, Side::Limits].into_iter().any(|side| {
+        let after = new.totals(Totals::QUOTA, side);
+        let mut before = old.totals(Totals::QUOTA, side).into_iter();
+        before.any(|(resource, was)| after.get(resource).copied().unwrap_or_default() < was)
+    })
+}
+
 /// Returns whether a pod matches all scopes of a quota.
 pub(crate) fn matches_scopes(quota: &ResourceQuotaSpec, pod: &TrimmedPod) -> bool {
     scopes(quota).all(|(scope, term)| in_scope(pod, scope, term))

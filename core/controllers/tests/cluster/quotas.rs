@@ -195,3 +195,45 @@ async fn release_passes_the_backlog_of_other_quotas() {
     cluster.sleep(2).await;
     assert_eq!(used(&cluster, "pods").await, "0");
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_releases_what_was_deleted_while_none_led() {
+    let cluster = FaultyCluster::idle(0).await;
+    let first_leader = cluster.run(Options::default());
+    let quota = json!({ "metadata": { "name": "all" }, "spec": { "hard": { "secrets": "2" } } });
+    cluster.create(QUOTAS, quota).await;
+    cluster.sleep(3).await;
+    cluster.create(SECRETS, named("a")).await;
+    first_leader.cancel();
+    cluster.sleep(1).await;
+    cluster.delete(SECRETS, "a").await;
+
+    // The quota's first reconcile comes before the cache of Secrets has synced.
+    cluster.faults(|faults| faults.latency = Some(Duration::from_millis(100)));
+    cluster.run(Options::default());
+    cluster.sleep(5).await;
+
+    assert_eq!(used(&cluster, "secrets").await, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_shrinks_is_released_although_another_takes_as_much() {
+    let cluster = start(json!({ "requests.cpu": "2" })).await;
+    let containers = |cpu: &str| {
+        let resources = json!({ "requests": { "cpu": cpu } });
+        json!({ "containers": [{ "name": "c", "image": "i", "resources": resources }] })
+    };
+    let sized =
+        |name: &str, cpu: &str| json!({ "metadata": { "name": name }, "spec": containers(cpu) });
+    cluster.create(PODS, sized("a", "1")).await;
+    cluster.sleep(1).await;
+
+    cluster.faults(|faults| faults.stale = Some("/pods"));
+    let smaller = json!({ "spec": containers("500m") });
+    cluster.patch(PODS, "a/resize", smaller).await;
+    cluster.create(PODS, sized("b", "500m")).await;
+    cluster.faults(|faults| faults.stale = None);
+    cluster.sleep(2).await;
+
+    assert_eq!(used(&cluster, "requests.cpu").await, "1");
+}

@@ -94,7 +94,7 @@ impl Admission for ResourceQuota {
         if charges(cx, review, new)?.is_empty() || review.is_dry_run() {
             return Ok(());
         }
-        reject_duplicate(cx, review).await?;
+        reject_duplicate(cx, review, new).await?;
 
         // Concurrent requests would all charge the first quota, and then find the second one full.
         let _turn = self.turns.wait(&cx.env, review.namespace).await?;
@@ -116,7 +116,7 @@ fn charges(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<Vec<Charge>> {
 }
 
 /// Fails a create whose name is taken as the store would, but before it is charged.
-async fn reject_duplicate(cx: &Context, write: &Write<'_>) -> Result<()> {
+async fn reject_duplicate(cx: &Context, write: &Write<'_>, new: &Tree) -> Result<()> {
     let Write {
         kind,
         namespace,
@@ -127,8 +127,11 @@ async fn reject_duplicate(cx: &Context, write: &Write<'_>) -> Result<()> {
         .view()
         .get(&kind.group, &kind.plural, namespace, name)
         .is_some();
-    // An apply or an update would go on to change that object.
-    if write.request.info.verb != "create" || !is_cached {
+    // An apply or an update would go on to change that object, and a version is rejected first.
+    let has_version = !new
+        .text(new.root(), &["metadata", "resourceVersion"])
+        .is_empty();
+    if write.request.info.verb != "create" || has_version || !is_cached {
         return Ok(());
     }
 

@@ -37,6 +37,19 @@ async fn create_of_a_taken_name_is_checked_against_the_quota_and_not_charged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn create_with_a_version_is_rejected_for_that_although_its_name_is_taken() {
+    let api = server().await;
+    quota(&api, "q", json!({"hard": {"pods": "9"}})).await;
+    let line = format!("POST {PODS}");
+    let mut pod = pod("a", json!({}));
+    expect(&api, ADMIN, &line, pod.clone(), 201).await;
+
+    pod["metadata"]["resourceVersion"] = "7".into();
+
+    expect(&api, ADMIN, &line, pod, 500).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn patch_that_loses_to_other_writes_is_charged_once() {
     let api = server().await;
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
