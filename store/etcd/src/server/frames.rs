@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use prost::Message;
 use std::{collections::VecDeque, task::Poll};
@@ -75,6 +75,18 @@ pub(super) fn many<T: Message>(
         }
     });
     respond(HeaderMap::new(), frames)
+}
+
+/// Ends a stream early with the status that `cause` returns.
+pub(super) fn until(body: Body, cause: impl Future<Output = Status> + Send + 'static) -> Body {
+    let frames = stream::unfold(Some((body, Box::pin(cause))), |open| async {
+        let (mut body, mut cause) = open?;
+        luthier_env::select! {
+            frame = body.frame() => Some((frame?, Some((body, cause)))),
+            status = &mut cause => Some((end(Err(status)), None)),
+        }
+    });
+    Body::new(StreamBody::new(frames.fuse()))
 }
 
 /// Builds the trailers frame with the gRPC status.

@@ -1,7 +1,7 @@
 //! The transport: TLS, HTTP/2 for gRPC, and HTTP/1.1 for probes and metrics.
 
 use super::{
-    ServerState, auth::AuthService, cluster::ClusterService, inflight::SMALL_MESSAGE_BYTES,
+    ServerState, auth::AuthService, cluster::ClusterService, frames, inflight::SMALL_MESSAGE_BYTES,
     kv::KvService, lease::LeaseService, maintenance::MaintenanceService, preface::PrefaceReader,
     unary::unary, watch,
 };
@@ -12,7 +12,7 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use http::{HeaderValue, header::CONTENT_TYPE};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
@@ -49,6 +49,13 @@ const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Bytes accepted beyond the request limit, so that a slightly larger request gets etcd's error
 /// instead of the transport's.
 pub(super) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The calls whose streams last until their client leaves.
+const ENDLESS_CALLS: [&str; 3] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/grpc.health.v1.Health/Watch",
+];
 
 /// The set of endpoints that a listener serves.
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -165,7 +172,11 @@ async fn serve_connection(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
-    let connection = builder.serve_connection(TokioIo::new(socket.clone()), Router(services));
+    let router = Router {
+        services,
+        closing: closing.clone(),
+    };
+    let connection = builder.serve_connection(TokioIo::new(socket.clone()), router);
     let mut driver = streams.drive(connection, socket);
     let done = luthier_env::select! {
         done = &mut driver => done,
@@ -183,7 +194,22 @@ type HttpResponse = http::Response<Body>;
 pub(super) type ResponseFuture = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
 /// The hyper service that routes each request to its handler.
-struct Router(Arc<Services>);
+struct Router {
+    services: Arc<Services>,
+    closing: Cancel,
+}
+
+/// Ends a stream at the shutdown. grpc-go reports one that is cut after a GOAWAY as an unknown error,
+/// after which etcd's client does not resume.
+fn until_shutdown(body: Body, closing: Cancel) -> Body {
+    if body.is_end_stream() {
+        return body;
+    }
+    frames::until(body, async move {
+        closing.cancelled().await;
+        Status::unavailable("etcdserver: server stopped")
+    })
+}
 
 impl hyper::service::Service<http::Request<Incoming>> for Router {
     type Response = HttpResponse;
@@ -193,9 +219,9 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
     /// Boxes each kind of call separately. One future for all would be kilobytes to allocate and
     /// copy.
     fn call(&self, request: http::Request<Incoming>) -> ResponseFuture {
-        let core = self.0.core.clone();
+        let core = self.services.core.clone();
         let grpc = request.headers().get(CONTENT_TYPE);
-        if self.0.mode == ListenerMode::Probes
+        if self.services.mode == ListenerMode::Probes
             || !grpc.is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"))
         {
             return Box::pin(async move { Ok(core.probe(request.uri()).await) });
@@ -206,10 +232,16 @@ impl hyper::service::Service<http::Request<Incoming>> for Router {
             Some("DeleteRange") => unary(core, request, |kv, r| kv.delete_range(r)),
             Some("Txn") => unary(core, request, |kv, r| kv.txn(r)),
             _ => {
-                let services = self.0.clone();
-                Box::pin(
-                    async move { Ok(core.require_leader(request, |r| services.dispatch(r)).await) },
-                )
+                let services = self.services.clone();
+                let is_endless = ENDLESS_CALLS.contains(&request.uri().path());
+                let closing = is_endless.then(|| self.closing.clone());
+                Box::pin(async move {
+                    let response = core.require_leader(request, |r| services.dispatch(r)).await;
+                    Ok(match closing {
+                        Some(closing) => response.map(|body| until_shutdown(body, closing)),
+                        None => response,
+                    })
+                })
             }
         }
     }

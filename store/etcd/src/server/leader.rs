@@ -3,9 +3,7 @@
 
 use super::{ServerState, frames};
 use crate::status::NO_LEADER;
-use futures::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, Request, Response};
-use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Body as _;
 use std::{sync::Arc, time::Duration};
 use tonic::{Status, body::Body};
@@ -29,26 +27,14 @@ impl ServerState {
         }
         handle(request).await.map(|body| {
             if required && !body.is_end_stream() {
-                self.clone().until_leader_is_lost(body)
+                frames::until(body, self.clone().leader_lost())
             } else {
                 body
             }
         })
     }
 
-    fn until_leader_is_lost(self: Arc<Self>, body: Body) -> Body {
-        let lost = Box::pin(self.leader_lost());
-        let frames = stream::unfold(Some((body, lost)), |open| async {
-            let (mut body, mut lost) = open?;
-            luthier_env::select! {
-                frame = body.frame() => Some((frame?, Some((body, lost)))),
-                () = &mut lost => Some((frames::end(Err(NO_LEADER.into())), None)),
-            }
-        });
-        Body::new(StreamBody::new(frames.fuse()))
-    }
-
-    async fn leader_lost(self: Arc<Self>) {
+    async fn leader_lost(self: Arc<Self>) -> Status {
         let mut missed = 0;
         while missed < MAX_MISSED_CHECKS {
             self.env.sleep(CHECK_INTERVAL).await;
@@ -58,6 +44,7 @@ impl ServerState {
                 missed + 1
             };
         }
+        NO_LEADER.into()
     }
 
     pub(super) fn needs_leader(&self, metadata: &HeaderMap) -> bool {

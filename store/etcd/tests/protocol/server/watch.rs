@@ -62,6 +62,19 @@ fn watch(key: &'static str) -> WatchCreateRequest {
 }
 
 #[tokio::test]
+async fn shutdown_ends_a_stream_with_the_status_after_which_clients_resume() {
+    let server = serve(ServerOptions::default()).await;
+    let mut stream = WatchStream::open(&server).await;
+    stream.create(watch("a")).await;
+
+    drop(server);
+
+    let status = stream.responses.message().await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+    assert_eq!(status.message(), "etcdserver: server stopped");
+}
+
+#[tokio::test]
 async fn watches_on_one_stream_are_separated_by_id() {
     let s = serve(ServerOptions::default()).await;
     let now = s.put("a", "0").await;
