@@ -63,7 +63,6 @@ mod compat;
 pub mod confine;
 mod container;
 mod error;
-mod facility;
 mod feature;
 mod hints;
 mod image;
@@ -108,7 +107,6 @@ pub use container::{
     NO_GRACE, Propagation, Resources, SeLinux, Seccomp, User,
 };
 pub use error::{Error, ErrorKind, ImageFailure, Result};
-pub use facility::Facility;
 pub use feature::Feature;
 pub use hints::HintBroadcaster;
 pub use image::{
@@ -124,7 +122,8 @@ pub use process::{
 };
 pub use router::Router;
 pub use runtime::{
-    Capabilities, ContainerRuntime, ContainerRuntimeExt, Handler, NetworkOwner, RuntimeStatus,
+    Capabilities, ContainerRuntime, ContainerRuntimeExt, Facility, Handler, NetworkOwner,
+    RuntimeStatus,
 };
 pub use sandbox::{Dns, IdRange, PortMapping, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
 #[cfg(feature = "process")]

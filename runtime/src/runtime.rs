@@ -1,9 +1,13 @@
 //! The [`ContainerRuntime`] trait and the description of a runtime's capabilities.
 
+mod facility;
+
+pub use facility::Facility;
+
 use crate::{
-    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Facility, Feature, Hint,
-    ImageService, MappedIds, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result,
-    Sandbox, SandboxConfig, SandboxId, Session, StreamRequest,
+    ContainerConfig, ContainerId, Error, ErrorKind, ExecOutput, Feature, Hint, ImageService,
+    MappedIds, MemoryDisk, PodAccounting, PodStats, PodStatus, Resources, Result, Sandbox,
+    SandboxConfig, SandboxId, Session, StreamRequest,
 };
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
@@ -292,7 +296,7 @@ pub struct Capabilities {
     pub node_network: bool,
     /// Whether `host:` programs run as the agent's user, whatever ID a pod gives for that user.
     pub fixed_host_user: bool,
-    pub(crate) unused_facilities: BTreeSet<Facility>,
+    unused_facilities: BTreeSet<Facility>,
 }
 
 impl Capabilities {

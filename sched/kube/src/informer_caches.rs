@@ -1,6 +1,6 @@
 //! The informer caches that the scheduler reads.
 
-use crate::{Profiles, device_binding::DeviceCaches, workloads::Workloads};
+use crate::{device_binding::DeviceCaches, workloads::Workloads};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::Resource;
 use luthier_env::Env;
@@ -31,14 +31,14 @@ pub(crate) struct InformerCaches {
 }
 
 impl InformerCaches {
-    pub(crate) fn new(informers: &Informers, profiles: &Profiles) -> Self {
+    pub(crate) fn new(informers: &Informers, has_extenders: bool, has_pod_groups: bool) -> Self {
         Self {
             pods: informers.all(),
-            whole_pods: profiles.has_extenders().then(|| informers.all()),
+            whole_pods: has_extenders.then(|| informers.all()),
             nodes: informers.all(),
             claims: informers.all(),
             volumes: informers.all(),
-            groups: profiles.pod_groups().then(|| informers.optional()),
+            groups: has_pod_groups.then(|| informers.optional()),
             devices: DeviceCaches::new(informers),
             workloads: Workloads {
                 services: informers.all(),

@@ -82,7 +82,8 @@ impl Scheduling {
         informers: &Informers,
         profiles: Profiles,
     ) -> Self {
-        let caches = InformerCaches::new(informers, &profiles);
+        let caches =
+            InformerCaches::new(informers, profiles.has_extenders(), profiles.pod_groups());
         Self {
             executor: Arc::new(Executor::new(env, client, caches, profiles)),
             wakeup: Arc::default(),

@@ -47,8 +47,8 @@ async fn inherited_volume_is_never_both_released_and_to_be_deleted() {
     let policy = |name| json!({"spec": {"persistentVolumeReclaimPolicy": name}});
 
     let refusal = patch(&api, &status, released.clone(), 403).await;
-    let remedy = "`kubectl label persistentvolumes disk luthier.dev/inherited-`";
-    assert!(refusal["message"].as_str().unwrap().contains(remedy));
+    let remedy = format!("`kubectl label persistentvolumes disk {LABEL}-`");
+    assert!(refusal["message"].as_str().unwrap().contains(&remedy));
 
     patch(&api, VOLUME, policy("Retain"), 200).await;
     patch(&api, &status, released, 200).await;

@@ -1,6 +1,6 @@
 //! The parts of the machine that a runtime and its containers rely on.
 
-use crate::Capabilities;
+use super::Capabilities;
 
 /// A part of the machine that a runtime or its containers may [use](Capabilities::uses). The agent
 /// provides and monitors only those that are in use.
