@@ -147,7 +147,7 @@ impl ProbeTask {
         }
 
         // A sync that has not seen the result yet would start a task again that has ended.
-        pending().await
+        pending::<()>().await;
     }
 
     /// Sends the probe's request without its time limit. The result does not count.

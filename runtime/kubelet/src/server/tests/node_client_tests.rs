@@ -6,23 +6,25 @@ use super::{
 };
 use k8s_openapi::api::authentication::v1::UserInfo;
 use kube::Client;
+use luthier_env::Cancel;
 use luthier_runtime::{Command, SessionPeer};
 use std::{convert::Infallible, future::ready};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 /// An exec of another node, with both of its ends.
 struct Exec {
     node: TestNode,
     socket: WebSocketStream<TokioIo<Upgraded>>,
     process: SessionPeer,
-    /// The result of each SubjectAccessReview.
-    is_allowed: watch::Sender<bool>,
+    /// Makes each later SubjectAccessReview deny the node.
+    revocation: Cancel,
 }
 
 async fn start_exec() -> Exec {
-    let (is_allowed, decision) = watch::channel(true);
+    let revocation = Cancel::new();
+    let revoked = revocation.clone();
     let reviews = tower::service_fn(move |_: Request<kube::client::Body>| {
-        let review = json!({ "spec": {}, "status": { "allowed": *decision.borrow() } });
+        let review = json!({ "spec": {}, "status": { "allowed": !revoked.is_cancelled() } });
         ready(Ok::<_, Infallible>(Response::new(review.to_string())))
     });
 
@@ -43,7 +45,7 @@ async fn start_exec() -> Exec {
         node,
         socket,
         process: processes.recv().await.unwrap(),
-        is_allowed,
+        revocation,
     }
 }
 
@@ -84,7 +86,7 @@ async fn open_exec_of_a_node_is_closed_within_ten_seconds_of_its_revocation() {
     let input = exec.process.input.recv().await;
     assert!(matches!(input, Some(Command::Data(_))));
 
-    exec.is_allowed.send_replace(false);
+    exec.revocation.cancel();
     let closed = async { while let Some(Ok(_)) = exec.socket.next().await {} };
     let limit = Duration::from_secs(10);
     exec.node.env.timeout(limit, closed).await.unwrap();
