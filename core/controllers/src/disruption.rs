@@ -3,6 +3,7 @@
 //!
 //! Source: `pkg/controller/disruption/disruption.go`.
 
+mod replacements;
 mod stale_target;
 
 use crate::{
@@ -34,6 +35,7 @@ use luthier_kube::{
     controller_of, key_of,
 };
 use luthier_macros::async_impl;
+use replacements::CountedPods;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The time within which an evicted pod must start terminating, or it counts as healthy again.
@@ -61,6 +63,7 @@ pub(crate) struct DisruptionController {
     pub(crate) writer: Writer,
     pub(crate) recorder: Recorder,
     pub(crate) pacing: Pacing,
+    pub(crate) counted: CountedPods,
 }
 
 #[async_impl]
@@ -131,6 +134,7 @@ impl DisruptionController {
 
     async fn sync_budget(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(budget) = self.budgets.get(key) else {
+            self.counted.forget(key);
             return Ok(Next::Done);
         };
         let pods = self.pods.selected_by(&*budget);
@@ -142,13 +146,17 @@ impl DisruptionController {
             Ok(i32::try_from(pods.len()).unwrap_or(i32::MAX))
         };
         let (status, requeue_at) = match &scale {
-            Ok(expected) => status(&budget, &pods, *expected, at),
+            Ok(expected) => {
+                let current = self.counted.without_replaced(&budget, &pods);
+                status(&current, &pods, *expected, at)
+            }
             Err(e) => (failed_status(&budget, e, at), None),
         };
         if Some(status.current_healthy) > budget.status.as_ref().map(|s| s.current_healthy) {
             self.pacing.publish_endpoints(cx, &pods).await;
         }
-        if budget.status.as_ref() != Some(&status) {
+        let is_changed = budget.status.as_ref() != Some(&status);
+        if is_changed {
             // An eviction may have updated the status in the meantime. The write then fails with a
             // conflict, and the status is recomputed.
             let version = budget.metadata.resource_version.clone();
@@ -174,6 +182,11 @@ impl DisruptionController {
             // The budget is misconfigured, and its status reports that.
             Err(_) => return Ok(Next::After(SCALE_RETRY_DELAY)),
             Ok(_) => {}
+        }
+
+        // Only a write proves that the cached budget lacked no eviction.
+        if is_changed || !self.counted.has(key) {
+            self.counted.record(key, &pods);
         }
         Ok(match requeue_at.and_then(|t| until(t, at)) {
             Some(wait) => Next::After(wait),

@@ -338,6 +338,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             cx,
             runner,
             DisruptionController {
+                counted: Default::default(),
                 budgets: i.all(),
                 pods: i.all(),
                 deployments: i.all(),

@@ -4,6 +4,7 @@
 mod accounts;
 mod attachments;
 mod autoscaling;
+mod budgets;
 mod cascading_deletion;
 mod endpoints;
 mod faults;

@@ -19,7 +19,7 @@ use luthier_object::{
     tree::Tree,
     wire::protobuf,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 const BUDGETS: (&str, &str, &str) = ("policy", "v1", "poddisruptionbudgets");
 /// More entries than this in `status.disruptedPods` mean that no controller maintains the budget.
@@ -125,12 +125,24 @@ impl Handler for Evictor {
     }
 }
 
+/// Returns the time for a pod's entry in `disruptedPods`. It is always after the pod's creation, so
+/// that the controller never takes the evicted pod for a successor with the same name.
+fn eviction_time(pod: &Tree, now: &str) -> String {
+    let created = pod.text(pod.root(), &["metadata", "creationTimestamp"]);
+    let created: jiff::Timestamp = created.parse().unwrap_or_default();
+    let earliest = created
+        .checked_add(Duration::from_secs(1))
+        .unwrap_or(created);
+    earliest.max(now.parse().unwrap_or_default()).to_string()
+}
+
 /// Takes one disruption from the budget, or rejects the eviction.
 async fn spend(budget: &Call, pod: &Tree, dry_run: bool) -> Result<()> {
     let name = budget.name();
     let at = pod.path(&["metadata", "name"]).and_then(|at| pod.str(at));
     let evicted = at.unwrap_or_default().into_owned();
     let now = budget.cx.time();
+    let evicted_at = eviction_time(pod, &now);
     let ready = is_ready(pod);
     let change = |tree: &mut Tree| -> Result<()> {
         let number = |tree: &Tree, path: &[&str]| {
@@ -191,7 +203,7 @@ async fn spend(budget: &Call, pod: &Tree, dry_run: bool) -> Result<()> {
             );
         }
         tree.set(status, "disruptionsAllowed", allowed - 1);
-        tree.set(disrupted, &evicted, &now);
+        tree.set(disrupted, &evicted, &evicted_at);
         if allowed == 1 {
             let values = [
                 ("status", "False"),
