@@ -43,6 +43,8 @@ mod error;
 #[doc(hidden)]
 pub mod inherited;
 #[doc(hidden)]
+pub mod local_path;
+#[doc(hidden)]
 pub mod name;
 #[doc(hidden)]
 pub mod pod;

@@ -15,9 +15,8 @@ mod volume;
 
 pub(crate) use class::StorageClassInstaller;
 pub use directories::LocalDirectories;
+use luthier_apimachinery::local_path::PROVISIONER;
 pub(crate) use provisioner::Provisioner;
 
 /// The name of the control plane's two local-path controllers.
 pub(crate) const CONTROLLER_NAME: &str = "local-path-provisioner";
-/// The `provisioner` value of the StorageClasses that this module serves.
-const PROVISIONER: &str = "rancher.io/local-path";

@@ -203,6 +203,26 @@ fn seen_revision(env: &Env, data: &DataDir) -> Revision {
     Revision(revision.unwrap_or(0))
 }
 
+/// Returns whether an earlier server in `data` has served the cluster of `state`.
+fn has_served(env: &Env, data: &DataDir, state: &State) -> bool {
+    // Earlier releases recorded no position, and a restore removes it.
+    let Some(position) = ClusterGuard::saved_in(env, data.path()).position() else {
+        let traces = [CLUSTER_ID_FILE, "kubeconfig"];
+        return traces
+            .iter()
+            .any(|name| DataDir::has_own(data.path(), name));
+    };
+    cluster_uid(state).as_deref() == position.split(';').next()
+}
+
+/// Returns the UID of the namespace `default`, by which a position names its cluster.
+fn cluster_uid(state: &State) -> Option<String> {
+    let key = KeyRange::one("/registry/core/namespaces/default");
+    let found = state.range(&RangeRequest::new(key)).ok()?;
+    let namespace: serde_json::Value = serde_json::from_slice(&found.kvs.first()?.value).ok()?;
+    namespace["metadata"]["uid"].as_str().map(str::to_owned)
+}
+
 fn has_key_below(state: &State, prefix: &'static str) -> bool {
     let keys = RangeRequest::new(KeyRange::prefix(prefix)).with_limit(1);
     state.range(&keys).is_ok_and(|found| found.count > 0)
@@ -221,6 +241,7 @@ async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, 
     let [store, keys] = ["store", "pki"].map(|name| data.join(name));
     let has_api_objects = has_key_below(&state, "/registry/core/");
     let status = state.status();
+    let has_served = has_served(env, &data, &state);
 
     // Restore under another name first: a server would treat a partial store as a new one.
     let staging = data.join("store.luthier.new");
@@ -230,9 +251,7 @@ async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, 
 
     // From here on, a restore that is interrupted leaves a directory that misses its store.
     Choice::Raft.record(&data)?;
-    let has_served =
-        [CLUSTER_ID_FILE, "kubeconfig"].map(|name| DataDir::has_own(data.path(), name));
-    data.expect_rival(has_served.contains(&true))?;
+    data.expect_rival(has_served)?;
     remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
     remove_file(&data.join(POSITION_FILE))?;
     if has_api_objects {

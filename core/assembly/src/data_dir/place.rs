@@ -153,11 +153,13 @@ impl DataDir {
         if let Some(original) = copy_of.as_ref().filter(|_| is_member) {
             copy::check_replaces(&self.path, original)?;
         } else if let Some(original) = &copy_of {
-            // A move to another disk looks like a copy, but leaves no original.
+            // A move to another disk looks like a copy whose original is out of sight.
             if copy::find_original(&self.path, original).is_some() {
                 record.suspect(Rival::Likely);
             } else if read_id(&original.path.join("id")).is_err() {
                 record.suspect(Rival::Possible);
+            } else {
+                record.suspect(Rival::Unlikely);
             }
         }
         if copy_of.is_some() || self.moved_from.is_some() {

@@ -6,7 +6,10 @@
 use super::store::failed;
 use crate::{DataDir, Defaults, Error, ErrorKind, data_dir::Rival};
 use futures::{StreamExt, TryStreamExt, stream};
-use luthier_apimachinery::inherited::{LABEL, SNAPSHOT_RESOURCES};
+use luthier_apimachinery::{
+    inherited::{Hold, LABEL, SNAPSHOT_APIS},
+    local_path,
+};
 use luthier_object::tree::Tree;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
 use std::collections::BTreeSet;
@@ -14,7 +17,7 @@ use std::collections::BTreeSet;
 const VOLUMES: (&str, &str) = ("core", "persistentvolumes");
 const CLAIMS: (&str, &str) = ("core", "persistentvolumeclaims");
 const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
-const LOCAL_PROVISIONERS: [&str; 2] = ["rancher.io/local-path", "kubernetes.io/no-provisioner"];
+const LOCAL_PROVISIONERS: [&str; 2] = [local_path::PROVISIONER, "kubernetes.io/no-provisioner"];
 const MAX_PARALLEL_WRITES: usize = 64;
 
 struct StoredObject {
@@ -26,6 +29,11 @@ struct StoredObject {
 impl StoredObject {
     fn text(&self, path: &[&str]) -> String {
         self.tree.text(self.tree.root(), path).into_owned()
+    }
+
+    fn hold(&self) -> Option<Hold> {
+        let value = self.tree.path(&["metadata", "labels", LABEL])?;
+        Some(Hold::of(&self.tree.str(value)?))
     }
 }
 
@@ -39,41 +47,60 @@ pub(crate) async fn protect(
     let Some(rival) = data.rival()? else {
         return Ok(());
     };
-    let inherited = if is_shared {
-        Vec::new()
-    } else {
-        list(store).await?
-    };
-    let plurals = BTreeSet::from_iter(inherited.iter().map(|object| object.plural));
-    let plurals = Vec::from_iter(plurals).join(",");
-
-    if inherited.is_empty() {
-        // Nothing is at risk.
-    } else if rival == Rival::Possible && Defaults::of(data.path())? < Defaults::V0_1_2 {
-        warn!(
-            "this server was copied or restored, and uses the CSI volumes of its original. If that \
-             still runs, stop this server before its drivers change or delete those disks"
-        );
-    } else {
-        match label(store, inherited).await {
-            Ok(()) => warn!(
-                "this server was copied or restored, so it neither uses nor deletes the CSI volumes \
-                 and snapshots of its original. Once that is gone for good, run `kubectl label \
-                 {plurals} --all -A {LABEL}-`"
-            ),
-            // Only a running server can free space. Its next start tries again.
-            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => {
-                warn!("the CSI volumes of this server's original are not protected: {error}");
-                return Ok(());
-            }
-            Err(error) => return Err(failed(ErrorKind::Store, "write")(error)),
-        }
+    if !is_shared {
+        let hold = match rival {
+            Rival::Unlikely => Hold::Deletion,
+            // The recoveries of those releases bring their pods back without a further command.
+            Rival::Possible if Defaults::of(data.path())? < Defaults::V0_1_2 => Hold::Deletion,
+            Rival::Possible | Rival::Likely => Hold::Everything,
+        };
+        hold_all(store, hold).await?;
     }
 
     if let Err(error) = data.forget_rival() {
         warn!("the next start will take all CSI volumes for inherited ones: {error}");
     }
     Ok(())
+}
+
+async fn hold_all(store: &dyn Store, hold: Hold) -> Result<(), Error> {
+    let mut inherited = list(store).await?;
+    let plurals = BTreeSet::from_iter(inherited.iter().map(|object| object.plural));
+    let plurals = Vec::from_iter(plurals).join(",");
+    inherited.retain(|object| object.hold() < Some(hold));
+    if inherited.is_empty() {
+        return Ok(());
+    }
+
+    let labelled = label_despite_alarm(store, inherited, hold).await;
+    labelled.map_err(unprotected)?;
+
+    let effect = match hold {
+        Hold::Deletion => {
+            "this server may be a copy, so it deletes none of the CSI volumes and snapshots that it \
+             came with. Its pods do use them: if its original still runs, stop one of the two"
+        }
+        Hold::Everything => {
+            "this server was copied or restored, so it neither uses nor deletes the CSI volumes and \
+             snapshots of its original"
+        }
+    };
+    warn!(
+        "{effect}. Once the original is gone for good, run `kubectl label {plurals} --all -A {LABEL}-`"
+    );
+    Ok(())
+}
+
+fn unprotected(error: luthier_store::Error) -> Error {
+    if *error.kind() != luthier_store::ErrorKind::NoSpace {
+        return failed(ErrorKind::Store, "write")(error);
+    }
+    let text = format!(
+        "this server may be a copy, and has no room for the labels that protect the CSI volumes of \
+         its original ({error}): if the disk is full, free some space. Otherwise start with \
+         a larger `with_quota_bytes`, disarm the store's alarm and restart"
+    );
+    Error::message(ErrorKind::Store, text)
 }
 
 /// Returns the objects through which a CSI driver can reach data that the original has too.
@@ -95,8 +122,11 @@ async fn list(store: &dyn Store) -> Result<Vec<StoredObject>, Error> {
         found.extend(claims);
     }
 
-    for resource in SNAPSHOT_RESOURCES {
-        found.extend(read(store, resource).await?);
+    for api in SNAPSHOT_APIS {
+        let mut requests = read(store, (api.group, api.requests)).await?;
+        requests.retain(|request| request.text(&["status", api.content_field]).is_empty());
+        found.extend(requests);
+        found.extend(read(store, (api.group, api.contents)).await?);
     }
     Ok(found)
 }
@@ -121,14 +151,30 @@ async fn read(
     Ok(listed.kvs.into_iter().filter_map(parse).collect())
 }
 
+/// Labels objects even under the NOSPACE alarm, which only a running server would let a user disarm.
+async fn label_despite_alarm(
+    store: &dyn Store,
+    all: Vec<StoredObject>,
+    hold: Hold,
+) -> luthier_store::Result<()> {
+    let is_raised = store.status().await?.no_space;
+    let Some(quota) = store.quota().filter(|_| is_raised) else {
+        return label(store, all, hold).await;
+    };
+
+    quota.set_alarm(false).await?;
+    let labelled = label(store, all, hold).await;
+    labelled.and(quota.set_alarm(true).await)
+}
+
 /// Nothing else writes to the store yet, so no update conflicts.
-async fn label(store: &dyn Store, all: Vec<StoredObject>) -> luthier_store::Result<()> {
+async fn label(store: &dyn Store, all: Vec<StoredObject>, hold: Hold) -> luthier_store::Result<()> {
     let write = |StoredObject {
                      stored, mut tree, ..
                  }| {
         let metadata = tree.object_at(tree.root(), "metadata");
         let labels = tree.object_at(metadata, "labels");
-        tree.set(labels, LABEL, "true");
+        tree.set(labels, LABEL, hold.value());
         store.update(stored.key, stored.modified, tree.bytes())
     };
     let writes = Vec::from_iter(all.into_iter().map(write));

@@ -153,7 +153,8 @@ pub(super) fn configure(
         }
     });
     Ok(kubelet.locate_local_volumes(move |volume| {
-        if volume.labels().contains_key(inherited::LABEL) {
+        let label = volume.labels().get(inherited::LABEL);
+        if label.is_some_and(|value| inherited::Hold::of(value) == inherited::Hold::Everything) {
             let why = inherited::refusal("persistentvolumes", &volume.name_any());
             return Err(io::Error::other(why));
         }

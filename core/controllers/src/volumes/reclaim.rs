@@ -6,6 +6,7 @@ use super::{BOUND_BY_CONTROLLER, PersistentVolumeBinder, claim_of, volume_named_
 use crate::{error::Result, finalizers::ignore_obsolete};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
+use luthier_apimachinery::inherited;
 use luthier_core::Next;
 use luthier_kube::ObjectKey;
 use std::{sync::Arc, time::Duration};
@@ -31,6 +32,12 @@ fn policy(volume: &PersistentVolume) -> &str {
         .as_ref()
         .and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
     policy.unwrap_or("Retain")
+}
+
+/// Returns whether the API would reject the release, because the disk may be another cluster's.
+fn is_deletion_held(volume: &PersistentVolume) -> bool {
+    let is_inherited = volume.labels().contains_key(inherited::LABEL);
+    is_inherited && policy(volume) == "Delete" && !is_released(volume)
 }
 
 /// Returns an event's reason and message if nothing can carry out a volume's reclaim policy.
@@ -98,6 +105,11 @@ impl PersistentVolumeBinder {
     async fn reclaim(&self, volume: &PersistentVolume) -> Result<()> {
         match reclaim_failure(volume) {
             _ if phase(volume) == "Failed" => Ok(()),
+            None if is_deletion_held(volume) => {
+                let message = inherited::refusal("persistentvolumes", &volume.name_any());
+                self.recorder.warning(volume, "VolumeFailedDelete", message);
+                Ok(())
+            }
             None => self.set_phase(volume, "Released", None).await,
             Some((reason, message)) => {
                 self.set_phase(volume, "Failed", Some(message)).await?;

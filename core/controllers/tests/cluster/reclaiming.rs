@@ -55,6 +55,30 @@ async fn released_volume_fails_if_nothing_can_carry_out_its_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn inherited_volume_reports_its_held_deletion_and_is_released_without_its_label() {
+    const LABEL: &str = "luthier.dev/inherited";
+    let cluster = FaultyCluster::start(0).await;
+    let mut disk = volume("disk", "Delete");
+    disk["metadata"]["labels"] = json!({ LABEL: "usable" });
+    disk["metadata"]["annotations"] = json!({ "pv.kubernetes.io/provisioned-by": "example.com" });
+    cluster.create(VOLUMES, disk).await;
+    cluster.create(CLAIMS, claim("data")).await;
+    cluster.sleep(1).await;
+
+    cluster.delete(CLAIMS, "data").await;
+    cluster.sleep(600).await;
+    assert_eq!(phase(&cluster, VOLUMES, "disk").await, "Bound");
+    let events = json!(cluster.items("/api/v1/events").await).to_string();
+    let remedy = format!("kubectl label persistentvolumes disk {LABEL}-");
+    assert!(events.contains(&remedy), "{events}");
+
+    let unlabelled = json!({ "metadata": { "labels": null } });
+    cluster.patch(VOLUMES, "disk", unlabelled).await;
+    cluster.sleep(1).await;
+    assert_eq!(phase(&cluster, VOLUMES, "disk").await, "Released");
+}
+
+#[tokio::test(start_paused = true)]
 async fn second_volume_for_a_bound_claim_is_freed() {
     let cluster = FaultyCluster::start(0).await;
     cluster.create(VOLUMES, volume("first", "Retain")).await;

@@ -10,13 +10,14 @@
 //!
 //! A driver names a new disk after its claim's UID. So for a claim that was still unbound, it may
 //! return the disk that the original has got meanwhile, and that volume takes the claim's label.
+//! The same holds for a snapshot that had no content yet.
 
 use super::{forbidden, is_core, is_create, is_to};
 use crate::{
     extend::{Admission, Context, Reinvocation, Review},
     request::{Operation, Write},
 };
-use luthier_apimachinery::inherited::{LABEL, SNAPSHOT_RESOURCES, refusal};
+use luthier_apimachinery::inherited::{Hold, LABEL, SNAPSHOT_APIS, SnapshotApi, refusal};
 use luthier_macros::async_impl;
 use luthier_object::{status::Result, tree::Tree};
 
@@ -54,20 +55,20 @@ impl Admission for InheritedVolumes {
         new: Option<&mut Tree>,
         _: &mut Reinvocation,
     ) -> Result<()> {
-        if let Some(volume) = new.filter(|_| is_create(review) && is_volume(review))
-            && volume.path(&["spec", "csi"]).is_some()
-            && has_inherited_claim(cx, volume)
+        if let Some(object) = new.filter(|_| is_create(review))
+            && let Some(hold) = hold_of_request(cx, review, object)
+            && hold_of(object) < Some(hold)
         {
-            let metadata = volume.object_at(volume.root(), "metadata");
-            let labels = volume.object_at(metadata, "labels");
-            volume.set(labels, LABEL, "true");
+            let metadata = object.object_at(object.root(), "metadata");
+            let labels = object.object_at(metadata, "labels");
+            object.set(labels, LABEL, hold.value());
         }
         Ok(())
     }
 
     async fn validate(&self, cx: &Context, review: &Review<'_>, new: Option<&Tree>) -> Result<()> {
         let why = if let Some(name) = volume_changed_by(review, new)
-            && is_inherited_volume(cx, &name)
+            && hold_of_volume(cx, &name) == Some(Hold::Everything)
         {
             refusal(VOLUMES, &name)
         } else if let Some((plural, name)) = snapshot_erased_with_definition(cx, review) {
@@ -103,7 +104,7 @@ fn erases_inherited_data(write: &Write<'_>, new: Option<&Tree>) -> bool {
         return false;
     };
     let object = new.unwrap_or(old);
-    if !has_label(object) {
+    if hold_of(object).is_none() {
         return false;
     }
 
@@ -131,37 +132,47 @@ fn snapshot_erased_with_definition(
         .name
         .split_once('.')
         .filter(|_| deletes_definition(write))?;
-    let mut resources = SNAPSHOT_RESOURCES.into_iter();
-    let (group, plural) = resources.find(|resource| *resource == (group, plural))?;
+    let mut apis = SNAPSHOT_APIS.into_iter();
+    let api = apis.find(|api| api.group == group && api.contents == plural)?;
 
     let view = cx.view();
     let erased = view.resource(group, plural).iter().find(|content| {
         let content = content.tree();
-        has_label(&content) && is_erased_at_deletion(&content)
+        hold_of(&content).is_some() && is_erased_at_deletion(&content)
     });
-    erased.map(|content| (plural, content.name().to_owned()))
+    erased.map(|content| (api.contents, content.name().to_owned()))
 }
 
 fn is_erased_at_deletion(content: &Tree) -> bool {
     text(content, &["spec", "deletionPolicy"]) == "Delete"
 }
 
-fn has_inherited_claim(cx: &Context, volume: &Tree) -> bool {
-    let namespace = text(volume, &["spec", "claimRef", "namespace"]);
-    let name = text(volume, &["spec", "claimRef", "name"]);
+/// Returns the hold on the claim of a CSI volume, or on the snapshot of a content.
+fn hold_of_request(cx: &Context, write: &Write<'_>, object: &Tree) -> Option<Hold> {
+    let (group, plural, field) = match snapshot_api(write) {
+        Some(api) => (api.group, api.requests, api.request_field),
+        None if is_volume(write) && object.path(&["spec", "csi"]).is_some() => {
+            ("", CLAIMS, "claimRef")
+        }
+        None => return None,
+    };
+
+    let namespace = text(object, &["spec", field, "namespace"]);
+    let name = text(object, &["spec", field, "name"]);
     let view = cx.view();
-    let claim = view.get("", CLAIMS, &namespace, &name);
-    claim.is_some_and(|claim| has_label(&claim.tree()))
+    let request = view.get(group, plural, &namespace, &name)?;
+    hold_of(&request.tree())
 }
 
-fn is_inherited_volume(cx: &Context, name: &str) -> bool {
+fn hold_of_volume(cx: &Context, name: &str) -> Option<Hold> {
     let view = cx.view();
     let volume = view.get("", VOLUMES, "", name);
-    volume.is_some_and(|volume| has_label(&volume.tree()))
+    hold_of(&volume?.tree())
 }
 
-fn has_label(object: &Tree) -> bool {
-    object.path(&["metadata", "labels", LABEL]).is_some()
+fn hold_of(object: &Tree) -> Option<Hold> {
+    let value = object.path(&["metadata", "labels", LABEL])?;
+    Some(Hold::of(&object.str(value)?))
 }
 
 fn text(object: &Tree, path: &[&str]) -> String {
@@ -181,8 +192,12 @@ fn is_attachment(write: &Write<'_>) -> bool {
 }
 
 fn is_snapshot(write: &Write<'_>) -> bool {
-    let mut resources = SNAPSHOT_RESOURCES.iter();
-    resources.any(|(group, plural)| is_to(write, group, plural, ""))
+    snapshot_api(write).is_some()
+}
+
+fn snapshot_api(write: &Write<'_>) -> Option<SnapshotApi> {
+    let mut apis = SNAPSHOT_APIS.into_iter();
+    apis.find(|api| is_to(write, api.group, api.contents, ""))
 }
 
 fn deletes_definition(write: &Write<'_>) -> bool {

@@ -88,7 +88,7 @@ fn node_of_local_volume(volume: &Tree) -> Option<String> {
     let annotations = volume.path(&["metadata", "annotations"])?;
     let provisioner = volume.text(annotations, &["pv.kubernetes.io/provisioned-by"]);
     let node = volume.text(annotations, &["local.path.provisioner/selected-node"]);
-    (provisioner == "rancher.io/local-path").then(|| node.into_owned())
+    (provisioner == luthier_apimachinery::local_path::PROVISIONER).then(|| node.into_owned())
 }
 
 impl NodeGraph {

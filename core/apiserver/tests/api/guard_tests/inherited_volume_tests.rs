@@ -27,6 +27,12 @@ async fn server_with_volume() -> ApiServer {
     api
 }
 
+fn attachment(node: &str) -> Value {
+    let source = json!({"persistentVolumeName": "disk"});
+    let spec = json!({"attacher": "example.com", "nodeName": node, "source": source});
+    json!({"metadata": {"name": node}, "spec": spec})
+}
+
 async fn patch(api: &ApiServer, path: &str, body: Value, code: u16) -> Value {
     expect(api, ADMIN, &format!("PATCH {path}"), body, code).await
 }
@@ -61,11 +67,6 @@ async fn inherited_volume_is_never_both_released_and_to_be_deleted() {
 #[tokio::test(start_paused = true)]
 async fn inherited_volume_is_neither_attached_nor_detached() {
     let api = server_with_volume().await;
-    let attachment = |node: &str| {
-        let source = json!({"persistentVolumeName": "disk"});
-        let spec = json!({"attacher": "example.com", "nodeName": node, "source": source});
-        json!({"metadata": {"name": node}, "spec": spec})
-    };
     let create = format!("POST {ATTACHMENTS}");
     let delete = format!("DELETE {ATTACHMENTS}/old");
     write(&api, &create, attachment("old")).await;
@@ -77,6 +78,19 @@ async fn inherited_volume_is_neither_attached_nor_detached() {
     label(&api, VOLUME, Value::Null).await;
     expect(&api, ADMIN, &create, attachment("new"), 201).await;
     expect(&api, ADMIN, &delete, Value::Null, 200).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn usable_volume_is_attached_and_detached_but_not_released() {
+    let api = server_with_volume().await;
+    label(&api, VOLUME, json!("usable")).await;
+
+    write(&api, &format!("POST {ATTACHMENTS}"), attachment("a")).await;
+    let detach = format!("DELETE {ATTACHMENTS}/a");
+    expect(&api, ADMIN, &detach, Value::Null, 200).await;
+
+    let released = json!({"status": {"phase": "Released"}});
+    patch(&api, &format!("{VOLUME}/status"), released, 403).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,7 +134,11 @@ async fn claim_of_an_inherited_volume_keeps_its_size_and_attributes() {
 #[tokio::test(start_paused = true)]
 async fn volume_that_is_provisioned_for_an_inherited_claim_is_inherited() {
     let api = server().await;
-    for (name, labels) in [("old", json!({LABEL: "true"})), ("new", Value::Null)] {
+    for (name, labels) in [
+        ("old", json!({LABEL: "true"})),
+        ("usable", json!({LABEL: "usable"})),
+        ("new", Value::Null),
+    ] {
         let size = json!({"storage": "1Gi"});
         let claim = json!({
             "metadata": {"name": name, "labels": labels},
@@ -144,27 +162,59 @@ async fn volume_that_is_provisioned_for_an_inherited_claim_is_inherited() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn inherited_snapshot_is_deleted_only_with_the_policy_retain() {
-    let api = server().await;
+async fn define(api: &ApiServer, kind: &str, scope: &str) {
+    let plural = kind.to_lowercase() + "s";
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let definition = json!({
         "metadata": {
-            "name": "volumesnapshotcontents.snapshot.storage.k8s.io",
+            "name": format!("{plural}.snapshot.storage.k8s.io"),
             "annotations": {"api-approved.kubernetes.io": "unapproved, for a test"},
         },
         "spec": {
             "group": "snapshot.storage.k8s.io",
-            "scope": "Cluster",
-            "names": {"plural": "volumesnapshotcontents", "kind": "VolumeSnapshotContent"},
+            "scope": scope,
+            "names": {"plural": plural, "kind": kind},
             "versions": [{
                 "name": "v1", "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": schema},
             }],
         },
     });
-    write(&api, &format!("POST {DEFINITIONS}"), definition).await;
-    settle(&api).await;
+    write(api, &format!("POST {DEFINITIONS}"), definition).await;
+    settle(api).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn content_that_is_created_for_an_inherited_snapshot_is_inherited() {
+    let api = server().await;
+    define(&api, "VolumeSnapshot", "Namespaced").await;
+    define(&api, "VolumeSnapshotContent", "Cluster").await;
+    let version = "snapshot.storage.k8s.io/v1";
+
+    for (name, labels) in [("old", json!({LABEL: "usable"})), ("new", Value::Null)] {
+        let metadata = json!({"name": name, "labels": labels});
+        let snapshot =
+            json!({"apiVersion": version, "kind": "VolumeSnapshot", "metadata": metadata});
+        let request = format!("POST /apis/{version}/namespaces/default/volumesnapshots");
+        write(&api, &request, snapshot).await;
+        settle(&api).await;
+        let content = json!({
+            "apiVersion": version,
+            "kind": "VolumeSnapshotContent",
+            "metadata": {"name": name},
+            "spec": {"volumeSnapshotRef": {"namespace": "default", "name": name}},
+        });
+
+        let created = write(&api, &format!("POST {CONTENTS}"), content).await;
+
+        assert_eq!(created["metadata"]["labels"], labels, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn inherited_snapshot_is_deleted_only_with_the_policy_retain() {
+    let api = server().await;
+    define(&api, "VolumeSnapshotContent", "Cluster").await;
     let content = json!({
         "apiVersion": "snapshot.storage.k8s.io/v1",
         "kind": "VolumeSnapshotContent",

@@ -4,6 +4,7 @@ use super::invalid;
 use crate::{Error, ErrorKind, server::store::failed};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeSpec};
 use kube::ResourceExt;
+use luthier_apimachinery::local_path::PROVISIONER;
 use luthier_kube::rules::selects_node;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, State, Store};
 use serde::de::DeserializeOwned;
@@ -12,7 +13,6 @@ use std::path::PathBuf;
 const VOLUMES_PREFIX: &str = "/registry/core/persistentvolumes/";
 const NODES_PREFIX: &str = "/registry/core/nodes/";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const PROVISIONER: &str = "rancher.io/local-path";
 
 pub(super) struct Volume {
     pub(super) name: String,

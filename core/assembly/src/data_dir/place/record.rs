@@ -53,9 +53,8 @@ pub(super) struct Record {
     pub(super) heartbeats: Option<Inherited>,
     /// Set from the first sign of one until a server has protected the disks of the CSI volumes.
     pub(super) rival: Option<Rival>,
-    /// Whether `rival` was ever set, so that the directory may not be its cluster's original.
-    #[serde(default)]
-    pub(super) has_had_rival: bool,
+    /// The greatest value that `rival` has had. With one, this may not be the cluster's original.
+    pub(super) strongest_rival: Option<Rival>,
 }
 
 /// The heartbeats in a store that nodes have sent to another server.
@@ -112,7 +111,7 @@ impl Record {
             disks: BTreeMap::new(),
             heartbeats: None,
             rival: None,
-            has_had_rival: false,
+            strongest_rival: None,
         })
     }
 
@@ -138,31 +137,38 @@ impl Record {
 
     /// Makes `dir` the recorded place, and writes the record into it.
     pub(super) fn write_as_home(&mut self, dir: &Path) -> Result<(), Error> {
+        self.make_home(dir)?;
+        self.write(dir)
+    }
+
+    pub(super) fn make_home(&mut self, dir: &Path) -> Result<(), Error> {
         self.former_paths.insert(self.path.clone());
         self.former_paths.remove(dir);
         dir.clone_into(&mut self.path);
 
-        // A copy on another machine may have its original's path, and a clone even its inode.
-        let has_same_inode = self.has_inode_of(dir);
-        let machine = Machine::this();
-        let before = self.machine.as_ref();
-        let is_elsewhere = before.is_some_and(|it| it.is_left_behind(&machine, has_same_inode));
-        if is_elsewhere {
-            self.suspect(Rival::Possible);
-        }
-        if is_elsewhere || !has_same_inode {
+        if let Some(rival) = self.sign_of_rival(dir) {
+            self.suspect(rival);
             self.heartbeats = Some(Inherited::All);
         }
 
         self.inode = Inode::of(dir)?;
         self.boot_id = boot_id();
-        self.machine = Some(machine);
-        self.write(dir)
+        self.machine = Some(Machine::this());
+        Ok(())
+    }
+
+    /// Returns the evidence that `dir` is not the directory for which this record was written. A
+    /// copy may have its original's path, and a clone of a machine even its inode.
+    pub(super) fn sign_of_rival(&self, dir: &Path) -> Option<Rival> {
+        let has_same_inode = self.has_inode_of(dir);
+        let before = self.machine.as_ref();
+        let elsewhere = before.and_then(|it| it.sign_of_rival(&Machine::this(), has_same_inode));
+        elsewhere.or((!has_same_inode).then_some(Rival::Unlikely))
     }
 
     pub(super) fn suspect(&mut self, rival: Rival) {
         self.rival = self.rival.max(Some(rival));
-        self.has_had_rival = true;
+        self.strongest_rival = self.strongest_rival.max(self.rival);
     }
 
     pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {

@@ -9,13 +9,18 @@ use {
     crate::{DataDir, Error},
 };
 
+/// The kernel's `NET_ADDR_PERM`. Other addresses may be random, and new after each boot.
+const PERMANENT_ADDRESS: &str = "0";
+
 /// The evidence for another cluster that has this one's state.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Rival {
+    /// The directory looks moved, but a copy whose original is idle or hidden would look the same.
+    Unlikely,
     /// The original is out of sight, and so is not known to be gone.
     Possible,
-    /// The original is on this machine, or a backup was restored at another path.
+    /// The original is on this machine.
     Likely,
 }
 
@@ -32,25 +37,37 @@ pub(super) struct Machine {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Hardware {
     /// The firmware's, which only root can read.
-    uuid: String,
-    /// The MAC addresses of the network cards.
+    uuid: Option<String>,
+    /// The permanent MAC addresses of the network cards.
     addresses: BTreeSet<String>,
 }
 
 impl Hardware {
-    fn this() -> Option<Self> {
-        let uuid = read("/sys/class/dmi/id/product_uuid")?;
+    fn this() -> Self {
+        let uuid = read("/sys/class/dmi/id/product_uuid");
         let interfaces = luthier_fstree::readable_entries(Path::new("/sys/class/net"));
         let cards = interfaces.filter(|interface| interface.join("device").exists());
+        let cards = cards.filter(|card| {
+            read(card.join("addr_assign_type")).as_deref() == Some(PERMANENT_ADDRESS)
+        });
         let addresses = cards.filter_map(|card| read(card.join("address")));
-        Some(Self {
+        Self {
             uuid,
             addresses: addresses.collect(),
-        })
+        }
     }
 
-    fn differs_from(&self, other: &Self) -> bool {
-        self.uuid != other.uuid && self.addresses.is_disjoint(&other.addresses)
+    fn sign_of_clone(&self, now: &Self) -> Option<Rival> {
+        if !self.addresses.is_disjoint(&now.addresses) {
+            return None;
+        }
+        if let Some((before, now)) = self.uuid.as_ref().zip(now.uuid.as_ref()) {
+            return (before != now).then_some(Rival::Possible);
+        }
+
+        // A process in a network namespace may see no card.
+        let has_new_cards = !self.addresses.is_empty() && !now.addresses.is_empty();
+        has_new_cards.then_some(Rival::Unlikely)
     }
 }
 
@@ -59,7 +76,7 @@ impl Machine {
         match read("/etc/machine-id") {
             Some(id) => Self {
                 id,
-                hardware: Hardware::this(),
+                hardware: Some(Hardware::this()),
             },
             // A container sees the hardware of whichever host runs it.
             None => Self {
@@ -69,12 +86,15 @@ impl Machine {
         }
     }
 
-    /// Returns whether a directory that was last used on `self` has reached `now` as a copy.
+    /// Returns the evidence that a directory which was last used on `self` has left that machine.
     /// `has_same_inode` holds after a reboot, which may change the ID, and in a clone of a disk.
-    pub(super) fn is_left_behind(&self, now: &Self, has_same_inode: bool) -> bool {
-        let hardware = self.hardware.as_ref().zip(now.hardware.as_ref());
-        let is_other_hardware = hardware.is_some_and(|(before, now)| before.differs_from(now));
-        is_other_hardware || (!has_same_inode && self.id != now.id)
+    pub(super) fn sign_of_rival(&self, now: &Self, has_same_inode: bool) -> Option<Rival> {
+        if !has_same_inode && self.id != now.id {
+            return Some(Rival::Possible);
+        }
+        self.hardware
+            .as_ref()?
+            .sign_of_clone(now.hardware.as_ref()?)
     }
 }
 
@@ -87,12 +107,15 @@ fn read(file: impl AsRef<Path>) -> Option<String> {
 impl DataDir {
     /// Returns the evidence for a rival, unless a server has acted on it.
     pub(crate) fn rival(&self) -> Result<Option<Rival>, Error> {
-        Ok(Record::read(&self.path)?.and_then(|record| record.rival))
+        // On a full disk, the record may still describe the previous place.
+        let record = Record::of(self)?;
+        Ok(record.rival.max(record.sign_of_rival(&self.path)))
     }
 
     /// Records that a server has acted on the evidence.
     pub(crate) fn forget_rival(&self) -> Result<(), Error> {
         let mut record = Record::of(self)?;
+        record.make_home(&self.path)?;
         record.rival = None;
         record.write(&self.path)
     }
@@ -100,14 +123,16 @@ impl DataDir {
 
 #[cfg(feature = "etcd")]
 impl DataDir {
-    /// Records that the directory gets a saved store. `has_served` is whether it had one before.
+    /// Records that the directory gets a saved store. `has_served` is whether it had that cluster.
     pub(crate) fn expect_rival(&self, has_served: bool) -> Result<(), Error> {
         let mut record = Record::of(self)?;
         // Only the original itself, with a damaged store, is known to replace the original.
-        if has_served && !record.has_had_rival {
-            return Ok(());
-        }
-        record.suspect(Rival::Possible);
+        let rival = match record.strongest_rival {
+            None if has_served => return Ok(()),
+            Some(Rival::Unlikely) if has_served => Rival::Unlikely,
+            _ => Rival::Possible,
+        };
+        record.suspect(rival);
         record.write(&self.path)
     }
 }
@@ -116,35 +141,38 @@ impl DataDir {
 mod tests {
     use super::*;
 
-    #[test]
-    fn copy_or_clone_on_another_machine_leaves_its_machine_behind_and_a_reboot_does_not() {
-        let machine = |id: &str, hardware: Option<(&str, &str)>| Machine {
+    /// An empty `uuid` or `card` is one that the process cannot see.
+    fn machine(id: &str, uuid: &str, card: &str) -> Machine {
+        let [uuid, card] = [uuid, card].map(|text| (!text.is_empty()).then(|| text.to_owned()));
+        Machine {
             id: id.to_owned(),
-            hardware: hardware.map(|(uuid, address)| Hardware {
-                uuid: uuid.to_owned(),
-                addresses: [address.to_owned()].into(),
+            hardware: Some(Hardware {
+                uuid,
+                addresses: card.into_iter().collect(),
             }),
-        };
-        let same = Some(("x", "1"));
-        let before = machine("a", same);
+        }
+    }
 
-        for (case, now, has_same_inode, is_left) in [
-            ("reboot", machine("a", same), true, false),
-            ("transient ID", machine("b", same), true, false),
-            (
-                "transient UUID",
-                machine("a", Some(("y", "1"))),
-                true,
-                false,
-            ),
-            ("other card", machine("a", Some(("x", "2"))), true, false),
-            ("without root", machine("a", None), true, false),
-            ("other disk", machine("a", same), false, false),
-            ("clone", machine("a", Some(("y", "2"))), true, true),
-            ("copy", machine("b", None), false, true),
+    #[test]
+    fn copy_or_clone_on_another_machine_is_a_sign_of_a_rival_and_a_reboot_is_not() {
+        let before = machine("a", "x", "1");
+        let possible = Some(Rival::Possible);
+        let unlikely = Some(Rival::Unlikely);
+
+        for (case, now, has_same_inode, expected) in [
+            ("reboot", machine("a", "x", "1"), true, None),
+            ("transient ID", machine("b", "x", "1"), true, None),
+            ("transient UUID", machine("a", "y", "1"), true, None),
+            ("other card", machine("a", "x", "2"), true, None),
+            ("without root", machine("a", "", "1"), true, None),
+            ("in a namespace", machine("a", "", ""), true, None),
+            ("other disk", machine("a", "x", "1"), false, None),
+            ("clone", machine("a", "y", "2"), true, possible),
+            ("clone without root", machine("a", "", "2"), true, unlikely),
+            ("copy", machine("b", "", ""), false, possible),
         ] {
-            let found = before.is_left_behind(&now, has_same_inode);
-            assert_eq!(found, is_left, "{case}");
+            let found = before.sign_of_rival(&now, has_same_inode);
+            assert_eq!(found, expected, "{case}");
         }
     }
 }

@@ -1,7 +1,10 @@
 use super::LABEL;
 use crate::{ControlPlane, DataDir, Defaults};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kube::{Api, ResourceExt, api::ListParams};
+use kube::{
+    Api, ResourceExt,
+    api::{ListParams, Patch},
+};
 use luthier_apiserver::Identity;
 use luthier_env::Env;
 use serde_json::{Value, json};
@@ -11,7 +14,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Runs a server that creates the CSI volume `name`, and returns the volumes with the label.
+/// Runs a server that creates the CSI volume `name`, and returns `NAME=VALUE` of each label.
 async fn run(dir: &Path, name: &str) -> Vec<String> {
     let builder = ControlPlane::builder(Env::real()).data_dir(dir);
     let cluster = builder.listen("127.0.0.1:0").start().await.unwrap();
@@ -31,7 +34,10 @@ async fn run(dir: &Path, name: &str) -> Vec<String> {
     let labelled = ListParams::default().labels(LABEL);
     let listed = volumes.list(&labelled).await.unwrap().items;
     cluster.stop().await;
-    listed.iter().map(ResourceExt::name_any).collect()
+    listed
+        .iter()
+        .map(|volume| format!("{}={}", volume.name_any(), volume.labels()[LABEL]))
+        .collect()
 }
 
 /// Returns a directory whose server has created the volume `old`, and a free path beside it.
@@ -62,23 +68,84 @@ async fn copy_beside_its_original_labels_only_the_volumes_that_it_has_inherited(
         let (_temp, original, copy) = original(defaults).await;
         luthier_fstree::copy(&original, &copy).unwrap();
 
-        assert_eq!(run(&copy, "own").await, ["old"]);
-        assert_eq!(run(&copy, "later").await, ["old"]);
+        assert_eq!(run(&copy, "own").await, ["old=true"]);
+        assert_eq!(run(&copy, "later").await, ["old=true"]);
         assert!(run(&original, "later").await.is_empty());
     }
 }
 
 #[tokio::test]
-async fn move_to_another_disk_changes_no_volume() {
+async fn rename_changes_no_volume() {
     let (_temp, old, new) = original(Defaults::LATEST).await;
-    move_to_another_disk(&old, &new);
+    #[expect(clippy::disallowed_methods, reason = "the user's `mv`")]
+    fs::rename(old, &new).unwrap();
 
     assert!(run(&new, "own").await.is_empty());
 }
 
 #[tokio::test]
-async fn copy_from_another_machine_labels_its_volumes_unless_it_has_older_defaults() {
-    for (defaults, labelled) in [(Defaults::V0_1_1, &[][..]), (Defaults::LATEST, &["old"])] {
+async fn copy_whose_original_is_out_of_sight_uses_its_volumes_but_deletes_none() {
+    let (_temp, old, new) = original(Defaults::LATEST).await;
+    move_to_another_disk(&old, &new);
+
+    assert_eq!(run(&new, "own").await, ["old=usable"]);
+    assert_eq!(run(&new, "later").await, ["old=usable"]);
+}
+
+#[tokio::test]
+async fn copy_at_the_path_of_its_original_deletes_no_volume() {
+    let (_temp, path, aside) = original(Defaults::LATEST).await;
+    #[expect(clippy::disallowed_methods, reason = "the user's `mv`")]
+    fs::rename(&path, &aside).unwrap();
+    luthier_fstree::copy(&aside, &path).unwrap();
+
+    assert_eq!(run(&path, "own").await, ["old=usable"]);
+}
+
+#[tokio::test]
+async fn move_of_a_copy_weakens_no_hold() {
+    let (temp, original, copy) = original(Defaults::LATEST).await;
+    luthier_fstree::copy(&original, &copy).unwrap();
+    run(&copy, "own").await;
+    let moved = temp.path().join("moved");
+    move_to_another_disk(&copy, &moved);
+
+    assert_eq!(run(&moved, "later").await, ["old=true", "own=usable"]);
+}
+
+#[tokio::test]
+async fn copy_with_a_full_store_starts_only_once_it_has_room_for_the_labels() {
+    let (_temp, original, copy) = original(Defaults::LATEST).await;
+    luthier_fstree::copy(&original, &copy).unwrap();
+    let builder = || {
+        ControlPlane::builder(Env::real())
+            .data_dir(&copy)
+            .listen("127.0.0.1:0")
+    };
+
+    let refusal = builder().with_quota_bytes(1024).start().await.unwrap_err();
+    assert!(
+        refusal.to_string().contains("a larger `with_quota_bytes`"),
+        "{refusal}"
+    );
+
+    let cluster = builder().start().await.unwrap();
+    let volumes = Api::<PersistentVolume>::all(cluster.api().client(Identity::admin()));
+    assert_eq!(volumes.get("old").await.unwrap().labels()[LABEL], "true");
+
+    // The alarm is still raised.
+    let unlabelled = Patch::Merge(json!({ "metadata": { "labels": null } }));
+    let write = volumes.patch("old", &Default::default(), &unlabelled).await;
+    assert!(write.unwrap_err().to_string().contains("space exceeded"));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn copy_from_another_machine_deletes_no_volume_and_uses_them_only_under_older_defaults() {
+    for (defaults, labelled) in [
+        (Defaults::V0_1_1, ["old=usable"]),
+        (Defaults::LATEST, ["old=true"]),
+    ] {
         let (_temp, old, new) = original(defaults).await;
         move_to_another_disk(&old, &new);
         pretend_to_come_from_another_machine(&new);
@@ -107,8 +174,14 @@ async fn restore_labels_the_volumes_unless_it_replaces_the_store_of_the_original
 
     for rehearsal in ["first", "second"] {
         restore(&trial).await;
-        assert_eq!(run(&trial, "own").await, ["old"], "{rehearsal}");
+        assert_eq!(run(&trial, "own").await, ["old=true"], "{rehearsal}");
     }
+
+    let staging = temp.path().join("staging");
+    run(&staging, "of-another-cluster").await;
+    luthier_fstree::remove(staging.join("pki")).unwrap();
+    restore(&staging).await;
+    assert_eq!(run(&staging, "own").await, ["old=true"]);
 
     for recovery in ["first", "second"] {
         restore(&original).await;
@@ -118,7 +191,7 @@ async fn restore_labels_the_volumes_unless_it_replaces_the_store_of_the_original
 }
 
 #[tokio::test]
-async fn only_the_unbound_claims_that_a_driver_may_provision_are_inherited() {
+async fn only_the_claims_and_snapshots_that_wait_for_a_driver_are_inherited() {
     use luthier_store::{MemoryStore, StoreExt};
 
     let store = MemoryStore::new(&Env::real());
@@ -140,9 +213,17 @@ async fn only_the_unbound_claims_that_a_driver_may_provision_are_inherited() {
         let key = format!("/registry/core/persistentvolumeclaims/default/{name}");
         store.put(key, claim.to_string()).await.unwrap();
     }
+    for (name, status) in [
+        ("requested", Value::Null),
+        ("taken", json!({ "boundVolumeSnapshotContentName": "c" })),
+    ] {
+        let snapshot = json!({ "metadata": { "name": name }, "status": status });
+        let key = format!("/registry/snapshot.storage.k8s.io/volumesnapshots/default/{name}");
+        store.put(key, snapshot.to_string()).await.unwrap();
+    }
 
     let found = super::list(&store).await.unwrap();
 
     let names = Vec::from_iter(found.iter().map(|claim| claim.text(&["metadata", "name"])));
-    assert_eq!(names, ["classless", "pending"]);
+    assert_eq!(names, ["classless", "pending", "requested"]);
 }
