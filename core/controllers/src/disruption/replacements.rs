@@ -4,14 +4,15 @@
 //! the old pod and the new one, and otherwise counts the new one as disrupted for two minutes. Pods
 //! are replaced quickly enough here for that to happen.
 //!
-//! Our API server dates an entry after the creation of its pod. Other writers need not, so a pod is
-//! a replacement only if the status was also computed from another one with its name.
+//! Our API server dates an entry after the creation of its pod, but other writers may use the same
+//! second. So a pod of that second is a replacement only if the status had another with its name.
 
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::ResourceExt;
 use luthier_env::lock;
 use luthier_kube::{ObjectKey, TrimmedPod, key_of};
 use std::{
+    cmp::Ordering,
     collections::BTreeMap,
     sync::{Arc, Mutex},
 };
@@ -55,16 +56,29 @@ impl CountedPods {
             .status
             .as_mut()
             .and_then(|s| s.disrupted_pods.as_mut());
-        let Some((counted, evicted)) = counted.zip(evicted) else {
+        let Some(evicted) = evicted else {
             return budget;
         };
 
         for pod in pods {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
-            if let Some((evicted_at, uid)) = evicted.get(name).zip(counted.get(name))
-                && pod.metadata.uid.as_ref() != Some(uid)
-                && pod.metadata.creation_timestamp.as_ref() >= Some(evicted_at)
+            let Some(evicted_at) = evicted.get(name) else {
+                continue;
+            };
+
+            let counted_uid = counted.and_then(|uids| uids.get(name));
+            let is_replacement = match pod
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .cmp(&Some(evicted_at))
             {
+                Ordering::Less => false,
+                _ if counted_uid == pod.metadata.uid.as_ref() => false,
+                Ordering::Equal => counted_uid.is_some(),
+                Ordering::Greater => true,
+            };
+            if is_replacement {
                 evicted.remove(name);
             }
         }

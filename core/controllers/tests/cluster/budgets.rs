@@ -64,7 +64,7 @@ async fn pod_that_has_replaced_an_evicted_one_unnoticed_counts_as_healthy() {
 #[tokio::test(start_paused = true)]
 async fn evicted_replacement_stays_disrupted_while_the_cache_shows_it_ready() {
     let cluster = cluster().await;
-    // No status is written for the replacement, which is evicted in the second of its creation.
+    // No status is written for the replacement, whose eviction is requested at once.
     cluster.faults(|faults| faults.failing = Some("/all/status"));
     cluster.delete(PODS, "a").await;
     create_ready(&cluster, "a").await;
@@ -76,4 +76,18 @@ async fn evicted_replacement_stays_disrupted_while_the_cache_shows_it_ready() {
     cluster.sleep(5).await;
 
     assert_eq!(status(&cluster).await["disruptionsAllowed"], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_can_be_evicted_again_as_soon_as_it_is_replaced() {
+    let cluster = cluster().await;
+    for round in 0..5 {
+        cluster.faults(|faults| faults.failing = Some("/all/status"));
+        evict(&cluster, "a").await;
+        create_ready(&cluster, "a").await;
+        cluster.faults(|faults| faults.failing = None);
+        cluster.inner.env.sleep(Duration::from_millis(300)).await;
+
+        assert_eq!(status(&cluster).await["disruptionsAllowed"], 1, "{round}");
+    }
 }

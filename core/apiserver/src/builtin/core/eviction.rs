@@ -43,6 +43,30 @@ pub(super) fn install(extensions: &mut Extensions) {
 
 struct Evictor(Arc<Budgets>);
 
+impl Evictor {
+    /// Reads the pod. For one under a budget it waits until the second of its creation is over, so
+    /// that a successor with the same name has a later `creationTimestamp`.
+    async fn target(&self, pod: &Call) -> Result<Tree> {
+        let found = pod.target().await?;
+        let now = Duration::from_nanos(pod.cx.env.wall().0);
+        let is_new = creation_time(&found).as_second() == now.as_secs() as i64;
+        if !is_new || self.budgets(pod, &found).is_empty() {
+            return Ok(found);
+        }
+
+        let next_second = Duration::from_secs(now.as_secs() + 1);
+        pod.cx.env.sleep(next_second - now).await;
+        pod.target().await
+    }
+
+    fn budgets(&self, pod: &Call, found: &Tree) -> Vec<String> {
+        if !counts(found) {
+            return Vec::new();
+        }
+        self.0.of(pod.namespace(), found)
+    }
+}
+
 #[async_impl]
 impl Handler for Evictor {
     // The first version of Eviction has the same fields.
@@ -69,7 +93,7 @@ impl Handler for Evictor {
             ));
         }
         let pod = Call::about(cx, request, ("", "v1", "pods"), "", &name)?;
-        let found = pod.target().await?;
+        let found = self.target(&pod).await?;
         let given = eviction.get(eviction.root(), "deleteOptions");
         let given = given.map_or(Bytes::new(), |at| eviction.bytes_at(at).into());
         let mut options = DeleteOptions::read(&request.query, &given)?;
@@ -80,12 +104,7 @@ impl Handler for Evictor {
         pod.admit_deletion(&name, &found, &options).await?;
         // The budget was chosen for this pod, not for a successor with its name.
         options.uid = Some(found.text(found.root(), &["metadata", "uid"]).into_owned());
-        let budgets = if counts(&found) {
-            self.0.of(pod.namespace(), &found)
-        } else {
-            Vec::new()
-        };
-        match &budgets[..] {
+        match &self.budgets(&pod, &found)[..] {
             [] => {}
             [budget] => {
                 let budget = Call::about(cx, request, BUDGETS, "status", budget)?;
@@ -125,11 +144,15 @@ impl Handler for Evictor {
     }
 }
 
-/// Returns the time for a pod's entry in `disruptedPods`. It is always after the pod's creation, so
-/// that the controller never takes the evicted pod for a successor with the same name.
-fn eviction_time(pod: &Tree, now: &str) -> String {
+fn creation_time(pod: &Tree) -> jiff::Timestamp {
     let created = pod.text(pod.root(), &["metadata", "creationTimestamp"]);
-    let created: jiff::Timestamp = created.parse().unwrap_or_default();
+    created.parse().unwrap_or_default()
+}
+
+/// Returns the time for a pod's entry in `disruptedPods`. It is after the pod's creation even if
+/// the servers' clocks differ, so that the controller never takes the pod for its own successor.
+fn eviction_time(pod: &Tree, now: &str) -> String {
+    let created = creation_time(pod);
     let earliest = created
         .checked_add(Duration::from_secs(1))
         .unwrap_or(created);
