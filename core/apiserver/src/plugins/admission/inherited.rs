@@ -41,6 +41,7 @@ impl Admission for InheritedVolumes {
         let resources = [
             is_volume,
             is_snapshot,
+            is_snapshot_request,
             is_attachment,
             is_claim,
             deletes_definition,
@@ -55,13 +56,26 @@ impl Admission for InheritedVolumes {
         new: Option<&mut Tree>,
         _: &mut Reinvocation,
     ) -> Result<()> {
-        if let Some(object) = new.filter(|_| is_create(review))
+        let Some(object) = new else {
+            return Ok(());
+        };
+        if is_create(review)
             && let Some(hold) = hold_of_request(cx, review, object)
             && hold_of(object) < Some(hold)
         {
-            let metadata = object.object_at(object.root(), "metadata");
-            let labels = object.object_at(metadata, "labels");
-            object.set(labels, LABEL, hold.value());
+            set_hold(object, hold);
+        }
+
+        // A manifest that was saved from the original lacks the label, and confirms nothing.
+        if review.request.info.verb == "update"
+            && let Some(hold) = review.old.and_then(hold_of)
+            && hold_of(object) < Some(hold)
+        {
+            set_hold(object, hold);
+            let why = refusal(&review.kind.plural, review.name);
+            review
+                .request
+                .warn(format!("only a patch removes the label {LABEL}: {why}"));
         }
         Ok(())
     }
@@ -175,6 +189,12 @@ fn hold_of(object: &Tree) -> Option<Hold> {
     Some(Hold::of(&object.str(value)?))
 }
 
+fn set_hold(object: &mut Tree, hold: Hold) {
+    let metadata = object.object_at(object.root(), "metadata");
+    let labels = object.object_at(metadata, "labels");
+    object.set(labels, LABEL, hold.value());
+}
+
 fn text(object: &Tree, path: &[&str]) -> String {
     object.text(object.root(), path).into_owned()
 }
@@ -193,6 +213,11 @@ fn is_attachment(write: &Write<'_>) -> bool {
 
 fn is_snapshot(write: &Write<'_>) -> bool {
     snapshot_api(write).is_some()
+}
+
+fn is_snapshot_request(write: &Write<'_>) -> bool {
+    let mut apis = SNAPSHOT_APIS.iter();
+    apis.any(|api| is_to(write, api.group, api.requests, ""))
 }
 
 fn snapshot_api(write: &Write<'_>) -> Option<SnapshotApi> {

@@ -94,6 +94,18 @@ async fn usable_volume_is_attached_and_detached_but_not_released() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn volume_that_is_replaced_by_a_manifest_of_the_original_keeps_its_label() {
+    let api = server_with_volume().await;
+    let mut saved = expect(&api, ADMIN, &format!("GET {VOLUME}"), Value::Null, 200).await;
+    saved["metadata"] = json!({"name": "disk"});
+    label(&api, VOLUME, json!("true")).await;
+
+    let replaced = expect(&api, ADMIN, &format!("PUT {VOLUME}"), saved, 200).await;
+
+    assert_eq!(replaced["metadata"]["labels"][LABEL], "true");
+}
+
+#[tokio::test(start_paused = true)]
 async fn claim_of_an_inherited_volume_keeps_its_size_and_attributes() {
     let api = server_with_volume().await;
     let class = json!({

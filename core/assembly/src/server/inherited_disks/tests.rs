@@ -190,6 +190,22 @@ async fn restore_labels_the_volumes_unless_it_replaces_the_store_of_the_original
     }
 }
 
+#[cfg(feature = "etcd")]
+#[tokio::test]
+async fn backup_from_before_a_rename_is_restored_in_place_without_labels() {
+    let (temp, old, new) = original(Defaults::LATEST).await;
+    let env = Env::real();
+    let backup = crate::admin::Backup::at(temp.path().join("saved")).without_volumes();
+    backup.save(&env, &old).await.unwrap();
+    #[expect(clippy::disallowed_methods, reason = "the user's `mv`")]
+    fs::rename(old, &new).unwrap();
+
+    luthier_fstree::remove(new.join("store")).unwrap();
+    backup.restore(&env, &new).await.unwrap();
+
+    assert!(run(&new, "own").await.is_empty());
+}
+
 #[tokio::test]
 async fn only_the_claims_and_snapshots_that_wait_for_a_driver_are_inherited() {
     use luthier_store::{MemoryStore, StoreExt};

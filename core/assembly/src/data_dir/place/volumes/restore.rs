@@ -21,8 +21,10 @@ impl VolumeRoots {
         if origin.is_absolute() && !is_same_file(origin, dir) {
             let mut record = Record::of(data)?;
             record.derive(dir)?;
-            // A recovery uses the old path, so this may be a rehearsal. The start looks for its original.
-            record.suspect(Rival::Possible);
+            // This may be a rehearsal, unless the directory itself was there before a rename.
+            if !record.former_paths.contains(origin) {
+                record.suspect(Rival::Possible);
+            }
             record.former_paths.insert(origin.to_owned());
             if let Ok(Some(id)) = read_id(&origin.join("id")) {
                 let path = origin.to_owned();
