@@ -35,7 +35,12 @@ const FIRST_POD_IP: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 1);
 const POD_IPS_PER_NODE: u32 = 254;
 
 /// The responses to a write of a pod that is gone, or was replaced by one of the same name.
-const POD_IS_GONE: &[StatusCode] = &[StatusCode::NOT_FOUND, StatusCode::CONFLICT];
+/// NodeRestriction rejects a write with 403 if the name now belongs to a pod of another node.
+const POD_IS_GONE: &[StatusCode] = &[
+    StatusCode::FORBIDDEN,
+    StatusCode::NOT_FOUND,
+    StatusCode::CONFLICT,
+];
 
 pub(super) struct Node {
     client: Arc<Client>,
