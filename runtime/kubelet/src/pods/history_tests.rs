@@ -249,7 +249,7 @@ async fn properties_hold_with_an_interruption_at_each_point() {
 
 #[tokio::test(start_paused = true)]
 async fn properties_hold_for_pods_that_once_violated_them() {
-    for seed in [53, 117, 634, 952, 964, 1076, 2110, 2154, 3072, 5478] {
+    for seed in [53, 117, 634, 952, 964, 1076, 2110, 2154, 3072, 5478, 5600] {
         assert_properties(seed..seed + 1, at_random_points).await;
     }
 }

@@ -352,6 +352,13 @@ impl World {
             return None;
         }
 
+        // A success at the very instant of the deadline may count or not, as in Kubernetes. The
+        // outcome is only comparable if the two have an order.
+        let deadline = self.pod.spec.as_ref()?.active_deadline_seconds;
+        if command == "startupProbe" && succeeds && deadline == Some(now.cast_signed()) {
+            return None;
+        }
+
         process.has_run_post_start |= command == "postStart";
         process.has_run_pre_stop |= command == "preStop";
         process.has_passed_startup |= command == "startupProbe" && succeeds;
