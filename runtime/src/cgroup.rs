@@ -192,7 +192,8 @@ impl Cgroup {
         able.try_for_each(|dir| set(&dir, "cgroup.kill", 1))
     }
 
-    /// Returns the PIDs of all processes in the cgroup and its descendants.
+    /// Returns the PIDs of all processes in the cgroup and its descendants. With cgroup v2, a 0
+    /// stands for those outside the caller's PID namespace.
     pub fn members(&self) -> Vec<i32> {
         let mut found = Vec::new();
         for dir in self.dirs() {

@@ -145,7 +145,8 @@ pub(crate) fn shims(directory: &Path) -> Vec<i32> {
 
 /// Sends `SIGKILL` to each process, ignoring those that no longer exist.
 pub(crate) fn kill_all(pids: &[i32]) {
-    for pid in pids {
+    // A cgroup lists a process of another PID namespace as 0, which would kill the caller's group.
+    for pid in pids.iter().filter(|pid| **pid > 0) {
         let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 }
@@ -160,6 +161,15 @@ pub(crate) const SPAWNER_NAME: &str = "luthier-fork";
 mod tests {
     use super::*;
     use std::process::Command;
+
+    #[test]
+    fn member_from_another_pid_namespace_is_skipped_and_the_others_are_killed() {
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+
+        kill_all(&[0, child.id() as i32]);
+
+        assert_eq!(child.wait().unwrap().code(), None);
+    }
 
     #[test]
     fn marked_process_is_found_during_exec() {

@@ -234,12 +234,13 @@ impl DataDir {
 
     /// Returns the PID of the process that has locked the directory, if any.
     ///
-    /// A process of an earlier release removes its PID before it unlocks the directory, so wait for
-    /// the end of a process with [`is_locked`](Self::is_locked).
+    /// A process of an earlier release removes its PID before it unlocks the directory, and one in a
+    /// container records a PID that is not its own here. So wait for the end of a process with
+    /// [`is_locked`](Self::is_locked).
     pub fn lock_holder(path: &Path) -> Option<i32> {
         let pid = content_of_held_lock(path)?.trim().parse().ok();
         // To `kill`, the other numbers mean groups of processes.
-        pid.filter(|pid| *pid > 0)
+        pid.filter(|pid| *pid > 0 && !place::lacks_lock(*pid, path))
     }
 
     /// Returns whether a process has locked the directory.
@@ -455,6 +456,24 @@ mod tests {
         }
         drop(data);
         assert!(!DataDir::is_locked(dir.path()));
+    }
+
+    #[test]
+    fn pid_from_another_namespace_names_no_process_of_this_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut bystander = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        fs::write(data.join(LOCK_FILE), bystander.id().to_string()).unwrap();
+
+        let holder = DataDir::lock_holder(dir.path());
+        bystander.kill().unwrap();
+        bystander.wait().unwrap();
+
+        assert_eq!(holder, None);
+        assert!(DataDir::is_locked(dir.path()));
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcom
 
     let env = Env::real();
     let request = request(path, grace_limit);
-    let mut holder = "the process".to_owned();
+    let mut holder = "a process, perhaps in a container,".to_owned();
     if let Some(pid) = DataDir::lock_holder(path) {
         holder = format!("process {pid}");
         announce(&format!("stopping {holder} ..."));

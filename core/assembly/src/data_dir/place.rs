@@ -26,6 +26,7 @@ mod volumes;
 
 pub(crate) use copy::{check_unshared, is_hard_linked_copy};
 pub(crate) use rival::Rival;
+pub(super) use users::lacks_lock;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use volumes::VolumeRoots;
 
