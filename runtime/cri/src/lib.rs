@@ -31,6 +31,7 @@
 //! | the recorded credentials of an image | 100 | the oldest are checked at the registry again |
 
 mod api;
+mod busy;
 mod cache;
 mod client;
 mod config;

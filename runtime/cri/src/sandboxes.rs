@@ -1,6 +1,7 @@
 //! The life cycle of sandboxes and of their cgroups.
 
 use crate::{
+    busy::when_idle,
     client::{cause, found},
     node::Node,
     sync::blocking,
@@ -61,13 +62,8 @@ impl Node {
 
     /// Calls a method that stops or removes `id`, which may be gone.
     pub(crate) async fn dispose(&self, method: &'static str, id: &str) -> Result<()> {
-        found(
-            self.client
-                .runtime(method, id)
-                .send::<()>(id.to_owned())
-                .await,
-        )
-        .map(drop)
+        let call = || self.client.runtime(method, id).send::<()>(id.to_owned());
+        found(when_idle(&self.env, call).await).map(drop)
     }
 
     pub(crate) async fn create_sandbox(self: Arc<Self>, config: SandboxConfig) -> Result<Sandbox> {
