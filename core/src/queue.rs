@@ -1,7 +1,7 @@
 //! The work queue. It does no I/O and reads no clock. Keys are represented by integer slot ids, so
 //! the queue is compiled once for all loops.
 
-use luthier_env::MonotonicTime;
+use luthier_env::{Backoff, MonotonicTime};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -136,10 +136,7 @@ impl Queue {
             Requeue::Terminal => None,
             Requeue::RetryAfter(d) => Some(now + d),
             Requeue::Backoff => {
-                let wait = backoff
-                    .0
-                    .saturating_mul(1 << slot.failures.min(24))
-                    .min(backoff.1);
+                let wait = Backoff::new(backoff.0, backoff.1).nth(slot.failures.min(24));
                 slot.failures = slot.failures.saturating_add(1);
                 slot.backoff_until = Some(now + wait.min(self.max_event_delay.unwrap_or(wait)));
                 Some(now + wait)

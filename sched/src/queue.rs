@@ -417,11 +417,8 @@ impl Queue {
         if count == 0 {
             return QueueState::Active;
         }
-        let delay = self
-            .backoff
-            .initial
-            .saturating_mul(2_u32.saturating_pow(count - 1));
-        let until = whole_second(entry.since + delay.min(self.backoff.max));
+        let delays = luthier_env::Backoff::new(self.backoff.initial, self.backoff.max);
+        let until = whole_second(entry.since + delays.nth((count - 1).min(u32::BITS)));
         if until < whole_second(now) {
             QueueState::Active
         } else {

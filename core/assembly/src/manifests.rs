@@ -6,7 +6,7 @@ mod scan;
 
 use apply::{Applier, DEFINITION_KIND};
 use kube::{Api, Client};
-use luthier_env::{Cancel, Check, Env, Impact, MonotonicTime};
+use luthier_env::{Backoff, Cancel, Check, Env, Impact, MonotonicTime};
 use luthier_macros::compiled_once;
 use parse::Manifest;
 use scan::{Listing, Stamp};
@@ -67,7 +67,7 @@ struct File {
     pending: Option<Vec<Manifest>>,
     /// The time of the next attempt; `None` once everything is applied.
     due: Option<MonotonicTime>,
-    retry_delay: Duration,
+    backoff: Backoff,
     check: Check,
 }
 
@@ -109,7 +109,7 @@ impl Folder {
                 stamp,
                 pending: None,
                 due: Some(now),
-                retry_delay: SCAN_INTERVAL,
+                backoff: Backoff::new(SCAN_INTERVAL, MAX_RETRY_DELAY),
                 check: check.with_grace(Duration::ZERO),
             };
             self.files.insert(path, file);
@@ -165,8 +165,7 @@ impl File {
             return self.check.passed();
         }
         self.check.failed(failures.join("; "));
-        self.due = Some(now + self.retry_delay);
-        self.retry_delay = MAX_RETRY_DELAY.min(2 * self.retry_delay);
+        self.due = Some(now + self.backoff.next_delay());
     }
 }
 

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Each node also has a [`Health`] registry. Components report persistent failures to a [`Check`],
-//! which logs them and fails the node's health endpoints.
+//! which logs them and fails the node's health endpoints. A [`Backoff`] spaces their retries.
 //!
 //! # Invariants
 //! - Random streams are never shared, so an added draw affects no other stream. A simulation forks
@@ -31,6 +31,7 @@
 //! starts paused, like the one above or the one `luthier-sim` creates. On any other runtime, sleeps
 //! take real time.
 
+mod backoff;
 mod cancel;
 mod clock;
 mod compat;
@@ -54,6 +55,7 @@ mod tasks;
 mod text;
 mod time_slice;
 
+pub use backoff::Backoff;
 pub use cancel::Cancel;
 pub use clock::{Clock, MonotonicTime, SkewedClock, SystemClock, VirtualClock, WallTime};
 #[allow(deprecated)]

@@ -7,7 +7,7 @@ use crate::{
 };
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
-use luthier_env::Env;
+use luthier_env::{Backoff, Env};
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::time::Duration;
@@ -51,7 +51,8 @@ pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> R
     }
     let target = Target::new::<CustomResourceDefinition>(client, &(), None, name);
     let deadline = env.now() + INSTALL_TIMEOUT;
-    let (mut is_applied, mut interval) = (false, MIN_POLL_INTERVAL);
+    let mut is_applied = false;
+    let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     // Polling needs no permission to watch, and starts again by itself after any failure.
     loop {
         let request = async {
@@ -84,8 +85,7 @@ pub(crate) async fn install(env: &Env, client: &Client, definition: &Value) -> R
             let cause = format!("after {INSTALL_TIMEOUT:?}: {cause}");
             return fail(ErrorKind::Timeout, cause);
         }
-        env.sleep(interval).await;
-        interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        env.sleep(backoff.next_delay()).await;
     }
 }
 

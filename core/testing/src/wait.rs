@@ -12,6 +12,7 @@ use kube::{
     core::{ApiResource, DynamicObject, GroupVersion},
     discovery::{Scope, pinned_kind},
 };
+use luthier_env::Backoff;
 use luthier_macros::compiled_once;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -204,7 +205,8 @@ impl TestCluster {
         } else {
             REAL_PAUSES
         };
-        std::iter::successors(Some(first), move |pause| Some(longest.min(*pause * 2)))
+        let mut backoff = Backoff::new(first, longest);
+        std::iter::repeat_with(move || backoff.next_delay())
     }
 }
 

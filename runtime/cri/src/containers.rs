@@ -7,7 +7,7 @@ use crate::{
     node::Node,
     sync::blocking,
 };
-use luthier_env::{MonotonicTime, error_chain, lock};
+use luthier_env::{Backoff, MonotonicTime, error_chain, lock};
 use luthier_runtime::{
     ContainerConfig, ContainerId, Error, ErrorKind, ImageFailure, Resources, Result, State,
     cgroup::CgroupDriver,
@@ -190,7 +190,8 @@ impl Node {
         deadline: MonotonicTime,
         floor: Duration,
     ) {
-        let (mut delay, mut has_warned) = (MIN_STOP_RETRY, false);
+        let mut backoff = Backoff::new(MIN_STOP_RETRY, MAX_STOP_RETRY);
+        let mut has_warned = false;
         while self.cache.is_alive(&id.0) {
             let grace = deadline.0.saturating_sub(self.env.now().0).max(floor);
             let request = api::StopContainer {
@@ -207,8 +208,7 @@ impl Node {
                 tracing::warn!("{}; trying again", error_chain(&e));
                 has_warned = true;
             }
-            self.env.sleep(delay).await;
-            delay = (delay * 2).min(MAX_STOP_RETRY);
+            self.env.sleep(backoff.next_delay()).await;
         }
         lock(&self.stopping).remove(&id);
     }

@@ -4,7 +4,7 @@ use crate::{
     api::{self, containerd},
     node::Node,
 };
-use luthier_env::{error_chain, lock};
+use luthier_env::{Backoff, error_chain, lock};
 use luthier_runtime::{ContainerId, Result};
 use std::{sync::Arc, time::Duration};
 
@@ -130,13 +130,15 @@ impl Node {
     async fn settle(self: Arc<Self>, uid: String, id: String) {
         // An operation in progress ends with a refresh.
         drop(self.operations.acquire(&uid).await);
-        let mut delay = MIN_SETTLE_DELAY;
-        while self.cache.is_alive(&id) && delay < MAX_SETTLE_DELAY {
+        let mut backoff = Backoff::new(MIN_SETTLE_DELAY, MAX_SETTLE_DELAY);
+        while self.cache.is_alive(&id)
+            && let delay = backoff.next_delay()
+            && delay < MAX_SETTLE_DELAY
+        {
             self.env.sleep(delay).await;
             if let Err(e) = self.refresh(&uid).await {
                 tracing::debug!("cannot read the exit of {id}: {}", error_chain(&e));
             }
-            delay *= 2;
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use kube::Client;
 use luthier_core::MetricRecorder;
-use luthier_env::{Cancel, Env, error_chain, lock, select};
+use luthier_env::{Backoff, Cancel, Env, error_chain, lock, select};
 use luthier_kube::{ApiError, Informers, ObjectKey, Objects, Recorder, rules::VolumeId};
 use luthier_runtime::KeyedLocks;
 use std::{
@@ -20,8 +20,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-pub(crate) const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which an operation waits for its driver, which may start beside the pod.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@
 use crate::{
     api::{Map, NodeInfo},
     error::{Error, Result},
-    host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
+    host::{BACKOFF, Host},
 };
 use futures::StreamExt;
 use k8s_openapi::{
@@ -43,7 +43,7 @@ pub(crate) async fn maintain(host: &Host, nodes: Objects<Node>) {
         .check("csi-node", &*host.node_name, Impact::Advisory);
     let mut deltas = nodes.subscribe();
     let mut described = None;
-    let mut delay = FIRST_RETRY_DELAY;
+    let mut retries = 0;
     loop {
         let done = match nodes.get(&key) {
             Some(node) => Box::pin(reconcile(host, &node, &mut described)).await,
@@ -52,7 +52,7 @@ pub(crate) async fn maintain(host: &Host, nodes: Objects<Node>) {
         match &done {
             Ok(()) => {
                 check.passed();
-                delay = FIRST_RETRY_DELAY;
+                retries = 0;
             }
             Err(e) => check.failed(e),
         }
@@ -60,7 +60,7 @@ pub(crate) async fn maintain(host: &Host, nodes: Objects<Node>) {
         select! {
             Some(_) = deltas.next() => {}
             () = host.shared.node_outdated.notified() => {}
-            () = host.env.sleep(delay), if done.is_err() => delay = MAX_RETRY_DELAY.min(delay * 2),
+            () = host.env.sleep(BACKOFF.nth(retries)), if done.is_err() => retries += 1,
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     driver::PATIENCE,
     error::{Error, Result},
     files,
-    host::{FIRST_RETRY_DELAY, Host, MAX_RETRY_DELAY},
+    host::{BACKOFF, Host},
     spec::{Spec, staging_path},
     state::Publication,
 };
@@ -42,7 +42,7 @@ pub(crate) async fn unstage_idle_volumes(host: &Arc<Host>) {
     let check = host
         .env
         .check("csi-unstage", &*host.node_name, Impact::Advisory);
-    let mut delay = FIRST_RETRY_DELAY;
+    let mut retries = 0;
     loop {
         let registry_changed = host.shared.registry_changed.notified();
         let idle = host.volumes.idle();
@@ -59,7 +59,7 @@ pub(crate) async fn unstage_idle_volumes(host: &Arc<Host>) {
             Some((id, e)) => check.failed(format!("cannot unstage {id}: {e}")),
             None => {
                 check.passed();
-                delay = FIRST_RETRY_DELAY;
+                retries = 0;
             }
         }
 
@@ -67,7 +67,7 @@ pub(crate) async fn unstage_idle_volumes(host: &Arc<Host>) {
         select! {
             () = host.shared.volume_idle.notified() => {}
             () = registry_changed => {}
-            () = host.env.sleep(delay), if has_failed => delay = MAX_RETRY_DELAY.min(delay * 2),
+            () = host.env.sleep(BACKOFF.nth(retries)), if has_failed => retries += 1,
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     spec::{environment::namespace, host_ports},
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Cancel, Env, lock};
+use luthier_env::{Backoff, Cancel, Env, lock};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, Attachment, ErrorKind, NetworkPlugin};
 use luthier_runtime::{ContainerRuntime, SandboxId, SandboxNetwork, SandboxStatus};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -231,7 +231,7 @@ async fn collect_until_done(
     network: &PodNetwork,
     plugin: &dyn NetworkPlugin,
 ) {
-    let mut delay = MIN_GC_RETRY;
+    let mut backoff = Backoff::new(MIN_GC_RETRY, MAX_GC_RETRY);
     loop {
         network.until_ready().await;
         let exclusive = lock_for_gc(env, network).await;
@@ -243,8 +243,7 @@ async fn collect_until_done(
             Err(e) => tracing::warn!("cannot collect unused pod interfaces: {e}"),
         }
         let pause = (env.now() - begun) * GC_PAUSE_FACTOR;
-        env.sleep(delay.max(pause)).await;
-        delay = (delay * 2).min(MAX_GC_RETRY);
+        env.sleep(backoff.next_delay().max(pause)).await;
     }
 }
 

@@ -38,7 +38,7 @@ use kube::{
     Api, Client,
     api::{GetParams, Patch, PatchParams, PostParams},
 };
-use luthier_env::{Cancel, Check, Env, Impact, MonotonicTime};
+use luthier_env::{Backoff, Cancel, Check, Env, Impact, MonotonicTime};
 use luthier_kube::{ApiError, version_of};
 use luthier_runtime::ContainerRuntime;
 use serde_json::json;
@@ -117,7 +117,7 @@ impl NodeManager {
     /// # Errors
     /// [`ErrorKind::NameTaken`] unless it `takes_over`, or a permanent rejection by the API server.
     pub(crate) async fn register(&self, takes_over: bool) -> Result<Report, Error> {
-        let mut wait = Duration::from_millis(50);
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         let check = self.check("registration", Impact::Unready);
         let mut denied_since = None;
         loop {
@@ -136,9 +136,8 @@ impl NodeManager {
                     check.failed(describe(&e));
                 }
             }
-            self.context.env.sleep(wait).await;
+            self.context.env.sleep(backoff.next_delay()).await;
             runtime_health::refresh(&self.context.runtime_monitor).await;
-            wait = (wait * 2).min(Duration::from_secs(5));
         }
     }
 

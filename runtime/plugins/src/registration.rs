@@ -5,7 +5,7 @@
 
 use crate::{client::Client, messages, server::Server};
 use async_trait::async_trait;
-use luthier_env::{Cancel, Env, error_chain, select};
+use luthier_env::{Backoff, Cancel, Env, error_chain, select};
 use std::{
     collections::BTreeMap,
     future::ready,
@@ -160,17 +160,17 @@ impl Registration {
     }
 
     async fn register_with_retries(&mut self) {
-        let mut delay = FIRST_RETRY_DELAY;
+        let mut backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut logged = String::new();
         while let Err(error) = self.register().await {
             let cause = error_chain(&*error);
+            let delay = backoff.next_delay();
             if delay >= WARNING_RETRY_DELAY && cause != logged {
                 let socket = self.socket.display();
                 tracing::warn!("cannot register the plugin at {socket}: {cause}");
                 logged = cause;
             }
             self.env.sleep(delay).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
         }
     }
 

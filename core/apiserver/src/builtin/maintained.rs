@@ -12,7 +12,7 @@ use futures::{
     FutureExt,
     future::{join_all, select_all},
 };
-use luthier_env::{Cancel, Impact};
+use luthier_env::{Backoff, Cancel, Impact};
 use luthier_object::{
     status::Result,
     tree::{Tree, Value},
@@ -75,22 +75,23 @@ async fn run(
     started: Cancel,
 ) {
     let check = cx.env.check("built-in-objects", subject, Impact::Advisory);
-    let (mut is_first, mut delay) = (true, MIN_RETRY_DELAY);
+    let mut is_first = true;
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut rounds = 0;
     let mut counted_since = cx.env.now();
     loop {
         let watchers = watch(&cx, &watched);
         let steps = plan(&cx, is_first);
         if steps.is_empty() {
-            (is_first, delay) = (false, MIN_RETRY_DELAY);
+            is_first = false;
+            backoff.reset();
             check.passed();
             started.cancel();
             changed(&watchers).await;
         } else if let Err(error) = apply_all(&cx, &steps).await {
             check.failed(error);
             started.cancel();
-            cx.env.sleep(delay).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
+            cx.env.sleep(backoff.next_delay()).await;
         } else if rounds < MAX_QUICK_ROUNDS {
             rounds += 1;
         } else {

@@ -19,7 +19,7 @@ use crate::{
 };
 use futures::future::select_ok;
 use kube::Client;
-use luthier_env::{Cancel, Check, Env, Impact, WallTime, error_chain};
+use luthier_env::{Backoff, Cancel, Check, Env, Impact, WallTime, error_chain};
 use luthier_pki::{ServerIdentity, Validity};
 use std::{
     collections::BTreeMap,
@@ -271,7 +271,8 @@ impl Renewal {
             }
             renewed.ok()
         };
-        let (request, mut delay) = (self.join.folder.join(ROTATE_FILE), RETRY_INTERVAL);
+        let request = self.join.folder.join(ROTATE_FILE);
+        let mut backoff = Backoff::new(RETRY_INTERVAL, MAX_RENEWAL_DELAY);
         loop {
             let is_forced = expiry::is_requested(&request);
             let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
@@ -298,11 +299,10 @@ impl Renewal {
                 env.sleep(MAX_RENEWAL_DELAY).await;
             }
             if !(valid_from..due).contains(&env.wall()) {
-                env.sleep(delay).await;
-                delay = MAX_RENEWAL_DELAY.min(2 * delay);
+                env.sleep(backoff.next_delay()).await;
                 continue;
             }
-            delay = RETRY_INTERVAL;
+            backoff.reset();
             while (valid_from..due).contains(&env.wall()) && !expiry::is_requested(&request) {
                 env.sleep(CHECK_INTERVAL).await;
             }

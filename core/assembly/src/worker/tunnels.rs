@@ -11,7 +11,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use http::Uri;
 use local::Local;
 use luthier_core::{Options, Runner};
-use luthier_env::{Check, Env, Impact, MonotonicTime, lock};
+use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, lock};
 use luthier_kubelet::Kubelet;
 use luthier_net_kube::NodeConditions;
 use opening::{Link, OpenError, Remote, Serving};
@@ -107,7 +107,8 @@ impl Tunnels {
         let mut outage = Outage::new(self, &server);
         let mut jitter = env.rng(&outage.subject);
         let mut way = Way::Advertised;
-        let mut delay = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let mut unsupported = Backoff::new(UNSUPPORTED_RETRY_DELAY, UNSUPPORTED_RETRY_DELAY);
 
         while wanted(self.live.get()).contains(&server) {
             match self.open(&server, &mut way).await {
@@ -115,20 +116,20 @@ impl Tunnels {
                     Ok(cause) => outage.failed(&cause),
                     Err(_) => {
                         outage.passed();
-                        delay = MIN_RETRY_DELAY;
+                        backoff.reset();
                         let cause = serving.await;
                         debug!("{} has ended: {cause}", outage.subject);
                     }
                 },
                 Err(OpenError::Unsupported) => {
                     outage.passed();
-                    delay = UNSUPPORTED_RETRY_DELAY;
+                    env.sleep(unsupported.next_with_jitter(&mut jitter)).await;
+                    continue;
                 }
                 Err(OpenError::Failed(cause)) => outage.failed(&cause),
             }
             // After a server's restart, its nodes should not all return at once.
-            env.sleep(delay.mul_f64(0.5 + jitter.unit() / 2.0)).await;
-            delay = MAX_RETRY_DELAY.min(2 * delay);
+            env.sleep(backoff.next_with_jitter(&mut jitter)).await;
         }
         outage.passed();
         server

@@ -4,7 +4,7 @@ use super::Record;
 use crate::within;
 use futures::StreamExt;
 use luthier_core::{Cache, MemoryCache};
-use luthier_env::{Cancel, Check, Env, Impact, error_chain, lock};
+use luthier_env::{Backoff, Cancel, Check, Env, Impact, error_chain, lock};
 use luthier_store::{
     Error, ErrorKind, EventKind, KeyRange, KeyValue, RangeRequest, RangeResponse, Result, Revision,
     Store, WatchRequest,
@@ -69,7 +69,7 @@ pub(super) struct Reflector<T> {
     undecodable: BTreeMap<Vec<u8>, Check>,
     /// The check that lists `undecodable-object` while no key fails.
     _decode: Check,
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
@@ -90,7 +90,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
             relists,
             revision: Revision::default(),
             undecodable: BTreeMap::new(),
-            retry_delay: MIN_RETRY_DELAY,
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
         }
     }
 
@@ -111,9 +111,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
                 if let Err(error) = result {
                     self.check.failed(error_chain(&error));
                     self.env
-                        .sleep(self.retry_delay.mul_f64(1.0 - jitter.unit() / 2.0))
+                        .sleep(self.backoff.next_with_jitter(&mut jitter))
                         .await;
-                    self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay * 2);
                 }
             }
         };
@@ -192,7 +191,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
                 self.advance(changes.revision);
             }
             self.check.passed();
-            (self.retry_delay, silence) = (MIN_RETRY_DELAY, PROBE_INTERVAL);
+            self.backoff.reset();
+            silence = PROBE_INTERVAL;
         }
     }
 

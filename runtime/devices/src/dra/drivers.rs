@@ -4,7 +4,7 @@
 
 use super::{Manager, api, health::Reports};
 use luthier_apimachinery::name;
-use luthier_env::{Cancel, lock, select};
+use luthier_env::{Backoff, Cancel, lock, select};
 use luthier_plugins::{Client, HandlerError, Instances, Plugin};
 use std::{
     collections::BTreeMap,
@@ -115,7 +115,7 @@ impl Manager {
     /// Keeps a connection open. Its end is the only sign of a driver that was killed, because the
     /// registration socket stays.
     async fn stay_connected(self: &Arc<Self>, driver: &Instance) {
-        let mut delay = FIRST_RECONNECT_DELAY;
+        let mut backoff = Backoff::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         loop {
             if let Ok(closed) = driver.client.connect().await {
                 let since = self.env.now();
@@ -127,11 +127,10 @@ impl Manager {
                 self.forget_health(driver);
                 self.set_connected(driver, false);
                 if self.env.now() - since > MAX_RECONNECT_DELAY {
-                    delay = FIRST_RECONNECT_DELAY;
+                    backoff.reset();
                 }
             }
-            self.env.sleep(delay).await;
-            delay = MAX_RECONNECT_DELAY.min(delay * 2);
+            self.env.sleep(backoff.next_delay()).await;
         }
     }
 

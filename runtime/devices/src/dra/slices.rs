@@ -10,7 +10,7 @@ use kube::{
     Api,
     api::{DeleteParams, ListParams},
 };
-use luthier_env::{Cancel, error_chain, lock, select};
+use luthier_env::{Backoff, Cancel, error_chain, lock, select};
 use luthier_kube::ApiError;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -81,7 +81,7 @@ impl Manager {
         verb: &str,
         request: impl Fn() -> F,
     ) -> Option<T> {
-        let mut delay = FIRST_RETRY_DELAY;
+        let mut backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             match self.request(request()).await {
                 Ok(response) => return Some(response),
@@ -91,8 +91,7 @@ impl Manager {
                     tracing::warn!("cannot {verb} the node's ResourceSlices: {cause}");
                 }
             }
-            self.env.sleep(delay).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
+            self.env.sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use crate::spec::{host_ports, is_terminal, quantity::ResourceList, rejection::Rejection, uid_of};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use luthier_env::MonotonicTime;
+use luthier_env::{Backoff, MonotonicTime};
 use luthier_kube::{
     ObjectKey, ParsedQuantity, controller_of, key_of,
     rules::{QosClass, Side, Totals, pod_totals, qos_class},
@@ -283,7 +283,9 @@ impl ResourceTracker {
         (*count, *last) = (count.saturating_add(1), now);
         match count.checked_sub(MAX_UNDELAYED_REJECTIONS + 1) {
             None => Duration::ZERO,
-            Some(doublings) => Duration::from_secs(1 << doublings.min(9)).min(MAX_REJECTION_DELAY),
+            Some(doublings) => {
+                Backoff::new(Duration::from_secs(1), MAX_REJECTION_DELAY).nth(doublings)
+            }
         }
     }
 }

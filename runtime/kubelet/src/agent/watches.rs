@@ -15,7 +15,7 @@ use kube::{
     core::PartialObjectMeta,
     discovery::ApiResource,
 };
-use luthier_env::{Check, Env, Impact, Task, lock};
+use luthier_env::{Backoff, Check, Env, Impact, Task, lock};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -219,7 +219,7 @@ async fn audit(env: Env, state: Arc<Mutex<State>>) {
 }
 
 async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mutex<State>>) {
-    let mut delay = MIN_RETRY;
+    let mut backoff = Backoff::new(MIN_RETRY, MAX_RETRY);
     let subject = format!("{}/{name}", api.resource_url());
     let check = env.check("volume-watch", subject, Impact::Advisory);
     loop {
@@ -234,10 +234,9 @@ async fn run(env: Env, api: Api<PartialObjectMeta>, name: String, state: Arc<Mut
         }
         lock(&state).is_open = false;
         if env.now() - begun > MAX_RETRY {
-            delay = MIN_RETRY;
+            backoff.reset();
         }
-        env.sleep(delay).await;
-        delay = (delay * 2).min(MAX_RETRY);
+        env.sleep(backoff.next_delay()).await;
     }
 }
 

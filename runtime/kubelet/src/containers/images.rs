@@ -15,7 +15,7 @@ use crate::{
 use account::Account;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
-use luthier_env::Env;
+use luthier_env::{Backoff, Env};
 use luthier_kube::ApiError;
 use luthier_runtime::{
     Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
@@ -54,7 +54,7 @@ pub(crate) fn failure(
 ) -> StartFailure {
     let same = before.filter(|b| b.first.reason == first.reason);
     StartFailure {
-        wait: same.map_or(INITIAL_BACK_OFF, |b| (b.wait * 2).min(MAX_BACK_OFF)),
+        wait: Backoff::new(INITIAL_BACK_OFF, MAX_BACK_OFF).after(same.map(|b| b.wait)),
         at: env.wall(),
         then: then.unwrap_or_else(|| first.clone()),
         first,
@@ -248,16 +248,15 @@ async fn pull_with_progress(
         request,
         secrets
     ));
-    let mut interval = FIRST_PROGRESS_INTERVAL;
+    let mut backoff = Backoff::new(FIRST_PROGRESS_INTERVAL, MAX_BACK_OFF);
     loop {
-        if let Ok(id) = puller.env.timeout(interval, &mut pulled).await {
+        if let Ok(id) = puller.env.timeout(backoff.next_delay(), &mut pulled).await {
             return images.status(&id?).await;
         }
         let progress = *latest.lock().unwrap_or_else(PoisonError::into_inner);
         if progress.total > 0 {
             report(progress);
         }
-        interval = (interval * 2).min(MAX_BACK_OFF);
     }
 }
 

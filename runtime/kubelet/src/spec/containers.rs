@@ -5,6 +5,7 @@
 use k8s_openapi::api::core::v1::{
     Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, Pod,
 };
+use luthier_env::Backoff;
 use luthier_kube::rules::is_sidecar;
 use luthier_runtime::{ContainerStatus, Exit};
 use std::{borrow::Cow, time::Duration};
@@ -234,7 +235,8 @@ pub(crate) fn back_off(last: &ContainerStatus, exit: &Exit, max: Duration) -> (D
     if Duration::from_nanos(ran) >= BACK_OFF_RESET_AFTER {
         return (Duration::ZERO, INITIAL_BACK_OFF);
     }
-    (wait, (wait * 2).clamp(INITIAL_BACK_OFF, MAX_BACK_OFF))
+    let next = Backoff::new(INITIAL_BACK_OFF, MAX_BACK_OFF).after(Some(wait));
+    (wait, next)
 }
 
 /// Converts an ephemeral container to a `Container`, dropping `targetContainerName`.

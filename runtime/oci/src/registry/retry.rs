@@ -4,7 +4,7 @@
 use super::{Scope, Session};
 use crate::error::{ImageError, ImageResult, Transience};
 use http::{HeaderMap, StatusCode, header};
-use luthier_env::{MonotonicTime, Rng, WallTime, lock};
+use luthier_env::{Backoff, MonotonicTime, Rng, WallTime, lock};
 use std::{
     sync::Mutex,
     time::{Duration, SystemTime},
@@ -120,8 +120,8 @@ impl<'a> Attempts<'a> {
         }
 
         let doublings = (self.failures - 1).min(MAX_DOUBLINGS);
-        let delay = (session.registries.retry_delay).saturating_mul(1 << doublings);
-        let delay = delay.min(MAX_WAIT).mul_f64(1.0 + self.jitter.unit() / 4.0);
+        let delay = Backoff::new(session.registries.retry_delay, MAX_WAIT).nth(doublings);
+        let delay = delay.mul_f64(1.0 + self.jitter.unit() / 4.0);
         tracing::debug!(error = %fault, ?delay, "retrying a request to a registry");
         session.env.sleep(delay).await;
         Ok(())

@@ -10,6 +10,7 @@ use crate::{
     wire,
 };
 use futures::{future::BoxFuture, stream};
+use luthier_env::Backoff;
 use luthier_store::{
     Changes, Error, ErrorKind, Event, EventKind, KeyRange, KeyValue, RangeRequest, Result,
     Revision, WatchRequest, WatchStream,
@@ -235,7 +236,7 @@ impl Watch {
                 if let Some(backoff) = backoff {
                     self.shared.env.sleep(backoff).await;
                 }
-                backoff = Some(backoff.map_or(MIN_BACKOFF, |backoff| MAX_BACKOFF.min(backoff * 2)));
+                backoff = Some(Backoff::new(MIN_BACKOFF, MAX_BACKOFF).after(backoff));
                 match self.connect().await {
                     Err(e) if *e.kind() == ErrorKind::Unavailable => {
                         tracing::debug!(error = %e, "cannot reopen the watch; retrying");

@@ -15,7 +15,7 @@ use futures::{
     future::{AbortHandle, abortable, select_ok},
     stream::FuturesUnordered,
 };
-use luthier_env::Impact;
+use luthier_env::{Backoff, Impact};
 use luthier_object::{status::Result, tree::Tree};
 use std::{sync::Arc, time::Duration};
 
@@ -59,7 +59,7 @@ impl Aggregator {
     /// A change of the condition starts no check, or servers that disagree would write without pause.
     async fn check_repeatedly(&self, cx: &Arc<Context>, backend: Arc<Backend>) {
         let health = cx.env.check("apiservice", backend.name(), Impact::Advisory);
-        let mut retry_delay = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let addresses = self.addresses(cx, &backend);
             let condition = self.check(cx, &backend, &addresses).await;
@@ -69,10 +69,10 @@ impl Aggregator {
             let mut delay = CHECK_INTERVAL;
             if let Some(fault) = fault.or(unwritten.map(|status| status.message)) {
                 health.failed(fault);
-                (delay, retry_delay) = (retry_delay, MAX_RETRY_DELAY.min(retry_delay * 2));
+                delay = backoff.next_delay();
             } else {
                 health.passed();
-                retry_delay = MIN_RETRY_DELAY;
+                backoff.reset();
             }
             if cx
                 .env

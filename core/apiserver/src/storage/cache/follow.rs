@@ -16,7 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use luthier_env::{Impact, error_chain};
+use luthier_env::{Backoff, Impact, error_chain};
 use luthier_store::{Changes, EventKind, KeyRange, KeyValue, RangeRequest, Revision, WatchRequest};
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
@@ -69,7 +69,7 @@ async fn follow_store(storage: &Storage, ready: oneshot::Sender<()>) {
     let (env, mut ready) = (&storage.env, Some(ready));
     let loading = env.check("store-cache", "reading the store", Impact::Unready);
     let watching = env.check("store-cache", "watching the store", Impact::Unready);
-    let mut delay = MIN_RELOAD_DELAY;
+    let mut backoff = Backoff::new(MIN_RELOAD_DELAY, MAX_RELOAD_DELAY);
     loop {
         let revision = match load(storage).await {
             Ok(revision) => revision,
@@ -90,14 +90,13 @@ async fn follow_store(storage: &Storage, ready: oneshot::Sender<()>) {
             Ok(end) => end,
             Err(_) => {
                 watching.passed();
-                delay = MIN_RELOAD_DELAY;
+                backoff.reset();
                 watch.await
             }
         };
         tracing::info!(error = %end, "the watch of the store ended; reloading the cache");
         watching.failed(error_chain(&end));
-        env.sleep(delay).await;
-        delay = MAX_RELOAD_DELAY.min(2 * delay);
+        env.sleep(backoff.next_delay()).await;
     }
 }
 

@@ -9,7 +9,7 @@ use crate::fleet::{
     work::{Spec, State},
 };
 use futures::{FutureExt, future::join_all};
-use luthier_env::{Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
+use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -26,8 +26,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(50);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The time after which a run is reported although nothing about it has changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_STARTS_IN_FLIGHT: usize = 8;
@@ -243,7 +242,7 @@ impl Tracked {
             self.retry_delay = Duration::ZERO;
             self.due = env.now() + RESYNC_INTERVAL;
         } else {
-            self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            self.retry_delay = BACKOFF.after(Some(self.retry_delay));
             self.due = env.now() + self.retry_delay;
         }
 

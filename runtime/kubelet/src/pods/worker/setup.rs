@@ -2,11 +2,10 @@
 
 use crate::lifecycle::actions::StartFailure;
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::MonotonicTime;
+use luthier_env::{Backoff, MonotonicTime};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-const MIN_BACK_OFF: Duration = Duration::from_secs(1);
-const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The results of setting up the pod.
 #[derive(Debug, Default)]
@@ -45,8 +44,7 @@ impl Setup {
 
     /// Records the end of a setup. The back-off doubles with each failure.
     pub(super) fn finish(&mut self, has_succeeded: bool, at: MonotonicTime) {
-        let doubled = self.back_off.map(|(_, last)| (last * 2).min(MAX_BACK_OFF));
-        let wait = doubled.unwrap_or(MIN_BACK_OFF);
+        let wait = BACKOFF.after(self.back_off.map(|(_, last)| last));
         self.back_off = (!has_succeeded).then(|| (at + wait, wait));
     }
 
