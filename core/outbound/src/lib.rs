@@ -1,9 +1,10 @@
 //! Proxies and redirects for outgoing HTTP requests, by the rules of Go's `net/http`.
 //!
-//! The API server, the scheduler and the registry client share these parts:
+//! The API server, the scheduler and the runtimes share these parts:
 //!
 //! - [`Proxies`] chooses a [`Proxy`] for a URL, as `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` say.
 //! - [`Proxy::connect`] opens a connection through it. [`Connector`] does both for hyper's client.
+//! - [`Http1`] sends requests over such a connection, or over any other stream.
 //! - [`Redirects`] decides where a request goes next, and what it still carries.
 //!
 //! ```
@@ -25,6 +26,7 @@
 
 mod connector;
 mod error;
+mod http1;
 mod proxies;
 mod proxy;
 mod redirect;
@@ -32,6 +34,7 @@ mod stream;
 
 pub use connector::Connector;
 pub use error::Error;
+pub use http1::Http1;
 pub use proxies::Proxies;
 pub use proxy::Proxy;
 pub use redirect::{Redirects, resolve_location};

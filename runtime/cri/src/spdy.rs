@@ -3,9 +3,10 @@
 
 use bytes::{Buf, Bytes};
 use http::{Request, StatusCode, Uri, header};
-use hyper::{client::conn::http1, upgrade::Upgraded};
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
+use luthier_outbound::Http1;
 use luthier_runtime::{Command, Output, SessionPeer};
 use luthier_streams::{
     Channel, PORT_FORWARD_PROTOCOL, PROTOCOL_HEADER, Protocol, TerminalSize,
@@ -262,19 +263,15 @@ async fn upgrade(env: &Env, url: &str, protocol: &str) -> io::Result<TokioIo<Upg
         .await
         .map_err(unreachable)?;
     socket.set_nodelay(true)?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
-        .await
-        .map_err(io::Error::other)?;
-    env.spawn("cri upgrade", connection.with_upgrades())
-        .detach();
+
     let request = Request::post(url.path())
         .header(header::HOST, server.as_str())
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "SPDY/3.1")
         .header(PROTOCOL_HEADER, protocol)
         .body(String::new());
-    let response = sender
-        .send_request(request.map_err(io::Error::other)?)
+    let response = Http1::new(env)
+        .send(socket, request.map_err(io::Error::other)?)
         .await;
     let response = response.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {

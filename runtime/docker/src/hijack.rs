@@ -6,23 +6,25 @@
 use crate::client::Client;
 use bollard::errors::Error as DockerError;
 use bytes::Bytes;
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Limited};
+use hyper::{body::Incoming, upgrade::Upgraded};
+use hyper_util::rt::TokioIo;
+use luthier_outbound::Http1;
 use luthier_runtime::Output;
 use std::io;
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{
-        UnixStream,
-        unix::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, ReadHalf, WriteHalf},
+    net::UnixStream,
 };
 
-const MAX_HEAD_BYTES: u64 = 16 << 10;
+const MAX_ERROR_BYTES: usize = 16 << 10;
 const READ_BUFFER_BYTES: usize = 32 << 10;
 const STDERR_STREAM: u8 = 2;
 
 /// A reader of a connection's output.
 #[derive(Debug)]
-pub(crate) struct Reader<R = OwnedReadHalf> {
+pub(crate) struct Reader<R = ReadHalf<TokioIo<Upgraded>>> {
     from: BufReader<R>,
     /// The stream and the remaining bytes of the current frame, or `None` without frames.
     frame: Option<(u8, usize)>,
@@ -34,35 +36,41 @@ pub(crate) async fn post(
     target: &str,
     body: &str,
     tty: bool,
-) -> Result<(Reader, OwnedWriteHalf), DockerError> {
-    let (read, mut write) = UnixStream::connect(&client.socket).await?.into_split();
-    let minor = client.minor();
-    let length = body.len();
-    let request = format!(
-        "POST /v1.{minor}{target} HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade, close\r\n\
-         Upgrade: tcp\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    write.write_all(request.as_bytes()).await?;
+) -> Result<(Reader, WriteHalf<TokioIo<Upgraded>>), DockerError> {
+    let request = Request::post(format!("/v1.{}{target}", client.minor()))
+        .header(header::HOST, "docker")
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "tcp")
+        .header(header::CONTENT_TYPE, "application/json")
+        .header(header::CONTENT_LENGTH, body.len())
+        .body(body.to_owned())?;
+    let socket = UnixStream::connect(&client.socket).await?;
+    let response = Http1::new(&client.env).send(socket, request).await;
+    let response = response.map_err(io::Error::other)?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(rejection(response).await);
+    }
+
+    let upgraded = hyper::upgrade::on(response).await;
+    let (read, write) = tokio::io::split(TokioIo::new(upgraded.map_err(io::Error::other)?));
     let mut reader = Reader::raw(read);
-    let mut response = (&mut reader.from).take(MAX_HEAD_BYTES);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        if response.read_line(&mut head).await? == 0 {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
-    }
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    if status != Some(101) {
-        let mut text = String::new();
-        response.read_to_string(&mut text).await?;
-        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        return Err(DockerError::DockerResponseServerError {
-            status_code: status.unwrap_or(500),
-            message: json["message"].as_str().unwrap_or(text.trim()).to_owned(),
-        });
-    }
     reader.frame = (!tty).then_some((0, 0));
     Ok((reader, write))
+}
+
+async fn rejection(response: Response<Incoming>) -> DockerError {
+    let status_code = response.status().as_u16();
+    let body = Limited::new(response.into_body(), MAX_ERROR_BYTES);
+    let text = match body.collect().await {
+        Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        Err(error) => format!("cannot read the response: {error}"),
+    };
+
+    let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    DockerError::DockerResponseServerError {
+        status_code,
+        message: json["message"].as_str().unwrap_or(text.trim()).to_owned(),
+    }
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {

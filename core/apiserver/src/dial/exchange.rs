@@ -13,6 +13,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use luthier_env::Env;
 use luthier_object::status::{Result, Status};
+use luthier_outbound::Http1;
 use luthier_tunnel::splice::splice;
 use std::time::Duration;
 
@@ -93,14 +94,9 @@ pub(crate) async fn send(
 }
 
 pub(super) async fn handshake(env: &Env, stream: NodeStream) -> hyper::Result<Sender> {
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(MAX_BUFFER_BYTES);
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    let work = async move {
-        // A failure reaches the caller through the response or its body.
-        let _ = connection.with_upgrades().await;
-    };
-    env.spawn("apiserver/outgoing connection", work).detach();
+    let client = Http1::new(env).with_max_buffer_bytes(MAX_BUFFER_BYTES);
+    let (sender, connection) = client.open(stream).await?;
+    connection.detach();
     Ok(sender)
 }
 

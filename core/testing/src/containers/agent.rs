@@ -8,7 +8,6 @@ use super::{
     protocol::{NODE_API_SOCKET, NodeDir, RemoteError, Request, Response, Settings, receive, send},
 };
 use crate::{Result, node::pod_range, process::log_to_stderr, relay::join, report::described};
-use hyper_util::rt::TokioIo;
 use kube::{Client, client::Body};
 use luthier_assembly::{
     Worker,
@@ -17,6 +16,7 @@ use luthier_assembly::{
 };
 use luthier_env::{Env, select};
 use luthier_kubelet::{KubeletOptions, Machine};
+use luthier_outbound::Http1;
 use luthier_rootless::{Namespaces, Transport};
 use luthier_runtime_oci::Registries;
 use nix::{
@@ -219,10 +219,7 @@ fn client(env: &Env, dir: NodeDir) -> Client {
         let dir = dir.clone();
         async move {
             let socket = UnixStream::connect(dir.socket(NODE_API_SOCKET)).await?;
-            let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
-            let (mut sender, connection) = handshake.await?;
-            env.spawn("connection to the API", connection).detach();
-            Ok::<_, crate::Error>(sender.send_request(request).await?)
+            Ok::<_, crate::Error>(Http1::new(&env).send(socket, request).await?)
         }
     });
     Client::new(service, "default")

@@ -5,10 +5,9 @@ use crate::{Result, TestCluster, relay::join, report::failure};
 use bytes::Bytes;
 use http::{Request, Uri, header, uri::Authority};
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use luthier_macros::compiled_once;
+use luthier_outbound::Http1;
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
@@ -107,8 +106,6 @@ impl TestCluster {
         let target = format!("{host}:{}", uri.port_u16().unwrap_or(80));
         let impatient = self.with_timeout(FETCH_CONNECT_TIMEOUT);
         let stream = impatient.connect(&target).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let _connection = self.env().spawn("connection to a pod", connection);
 
         let request = Request::get(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(
@@ -116,7 +113,7 @@ impl TestCluster {
                 uri.authority().map_or(host, Authority::as_str),
             )
             .body(Empty::<Bytes>::new())?;
-        let response = sender.send_request(request).await?;
+        let response = Http1::new(self.env()).send(stream, request).await?;
         let status = response.status();
         if !status.is_success() {
             return Err(failure(format!("the status is {status}")));

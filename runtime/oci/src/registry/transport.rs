@@ -8,9 +8,10 @@ use crate::error::{ImageError, ImageResult, Transience};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::connect::HttpConnector;
 use luthier_env::{Env, Task};
+use luthier_outbound::Http1;
 use rustls::pki_types::ServerName;
 use std::{io, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -94,11 +95,8 @@ pub(super) async fn send(
         tcp
     };
     let broken = |e: hyper::Error| failed(causes(&e), false, Transience::Transient);
-    let (mut sender, connection) =
-        (http1::handshake(TokioIo::new(stream)).await).map_err(broken)?;
-    // Its errors also reach the response or the body
-    let connection = async move { drop(connection.await) };
-    let connection = Connection(env.spawn("registry connection", connection));
+    let (mut sender, connection) = Http1::new(env).open(stream).await.map_err(broken)?;
+    let connection = Connection(connection);
     let response = env.timeout(limit, sender.send_request(request)).await;
     let response = response.map_err(|_| failed(late("response"), false, Transience::Transient))?;
     let (head, body) = response.map_err(broken)?.into_parts();

@@ -15,17 +15,17 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body::Body as _;
 use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
 use luthier_env::Env;
 use luthier_object::status::{Result, Status};
+use luthier_outbound::Http1;
 use std::{
     io,
     sync::{Arc, Weak},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, WriteHalf},
+    io::{AsyncWriteExt, DuplexStream, WriteHalf},
     sync::{Mutex, OwnedSemaphorePermit},
 };
 
@@ -179,17 +179,6 @@ pub(super) async fn replay(env: &Env, bytes: Bytes) -> Result<Incoming> {
 /// Returns a body and the pipe that feeds it, in chunked encoding unless it has a `length`.
 async fn open(env: &Env, length: Option<usize>) -> Result<(Incoming, DuplexStream)> {
     let (near, mut far) = tokio::io::duplex(PIPE_BYTES);
-    let mut builder = http1::Builder::new();
-    let handshake = builder
-        .max_buf_size(PIPE_BYTES)
-        .handshake(TokioIo::new(near));
-    let (mut sender, connection) = handshake.await.map_err(Status::internal)?;
-    let response = sender.send_request(http::Request::new(Full::<Bytes>::default()));
-    // The body repeats the connection's errors.
-    env.spawn("apiserver/mounted pipe", connection).detach();
-
-    // hyper rejects a response that precedes its request.
-    far.read_u8().await.map_err(Status::internal)?;
     let head = match length {
         Some(bytes) => format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n"),
         None => "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n".to_owned(),
@@ -197,7 +186,10 @@ async fn open(env: &Env, length: Option<usize>) -> Result<(Incoming, DuplexStrea
     far.write_all(head.as_bytes())
         .await
         .map_err(Status::internal)?;
-    let response = response.await.map_err(Status::internal)?;
+
+    let client = Http1::new(env).with_max_buffer_bytes(PIPE_BYTES);
+    let request = http::Request::new(Full::<Bytes>::default());
+    let response = client.send(near, request).await.map_err(Status::internal)?;
     Ok((response.into_body(), far))
 }
 
