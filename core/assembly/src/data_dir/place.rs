@@ -11,6 +11,7 @@
 //! | is a copy | is replaced | succeeds, unless the original is the same member of a cluster |
 
 mod copy;
+mod file_system;
 #[cfg(feature = "server")]
 mod heartbeats;
 mod record;

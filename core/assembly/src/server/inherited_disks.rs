@@ -6,13 +6,14 @@
 use super::store::failed;
 use crate::{DataDir, Defaults, Error, ErrorKind, data_dir::Rival};
 use futures::{StreamExt, TryStreamExt, stream};
+use k8s_openapi::jiff::Timestamp;
 use luthier_apimachinery::{
     inherited::{Hold, LABEL, SNAPSHOT_APIS},
     local_path,
 };
 use luthier_object::tree::Tree;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 const VOLUMES: (&str, &str) = ("core", "persistentvolumes");
 const CLAIMS: (&str, &str) = ("core", "persistentvolumeclaims");
@@ -31,6 +32,13 @@ impl StoredObject {
         self.tree.text(self.tree.root(), path).into_owned()
     }
 
+    fn is_newer_than(&self, since_epoch: Duration) -> bool {
+        let created = self
+            .text(&["metadata", "creationTimestamp"])
+            .parse::<Timestamp>();
+        created.is_ok_and(|time| time.as_duration().unsigned_abs() > since_epoch)
+    }
+
     fn hold(&self) -> Option<Hold> {
         let value = self.tree.path(&["metadata", "labels", LABEL])?;
         Some(Hold::of(&self.tree.str(value)?))
@@ -44,17 +52,27 @@ pub(crate) async fn protect(
     data: &DataDir,
     is_shared: bool,
 ) -> Result<(), Error> {
-    let Some(rival) = data.rival()? else {
+    let rival = data.rival()?;
+    let birth = data.unverified_birth()?;
+    if rival.is_none() && birth.is_none() {
         return Ok(());
-    };
+    }
+
     if !is_shared {
         let hold = match rival {
-            Rival::Unlikely => Hold::Deletion,
+            None | Some(Rival::Unlikely) => Hold::Deletion,
             // The recoveries of those releases bring their pods back without a further command.
-            Rival::Possible if Defaults::of(data.path())? < Defaults::V0_1_2 => Hold::Deletion,
-            Rival::Possible | Rival::Likely => Hold::Everything,
+            Some(Rival::Possible) if Defaults::of(data.path())? < Defaults::V0_1_2 => {
+                Hold::Deletion
+            }
+            Some(Rival::Possible | Rival::Likely) => Hold::Everything,
         };
-        hold_all(store, hold).await?;
+        let mut inherited = list(store).await?;
+        if let (None, Some(birth)) = (rival, birth) {
+            // A volume that is older than its directory was created in another.
+            inherited.retain(|object| !object.is_newer_than(birth));
+        }
+        hold_all(store, inherited, hold).await?;
     }
 
     if let Err(error) = data.forget_rival() {
@@ -63,8 +81,11 @@ pub(crate) async fn protect(
     Ok(())
 }
 
-async fn hold_all(store: &dyn Store, hold: Hold) -> Result<(), Error> {
-    let mut inherited = list(store).await?;
+async fn hold_all(
+    store: &dyn Store,
+    mut inherited: Vec<StoredObject>,
+    hold: Hold,
+) -> Result<(), Error> {
     let plurals = BTreeSet::from_iter(inherited.iter().map(|object| object.plural));
     let plurals = Vec::from_iter(plurals).join(",");
     inherited.retain(|object| object.hold() < Some(hold));

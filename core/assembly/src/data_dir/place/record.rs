@@ -4,6 +4,8 @@
 //! directory's pods name, or else the present one.
 
 use super::{
+    file_system::FileSystem,
+    is_same_file,
     rival::{Machine, Rival},
     users,
 };
@@ -30,6 +32,8 @@ pub(super) struct Record {
     version: u64,
     pub(super) path: PathBuf,
     inode: Inode,
+    #[serde(default)]
+    file_system: FileSystem,
     boot_id: String,
     machine: Option<Machine>,
     /// Set from the detection of a copy to its first start.
@@ -55,6 +59,9 @@ pub(super) struct Record {
     pub(super) rival: Option<Rival>,
     /// The greatest value that `rival` has had. With one, this may not be the cluster's original.
     pub(super) strongest_rival: Option<Rival>,
+    /// The time since the Unix epoch at which a directory that had a store but no record was created
+    /// or copied. It is set until a server has protected the volumes that are older.
+    pub(super) unverified_birth: Option<Duration>,
 }
 
 /// The heartbeats in a store that nodes have sent to another server.
@@ -100,6 +107,7 @@ impl Record {
             version: VERSION,
             path: users::path_known_to_pods(dir, id).unwrap_or_else(|| dir.to_owned()),
             inode: Inode::of(dir)?,
+            file_system: FileSystem::of(dir),
             boot_id: boot_id(),
             machine: None,
             copy_of: None,
@@ -112,6 +120,7 @@ impl Record {
             heartbeats: None,
             rival: None,
             strongest_rival: None,
+            unverified_birth: birth(&dir.join("id")).filter(|_| dir.join("store").exists()),
         })
     }
 
@@ -142,16 +151,17 @@ impl Record {
     }
 
     pub(super) fn make_home(&mut self, dir: &Path) -> Result<(), Error> {
-        self.former_paths.insert(self.path.clone());
-        self.former_paths.remove(dir);
-        dir.clone_into(&mut self.path);
-
         if let Some(rival) = self.sign_of_rival(dir) {
             self.suspect(rival);
             self.heartbeats = Some(Inherited::All);
         }
 
+        self.former_paths.insert(self.path.clone());
+        self.former_paths.remove(dir);
+        dir.clone_into(&mut self.path);
+
         self.inode = Inode::of(dir)?;
+        self.file_system = FileSystem::of(dir);
         self.boot_id = boot_id();
         self.machine = Some(Machine::this());
         Ok(())
@@ -163,7 +173,18 @@ impl Record {
         let has_same_inode = self.has_inode_of(dir);
         let before = self.machine.as_ref();
         let elsewhere = before.and_then(|it| it.sign_of_rival(&Machine::this(), has_same_inode));
-        elsewhere.or((!has_same_inode).then_some(Rival::Unlikely))
+        elsewhere.or((!has_same_inode || self.may_be_cloned_to(dir)).then_some(Rival::Unlikely))
+    }
+
+    /// Returns whether `dir` may be on a clone of the recorded file system.
+    fn may_be_cloned_to(&self, dir: &Path) -> bool {
+        let is_same_boot = self.is_of_this_boot();
+        // After a reboot, a clone at another mount point looks like a rename.
+        let is_elsewhere = !is_same_boot && !is_same_file(&self.path, dir);
+        is_elsewhere
+            || self
+                .file_system
+                .differs_from(&FileSystem::of(dir), is_same_boot)
     }
 
     pub(super) fn suspect(&mut self, rival: Rival) {
@@ -196,6 +217,16 @@ impl Record {
 
     pub(super) fn is_of_this_boot(&self) -> bool {
         self.boot_id == boot_id()
+    }
+}
+
+/// Returns the time since the Unix epoch at which a file was created, or else that of its inode's
+/// last change. A copy can keep neither.
+fn birth(file: &Path) -> Option<Duration> {
+    let found = fs::metadata(file).ok()?;
+    match found.created() {
+        Ok(time) => time.duration_since(UNIX_EPOCH).ok(),
+        Err(_) => found.ctime().try_into().ok().map(Duration::from_secs),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The signs that the cluster from which a store was copied or restored lives on.
 
-use super::record::boot_id;
+use super::{is_same_file, record::boot_id};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fs, path::Path};
 #[cfg(any(feature = "server", feature = "etcd"))]
@@ -9,6 +9,8 @@ use {
     crate::{DataDir, Error},
 };
 
+const ID_FILE: &str = "/etc/machine-id";
+const TRANSIENT_ID_FILE: &str = "/run/machine-id";
 /// The kernel's `NET_ADDR_PERM`. Other addresses may be random, and new after each boot.
 const PERMANENT_ADDRESS: &str = "0";
 
@@ -29,6 +31,9 @@ pub(crate) enum Rival {
 pub(super) struct Machine {
     /// That of the installed system, or else of this boot and host name, as in a container.
     id: String,
+    /// Whether the next boot draws another ID, as systemd does with a read-only `/etc`.
+    #[serde(default)]
+    has_transient_id: bool,
     hardware: Option<Hardware>,
 }
 
@@ -58,29 +63,30 @@ impl Hardware {
     }
 
     fn sign_of_clone(&self, now: &Self) -> Option<Rival> {
-        if !self.addresses.is_disjoint(&now.addresses) {
-            return None;
-        }
-        if let Some((before, now)) = self.uuid.as_ref().zip(now.uuid.as_ref()) {
-            return (before != now).then_some(Rival::Possible);
+        let has_new_uuid = self.uuid.is_some() && now.uuid.is_some() && self.uuid != now.uuid;
+        let has_no_old_card = self.addresses.is_disjoint(&now.addresses);
+        if has_new_uuid && has_no_old_card {
+            return Some(Rival::Possible);
         }
 
         // A process in a network namespace may see no card.
-        let has_new_cards = !self.addresses.is_empty() && !now.addresses.is_empty();
-        has_new_cards.then_some(Rival::Unlikely)
+        let sees_cards = !self.addresses.is_empty() && !now.addresses.is_empty();
+        (has_new_uuid || (sees_cards && has_no_old_card)).then_some(Rival::Unlikely)
     }
 }
 
 impl Machine {
     pub(super) fn this() -> Self {
-        match read("/etc/machine-id") {
+        match read(ID_FILE) {
             Some(id) => Self {
                 id,
+                has_transient_id: is_same_file(ID_FILE.as_ref(), TRANSIENT_ID_FILE.as_ref()),
                 hardware: Some(Hardware::this()),
             },
             // A container sees the hardware of whichever host runs it.
             None => Self {
                 id: boot_id() + &read("/proc/sys/kernel/hostname").unwrap_or_default(),
+                has_transient_id: true,
                 hardware: None,
             },
         }
@@ -92,9 +98,13 @@ impl Machine {
         if !has_same_inode && self.id != now.id {
             return Some(Rival::Possible);
         }
-        self.hardware
+
+        let hardware = self
+            .hardware
             .as_ref()?
-            .sign_of_clone(now.hardware.as_ref()?)
+            .sign_of_clone(now.hardware.as_ref()?);
+        let is_other_system = self.id != now.id && !self.has_transient_id;
+        hardware.or(is_other_system.then_some(Rival::Unlikely))
     }
 }
 
@@ -112,11 +122,18 @@ impl DataDir {
         Ok(record.rival.max(record.sign_of_rival(&self.path)))
     }
 
+    /// Returns the time since the Unix epoch at which a directory without a record was created or
+    /// copied, unless a server has compared it with the store.
+    pub(crate) fn unverified_birth(&self) -> Result<Option<std::time::Duration>, Error> {
+        Ok(Record::of(self)?.unverified_birth)
+    }
+
     /// Records that a server has acted on the evidence.
     pub(crate) fn forget_rival(&self) -> Result<(), Error> {
         let mut record = Record::of(self)?;
         record.make_home(&self.path)?;
         record.rival = None;
+        record.unverified_birth = None;
         record.write(&self.path)
     }
 }
@@ -146,11 +163,20 @@ mod tests {
         let [uuid, card] = [uuid, card].map(|text| (!text.is_empty()).then(|| text.to_owned()));
         Machine {
             id: id.to_owned(),
+            has_transient_id: false,
             hardware: Some(Hardware {
                 uuid,
                 addresses: card.into_iter().collect(),
             }),
         }
+    }
+
+    #[test]
+    fn change_of_a_transient_id_is_no_sign_of_a_rival() {
+        let mut before = machine("a", "x", "1");
+        before.has_transient_id = true;
+
+        assert_eq!(before.sign_of_rival(&machine("b", "x", "1"), true), None);
     }
 
     #[test]
@@ -161,9 +187,9 @@ mod tests {
 
         for (case, now, has_same_inode, expected) in [
             ("reboot", machine("a", "x", "1"), true, None),
-            ("transient ID", machine("b", "x", "1"), true, None),
-            ("transient UUID", machine("a", "y", "1"), true, None),
-            ("other card", machine("a", "x", "2"), true, None),
+            ("other ID", machine("b", "x", "1"), true, unlikely),
+            ("other UUID", machine("a", "y", "1"), true, unlikely),
+            ("other card", machine("a", "x", "2"), true, unlikely),
             ("without root", machine("a", "", "1"), true, None),
             ("in a namespace", machine("a", "", ""), true, None),
             ("other disk", machine("a", "x", "1"), false, None),

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 use tempfile::TempDir;
 
@@ -56,9 +57,13 @@ fn move_to_another_disk(from: &Path, to: &Path) {
 }
 
 fn pretend_to_come_from_another_machine(dir: &Path) {
+    edit_record(dir, "/machine/id");
+}
+
+fn edit_record(dir: &Path, pointer: &str) {
     let file = dir.join("place.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    record["machine"]["id"] = "other".into();
+    *record.pointer_mut(pointer).unwrap() = "other".into();
     fs::write(file, record.to_string()).unwrap();
 }
 
@@ -100,6 +105,32 @@ async fn copy_at_the_path_of_its_original_deletes_no_volume() {
     luthier_fstree::copy(&aside, &path).unwrap();
 
     assert_eq!(run(&path, "own").await, ["old=usable"]);
+}
+
+#[tokio::test]
+async fn directory_without_a_record_holds_the_volumes_that_are_older_than_itself() {
+    let temp = tempfile::tempdir().unwrap();
+    let [original, copy] = ["a", "b"].map(|name| temp.path().join(name));
+    DataDir::open(&original).unwrap();
+    // The times of objects have whole seconds.
+    Env::real().sleep(Duration::from_secs(1)).await;
+    run(&original, "old").await;
+    fs::remove_file(original.join("place.json")).unwrap();
+    luthier_fstree::copy(&original, &copy).unwrap();
+
+    assert_eq!(run(&copy, "own").await, ["old=usable"]);
+    assert_eq!(run(&copy, "later").await, ["old=usable"]);
+    assert!(run(&original, "later").await.is_empty());
+}
+
+#[tokio::test]
+async fn same_inode_at_another_path_after_a_reboot_deletes_no_volume() {
+    let (_temp, old, new) = original(Defaults::LATEST).await;
+    edit_record(&old, "/boot_id");
+    #[expect(clippy::disallowed_methods, reason = "looks like a mounted clone")]
+    fs::rename(old, &new).unwrap();
+
+    assert_eq!(run(&new, "own").await, ["old=usable"]);
 }
 
 #[tokio::test]
