@@ -12,6 +12,7 @@ use kube::ResourceExt;
 use luthier_env::lock;
 use luthier_kube::{ObjectKey, TrimmedPod, key_of};
 use std::{
+    borrow::Cow,
     cmp::Ordering,
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -44,21 +45,21 @@ impl CountedPods {
     }
 
     /// Returns `budget` without the entries of `disruptedPods` whose pods one of `pods` has replaced.
-    pub(super) fn without_replaced(
+    pub(super) fn without_replaced<'a>(
         &self,
-        budget: &PodDisruptionBudget,
+        budget: &'a PodDisruptionBudget,
         pods: &[Arc<TrimmedPod>],
-    ) -> PodDisruptionBudget {
+    ) -> Cow<'a, PodDisruptionBudget> {
+        let Some(evicted) = budget
+            .status
+            .as_ref()
+            .and_then(|s| s.disrupted_pods.as_ref())
+        else {
+            return Cow::Borrowed(budget);
+        };
         let all = lock(&self.0);
         let counted = all.get(&key_of(budget));
-        let mut budget = budget.clone();
-        let evicted = budget
-            .status
-            .as_mut()
-            .and_then(|s| s.disrupted_pods.as_mut());
-        let Some(evicted) = evicted else {
-            return budget;
-        };
+        let mut evicted = evicted.clone();
 
         for pod in pods {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -82,6 +83,9 @@ impl CountedPods {
                 evicted.remove(name);
             }
         }
-        budget
+
+        let mut budget = budget.clone();
+        budget.status.get_or_insert_default().disrupted_pods = Some(evicted);
+        Cow::Owned(budget)
     }
 }
