@@ -32,7 +32,7 @@ const MIN_API_MINOR: usize = 41;
 pub(crate) struct Client {
     pub(crate) api: Docker,
     pub(crate) socket: String,
-    env: Env,
+    pub(crate) env: Env,
     minor: Arc<AtomicUsize>,
 }
 

@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncWriteExt, DuplexStream, WriteHalf},
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, WriteHalf},
     sync::{Mutex, OwnedSemaphorePermit},
 };
 

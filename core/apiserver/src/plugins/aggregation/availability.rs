@@ -80,7 +80,7 @@ impl Aggregator {
                 .await
                 .is_ok()
             {
-                retry_delay = MIN_RETRY_DELAY;
+                backoff.reset();
             }
         }
     }
