@@ -19,6 +19,7 @@ const MEMBER_FEATURES: &[(&str, &[&str])] = &[
     ("luthier-apiserver", &["default"]),
     ("luthier-core", &["default", "testing"]),
     ("luthier-net", &["default", "testing", "userspace"]),
+    ("luthier-net-node", &["linux", "rootless", "wireguard"]),
     ("luthier-orchestrator", &["fleet", "simulated"]),
     ("luthier-runtime", &["process", "simulated", "testing"]),
     ("luthier-sched", &["default", "testing"]),

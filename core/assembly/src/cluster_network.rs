@@ -5,9 +5,12 @@
     allow(dead_code, reason = "which items are used depends on these features")
 )]
 
+pub(crate) use luthier_net_node::MESH_PORT;
+pub use luthier_net_node::OverlayKind;
+
 use crate::{
     Error, ErrorKind,
-    published::{ENCRYPTED_OVERLAY, OVERLAY},
+    published::OVERLAY,
 };
 use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
@@ -23,8 +26,6 @@ const NO_LOAD_BALANCERS: &str = "disable-servicelb";
 const POOL: &str = "load-balancer-pool";
 const VIRTUAL_IP: &str = "virtual-ip";
 
-/// The UDP port of the WireGuard mesh, as in k3s.
-pub(crate) const MESH_PORT: u16 = 51820;
 /// Offset of the cluster DNS address in the Service range, as in k3s.
 const DNS_INDEX: u32 = 10;
 
@@ -39,45 +40,13 @@ const SETTINGS: [(&str, &str); 7] = [
     (VIRTUAL_IP, "with_virtual_ip"),
 ];
 
-/// The transport of pod traffic between nodes.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OverlayKind {
-    /// Plain routes to the nodes on the same link that a probe with pod addresses has reached, and
-    /// VXLAN to the others.
-    #[default]
-    Auto,
-    /// VXLAN to every node, compatible with flannel.
-    Vxlan,
-    /// Plain routes only. All nodes must share a link.
-    HostGateway,
-    /// No routes. The node network or another program carries pod traffic.
-    None,
-    /// An encrypted mesh on UDP port 51820, which also connects nodes behind NAT. It is a setting of
-    /// the whole cluster, which running workers follow. They need the feature `net-wireguard`, and
-    /// the network ptp or bridge.
-    WireGuard,
-}
-
-impl OverlayKind {
-    const ALL: [Self; 5] = [
-        Self::Auto,
-        Self::Vxlan,
-        Self::HostGateway,
-        Self::None,
-        Self::WireGuard,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Vxlan => "vxlan",
-            Self::HostGateway => "host-gw",
-            Self::None => "none",
-            Self::WireGuard => ENCRYPTED_OVERLAY,
-        }
-    }
-}
+const OVERLAYS: [OverlayKind; 5] = [
+    OverlayKind::Auto,
+    OverlayKind::Vxlan,
+    OverlayKind::HostGateway,
+    OverlayKind::None,
+    OverlayKind::WireGuard,
+];
 
 /// The network settings that all nodes of a cluster share.
 ///
@@ -207,7 +176,7 @@ impl ClusterNetwork {
         let dns = list(DNS).map(|text| address(DNS, text));
         let virtual_ip = values.get(VIRTUAL_IP).map(|ip| address(VIRTUAL_IP, ip));
         let overlay = |text: &String| {
-            let kind = OverlayKind::ALL.into_iter().find(|k| k.name() == text);
+            let kind = OVERLAYS.into_iter().find(|k| k.name() == text);
             kind.ok_or_else(|| {
                 invalid(
                     OVERLAY,

@@ -27,8 +27,6 @@ mod console_mount;
 mod control_plane;
 #[cfg(any(feature = "server", feature = "worker"))]
 mod data_dir;
-#[cfg(all(feature = "worker", feature = "net-linux"))]
-mod dns_standby;
 #[cfg(any(
     feature = "controllers",
     feature = "scheduler",

@@ -1,18 +1,19 @@
 //! The defaults for a node's name and address.
 
 pub(crate) mod external;
-pub(crate) mod follower;
-pub(crate) mod latest;
-pub(crate) mod survey;
 
 pub(crate) use crate::data_dir::node_name;
+pub(crate) use luthier_net_node::address::{Follower, Latest, Survey};
 
-use follower::Follower;
+use crate::data_dir::write_atomically;
 use std::{
+    io,
     net::{IpAddr, Ipv4Addr},
-    path::Path,
+    path::{Path, PathBuf},
 };
-use survey::Survey;
+
+/// Name of the file in a data directory that holds the choice of the primary address.
+pub(crate) const RECORD_FILE: &str = "node-address";
 
 /// Returns the hostname, converted to a valid node name.
 pub fn name() -> String {
@@ -30,4 +31,10 @@ pub fn name_in(dir: impl AsRef<Path>) -> String {
 pub fn address() -> IpAddr {
     let chosen = Follower::new(false, None).choose(&Survey::take(&[]));
     chosen.unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Returns a follower whose `record` is a file of the data directory.
+pub(crate) fn follower(is_ipv6: bool, record: Option<PathBuf>) -> Follower {
+    Follower::new(is_ipv6, record)
+        .with_writer(|path, text| write_atomically(path, text).map_err(io::Error::other))
 }

@@ -27,7 +27,7 @@ pub(crate) const SERVICE_CIDR: &str = "service-cidr";
 /// The key of the overlay.
 pub(crate) const OVERLAY: &str = "flannel-backend";
 /// Its value in a cluster that encrypts pod traffic.
-pub(crate) const ENCRYPTED_OVERLAY: &str = "wireguard-native";
+pub(crate) const ENCRYPTED_OVERLAY: &str = luthier_net_node::OverlayKind::WireGuard.name();
 /// The key of the hash of the CA's public key, and the name of the CA's file.
 pub(crate) const AUTHORITY: &str = "authority.pem";
 

@@ -1,30 +1,10 @@
-//! The two networks of a process that is root only of a node's namespaces.
-//!
-//! Such a process is on the machine's network. One thread of it, with an async runtime of its own,
-//! is in the node's network namespace, and so is everything that its tasks start: sockets, blocking
-//! threads and programs. In any other process, all calls here run their work in place.
+//! A process that is root only of a node's namespaces, and so has two networks.
 
+pub(crate) use luthier_net_node::namespace::{Machine, in_node};
 pub(crate) use luthier_rootless::is_machine_root;
 
 use luthier_rootless::Namespaces;
-use std::{
-    cell::Cell,
-    future::pending,
-    panic::resume_unwind,
-    path::Path,
-    sync::{OnceLock, mpsc},
-};
-use tokio::{runtime::Handle, task::JoinHandle};
-
-/// The stack of a main thread, on which a node with root starts its network.
-const STACK_BYTES: usize = 8 << 20;
-
-/// It lasts as long as the namespaces do, which is as long as the process.
-static NODE_RUNTIME: OnceLock<Handle> = OnceLock::new();
-
-thread_local! {
-    static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
-}
+use std::path::Path;
 
 /// Returns whether this process has entered a node's namespaces.
 pub(crate) fn is_active() -> bool {
@@ -36,97 +16,18 @@ pub(crate) fn run_dir() -> Option<&'static Path> {
     Namespaces::current().map(Namespaces::run_dir)
 }
 
-/// Runs `work` in the node's network. Dropping the call drops the work.
-pub(crate) async fn in_node<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> T {
-    let work = Box::pin(work);
-    match Namespaces::current().filter(|_| !IS_NODE_THREAD.get()) {
-        Some(namespaces) => {
-            let runtime = NODE_RUNTIME.get_or_init(|| start_node_runtime(namespaces));
-            Spawned(runtime.spawn(work)).output().await
-        }
-        None => work.await,
+/// Returns a client that sends from the machine's network, whichever thread uses it. An API
+/// server in this process calls its webhooks from the thread of the request.
+pub(crate) fn client(machine: &Machine, client: kube::Client) -> kube::Client {
+    if !is_active() {
+        return client;
     }
-}
-
-/// The way back to the machine's network, for work that runs [`in_node`].
-#[derive(Clone, Debug)]
-pub(crate) struct Machine(Handle);
-
-impl Machine {
-    /// Takes the caller's async runtime, which must not be the node's.
-    pub(crate) fn current() -> Self {
-        Self(Handle::current())
-    }
-
-    /// Runs `work` on the machine's network. Dropping the call drops the work.
-    pub(crate) async fn run<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> T {
-        let work = Box::pin(work);
-        if IS_NODE_THREAD.get() {
-            Spawned(self.0.spawn(work)).output().await
-        } else {
-            work.await
-        }
-    }
-
-    /// Returns a client that sends from the machine's network, whichever thread uses it. An API
-    /// server in this process calls its webhooks from the thread of the request.
-    pub(crate) fn client(&self, client: kube::Client) -> kube::Client {
-        if !is_active() {
-            return client;
-        }
-        let namespace = client.default_namespace().to_owned();
-        let machine = self.clone();
-        let send = move |request: http::Request<kube::client::Body>| {
-            let machine = machine.clone();
-            let client = client.clone();
-            async move { machine.run(async move { client.send(request).await }).await }
-        };
-        kube::Client::new(tower::service_fn(send), namespace)
-    }
-}
-
-/// A task of the other runtime that ends with its caller.
-struct Spawned<T>(JoinHandle<T>);
-
-impl<T> Spawned<T> {
-    async fn output(mut self) -> T {
-        match (&mut self.0).await.map_err(|error| error.try_into_panic()) {
-            Ok(output) => output,
-            Err(Ok(panic)) => resume_unwind(panic),
-            // The machine's runtime is shutting down, and the caller's worker with it.
-            Err(Err(_)) => pending().await,
-        }
-    }
-}
-
-impl<T> Drop for Spawned<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Panics without a thread or a descriptor to spare, as the start of any runtime does.
-fn start_node_runtime(namespaces: &'static Namespaces) -> Handle {
-    let (sender, started) = mpsc::channel();
-    let run = move || {
-        let joined = namespaces.join_network();
-        joined.expect("the root of a user namespace should enter its network namespace");
-        IS_NODE_THREAD.set(true);
-
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_all().build();
-        let runtime = runtime.expect("the runtime of the node's network should start");
-        let _ = sender.send(runtime.handle().clone());
-        runtime.block_on(pending::<()>());
+    let namespace = client.default_namespace().to_owned();
+    let machine = machine.clone();
+    let send = move |request: http::Request<kube::client::Body>| {
+        let machine = machine.clone();
+        let client = client.clone();
+        async move { machine.run(async move { client.send(request).await }).await }
     };
-
-    let thread = std::thread::Builder::new().name("node network".into());
-    let thread = thread.stack_size(STACK_BYTES);
-    let handle = thread.spawn(run).ok().and_then(|_| started.recv().ok());
-    handle.expect("the thread of the node's network should start")
+    kube::Client::new(tower::service_fn(send), namespace)
 }

@@ -24,8 +24,8 @@
 pub fn run_if_asked() {
     #[cfg(feature = "net-cni")]
     crate::cni::forward_if_asked();
-    #[cfg(all(feature = "worker", feature = "net-linux"))]
-    crate::dns_standby::run_if_asked();
+    #[cfg(any(feature = "net-node", all(feature = "worker", feature = "net-linux")))]
+    luthier_net_node::run_if_asked();
     #[cfg(feature = "rootless")]
     luthier_rootless::run_if_asked();
     #[cfg(feature = "oci")]

@@ -10,10 +10,6 @@ use k8s_openapi::api::core::v1::Node;
 
 const CONDITION: &str = "NetworkUnavailable";
 const REASON: &str = "NotEncrypted";
-/// The annotation in which a node names its overlay.
-pub(crate) const BACKEND_TYPE: &str = "flannel.alpha.coreos.com/backend-type";
-/// Its value on a node of the mesh.
-pub(crate) const MESH_BACKEND: &str = "wireguard";
 
 /// Returns whether a Node has the condition.
 pub(crate) fn is_marked(node: &Node) -> bool {

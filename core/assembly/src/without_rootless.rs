@@ -1,5 +1,11 @@
 //! The stand-in for `rootless.rs` without the feature `rootless`: there is only one network.
-#![allow(dead_code, reason = "which are used depends on the features")]
+#![allow(
+    dead_code,
+    unused_imports,
+    reason = "which are used depends on the features"
+)]
+
+pub(crate) use luthier_net_node::namespace::{Machine, in_node};
 
 use std::path::Path;
 
@@ -15,23 +21,6 @@ pub(crate) fn run_dir() -> Option<&'static Path> {
     None
 }
 
-pub(crate) async fn in_node<T>(work: impl Future<Output = T>) -> T {
-    work.await
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Machine;
-
-impl Machine {
-    pub(crate) fn current() -> Self {
-        Self
-    }
-
-    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        work.await
-    }
-
-    pub(crate) fn client(&self, client: kube::Client) -> kube::Client {
-        client
-    }
+pub(crate) fn client(_: &Machine, client: kube::Client) -> kube::Client {
+    client
 }

@@ -9,6 +9,7 @@ mod join;
 mod leftovers;
 #[cfg(feature = "server")]
 mod local;
+#[cfg(feature = "net-wireguard")]
 mod mesh_status;
 mod network;
 mod parts;
@@ -29,7 +30,7 @@ pub use settings::{Event, NetworkKind};
 use crate::{
     ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{Claim, remove_file},
-    machine::{latest::Latest, node_name},
+    machine::{Latest, node_name},
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;

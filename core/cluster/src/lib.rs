@@ -56,7 +56,7 @@
 //! | `testing` | [`testing`] |
 //! | `testing-containers` | [`testing`] with [real containers](testing::Builder::with_containers) |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
-//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `net-wireguard`, `rootless` |
+//! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `net-node`, `net-wireguard`, `rootless` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
@@ -66,6 +66,7 @@
 //! | `rootless` | containers and a pod network for a user who is not root: [`DataDir::enter_namespaces`] |
 //! | `net-userspace`, `net-linux` | networks: a Service proxy; pod addresses, VXLAN, nftables, NetworkPolicy and DNS |
 //! | `net-cni` | CNI plugins as the pod network, and the built-in networks as a CNI plugin |
+//! | `net-node` | a node's whole network, without Kubernetes types |
 //! | `net-wireguard` | an encrypted overlay, which also connects nodes behind NAT |
 //! | `simulated` | the simulated runtime, and [`sim`], which runs code in virtual time |
 //! | `contracts` | the contract tests of the five traits |
@@ -151,6 +152,8 @@ pub use luthier_net_dns as net_dns;
 pub use luthier_net_kube as net_kube;
 #[cfg(feature = "net-linux")]
 pub use luthier_net_linux as net_linux;
+#[cfg(feature = "net-node")]
+pub use luthier_net_node as net_node;
 #[cfg(feature = "net-wireguard")]
 pub use luthier_net_wireguard as net_wireguard;
 #[cfg(feature = "orchestrator")]

@@ -15,7 +15,11 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
     "luthier-example-own-store",
 ];
 /// Crates that may be larger, but have no Kubernetes types either.
-const CRATES_WITHOUT_KUBERNETES: &[&str] = &["luthier-orchestrator", "luthier-example-fleet"];
+const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
+    "luthier-net-node",
+    "luthier-orchestrator",
+    "luthier-example-fleet",
+];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 
 /// Checks that the `LIGHTWEIGHT_CRATES` have few dependencies, and that neither they nor the

@@ -19,6 +19,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-net-dns", "dig"),
     ("luthier-net-kube", "ip nft"),
     ("luthier-net-linux", "ip iptables nft"),
+    ("luthier-net-node", "dig ip nft"),
     ("luthier-net-wireguard", "ip nft wireguard-go"),
     ("luthier-pki", "openssl update-ca-certificates"),
     ("luthier-rootless", ""),

@@ -4,7 +4,7 @@ use super::{
     ClusterGuard, Remote, cause, guard::Refusal, server_name, servers::Servers, transport,
 };
 #[cfg(feature = "worker")]
-use crate::machine::latest::Latest;
+use crate::machine::Latest;
 use futures::{StreamExt, future::select_ok, stream};
 use http::{Request, Response, StatusCode, Uri, header::UPGRADE};
 use http_body_util::{BodyStream, StreamBody};

@@ -5,11 +5,7 @@ use crate::{
     DataDir,
     https::ChangingIdentity,
     join::server_list,
-    machine::{
-        follower::{Follower, RECORD_FILE},
-        latest::Latest,
-        survey::Survey,
-    },
+    machine::{Follower, Latest, RECORD_FILE, Survey},
     wording::Wording,
 };
 use k8s_openapi::api::core::v1::Endpoints;
@@ -84,7 +80,7 @@ impl ServerAddress {
         }
 
         let follower = |is_ipv6| {
-            let follower = Follower::new(is_ipv6, self.record.clone());
+            let follower = crate::machine::follower(is_ipv6, self.record.clone());
             match settings {
                 Some(settings) => follower.with_ranges(&settings.pods, &settings.services),
                 None => follower,

@@ -6,7 +6,7 @@ use crate::{
     data_dir::{PEER_ADDRESS_FILE, check_replaceable, remove_file, write_atomically},
     https::certificate_error,
     join::{check_authority, server_list},
-    machine::{latest::Latest, survey::Survey},
+    machine::{Latest, Survey},
     server::socket::PeerRequests,
     wording::Wording,
 };

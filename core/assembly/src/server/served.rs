@@ -1,7 +1,7 @@
 //! A running server: its addresses, its credentials and its shutdown.
 
 use super::{peers::TransportSlot, settings::Settings};
-use crate::{ClusterGuard, DataDir, data_dir::Claim, https::Pki, machine::latest::Latest};
+use crate::{ClusterGuard, DataDir, data_dir::Claim, https::Pki, machine::Latest};
 use luthier_apiserver::ApiServer;
 use luthier_env::{Cancel, Env, Task};
 use luthier_store_raft::RaftStore;

@@ -3,7 +3,7 @@
 //! It needs no election, because every server derives the same from the same objects. So it runs
 //! from the moment that the first server has been restarted with the setting.
 
-use super::{BACKEND_TYPE, CONDITION, MESH_BACKEND, REASON, is_marked};
+use super::{CONDITION, REASON, is_marked};
 use crate::{own_client, published};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::{
@@ -15,6 +15,7 @@ use luthier_core::{ControlLoop, Ctx, Next, Options, Runner, Sources};
 use luthier_env::{Cancel, Env};
 use luthier_kube::{ApiError, Informers, ObjectKey, Objects, ObjectsExt, key_of, time};
 use luthier_macros::async_impl;
+use luthier_net_node::{BACKEND_TYPE, MESH_BACKEND};
 use serde_json::json;
 
 const MESSAGE: &str = "the cluster encrypts pod traffic, and this node has published no WireGuard \

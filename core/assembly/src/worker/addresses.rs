@@ -3,7 +3,7 @@
 use super::KnownRanges;
 use crate::{
     Error, ErrorKind,
-    machine::{follower::Follower, latest::Latest, survey::Survey},
+    machine::{Follower, Latest, Survey},
     remote::Failover,
     wording::Wording,
 };
@@ -100,7 +100,7 @@ impl Given {
         survey: Survey,
     ) -> Result<Addresses, Error> {
         let follower = |is_ipv6, record| {
-            Follower::new(is_ipv6, record).with_ranges(&ranges.pods, &ranges.services)
+            crate::machine::follower(is_ipv6, record).with_ranges(&ranges.pods, &ranges.services)
         };
         let destinations = match &servers {
             #[cfg(feature = "server")]

@@ -603,7 +603,7 @@ impl Builder {
         data.follow_defaults(access.defaults)?;
         let settings = settings.under(defaults.release, defaults.for_network(access.defaults));
         let machine = crate::rootless::Machine::current();
-        access.client = machine.client(access.client);
+        access.client = crate::rootless::client(&machine, access.client);
         let paths = StandardPaths::settle(&env, &settings, &data).await;
         let first = addresses.latest().get();
         let cx = Context {

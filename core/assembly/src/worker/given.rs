@@ -6,7 +6,7 @@ use super::{
     runtime::CONTAINERS_DIR,
 };
 use crate::{
-    ClusterNetwork, Error, OverlayKind, cluster_network::dns_addresses, machine::survey::Survey,
+    ClusterNetwork, Error, OverlayKind, cluster_network::dns_addresses, machine::Survey,
     published::DEFAULT_DOMAIN,
 };
 use ipnet::IpNet;

@@ -13,7 +13,7 @@ use crate::{
         expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
         server_list,
     },
-    machine::{follower::RECORD_FILE, latest::Latest, survey::Survey},
+    machine::{Latest, RECORD_FILE, Survey},
     published,
     remote::Failover,
 };

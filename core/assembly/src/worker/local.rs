@@ -9,7 +9,7 @@ use crate::{
     ClusterGuard, ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
     https::{ChangingIdentity, Pki, certificate_error},
     join::expiry::RETRY_INTERVAL,
-    machine::{latest::Latest, survey::Survey},
+    machine::{Latest, Survey},
 };
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::{Env, Impact, error_chain};

@@ -1,8 +1,6 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
 #[cfg(feature = "net-linux")]
-mod beside;
-#[cfg(feature = "net-linux")]
 mod changeover;
 #[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
@@ -17,12 +15,9 @@ mod faults;
 mod ipam;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
-#[cfg(feature = "net-linux")]
-#[cfg_attr(not(feature = "net-wireguard"), path = "network/without_wireguard.rs")]
-mod mesh;
-#[cfg(feature = "net-linux")]
-mod overlay;
 mod own;
+#[cfg(feature = "net-linux")]
+mod peers;
 mod reserved;
 #[cfg(feature = "rootless")]
 mod rootless;
@@ -30,14 +25,12 @@ mod rootless;
 mod taken_ranges;
 #[cfg(feature = "net-linux")]
 mod traffic;
-#[cfg(feature = "net-linux")]
-mod uplink;
 
 #[cfg(feature = "cri")]
 pub(super) use cri::purge_cri;
 
 use super::{
-    Context, Loops, NetworkKind, mesh_status,
+    Context, Loops, NetworkKind,
     runtime::Attachment,
     settings::{Settings, invalid},
 };
@@ -49,6 +42,7 @@ use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{
     Announcements, MeshView, NodeConditions, RoutedRanges, Services, UnenforcedPolicies,
 };
+use luthier_net_node::mesh_status;
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -56,7 +50,7 @@ use std::{
 };
 
 /// Subdirectory of the data directory that holds the built-in pod network's state.
-const DIRECTORY: &str = "network";
+pub(super) const DIRECTORY: &str = "network";
 /// Subdirectory of the data directory that holds the records of CNI attachments.
 #[cfg(feature = "net-linux")]
 const CNI_DIRECTORY: &str = "cni";
@@ -392,8 +386,8 @@ impl Network {
         if let Some(path) = &settings.resolv_conf {
             kubelet = kubelet.resolv_conf(path);
         }
-        let data_dir = cx.data.path().to_owned();
-        kubelet = kubelet.json_page("mesh", move || mesh_status::read(data_dir.clone()));
+        let directory = cx.data.join(DIRECTORY);
+        kubelet = kubelet.json_page("mesh", move || mesh_status::read(directory.clone()));
         let (dns, api) = match &self.pods {
             Some(pods) => {
                 kubelet = kubelet.network(pods.plugin.clone());

@@ -6,7 +6,7 @@ mod opening;
 mod tests;
 
 use super::{Context, add_service};
-use crate::machine::latest::Latest;
+use crate::machine::Latest;
 use futures::{StreamExt, stream::FuturesUnordered};
 use http::Uri;
 use local::Local;

@@ -1,5 +1,4 @@
 use super::*;
-use crate::machine::follower::tests::survey;
 
 const DUAL_STACK_MACHINE: &str = "eth0=192.0.2.1* eth0=2001:db8::1*";
 
@@ -17,12 +16,17 @@ fn agent(own: &str, cidrs: &str, server: &str, machine: &str) -> Result<Addresse
         services: parse(cidrs),
         pods: parse(cidrs),
     };
-    given(own).complete(&ranges, Servers::At(parse(server)), None, survey(machine))
+    given(own).complete(
+        &ranges,
+        Servers::At(parse(server)),
+        None,
+        Survey::of_text(machine),
+    )
 }
 
 /// Returns the addresses after the machine has changed.
 fn after(addresses: &mut Addresses, machine: &str) -> String {
-    addresses.survey = survey(machine);
+    addresses.survey = Survey::of_text(machine);
     let new = addresses.choose();
     addresses.note_presence(&new);
     addresses.current.set(new.clone());
@@ -66,7 +70,8 @@ fn agent_that_starts_offline_has_its_last_address() {
     let start = |machine| {
         let (servers, record) = (Servers::At(parse("192.0.2.9")), dir.path().join("record"));
         let ranges = KnownRanges::default();
-        let addresses = given("").complete(&ranges, servers, Some(record), survey(machine));
+        let addresses =
+            given("").complete(&ranges, servers, Some(record), Survey::of_text(machine));
         list(&addresses.unwrap().current.get())
     };
     assert_eq!(start(DUAL_STACK_MACHINE), "192.0.2.1");
@@ -85,7 +90,8 @@ fn agent_beside_its_server_is_on_loopback_while_the_machine_is_offline() {
 
 #[test]
 fn given_loopback_is_rejected_only_for_a_server_on_another_machine() {
-    let check = |server| given("127.0.0.2").check(&parse(server), &survey(DUAL_STACK_MACHINE));
+    let check =
+        |server| given("127.0.0.2").check(&parse(server), &Survey::of_text(DUAL_STACK_MACHINE));
     assert!(check("127.0.0.1").is_ok());
     assert!(check("192.0.2.1").is_ok());
     let refusal = check("192.0.2.9").unwrap_err().to_string();

@@ -1,19 +1,17 @@
 //! Runs the loops of the node's overlay, and replaces it when the cluster turns encryption on or
 //! off. Other changes of the overlay wait for the node's restart.
 
-use super::{
-    Context, Loops, encryption,
-    overlay::{NodeOverlay, PodMtu},
-    uplink,
-};
+use super::{Context, Loops, encryption};
 use crate::{ClusterNetwork, OverlayKind, data_dir::write_atomically, published, unencrypted};
 use futures::StreamExt;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use luthier_env::{Cancel, Check, Impact, error_chain};
+use luthier_core::{Options, Runner};
+use luthier_env::{Cancel, Check, Env, Impact, error_chain};
 use luthier_kube::{Informers, ObjectKey, ObjectsExt};
-use luthier_net::Result;
-use luthier_net_linux::PodNetwork;
-use std::{collections::BTreeMap, future::pending, time::Duration};
+use luthier_net_kube::{MeshView, Routes};
+use luthier_net_node::NodeNetwork;
+use std::{collections::BTreeMap, future::pending, path::PathBuf, time::Duration};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -21,8 +19,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 type Values = BTreeMap<String, String>;
 
 pub(super) struct Changeover {
-    overlay: NodeOverlay,
-    engine: PodNetwork,
+    env: Env,
+    informers: Informers,
+    name: String,
+    data_dir: PathBuf,
+    network: NodeNetwork,
+    view: MeshView,
+    /// The pod ranges that the cluster has recorded, if any.
+    recorded_ranges: Vec<IpNet>,
     /// The overlay that the node has, or is trying to open.
     kind: OverlayKind,
     /// The overlay that the node was given for a cluster without encryption.
@@ -32,11 +36,16 @@ pub(super) struct Changeover {
 }
 
 impl Changeover {
-    pub(super) fn new(cx: &Context, overlay: NodeOverlay, engine: PodNetwork) -> Self {
+    pub(super) fn new(cx: &Context, network: NodeNetwork, view: MeshView) -> Self {
         let own_kind = cx.settings.own_network().overlay;
         Self {
-            overlay,
-            engine,
+            env: cx.env.clone(),
+            informers: cx.informers.clone(),
+            name: cx.name.clone(),
+            data_dir: cx.data.path().to_owned(),
+            network,
+            view,
+            recorded_ranges: cx.access.ranges.pods.clone(),
             kind: cx.network.overlay.unwrap_or_default(),
             own_kind: own_kind.filter(|kind| *kind != OverlayKind::WireGuard),
             can_encrypt: encryption::obstacle(&cx.settings).is_none(),
@@ -45,10 +54,10 @@ impl Changeover {
     }
 
     pub(super) async fn run(mut self, stop: Cancel) {
-        let env = self.overlay.inputs.env.clone();
+        let env = self.env.clone();
         let mut failure = None::<Check>;
         loop {
-            let loops = Loops::spawn(&env, "overlay", self.overlay.loops(&self.engine));
+            let loops = Loops::spawn(&env, "overlay", self.loops());
             let has_failed = failure.is_some();
             let retry = async {
                 if !has_failed {
@@ -66,7 +75,7 @@ impl Changeover {
 
             // Not cancelled: `purge` must not overtake it.
             self.kind = kind;
-            match self.change().await {
+            match self.network.change_overlay(kind).await {
                 Ok(()) => {
                     info!("pod traffic between nodes now uses {}", kind.name());
                     failure = None;
@@ -79,19 +88,21 @@ impl Changeover {
         }
     }
 
-    async fn change(&self) -> Result<()> {
-        let inputs = &self.overlay.inputs;
-        let PodMtu { bytes, .. } = self.overlay.open(self.kind).await?;
-        let addresses = inputs.addresses.get();
-        let link = uplink::link_mtu(&inputs.env, &addresses).await;
-        let mtu = bytes.or(link).unwrap_or(self.engine.mtu());
+    /// Returns the loops that keep the routes to other nodes.
+    fn loops(&self) -> Runner {
+        let mut runner = Runner::new(self.env.clone());
+        let Some(overlay) = self.network.overlay() else {
+            return runner;
+        };
 
-        // The overlay is in place, and the pod network repairs itself.
-        let applied = self.engine.set_uplink(addresses, mtu).await;
-        if let Err(error) = self.engine.resize_pods().await.and(applied) {
-            warn!("pods may keep an MTU other than {mtu}: {error}");
+        let mut routes = Routes::new(&self.informers, &self.name, overlay)
+            .with_cluster_ranges(self.recorded_ranges.clone());
+        if self.network.is_encrypted() {
+            routes = routes.for_mesh(self.view.clone());
         }
-        Ok(())
+        self.network.add_overlay_upkeep(&mut runner);
+        runner.add(routes, Options::default());
+        runner
     }
 
     /// Waits until the cluster has turned encryption on or off, and returns the overlay to use.
@@ -103,7 +114,7 @@ impl Changeover {
         };
 
         // An agent may start again while the API is unreachable.
-        let file = self.overlay.inputs.data_dir.join(published::CACHE_FILE);
+        let file = self.data_dir.join(published::CACHE_FILE);
         if !self.is_in_server
             && let Err(error) = write_atomically(&file, &serde_json::json!(values).to_string())
         {
@@ -125,12 +136,11 @@ impl Changeover {
         if !self.can_encrypt {
             return pending().await;
         }
-        let inputs = &self.overlay.inputs;
-        let nodes = inputs.informers.all::<Node>();
+        let nodes = self.informers.all::<Node>();
         let nodes =
             nodes.when(|old, new| unencrypted::is_marked(old) != unencrypted::is_marked(new));
         let mut changes = nodes.subscribe().chain(futures::stream::pending());
-        let own = ObjectKey::new("", &inputs.name);
+        let own = ObjectKey::new("", &self.name);
         loop {
             if !nodes
                 .get(&own)
@@ -140,18 +150,17 @@ impl Changeover {
                 continue;
             }
             // Any writer of a Node's status can set the mark.
-            match published::read(inputs.informers.client()).await {
+            match published::read(self.informers.client()).await {
                 Ok(values) if published::is_encrypted(&values) => return values,
-                _ => inputs.env.sleep(RETRY_INTERVAL).await,
+                _ => self.env.sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Settings that are missing or cannot be read leave encryption on.
     async fn turned_off(&self) -> Values {
-        let inputs = &self.overlay.inputs;
         // Of its own, so that the watch ends with this call.
-        let informers = Informers::new(inputs.env.clone(), inputs.informers.client().clone());
+        let informers = Informers::new(self.env.clone(), self.informers.client().clone());
         let maps = published::watch(&informers);
         let mut changes = maps.subscribe().chain(futures::stream::pending());
 

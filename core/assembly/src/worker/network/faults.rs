@@ -1,14 +1,14 @@
 //! Keeps the machine's firewall open, and reports what keeps the pod network from working.
 
 use super::{
-    Context, DATAPLANE_UNAVAILABLE, DIRECTORY, FIREWALL_BLOCKS_PODS, Settings,
-    overlay::NodeOverlay, traffic::TrafficSource,
+    Context, DATAPLANE_UNAVAILABLE, FIREWALL_BLOCKS_PODS, Settings, traffic::TrafficSource,
 };
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
 use luthier_net_kube::NodeConditions;
-use luthier_net_linux::{HostFirewall, Mode, NftPolicies, NftServices, PodNetwork};
+use luthier_net_linux::{HostFirewall, NftPolicies};
+use luthier_net_node::{NodeNetwork, NodeServices};
 use std::{sync::Arc, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -20,10 +20,8 @@ const CACHE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Dataplanes {
     /// The reason why the node has no tables at all.
     pub(super) without_nft: Option<String>,
-    pub(super) services: Option<Arc<NftServices>>,
+    pub(super) services: Option<NodeServices>,
     pub(super) policies: Option<Arc<NftPolicies>>,
-    /// The addresses at which the node serves DNS.
-    pub(super) dns: Vec<std::net::IpAddr>,
 }
 
 impl Dataplanes {
@@ -49,7 +47,7 @@ pub(super) fn services_fault(error: &Error) -> String {
 #[derive(Debug)]
 struct NeedsServices {
     plugin: Arc<dyn NetworkPlugin>,
-    services: Arc<NftServices>,
+    services: NodeServices,
 }
 
 #[async_trait::async_trait]
@@ -71,31 +69,18 @@ impl NetworkWrapper for NeedsServices {
 /// a status that depends on the Services.
 pub(super) fn add(
     cx: &Context,
-    overlay: NodeOverlay,
-    mode: Mode,
-    engine: PodNetwork,
+    network: &NodeNetwork,
     dataplanes: Dataplanes,
     plugin: Arc<dyn NetworkPlugin>,
     conditions: &NodeConditions,
     runner: &mut Runner,
 ) -> Arc<dyn NetworkPlugin> {
-    let mut firewall = HostFirewall::new(&cx.env, overlay.inputs.id, cx.data.join(DIRECTORY));
-    if cx.settings.no_firewall_rules {
-        firewall = firewall.without_rules();
-    }
     let services = dataplanes.services.clone();
     let monitor = Monitor {
-        source: TrafficSource::new(
-            cx,
-            mode,
-            overlay,
-            dataplanes.without_nft.is_some(),
-            &dataplanes.dns,
-        ),
+        source: TrafficSource::new(cx, network.clone()),
         remedy: remedy(&cx.settings),
         conditions: conditions.clone(),
-        firewall,
-        engine,
+        firewall: network.firewall(),
         dataplanes,
     };
     runner.service("firewall", |env, stop| monitor.run(env, stop));
@@ -136,9 +121,8 @@ fn remedy(settings: &Settings) -> (&'static str, String) {
 }
 
 struct Monitor {
-    firewall: HostFirewall,
+    firewall: Option<HostFirewall>,
     source: TrafficSource,
-    engine: PodNetwork,
     dataplanes: Dataplanes,
     conditions: NodeConditions,
     remedy: (&'static str, String),
@@ -154,10 +138,7 @@ impl Monitor {
         loop {
             self.report_dataplanes();
             // Not cancelled: `purge` must not overtake a change that firewalld is still making.
-            // No packet of a node without root passes the machine's firewall as a pod's.
-            if !crate::rootless::is_active() {
-                self.open_firewall().await;
-            }
+            self.open_firewall().await;
             luthier_env::select! {
                 () = stop.cancelled() => return,
                 () = env.sleep(INTERVAL) => {}
@@ -172,9 +153,12 @@ impl Monitor {
     }
 
     async fn open_firewall(&mut self) {
+        let Some(firewall) = &mut self.firewall else {
+            return;
+        };
         self.source.catch_up();
-        let traffic = || self.source.traffic(self.engine.ranges());
-        let failure = self.firewall.sync(traffic).await.err();
+        let traffic = || self.source.traffic();
+        let failure = firewall.sync(traffic).await.err();
 
         let (reason, remedy) = &self.remedy;
         let message = failure.map(|error| format!("{}. {remedy}", error.kind));

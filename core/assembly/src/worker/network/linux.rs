@@ -2,52 +2,40 @@
 
 use super::{
     Context, DIRECTORY, NetworkKind, PodNetwork,
-    beside::BesideNode,
     changeover::Changeover,
     cni, dns,
     faults::{self, Dataplanes},
-    kind_error, mesh,
-    overlay::NodeOverlay,
-    own,
+    kind_error, own, peers,
     taken_ranges::{WithRemedies, add_remedy},
-    uplink::Uplink,
 };
-use crate::{DataDir, Error, ErrorKind, data_dir::explain, worker::mesh_status};
+use crate::{DataDir, Error, ErrorKind, data_dir::explain, worker::KUBELET_DIR};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
 use luthier_env::Env;
-use luthier_net::{NetworkPlugin, PolicyDataplane, ServiceDataplane, UserspaceProxy, Wrapped};
+use luthier_net::{NetworkPlugin, PolicyDataplane, Wrapped};
 use luthier_net_dns::Zone;
-use luthier_net_kube::{Announcements, NodeConditions, Policies, Ranges};
+use luthier_net_kube::{Announcements, MeshView, NodeConditions, Policies, Ranges};
 use luthier_net_linux::{
-    HostFirewall, LinkAnnouncer, Mode, Nft, NftPolicies, NftServices, NodeId, PodNetwork as Engine,
-    PodNetworkOptions, Vxlan,
+    LinkAnnouncer, Mode, NftPolicies, NodeId, PodNetwork as Engine, PodNetworkOptions,
 };
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use luthier_net_node::{NetworkOptions, NodeNetwork};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.
 const POLICY_DIRECTORY: &str = "policy";
 
 /// The node-level network, before its loops run.
-#[derive(Clone, Debug)]
-pub(super) struct Opened {
-    pub(super) engine: Engine,
-    pub(super) nft: Option<Nft>,
-    pub(super) dns: dns::Addresses,
+struct Opened {
+    network: NodeNetwork,
+    dns: dns::Addresses,
     id: NodeId,
-    mode: Mode,
     /// The cluster's own service ranges.
     services: Vec<IpNet>,
     /// The features that pods lack if `nft` is missing, and the cause.
     without_nft: Option<String>,
-    overlay: NodeOverlay,
+    view: MeshView,
 }
 
 /// Opens the pod network and adds its controllers to `runner`. `addresses` are those at which the
@@ -61,12 +49,12 @@ pub(super) async fn start(
     conditions: &NodeConditions,
     runner: &mut Runner,
 ) -> Result<Result<PodNetwork, String>, Error> {
-    let zone = Zone::new(&cx.access.domain).map_err(|e| Error::caused(ErrorKind::Config, &e))?;
+    // A bad domain is no reason to do without the network.
+    Zone::new(&cx.access.domain).map_err(|e| Error::caused(ErrorKind::Config, &e))?;
     let id = node_id(&cx.data)?;
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
-    let node_dns = dns::NodeDns::open(cx, zone).await?;
-    let opened = open(cx, kind, id, node_dns.listening()).await;
+    let opened = open(cx, id, options(cx, kind, id)?).await;
     let opened = match opened.map_err(|e| add_remedy(e, cx.settings.wording)) {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
@@ -93,12 +81,7 @@ pub(super) async fn start(
         }
     };
     network.is_new = !inherited;
-    let engine = opened.engine.clone();
-    runner.service(
-        "pod-network",
-        |_, stop| async move { engine.run(stop).await },
-    );
-    node_dns.add_loops(cx, opened, runner);
+    dns::add_loops(cx, opened.network.zone(), &opened.dns, runner);
     Ok(Ok(network))
 }
 
@@ -112,11 +95,12 @@ async fn add_loops(
     runner: &mut Runner,
 ) -> luthier_net::Result<PodNetwork> {
     let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
+    let network = &opened.network;
     let mut plugin: Arc<dyn NetworkPlugin> = Arc::new(Wrapped(WithRemedies {
-        plugin: open_plugin(cx, kind, &opened.engine).await?,
+        plugin: open_plugin(cx, kind, network).await?,
         wording: cx.settings.wording,
     }));
-    let router = opened.engine.clone();
+    let router = network.pods().clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
         .with_cluster_ranges(cx.access.ranges.pods.clone())
         .with_api_servers(informers.all())
@@ -124,44 +108,27 @@ async fn add_loops(
     let routed = ranges.routed();
 
     let mut dataplanes = Dataplanes {
-        dns: opened.dns.served.clone(),
         without_nft: opened.without_nft.clone(),
         ..Dataplanes::default()
     };
-    let is_served_elsewhere = cx.settings.dataplane.is_some() || cx.network.no_proxy;
-    let dataplane: Option<Arc<dyn ServiceDataplane>> = match &opened.nft {
-        Some(nft) if is_served_elsewhere => {
-            NftServices::purge(nft, opened.id).await.map(|()| None)?
+    let mut dataplane = None;
+    if cx.settings.dataplane.is_some() || cx.network.no_proxy {
+        network.remove_services().await?;
+    } else {
+        let services = network.open_services(addresses.to_vec())?;
+        if let Err(error) = services.check().await {
+            cx.settings.note(faults::services_fault(&error));
         }
-        None if is_served_elsewhere => None,
-        Some(nft) => {
-            let kernel = NftServices::open(env, nft.clone(), opened.id, addresses.to_vec());
-            let kernel = Arc::new(kernel?);
-            if let Err(error) = kernel.check().await {
-                cx.settings.note(faults::services_fault(&error));
-            }
-            dataplanes.services = Some(kernel.clone());
-            kernel.set_node_ranges(&opened.engine.ranges()).await?;
-            let consumer = kernel.clone();
-            ranges = ranges.with_consumer(move |ranges| {
-                let kernel = consumer.clone();
-                async move { kernel.set_node_ranges(&ranges).await }
-            });
-            Some(kernel)
-        }
-        None => {
-            let proxy = Arc::new(UserspaceProxy::new(env, addresses.to_vec()));
-            proxy.set_node_ranges(&opened.engine.ranges()).await?;
-            let consumer = proxy.clone();
-            ranges = ranges.with_consumer(move |ranges| {
-                let proxy = consumer.clone();
-                async move { proxy.set_node_ranges(&ranges).await }
-            });
-            Some(proxy)
-        }
-    };
+        services.set_ranges(&network.pods().ranges()).await?;
+        dataplane = Some(services.dataplane());
+        dataplanes.services = Some(services.clone());
+        ranges = ranges.with_consumer(move |ranges| {
+            let services = services.clone();
+            async move { services.set_ranges(&ranges).await }
+        });
+    }
     runner.add(ranges, Options::default());
-    let changeover = Changeover::new(cx, opened.overlay.clone(), opened.engine.clone());
+    let changeover = Changeover::new(cx, network.clone(), opened.view.clone());
     runner.service("overlay", |_, stop| changeover.run(stop));
     let announcer = || Arc::new(LinkAnnouncer::new(env, cx.addresses.clone()));
     let is_announcing = !cx.network.no_load_balancers
@@ -172,18 +139,10 @@ async fn add_loops(
         let announcements = Announcements::new(informers, name, announcer.clone());
         runner.add(announcements, Options::default());
     }
-    let uplink = Uplink {
-        addresses: cx.latest_addresses.clone(),
-        engine: opened.engine.clone(),
-        overlay: opened.overlay.clone(),
-        announcer,
-        mtu: cx.settings.mtu,
-    };
-    let first = cx.addresses.clone();
-    runner.service("uplink", |env, stop| uplink.follow(env, first, stop));
+    network.add_upkeep(runner, announcer);
 
     let mut enforcer = own::policy_dataplane(cx).await?;
-    let unenforced = match (&opened.nft, kind) {
+    let unenforced = match (network.nft().ok(), kind) {
         _ if cx.network.no_policy => Some(own::POLICIES_DISABLED),
         _ if enforcer.is_some() => None,
         (_, NetworkKind::Cni) => Some("CNI plugins attach its pods, and may enforce them"),
@@ -192,7 +151,7 @@ async fn add_loops(
         _ if plugin.capabilities().network_policy => None,
         _ => Some("its network plugin does not declare that the pods' packets pass its firewall"),
     };
-    match &opened.nft {
+    match network.nft().ok() {
         Some(nft) if enforcer.is_none() && unenforced.is_none() => {
             let kernel = Arc::new(NftPolicies::open(env, nft.clone(), opened.id)?);
             dataplanes.policies = Some(kernel.clone());
@@ -209,24 +168,14 @@ async fn add_loops(
         runner.add(policies, Options::default());
     }
 
-    let engine = opened.engine.clone();
-    let plugin = faults::add(
-        cx,
-        opened.overlay.clone(),
-        opened.mode,
-        engine,
-        dataplanes,
-        plugin,
-        conditions,
-        runner,
-    );
+    let plugin = faults::add(cx, network, dataplanes, plugin, conditions, runner);
     Ok(PodNetwork {
         plugin,
         dataplane,
-        has_nftables: opened.nft.is_some(),
+        has_nftables: network.nft().is_ok(),
         own_services: opened.services.clone(),
         routed,
-        mesh: Some(opened.overlay.inputs.view.clone()),
+        mesh: Some(opened.view.clone()),
         dns: opened.dns.of_pods.clone(),
         served_dns: opened.dns.served.clone(),
         unenforced,
@@ -239,7 +188,7 @@ async fn add_loops(
 async fn open_plugin(
     cx: &Context,
     kind: NetworkKind,
-    engine: &Engine,
+    network: &NodeNetwork,
 ) -> luthier_net::Result<Arc<dyn NetworkPlugin>> {
     let other = if kind == NetworkKind::Cni {
         Some(cni::open(cx).await?)
@@ -248,35 +197,16 @@ async fn open_plugin(
         cx.settings.parts.plugin.clone()
     };
 
-    let ranges = engine.ranges().pods;
-    let node: Arc<dyn NetworkPlugin> = Arc::new(engine.clone());
+    let ranges = network.pods().ranges().pods;
     match other {
-        Some(other) => {
-            let plugin = own::wrap(cx, other, &ranges)?;
-            Ok(Arc::new(Wrapped(BesideNode { plugin, node })))
-        }
-        None => own::wrap(cx, node, &ranges),
+        Some(other) => Ok(network.beside(own::wrap(cx, other, &ranges)?)),
+        None => own::wrap(cx, Arc::new(network.pods().clone()), &ranges),
     }
 }
 
-async fn open(
-    cx: &Context,
-    kind: NetworkKind,
-    id: NodeId,
-    dns_servers: Vec<SocketAddr>,
-) -> luthier_net::Result<Opened> {
-    let mut options = PodNetworkOptions::new(id, cx.data.join(DIRECTORY));
-    let services = service_ranges(cx, &options).await?;
-    let dns = dns::Addresses::of(cx, &services);
-    let nft = usable_nft(&cx.env).await;
-    if let Ok(nft) = &nft {
-        options = options.with_nft(nft.clone());
-    }
-    let overlay = NodeOverlay::new(cx, id, nft.as_ref().ok().cloned());
-    let mtu = overlay.open(cx.network.overlay.unwrap_or_default()).await?;
-    if let Some(bytes) = mtu.bytes {
-        options = options.with_mtu(bytes);
-    }
+/// Returns the options that follow from the node's settings.
+fn options(cx: &Context, kind: NetworkKind, id: NodeId) -> Result<NetworkOptions, Error> {
+    let settings = &cx.settings;
     let mode = match kind {
         _ if cx.settings.parts.plugin.is_some() => Mode::External,
         NetworkKind::Ptp | NetworkKind::Host => Mode::Ptp,
@@ -284,18 +214,47 @@ async fn open(
         NetworkKind::Macvlan => Mode::Macvlan,
         NetworkKind::Cni => Mode::External,
     };
-    let options = options
+    let mut options = NetworkOptions::new(id, cx.data.join(DIRECTORY))
         .with_mode(mode)
-        .with_cluster(cx.access.authority_pem.trim().as_bytes())
-        .with_node_addresses(cx.addresses.clone())
-        .with_service_ranges(services.clone())
-        .with_dns_addresses(dns.served.clone())
-        .with_dns_servers(dns_servers);
-    let engine = Engine::open(&cx.env, options).await?;
-    if mtu.is_for_running_pods {
-        engine.resize_pods().await?;
+        .with_overlay(cx.network.overlay.unwrap_or_default())
+        .with_cluster(
+            cx.access.authority_pem.trim().as_bytes(),
+            peers::cluster_ranges(cx),
+        )
+        .with_addresses(cx.latest_addresses.clone())
+        .with_external_addresses(settings.external_addresses.clone())
+        .with_run_dir(cx.data.run_dir()?)
+        .with_pods_dir(cx.data.join(KUBELET_DIR).join("pods"))
+        .with_machine(cx.machine.clone());
+
+    if let Some(path) = &settings.resolv_conf {
+        let absolute = std::path::absolute(path).map_err(|e| explain(path, &e))?;
+        options = options.with_resolv_conf(absolute);
     }
-    let without_nft = nft.as_ref().err().map(|why| {
+    if let Some(overlay) = &settings.parts.overlay {
+        options = options.with_own_overlay(overlay.clone());
+    }
+    if let Some(mtu) = settings.mtu {
+        options = options.with_mtu(mtu);
+    }
+    if settings.no_firewall_rules {
+        options = options.without_firewall_rules();
+    }
+    Ok(options)
+}
+
+async fn open(cx: &Context, id: NodeId, options: NetworkOptions) -> luthier_net::Result<Opened> {
+    let saved = PodNetworkOptions::new(id, cx.data.join(DIRECTORY));
+    let services = service_ranges(cx, &saved).await?;
+    let dns = dns::Addresses::of(cx, &services);
+    let view = peers::view(cx);
+    let options = options
+        .with_service_ranges(services.clone())
+        .with_dns(&cx.access.domain, dns.served.clone())
+        .with_mesh_peers(Arc::new(peers::Nodes(view.clone())));
+    let network = NodeNetwork::open(&cx.env, options).await?;
+
+    let without_nft = network.nft().err().map(|why| {
         format!(
             "without nft the userspace proxy serves Services, and pods have no host ports, no \
              masquerading and no NetworkPolicy ({why})"
@@ -303,14 +262,12 @@ async fn open(
     });
     without_nft.iter().for_each(|note| cx.settings.note(note));
     Ok(Opened {
-        engine,
-        nft: nft.ok(),
+        network,
         dns,
         id,
-        mode,
         services,
         without_nft,
-        overlay,
+        view,
     })
 }
 
@@ -333,13 +290,6 @@ async fn service_ranges(
     let mut families = BTreeSet::new();
     services.retain(|range| families.insert(range.addr().is_ipv4()));
     Ok(services)
-}
-
-/// Finds `nft` and checks that the kernel supports nftables.
-async fn usable_nft(env: &Env) -> luthier_net::Result<Nft> {
-    let nft = Nft::find(env)?;
-    nft.run("list tables\n").await?;
-    Ok(nft)
 }
 
 fn node_id(data: &DataDir) -> Result<NodeId, Error> {
@@ -386,26 +336,20 @@ pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Er
     let may_have_rules = nix::unistd::geteuid().is_root() && data.join("agent/agent-id").exists();
     if directory.is_dir() && (may_have_rules || !data.is_foreign(DIRECTORY)) {
         data.reserve(crate::data_dir::Part::Network)?;
-        let id = node_id(data)?;
-        result = result.and(dns::purge(env, data).await);
-        if !crate::rootless::is_active() {
-            result = result.and(HostFirewall::purge(env, id, &directory).await);
+        let mut options = NetworkOptions::new(node_id(data)?, directory);
+        match data.run_dir() {
+            Ok(run_dir) => options = options.with_run_dir(run_dir),
+            Err(error) => {
+                let error = std::io::Error::other(error);
+                result = result.and(Err(luthier_net::Error::io(
+                    "remove",
+                    "the cluster DNS",
+                    error,
+                )));
+            }
         }
-        let mut options = PodNetworkOptions::new(id, directory);
-        let nft = usable_nft(env).await.ok();
-        if let Some(nft) = &nft {
-            result = result.and(NftServices::purge(nft, id).await);
-            options = options.with_nft(nft.clone());
-        }
-        result = result.and(Vxlan::purge(env, id, nft.as_ref()).await);
-        result = result.and(Engine::purge(env, &options).await);
-        // After the pods' interfaces, which could send in the clear without it.
-        let state = mesh_status::directory(data.path());
-        result = result.and(mesh::purge(env, id, nft.as_ref(), &state).await.map(drop));
-        // Last, so that no pod is ever reachable without its policy.
-        if let Some(nft) = &nft {
-            result = result.and(NftPolicies::purge(nft, id).await);
-        }
+        result = result.and(NodeNetwork::purge(env, &options).await);
+
         let sandboxes = data.join(DIRECTORY).join(POLICY_DIRECTORY);
         if result.is_ok() {
             luthier_fstree::remove_matching(&sandboxes, |name| {

@@ -1,7 +1,7 @@
 //! The addresses and ports that this node keeps from Services, beyond those in the API's objects.
 
 use super::{Context, PodNetwork};
-use crate::{cluster_network::MESH_PORT, machine::latest::Latest};
+use crate::{cluster_network::MESH_PORT, machine::Latest};
 use luthier_kube::Recorder;
 use luthier_net::Protocol;
 use luthier_net_kube::{Reservations, Services};

@@ -7,13 +7,10 @@
 //! | the machine | node ports and load balancer ports | a [`UserspaceProxy`] |
 //! | the machine | host ports | [`relays`] |
 //! | pods | the API, the kubelet and other programs at the node's address | [`relays`] |
-//! | pods | other machines | a [`Gateway`] |
+//! | pods | other machines | an [`Egress`] |
 
-mod loopback;
-mod plugin;
 mod ports;
 mod relays;
-mod sockets;
 
 use super::{
     Attachment, Context, EGRESS_UNAVAILABLE, Loops, Network, NetworkKind, built_in_kind,
@@ -21,16 +18,12 @@ use super::{
 };
 use crate::{Error, ErrorKind, OverlayKind, rootless::in_node, worker::add_service};
 use luthier_core::{Options, Runner};
-use luthier_env::Env;
-use luthier_net::{UserspaceProxy, Wrapped};
+use luthier_net::UserspaceProxy;
 use luthier_net_kube::{NodeConditions, Services};
-use luthier_rootless::{Gateway, Namespaces};
+use luthier_net_node::rootless::{Egress, IntoNode, plugin_in_node};
+use luthier_rootless::Namespaces;
 use relays::Relays;
-use sockets::IntoNode;
-use std::{net::Ipv4Addr, sync::Arc, time::Duration};
-
-/// The interval at which a gateway that has exited or failed is started again.
-const GATEWAY_INTERVAL: Duration = Duration::from_secs(10);
+use std::{net::Ipv4Addr, sync::Arc};
 
 /// Returns the namespaces in which the pod network is to run, if this process has any.
 pub(super) fn namespaces(cx: &Context, attachment: Attachment) -> Option<&'static Namespaces> {
@@ -55,7 +48,13 @@ pub(super) async fn start(
     let mut relays = Relays::new(&cx, namespaces.run_dir(), conditions.clone());
     let mirrored = relays.mirror_addresses().await;
     mirrored.map_err(|error| Error::caused(ErrorKind::Network, &error))?;
-    let gateway = open_gateway(&cx, namespaces, &conditions).await;
+    // Before any pod starts, so that none begins without its way out.
+    let egress = Egress::open(&cx.env, namespaces).await;
+    egress
+        .fault()
+        .iter()
+        .for_each(|fault| cx.settings.note(fault));
+    conditions.report(EGRESS_UNAVAILABLE, "NoGateway", egress.fault());
 
     let (cx, network) = in_node(async move {
         let network = Network::start(&cx, attachment).await;
@@ -64,12 +63,12 @@ pub(super) async fn start(
     .await;
     let mut network = network?;
     if let Some(pods) = &mut network.pods {
-        pods.plugin = Arc::new(Wrapped(plugin::InNode(pods.plugin.clone())));
+        pods.plugin = plugin_in_node(pods.plugin.clone());
     }
 
     let mut runner = Runner::new(cx.env.clone());
     add_service(&mut runner, "relays", relays.run(network.attaches_pods()));
-    let keep = keep_gateway(cx.env.clone(), gateway, conditions.clone());
+    let keep = keep_gateway(egress, conditions.clone());
     add_service(&mut runner, "gateway", keep);
     if !cx.settings.no_published_ports && !cx.network.no_proxy {
         let services = super::reserved::guard(&cx, published_services(&cx), None);
@@ -86,7 +85,7 @@ fn published_services(cx: &Context) -> Services {
     if !cx.address.is_loopback() {
         addresses.push(Ipv4Addr::LOCALHOST.into());
     }
-    let sockets = Arc::new(IntoNode::new(cx));
+    let sockets = Arc::new(into_node(cx));
     let proxy = UserspaceProxy::new(&cx.env, addresses.clone()).with_endpoint_sockets(sockets);
 
     let choice = cx.settings.node_port_addresses.clone().unwrap_or_default();
@@ -96,39 +95,17 @@ fn published_services(cx: &Context) -> Services {
         .with_proxy_health(cx.informers.all(), &cx.name, "userspace")
 }
 
-/// Makes the first attempt before any pod starts, so that none begins without its way out.
-async fn open_gateway(
-    cx: &Context,
-    namespaces: &'static Namespaces,
-    conditions: &NodeConditions,
-) -> Option<Gateway> {
-    let (gateway, fault) = ensure(&cx.env, Gateway::new(namespaces)).await?;
-    fault.iter().for_each(|fault| cx.settings.note(fault));
-    conditions.report(EGRESS_UNAVAILABLE, "NoGateway", fault);
-    Some(gateway)
+fn into_node(cx: &Context) -> IntoNode {
+    IntoNode::new(cx.latest_addresses.clone(), cx.access.ranges.pods.clone())
 }
 
-async fn keep_gateway(env: Env, mut gateway: Option<Gateway>, conditions: NodeConditions) {
-    while let Some(idle) = gateway.take() {
-        env.sleep(GATEWAY_INTERVAL).await;
-        let Some((idle, fault)) = ensure(&env, idle).await else {
-            return;
-        };
-        gateway = Some(idle);
+async fn keep_gateway(egress: Egress, conditions: NodeConditions) {
+    let report = move |fault: Option<String>| {
         if conditions.report(EGRESS_UNAVAILABLE, "NoGateway", fault.clone())
             && let Some(fault) = fault
         {
             warn!("{fault}");
         }
-    }
-}
-
-/// Starts the gateway's program unless it runs. Returns the gateway, and its fault if it has one.
-async fn ensure(env: &Env, mut gateway: Gateway) -> Option<(Gateway, Option<String>)> {
-    let ensured = env.blocking(move || {
-        let fault = gateway.ensure().err();
-        (gateway, fault.map(|fault| fault.to_string()))
-    });
-    let lost = |error: &_| error!("the pods' gateway is no longer kept running: {error}");
-    ensured.await.inspect_err(lost).ok()
+    };
+    egress.keep(report).await;
 }

@@ -2,8 +2,7 @@
 
 pub(super) mod host_endpoints;
 
-use super::{Context, overlay::NodeOverlay};
-use crate::cluster_network::MESH_PORT;
+use super::Context;
 use futures::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
@@ -13,9 +12,10 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use luthier_kube::{ObjectKey, Objects};
-use luthier_net::{NodeRanges, Protocol};
+use luthier_net::Protocol;
 use luthier_net_kube::PROXY_HEALTH_PORT;
-use luthier_net_linux::{ClusterTraffic, Mode};
+use luthier_net_linux::ClusterTraffic;
+use luthier_net_node::NodeNetwork;
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// The slice that lists the API servers.
@@ -31,7 +31,7 @@ pub(super) struct TrafficSource {
     slices: Objects<EndpointSlice>,
     /// Yields an item when a Service or a slice has changed.
     changes: BoxStream<'static, ()>,
-    overlay: NodeOverlay,
+    network: NodeNetwork,
     /// The traffic without any Service.
     base: ClusterTraffic,
     /// The traffic with all Services, and the node's addresses for which it was derived.
@@ -41,16 +41,8 @@ pub(super) struct TrafficSource {
 }
 
 impl TrafficSource {
-    pub(super) fn new(
-        cx: &Context,
-        mode: Mode,
-        overlay: NodeOverlay,
-        has_userspace_proxy: bool,
-        dns: &[IpAddr],
-    ) -> Self {
-        let mut base = ClusterTraffic::new(mode, NodeRanges::default());
-        base.has_userspace_proxy = has_userspace_proxy;
-        base.dns.extend(dns);
+    pub(super) fn new(cx: &Context, network: NodeNetwork) -> Self {
+        let mut base = network.traffic();
         let is_in_server = cx.access.certificates.connection().is_none();
         if is_in_server && let Some(api) = cx.access.api {
             base.member_ports.insert((Protocol::Tcp, api.port()));
@@ -66,7 +58,7 @@ impl TrafficSource {
             services,
             slices,
             changes: changes.boxed(),
-            overlay,
+            network,
             base,
             cached: None,
             #[cfg(feature = "server")]
@@ -92,7 +84,7 @@ impl TrafficSource {
         }
     }
 
-    pub(super) fn traffic(&mut self, ranges: NodeRanges) -> ClusterTraffic {
+    pub(super) fn traffic(&mut self) -> ClusterTraffic {
         let node = self.nodes.get(&self.node);
         let status = node.as_ref().and_then(|node| node.status.as_ref());
         let addresses = status
@@ -118,10 +110,9 @@ impl TrafficSource {
         });
         let mut traffic = self.cached.insert(cached).1.clone();
 
-        traffic.ranges = ranges;
-        traffic
-            .mesh_ports
-            .extend(self.overlay.is_mesh().then_some(MESH_PORT));
+        let current = self.network.traffic();
+        traffic.ranges = current.ranges;
+        traffic.mesh_ports = current.mesh_ports;
         for pod in &host_pods {
             self.add_host_pod(&mut traffic, pod);
         }
@@ -232,6 +223,8 @@ pub(super) fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Proto
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luthier_net::NodeRanges;
+    use luthier_net_linux::Mode;
     use serde_json::{from_value, json};
 
     fn empty() -> ClusterTraffic {

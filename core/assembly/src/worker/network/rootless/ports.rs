@@ -4,18 +4,16 @@ use super::super::traffic::{host_endpoints::target_ports, port};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service};
 use luthier_net::Protocol;
 use luthier_net_kube::PROXY_HEALTH_PORT;
+use luthier_net_node::rootless::Forwards;
 use luthier_runtime::ImageReference;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
 /// The number of a machine's listeners that pods reach without declaring them.
 const MAX_DISCOVERED_PORTS: usize = 256;
-
-/// The target of each listening port.
-pub(super) type Forwards = BTreeMap<(Protocol, SocketAddr), SocketAddr>;
 
 /// The state from which the relays follow.
 #[derive(Debug)]

@@ -1,28 +1,25 @@
-//! Keeps the node's addresses in its namespace, and the relays between the two networks open.
+//! Feeds the relays between the two networks from the API, and reports what they cannot carry.
 
 use super::{
     super::{Context, NETWORK_ISOLATED, PORTS_UNAVAILABLE},
-    loopback::Loopback,
-    ports::{Forwards, State},
-    sockets::{IntoNode, OutOfNode},
+    into_node,
+    ports::State,
 };
-use crate::{machine::latest::Latest, rootless::in_node};
+use crate::machine::Latest;
 use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use luthier_env::{Check, Env, Impact};
+use luthier_env::Env;
 use luthier_kube::{ObjectKey, Objects};
-use luthier_net::{PortForwarder, Protocol};
+use luthier_net::Protocol;
 use luthier_net_kube::NodeConditions;
-use luthier_net_linux::set_loopback_addresses;
+use luthier_net_node::rootless::{self, Forwards};
 use std::{
-    fmt::Display,
     fs, io,
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
     time::Duration,
 };
-use tokio::sync::Mutex;
 
 /// The interval at which the machine's listeners are read, and ports in use are tried again.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -39,37 +36,11 @@ pub(super) struct Relays {
     services: Objects<Service>,
     conditions: NodeConditions,
     addresses: Latest<Vec<IpAddr>>,
-    /// The addresses that the namespace has been given.
-    mirrored: Vec<IpAddr>,
-    /// The machine's listeners, as last listed.
-    listeners: Vec<SocketAddr>,
     api: Option<Api>,
     denies_host_programs: bool,
-    loopback: Arc<Loopback>,
-    /// `None` if no port is published on the machine.
-    inward: Option<PortForwarder>,
-    outward: Arc<Mutex<PortForwarder>>,
-    checks: Checks,
-}
-
-/// The health of each step that is repeated until it succeeds.
-struct Checks {
-    addresses: Check,
-    listeners: Check,
-    loopback: Check,
-    outward: Check,
-}
-
-impl Checks {
-    fn new(env: &Env) -> Self {
-        let check = |subject: &str| env.check("relays", subject, Impact::Advisory);
-        Self {
-            addresses: check("giving the node's namespace its addresses"),
-            listeners: check("listing the machine's ports"),
-            loopback: check("finding the pods' ports on the machine's loopback"),
-            outward: check("relaying from pods to the machine"),
-        }
-    }
+    /// Whether any port is published on the machine.
+    is_publishing: bool,
+    relays: rootless::Relays,
 }
 
 /// The API server's addresses.
@@ -88,13 +59,6 @@ impl Relays {
             let fixed = (!cx.addresses.contains(&advertised)).then_some(advertised);
             Api { fixed, local }
         });
-        let into_node = Arc::new(IntoNode::new(cx));
-        let loopback = Arc::new(Loopback::new(&cx.env, run_dir));
-        let out_of_node = Arc::new(OutOfNode {
-            machine: cx.machine.clone(),
-            loopback: loopback.clone(),
-        });
-        let is_publishing = !cx.settings.no_published_ports;
 
         Self {
             env: cx.env.clone(),
@@ -104,14 +68,10 @@ impl Relays {
             services: cx.informers.all(),
             conditions,
             addresses: cx.latest_addresses.clone(),
-            mirrored: Vec::new(),
-            listeners: Vec::new(),
             api,
             denies_host_programs: cx.settings.deny_host_programs,
-            loopback,
-            inward: is_publishing.then(|| PortForwarder::new(&cx.env, into_node)),
-            outward: Arc::new(Mutex::new(PortForwarder::new(&cx.env, out_of_node))),
-            checks: Checks::new(&cx.env),
+            is_publishing: !cx.settings.no_published_ports,
+            relays: rootless::Relays::new(&cx.env, run_dir, cx.machine.clone(), into_node(cx)),
         }
     }
 
@@ -119,13 +79,7 @@ impl Relays {
     pub(super) async fn mirror_addresses(&mut self) -> luthier_net::Result<()> {
         let mut wanted = self.addresses.get();
         wanted.extend(self.api.and_then(|api| api.fixed));
-        if wanted != self.mirrored {
-            let env = self.env.clone();
-            let addresses = wanted.clone();
-            in_node(async move { set_loopback_addresses(&env, addresses).await }).await?;
-            self.mirrored = wanted;
-        }
-        Ok(())
+        self.relays.set_addresses(wanted).await
     }
 
     /// Follows the cluster and the machine for as long as it is polled.
@@ -140,8 +94,8 @@ impl Relays {
         loop {
             while changes.next().now_or_never().is_some() {}
             let addresses = self.addresses.get();
-            let mirrored = self.mirror_addresses().await;
-            record(&self.checks.addresses, mirrored);
+            // A failure is on the relays' health check, and the next round tries again.
+            let _ = self.mirror_addresses().await;
             self.sync(addresses.clone(), has_pod_network).await;
             self.report_other_nodes();
 
@@ -154,16 +108,14 @@ impl Relays {
     }
 
     async fn sync(&mut self, addresses: Vec<IpAddr>, has_pod_network: bool) {
-        let listed = listeners(&self.env, addresses.clone()).await;
-        let listed = listed.map(|found| self.listeners = found);
-        record(&self.checks.listeners, listed);
+        let listeners = self.relays.listeners(addresses.clone()).await;
 
         let node = self.nodes.get(&self.node);
         let status = node.as_ref().and_then(|node| node.status.as_ref());
         let endpoints = status.and_then(|status| status.daemon_endpoints.as_ref());
         let state = State {
             kubelet_port: endpoints.and_then(|all| Some(all.kubelet_endpoint.as_ref()?.port)),
-            listeners: self.listeners.clone(),
+            listeners,
             pods: self.pods.list(),
             services: self.services.list(),
             addresses,
@@ -172,25 +124,19 @@ impl Relays {
         };
 
         let mut inward = Forwards::new();
-        if let Some(forwarder) = &mut self.inward {
+        if self.is_publishing {
             inward = state.inward();
-            let failures = forwarder.set(&inward).await;
+            let failures = self.relays.set_inward(&inward).await;
             self.report_ports(&state, &failures);
         }
 
         let mut outward = state.outward(&inward);
         if let Some(Api { local, .. }) = self.api {
             let at = |ip: &IpAddr| ((Protocol::Tcp, SocketAddr::new(*ip, local.port())), local);
-            outward.extend(self.mirrored.iter().map(at));
+            outward.extend(self.relays.addresses().iter().map(at));
         }
         let own = state.kubelet().chain(self.api.map(|api| api.local));
-        self.loopback.set_own(own.collect());
-        let restricted = self.loopback.restrict(&mut outward).await;
-        record(&self.checks.loopback, restricted);
-
-        let forwarder = self.outward.clone();
-        let failures = in_node(async move { forwarder.lock().await.set(&outward).await }).await;
-        record(&self.checks.outward, first_fault(failures));
+        self.relays.set_outward(outward, own.collect()).await;
     }
 
     fn report_ports(&self, state: &State, failures: &[(SocketAddr, io::Error)]) {
@@ -242,45 +188,6 @@ impl Relays {
     }
 }
 
-fn record(check: &Check, outcome: Result<(), impl Display>) {
-    match outcome {
-        Ok(()) => check.passed(),
-        Err(error) => check.failed(error),
-    }
-}
-
-/// Returns the first of the `failures` to listen in the node's network that is a fault. A port in
-/// use is none: a container with hostNetwork has it, and so gets the connections.
-fn first_fault(failures: Vec<(SocketAddr, io::Error)>) -> io::Result<()> {
-    for (address, error) in failures {
-        if error.kind() != io::ErrorKind::AddrInUse {
-            let message = format!("cannot listen on {address}: {error}");
-            return Err(io::Error::new(error.kind(), message));
-        }
-        debug!("{address} does not lead to the machine: {error}");
-    }
-    Ok(())
-}
-
-/// Lists the machine's listeners on `addresses`. Those on loopback are never relayed for being
-/// there.
-async fn listeners(env: &Env, mut addresses: Vec<IpAddr>) -> io::Result<Vec<SocketAddr>> {
-    addresses.retain(|address| !address.is_loopback());
-    if addresses.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let list = move || -> io::Result<Vec<SocketAddr>> {
-        let mut all = Vec::new();
-        for address in addresses {
-            let ports = luthier_rootless::listening_ports(address)?;
-            all.extend(ports.into_iter().map(|port| SocketAddr::new(address, port)));
-        }
-        Ok(all)
-    };
-    env.blocking(list).await.map_err(io::Error::other)?
-}
-
 /// Returns the lowest port on which the user may listen.
 fn first_unprivileged_port() -> u16 {
     const DEFAULT: u16 = 1024;
@@ -288,29 +195,4 @@ fn first_unprivileged_port() -> u16 {
     text.ok()
         .and_then(|text| text.trim().parse().ok())
         .unwrap_or(DEFAULT)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn lasting_failure_to_listen_fails_the_check_unless_the_port_is_in_use() {
-        let env = Env::simulated(1);
-        let checks = Checks::new(&env);
-        let failure_after = async |kind: io::ErrorKind| {
-            for _ in 0..4 {
-                let failures = vec![(SocketAddr::from(([192, 0, 2, 1], 80)), kind.into())];
-                record(&checks.outward, first_fault(failures));
-                env.sleep(INTERVAL).await;
-            }
-            env.health().failure("relays")
-        };
-
-        let failure = failure_after(io::ErrorKind::AddrNotAvailable)
-            .await
-            .unwrap();
-        assert!(failure.contains("192.0.2.1:80"), "{failure}");
-        assert_eq!(failure_after(io::ErrorKind::AddrInUse).await, None);
-    }
 }

@@ -1,14 +1,19 @@
-//! Moves the kubelet's calls of a network plugin into the node's network.
+//! Moves the calls of a network plugin into the node's network.
 
-use crate::rootless::in_node;
+use crate::namespace::in_node;
 use luthier_net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, NetworkPlugin, NetworkWrapper, NodeRanges,
-    Result,
+    Result, Wrapped,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
+/// Returns a plugin whose calls run in the node's network, whichever thread makes them.
+pub fn plugin_in_node(plugin: Arc<dyn NetworkPlugin>) -> Arc<dyn NetworkPlugin> {
+    Arc::new(Wrapped(InNode(plugin)))
+}
+
 #[derive(Debug)]
-pub(super) struct InNode(pub(super) Arc<dyn NetworkPlugin>);
+struct InNode(Arc<dyn NetworkPlugin>);
 
 #[async_trait::async_trait]
 impl NetworkWrapper for InNode {

@@ -1,9 +1,9 @@
 //! The sockets with which a relay on one of the two networks reaches the other.
 
-use super::{super::Context, loopback::Loopback};
+use super::loopback::Loopback;
 use crate::{
-    machine::latest::Latest,
-    rootless::{Machine, in_node},
+    address::Latest,
+    namespace::{Machine, in_node},
 };
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -20,18 +20,16 @@ use tokio::net::TcpSocket;
 
 /// Sockets in the node's network for its own endpoints, and on the machine's for all others.
 #[derive(Debug)]
-pub(super) struct IntoNode {
+pub struct IntoNode {
     addresses: Latest<Vec<IpAddr>>,
     /// The cluster's pod ranges. Empty if they are unknown.
     pods: Vec<IpNet>,
 }
 
 impl IntoNode {
-    pub(super) fn new(cx: &Context) -> Self {
-        Self {
-            addresses: cx.latest_addresses.clone(),
-            pods: cx.access.ranges.pods.clone(),
-        }
+    /// Creates the sockets of a node with `addresses`, in a cluster with the pod ranges `pods`.
+    pub fn new(addresses: Latest<Vec<IpAddr>>, pods: Vec<IpNet>) -> Self {
+        Self { addresses, pods }
     }
 
     fn is_inside(&self, endpoint: IpAddr) -> bool {

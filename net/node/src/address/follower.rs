@@ -1,22 +1,13 @@
 //! The choice of a node's address among those of its machine.
-//!
-//! Other machines depend on the address, so it changes only when it must. The first of these wins:
-//!
-//! 1. An address on the node's first link, preferably the source of a route. A VPN that takes the
-//!    default route moves nothing, and a node that had to leave its link returns to it.
-//! 2. The current address.
-//! 3. The source address of the default route, or of the route to a server; a tunnel's comes last.
-//! 4. The current address, on a link that has lost its carrier.
-//! 5. The address of any link to other machines, for a network without a gateway.
 
 use super::survey::{LinkAddress, Survey};
-use crate::data_dir::write_atomically;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::{net::IpAddr, path::PathBuf};
-
-/// Name of the file in a data directory that holds the choice of the primary address.
-pub(crate) const RECORD_FILE: &str = "node-address";
+use std::{
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 /// A node on another LAN returns to its first link once that has worked in this many surveys in a
 /// row, so that a loose cable does not move it back and forth.
@@ -31,12 +22,22 @@ const GUEST_LINKS: [&str; 12] = [
 ];
 
 /// The state from which a node's address of one IP family is chosen, again and again.
+///
+/// Other machines depend on the address, so it changes only when it must. The first of these wins:
+///
+/// 1. An address on the node's first link, preferably the source of a route. A VPN that takes the
+///    default route moves nothing, and a node that had to leave its link returns to it.
+/// 2. The current address.
+/// 3. The source address of the default route, or of the route to a server; a tunnel's comes last.
+/// 4. The current address, on a link that has lost its carrier.
+/// 5. The address of any link to other machines, for a network without a gateway.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub struct Follower {
     is_ipv6: bool,
     record: Record,
     /// Keeps `record` for the next start, which may happen offline or under a VPN.
     file: Option<PathBuf>,
+    write: fn(&Path, &str) -> io::Result<()>,
     /// The cluster's own ranges, in which a CNI plugin gives the machine addresses.
     ranges: Vec<IpNet>,
     /// The surveys for which the first link must still work before the node returns to it.
@@ -53,7 +54,7 @@ struct Record {
 
 impl Follower {
     /// Starts from the record in `file`. Without a usable one, the machine's routes decide.
-    pub(crate) fn new(is_ipv6: bool, file: Option<PathBuf>) -> Self {
+    pub fn new(is_ipv6: bool, file: Option<PathBuf>) -> Self {
         let json = file.as_ref().and_then(|file| std::fs::read(file).ok());
         let record = json.and_then(|json| serde_json::from_slice::<Record>(&json).ok());
         let is_of_family = |r: &Record| r.address.is_some_and(|ip| ip.is_ipv6() == is_ipv6);
@@ -61,29 +62,36 @@ impl Follower {
             is_ipv6,
             record: record.filter(is_of_family).unwrap_or_default(),
             file,
+            write: |path, text| luthier_env::replace_file(path, text.as_bytes()),
             ranges: vec![],
             surveys_until_return: 0,
         }
     }
 
     /// Sets the ranges of pods and Services.
-    pub(crate) fn with_ranges(mut self, pods: &[IpNet], services: &[IpNet]) -> Self {
+    pub fn with_ranges(mut self, pods: &[IpNet], services: &[IpNet]) -> Self {
         self.ranges = [pods, services].concat();
         self
     }
 
+    /// Sets the function that replaces the record's file, for a directory with rules of its own.
+    pub fn with_writer(mut self, write: fn(&Path, &str) -> io::Result<()>) -> Self {
+        self.write = write;
+        self
+    }
+
     /// Returns the address that was last adopted, by this process or an earlier one.
-    pub(crate) fn last(&self) -> Option<IpAddr> {
+    pub fn last(&self) -> Option<IpAddr> {
         self.record.address
     }
 
     /// Returns the address that the node should have, or `None` if the machine is offline.
-    pub(crate) fn choose(&self, survey: &Survey) -> Option<IpAddr> {
+    pub fn choose(&self, survey: &Survey) -> Option<IpAddr> {
         self.best(survey).map(|address| address.ip)
     }
 
     /// As [`choose`](Self::choose), and records the choice.
-    pub(crate) fn adopt(&mut self, survey: &Survey) -> Option<IpAddr> {
+    pub fn adopt(&mut self, survey: &Survey) -> Option<IpAddr> {
         let best = self.best(survey)?;
         let first_link = self.record.link.clone();
         self.surveys_until_return = match &first_link {
@@ -114,8 +122,8 @@ impl Follower {
 
     fn save(&self) {
         let json = serde_json::json!(self.record).to_string();
-        if let Some(Err(error)) = self.file.as_ref().map(|file| write_atomically(file, &json)) {
-            warn!("cannot save the node's address for the next start: {error}");
+        if let Some(Err(error)) = self.file.as_ref().map(|file| (self.write)(file, &json)) {
+            tracing::warn!("cannot save the node's address for the next start: {error}");
         }
     }
 
@@ -161,30 +169,8 @@ impl Follower {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    /// Parses words such as `eth0=192.0.2.1`. A `*` after one marks the source of a route, a `!` a
-    /// link without a carrier, and a `/` a /32. The links `tun0` and `lo` are no LAN.
-    pub(crate) fn survey(text: &str) -> Survey {
-        let mut survey = Survey::default();
-        for word in text.split_whitespace() {
-            let (link, ip) = word
-                .trim_end_matches(['*', '!', '/'])
-                .split_once('=')
-                .unwrap();
-            let ip = ip.parse().unwrap();
-            survey.sources.extend(word.contains('*').then_some(ip));
-            survey.addresses.push(LinkAddress {
-                ip,
-                link: link.to_owned(),
-                has_carrier: !word.contains('!'),
-                is_lan: !["tun0", "lo"].contains(&link),
-                has_subnet: !word.contains('/'),
-            });
-        }
-        survey
-    }
 
     /// Shows one follower each machine in turn, and compares its choices.
     #[track_caller]
@@ -192,7 +178,7 @@ pub(crate) mod tests {
         let pods = ["10.42.0.0/16".parse().unwrap()];
         let mut follower = Follower::new(false, None).with_ranges(&pods, &[]);
         for (machine, expected) in steps {
-            let chosen = follower.adopt(&survey(machine));
+            let chosen = follower.adopt(&Survey::of_text(machine));
             let chosen = chosen.map(|ip| ip.to_string()).unwrap_or_default();
             assert_eq!(chosen, *expected, "on `{machine}`");
         }
@@ -268,14 +254,14 @@ pub(crate) mod tests {
     #[test]
     fn choice_survives_a_restart_and_a_damaged_record_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join(RECORD_FILE);
+        let file = dir.path().join("node-address");
         let restart = |is_ipv6| Follower::new(is_ipv6, Some(file.clone()));
         std::fs::write(&file, "{\"address\": 7").unwrap();
 
-        let first = restart(false).adopt(&survey("eth0=10.0.0.1*"));
+        let first = restart(false).adopt(&Survey::of_text("eth0=10.0.0.1*"));
 
         assert_eq!(first, Some([10, 0, 0, 1].into()));
-        let under_vpn = survey("eth0=10.0.0.1 tun0=10.8.0.2*");
+        let under_vpn = Survey::of_text("eth0=10.0.0.1 tun0=10.8.0.2*");
         assert_eq!(restart(false).choose(&under_vpn), first);
         assert_eq!(restart(false).last(), first);
         assert_eq!(restart(true).last(), None);

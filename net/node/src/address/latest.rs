@@ -6,24 +6,27 @@ use tokio::sync::Notify;
 
 /// A shared value with a way to wait for its next change. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Latest<T>(Arc<(Mutex<T>, Notify)>);
+pub struct Latest<T>(Arc<(Mutex<T>, Notify)>);
 
 impl<T: Clone + PartialEq> Latest<T> {
-    pub(crate) fn new(value: T) -> Self {
+    /// Starts with `value`.
+    pub fn new(value: T) -> Self {
         Self(Arc::new((Mutex::new(value), Notify::new())))
     }
 
-    pub(crate) fn get(&self) -> T {
+    /// Returns the current value.
+    pub fn get(&self) -> T {
         self.lock().clone()
     }
 
-    pub(crate) fn set(&self, value: T) {
+    /// Replaces the value, and wakes those that wait for a change.
+    pub fn set(&self, value: T) {
         *self.lock() = value;
         self.0.1.notify_waiters();
     }
 
     /// Waits until the value differs from `known`, and returns it.
-    pub(crate) async fn other_than(&self, known: &T) -> T {
+    pub async fn other_than(&self, known: &T) -> T {
         loop {
             let changed = self.0.1.notified();
             let value = self.get();

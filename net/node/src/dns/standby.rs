@@ -47,7 +47,7 @@ static COMPANION: Companion = Companion::new(PROCESS_NAME);
 pub(crate) struct Config {
     pub(crate) run_dir: PathBuf,
     pub(crate) records: OsString,
-    /// The kubelet's directory with an entry for each pod.
+    /// The directory with an entry for each pod.
     pub(crate) pods_dir: OsString,
     pub(crate) resolv_conf: OsString,
     pub(crate) domain: String,
@@ -118,7 +118,7 @@ impl Standby {
         let descriptors = to_descriptors(sockets)?;
         let log = config.run_dir.join(LOG_FILE);
         let started = env.blocking(move || -> io::Result<UnixStream> {
-            crate::data_dir::create_private_dir(&config.run_dir)?;
+            crate::options::create_private_dir(&config.run_dir)?;
             let log = File::create(config.run_dir.join(LOG_FILE))?;
             let connection = COMPANION.start(&config.run_dir, log)?;
             Companion::send(&connection, &config, &descriptors)?;
@@ -135,8 +135,11 @@ impl Standby {
     }
 }
 
-/// Runs the standby and exits, if this process was started as one.
-pub(crate) fn run_if_asked() {
+/// Runs the DNS standby and exits, if this process was started as one.
+///
+/// The standby is the current program, started again to answer DNS queries while the network's own
+/// process is down. Call this first in `main`. Without that call, DNS stops with the process.
+pub fn run_if_asked() {
     luthier_env::restart_if_threaded!(PROCESS_NAME, run_if_asked);
     COMPANION.run_if_asked(process::run);
 }
@@ -168,7 +171,14 @@ pub(crate) async fn purge(env: &Env, run_dir: &Path) -> io::Result<()> {
         luthier_fstree::remove(run_dir.join(file))?;
     }
     match fs::remove_dir(run_dir) {
-        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound
+            ) =>
+        {
+            Ok(())
+        }
         removed => removed,
     }
 }

@@ -31,7 +31,7 @@ type RouteLookup = fn(IpAddr) -> io::Result<IpAddr>;
 
 /// The machine's network at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Survey {
+pub struct Survey {
     /// The addresses on links that are up, other than loopback and link-local ones.
     pub(super) addresses: Vec<LinkAddress>,
     /// The source addresses of the default routes, and then of the routes to the destinations.
@@ -52,13 +52,13 @@ pub(super) struct LinkAddress {
 
 impl Survey {
     /// Reads the addresses, and the routes to the Internet and to `destinations`. Blocks briefly.
-    pub(crate) fn take(destinations: &[IpAddr]) -> Self {
+    pub fn take(destinations: &[IpAddr]) -> Self {
         Self::read(destinations, source_towards).0
     }
 
     /// As [`take`](Self::take), but returns this survey again if the process lacks the descriptors
     /// or the memory for a new one.
-    pub(crate) fn retake(&self, destinations: &[IpAddr]) -> Self {
+    pub fn retake(&self, destinations: &[IpAddr]) -> Self {
         self.retake_with(destinations, source_towards)
     }
 
@@ -95,7 +95,7 @@ impl Survey {
     }
 
     /// Waits, and returns the next survey after this one.
-    pub(crate) async fn next(&self, env: &Env, destinations: &[IpAddr]) -> Self {
+    pub async fn next(&self, env: &Env, destinations: &[IpAddr]) -> Self {
         let mut last = self.clone();
         env.sleep(SURVEY_INTERVAL).await;
         for _ in 0..MAX_SETTLE_ROUNDS {
@@ -111,14 +111,35 @@ impl Survey {
     }
 
     /// Returns whether `ip` is an address of this machine.
-    pub(crate) fn has(&self, ip: IpAddr) -> bool {
+    pub fn has(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.addresses.iter().any(|address| address.ip == ip)
     }
 
     /// Returns whether a route leads from this machine to another.
-    #[cfg(feature = "server")]
-    pub(crate) fn has_route(&self) -> bool {
+    pub fn has_route(&self) -> bool {
         !self.sources.is_empty()
+    }
+
+    /// Describes a machine for a test, in words such as `eth0=192.0.2.1`. A `*` after one marks the
+    /// source of a route, a `!` a link without a carrier, and a `/` a /32. The links `tun0` and
+    /// `lo` are no LAN.
+    #[doc(hidden)]
+    pub fn of_text(text: &str) -> Self {
+        let mut survey = Self::default();
+        for word in text.split_whitespace() {
+            let pair = word.trim_end_matches(['*', '!', '/']).split_once('=');
+            let (link, ip) = pair.expect("a word should be LINK=ADDRESS");
+            let ip = ip.parse().expect("the address should be valid");
+            survey.sources.extend(word.contains('*').then_some(ip));
+            survey.addresses.push(LinkAddress {
+                ip,
+                link: link.to_owned(),
+                has_carrier: !word.contains('!'),
+                is_lan: !["tun0", "lo"].contains(&link),
+                has_subnet: !word.contains('/'),
+            });
+        }
+        survey
     }
 }
 

@@ -3,7 +3,7 @@
 //! While the node's address is on loopback, the ports that a pod or a Service names are there too.
 //! Naming a port does not make it the pod's: any program of the machine may be listening on it.
 
-use super::ports::Forwards;
+use super::Forwards;
 use luthier_env::{Env, lock};
 use luthier_net::Protocol;
 use luthier_rootless::{PodSockets, Transport};

@@ -48,7 +48,7 @@ impl Saved {
         let saved = serde_json::from_slice::<Self>(&json).ok();
         let saved = saved.filter(|saved| saved.magic == MAGIC && saved.version <= VERSION);
         if saved.is_none() {
-            warn!(
+            tracing::warn!(
                 "{} is damaged or newer, so the mesh waits for the API",
                 path.display()
             );

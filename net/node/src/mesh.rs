@@ -3,12 +3,15 @@
 
 mod saved;
 
-use super::overlay::Inputs;
-use crate::{cluster_network::MESH_PORT, data_dir::create_private_dir, worker::mesh_status};
+use crate::{
+    mesh_peers::MeshPeers,
+    mesh_status,
+    options::{Inputs, create_private_dir},
+    overlay_kind::MESH_PORT,
+};
 use luthier_core::Runner;
 use luthier_env::{Env, MonotonicTime, error_chain, lock};
 use luthier_net::{Error, ErrorKind, NodeRoute, Overlay, Result};
-use luthier_net_kube::MeshView;
 use luthier_net_linux::{Nft, NodeId};
 use luthier_net_wireguard::{PeerPath, WireGuard, WireGuardOptions};
 use saved::{Saved, SavedFile};
@@ -40,7 +43,7 @@ const NOBODY: &str = "";
 pub(super) struct Mesh {
     env: Env,
     wireguard: WireGuard,
-    view: MeshView,
+    view: Arc<dyn MeshPeers>,
     listener: UnixListener,
     addresses: Mutex<Addresses>,
     saved: SavedFile,
@@ -76,13 +79,25 @@ impl Addresses {
 impl Mesh {
     /// Blocks pod traffic in the clear, and opens the overlay. Returns it with the pods' MTU.
     pub(super) async fn open(inputs: &Inputs) -> Result<(Self, u32)> {
-        let Inputs { env, id, .. } = inputs;
-        let directory = mesh_status::directory(&inputs.data_dir);
+        let Inputs {
+            env,
+            options: given,
+            ..
+        } = inputs;
+        let Some(view) = given.mesh_peers.clone() else {
+            let why = "it needs `NetworkOptions::with_mesh_peers`".into();
+            return Err(Error::new(
+                ErrorKind::Unsupported(why),
+                "open",
+                "the WireGuard mesh",
+            ));
+        };
+        let directory = mesh_status::directory(&given.directory);
         let subject = directory.display().to_string();
         // First, because `purge` looks for nothing without it.
         create_private_dir(&directory).map_err(|e| Error::io("create", &subject, e))?;
         let Some(nft) = inputs.nft.clone() else {
-            WireGuard::block(env, *id, &inputs.cluster, None).await?;
+            WireGuard::block(env, given.id, &given.cluster, None).await?;
             let why = "it needs the program nft; install nftables".into();
             return Err(Error::new(
                 ErrorKind::Unsupported(why),
@@ -91,10 +106,10 @@ impl Mesh {
             ));
         };
 
-        let mut options = WireGuardOptions::new(*id, &directory, inputs.cluster.clone())
+        let mut options = WireGuardOptions::new(given.id, &directory, given.cluster.clone())
             .with_port(MESH_PORT)
-            .with_external_addresses(inputs.external_addresses.clone());
-        if let Some(mtu) = inputs.mtu {
+            .with_external_addresses(given.external_addresses.clone());
+        if let Some(mtu) = given.mtu {
             options = options.with_mtu(mtu);
         }
         let wireguard = WireGuard::open(env, options, nft).await?;
@@ -104,14 +119,14 @@ impl Mesh {
         let mesh = Self {
             env: env.clone(),
             wireguard,
-            view: inputs.view.clone(),
+            view,
             listener: listen(&directory).map_err(|e| Error::io("listen in", subject, e))?,
             addresses: Mutex::new(Addresses::of_saved(saved.content().as_ref(), env.now())),
             saved,
         };
         // The loop of the routes tries again, and reports a failure that lasts.
         if let Err(error) = mesh.connect().await {
-            warn!("{}", error_chain(&error));
+            tracing::warn!("{}", error_chain(&error));
         }
         Ok((mesh, mtu))
     }
@@ -138,7 +153,7 @@ impl Mesh {
             .await
             .is_ok()
         {
-            let plan = self.view.refresh();
+            let plan = self.view.plan();
             return self
                 .apply(plan.own.as_ref(), &self.with_nobody(&plan.peers))
                 .await;
@@ -258,10 +273,11 @@ pub(super) async fn purge(
     env: &Env,
     id: NodeId,
     nft: Option<&Nft>,
-    directory: &Path,
+    network_dir: &Path,
 ) -> Result<bool> {
+    let directory = &mesh_status::directory(network_dir);
     let failed = |e| Error::io("remove", directory.display().to_string(), e);
-    if !mesh_status::has_state(directory).map_err(failed)? {
+    if !mesh_status::exists(network_dir).map_err(failed)? {
         return Ok(false);
     }
 

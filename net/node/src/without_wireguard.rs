@@ -1,6 +1,6 @@
-//! The replacement of `mesh.rs` in a build without the feature `net-wireguard`.
+//! The replacement of `mesh.rs` in a build without the feature `wireguard`.
 
-use super::overlay::Inputs;
+use crate::{mesh_status, options::Inputs};
 use luthier_core::Runner;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, Overlay, Result};
@@ -25,8 +25,8 @@ impl Mesh {
 }
 
 /// Fails if another program has left a mesh, which this one cannot remove.
-pub(super) async fn purge(_: &Env, _: NodeId, _: Option<&Nft>, directory: &Path) -> Result<bool> {
-    if directory.exists() {
+pub(super) async fn purge(_: &Env, _: NodeId, _: Option<&Nft>, network_dir: &Path) -> Result<bool> {
+    if mesh_status::directory(network_dir).exists() {
         return Err(unsupported("remove"));
     }
     Ok(false)

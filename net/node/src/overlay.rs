@@ -1,28 +1,17 @@
 //! The choice of the overlay, and of the MTU that it leaves to pods.
 
-use super::{
-    Context,
-    mesh::{self, Mesh},
-    uplink,
-};
 use crate::{
-    OverlayKind,
-    machine::latest::Latest,
-    published::DEFAULT_CLUSTER_CIDR,
-    unencrypted::{BACKEND_TYPE, MESH_BACKEND},
-    worker::mesh_status,
+    mesh::{self, Mesh},
+    options::{Inputs, NetworkOptions},
+    overlay_kind::{BACKEND_TYPE, MESH_BACKEND, OverlayKind},
 };
-use ipnet::IpNet;
-use luthier_core::{Options, Runner};
+use luthier_core::Runner;
 use luthier_env::{Env, error_chain, lock};
-use luthier_kube::Informers;
 use luthier_net::{NodeRoute, Overlay, Result};
-use luthier_net_kube::{MeshView, Routes};
-use luthier_net_linux::{HostGateway, Nft, NodeId, PodNetwork, Vxlan};
+use luthier_net_linux::{HostGateway, PodNetwork, Vxlan};
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -30,35 +19,11 @@ use std::{
 /// The pause between two updates of masquerading, in which changes of paths add up.
 const MASQUERADE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Everything that opening an overlay takes, at the start or later.
-#[derive(Debug)]
-pub(super) struct Inputs {
-    pub(super) env: Env,
-    pub(super) informers: Informers,
-    pub(super) name: String,
-    pub(super) id: NodeId,
-    pub(super) nft: Option<Nft>,
-    pub(super) data_dir: PathBuf,
-    pub(super) addresses: Latest<Vec<IpAddr>>,
-    #[cfg(feature = "net-wireguard")]
-    pub(super) external_addresses: Vec<IpAddr>,
-    /// The pods' MTU, if it was given.
-    pub(super) mtu: Option<u32>,
-    /// The ranges from which nodes get their pod ranges.
-    #[cfg(feature = "net-wireguard")]
-    pub(super) cluster: Vec<IpNet>,
-    /// The pod ranges that the cluster has recorded, if any.
-    recorded_ranges: Vec<IpNet>,
-    pub(super) view: MeshView,
-    /// The embedder's overlay.
-    own: Option<Arc<dyn Overlay>>,
-}
-
 /// The node's overlay, which is replaced when the cluster turns encryption on or off. Clones share
 /// it.
 #[derive(Clone, Debug)]
 pub(super) struct NodeOverlay {
-    pub(super) inputs: Arc<Inputs>,
+    inputs: Arc<Inputs>,
     chosen: Arc<Mutex<Chosen>>,
 }
 
@@ -82,38 +47,9 @@ pub(super) struct PodMtu {
 
 impl NodeOverlay {
     /// Creates it without an overlay, and changes nothing.
-    pub(super) fn new(cx: &Context, id: NodeId, nft: Option<Nft>) -> Self {
-        let mut cluster = cx.access.ranges.pods.clone();
-        // A cluster of an earlier release may have recorded none.
-        if cluster.is_empty() {
-            cluster.extend(DEFAULT_CLUSTER_CIDR.parse::<IpNet>().ok());
-        }
-        let mut reserved = cx.access.ranges.services.clone();
-        reserved.extend(cx.network.virtual_ip.map(IpNet::from));
-        // The worker has checked the pool with its other settings.
-        let view = MeshView::new(&cx.informers, &cx.name, cluster.clone())
-            .with_reserved(reserved, cx.network.pool().unwrap_or_default())
-            .with_api_servers(cx.informers.all());
-
-        let inputs = Inputs {
-            env: cx.env.clone(),
-            informers: cx.informers.clone(),
-            name: cx.name.clone(),
-            id,
-            nft,
-            data_dir: cx.data.path().to_owned(),
-            addresses: cx.latest_addresses.clone(),
-            #[cfg(feature = "net-wireguard")]
-            external_addresses: cx.settings.external_addresses.clone(),
-            mtu: cx.settings.mtu,
-            recorded_ranges: cx.access.ranges.pods.clone(),
-            view,
-            #[cfg(feature = "net-wireguard")]
-            cluster,
-            own: cx.settings.parts.overlay.clone(),
-        };
+    pub(super) fn new(inputs: Arc<Inputs>) -> Self {
         Self {
-            inputs: Arc::new(inputs),
+            inputs,
             chosen: Arc::new(Mutex::new(Chosen::None)),
         }
     }
@@ -121,7 +57,9 @@ impl NodeOverlay {
     /// Opens an overlay of `kind`, and removes what another one has left. The loops of the earlier
     /// one must have stopped.
     pub(super) async fn open(&self, kind: OverlayKind) -> Result<PodMtu> {
-        let Inputs { env, id, nft, .. } = &*self.inputs;
+        let Inputs {
+            env, options, nft, ..
+        } = &*self.inputs;
         // Dropping another overlay ends its tasks. Its routes stay until the mesh has blocked the
         // default route, which packets would take without them.
         let earlier = std::mem::replace(&mut *lock(&self.chosen), Chosen::None);
@@ -131,9 +69,11 @@ impl NodeOverlay {
 
         let mut is_for_running_pods = true;
         if kind != OverlayKind::WireGuard {
-            self.inputs.view.clear();
-            let directory = mesh_status::directory(&self.inputs.data_dir);
-            is_for_running_pods = mesh::purge(env, *id, nft.as_ref(), &directory).await?;
+            if let Some(peers) = &options.mesh_peers {
+                peers.clear();
+            }
+            is_for_running_pods =
+                mesh::purge(env, options.id, nft.as_ref(), &options.directory).await?;
         }
         let (mut chosen, bytes) = choose(&self.inputs, kind).await?;
         if is_for_running_pods && matches!(chosen, Chosen::None) {
@@ -156,23 +96,11 @@ impl NodeOverlay {
         matches!(*lock(&self.chosen), Chosen::Mesh(_))
     }
 
-    /// Returns the loops that keep the routes to other nodes, and the masquerading that follows
-    /// them.
-    pub(super) fn loops(&self, engine: &PodNetwork) -> Runner {
-        let inputs = &self.inputs;
-        let mut runner = Runner::new(inputs.env.clone());
+    /// Adds the mesh's status, or the masquerading that follows the paths to other nodes.
+    pub(super) fn add_services(&self, engine: &PodNetwork, runner: &mut Runner) {
         let chosen = lock(&self.chosen).clone();
-        let Some(overlay) = chosen.clone().into_overlay() else {
-            return runner;
-        };
-
-        let mut routes = Routes::new(&inputs.informers, &inputs.name, overlay)
-            .with_cluster_ranges(inputs.recorded_ranges.clone());
         match chosen {
-            Chosen::Mesh(mesh) => {
-                routes = routes.for_mesh(inputs.view.clone());
-                mesh.add_services(&mut runner);
-            }
+            Chosen::Mesh(mesh) => mesh.add_services(runner),
             Chosen::Vxlan(vxlan) => {
                 let engine = engine.clone();
                 runner.service("masquerading", |env, stop| async move {
@@ -184,19 +112,18 @@ impl NodeOverlay {
             }
             _ => {}
         }
-        runner.add(routes, Options::default());
-        runner
     }
 }
 
 /// Returns the overlay, and the pods' MTU unless it is that of the link.
 async fn choose(inputs: &Inputs, kind: OverlayKind) -> Result<(Chosen, Option<u32>)> {
-    let Inputs { env, id, mtu, .. } = inputs;
+    let env = &inputs.env;
+    let NetworkOptions { id, mtu, .. } = &inputs.options;
     let nft = inputs.nft.as_ref();
     let addresses = inputs.addresses.get();
-    if let Some(own) = &inputs.own {
+    if let Some(own) = &inputs.options.own_overlay {
         Vxlan::purge(env, *id, nft).await?;
-        let link = uplink::link_mtu(env, &addresses).await;
+        let link = link_mtu(env, &addresses).await;
         let mtu = mtu.or(link.map(|link| own.mtu(link)));
         return Ok((Chosen::Other(own.clone()), mtu));
     }
@@ -285,8 +212,18 @@ async fn follow_paths(env: &Env, vxlan: &Vxlan, engine: &PodNetwork) {
         vxlan.paths_changed().await;
         // The engine's own repair tries again, and reports a failure that lasts.
         if let Err(error) = engine.resync().await {
-            debug!("{}", error_chain(&error));
+            tracing::debug!("{}", error_chain(&error));
         }
         env.sleep(MASQUERADE_PAUSE).await;
     }
+}
+
+/// Returns the smallest MTU of the links with `addresses`, other than loopback.
+pub(super) async fn link_mtu(env: &Env, addresses: &[IpAddr]) -> Option<u32> {
+    let mut smallest = None::<u32>;
+    for address in addresses.iter().filter(|address| !address.is_loopback()) {
+        let mtu = PodNetwork::link_mtu(env, *address).await.ok()?;
+        smallest = Some(smallest.map_or(mtu, |other| other.min(mtu)));
+    }
+    smallest
 }

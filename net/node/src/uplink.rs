@@ -1,9 +1,11 @@
 //! Keeps the pod network in step with the node's addresses and the MTU of their link.
 //!
-//! The overlay and the Service dataplane are not here: they follow the Node object.
+//! The overlay and the Service dataplane are not here: they follow what the node has published.
 
-use super::overlay::NodeOverlay;
-use crate::machine::latest::Latest;
+use crate::{
+    address::Latest,
+    overlay::{NodeOverlay, link_mtu},
+};
 use luthier_env::{Cancel, Env};
 use luthier_net_linux::{LinkAnnouncer, PodNetwork as Engine};
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -39,10 +41,10 @@ impl Uplink {
                 announcer.set_node_addresses(addresses.clone());
             }
             if let Err(error) = self.engine.set_uplink(addresses.clone(), mtu).await {
-                warn!("the pod network cannot follow the node's link: {error}");
+                tracing::warn!("the pod network cannot follow the node's link: {error}");
             }
             if self.engine.mtu() != old_mtu {
-                warn!(
+                tracing::warn!(
                     "new pods get the MTU {mtu}; running pods keep {old_mtu} until they are deleted"
                 );
             }
@@ -59,14 +61,4 @@ impl Uplink {
         let link = link_mtu(env, addresses).await?;
         Some(self.overlay.overlay().map_or(link, |o| o.mtu(link)))
     }
-}
-
-/// Returns the smallest MTU of the links with `addresses`, other than loopback.
-pub(super) async fn link_mtu(env: &Env, addresses: &[IpAddr]) -> Option<u32> {
-    let mut smallest = None::<u32>;
-    for address in addresses.iter().filter(|address| !address.is_loopback()) {
-        let mtu = Engine::link_mtu(env, *address).await.ok()?;
-        smallest = Some(smallest.map_or(mtu, |other| other.min(mtu)));
-    }
-    smallest
 }
