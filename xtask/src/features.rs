@@ -20,7 +20,7 @@ const MEMBER_FEATURES: &[(&str, &[&str])] = &[
     ("luthier-core", &["default", "testing"]),
     ("luthier-net", &["default", "testing", "userspace"]),
     ("luthier-net-node", &["linux", "rootless", "wireguard"]),
-    ("luthier-orchestrator", &["fleet", "simulated"]),
+    ("luthier-orchestrator", &["fleet", "network", "simulated"]),
     ("luthier-runtime", &["process", "simulated", "testing"]),
     ("luthier-sched", &["default", "testing"]),
     ("luthier-sched-kube", &["default", "golden"]),

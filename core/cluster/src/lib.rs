@@ -53,6 +53,7 @@
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
+//! | `fleet-network` | routes or a mesh, and names, between a fleet's containers |
 //! | `testing` | [`testing`] |
 //! | `testing-containers` | [`testing`] with [real containers](testing::Builder::with_containers) |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |

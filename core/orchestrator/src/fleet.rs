@@ -6,6 +6,7 @@
 //! | [`Server`] | stores the work on Raft, and binds it to agents |
 //! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
+//! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
 //! | [`Client`] | creates, reads and deletes work |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
@@ -14,7 +15,8 @@
 //! # Guarantees
 //! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.
 //! - An agent makes its own key. Its certificate lets it read and report on the work that is bound
-//!   to it, and nothing else. Only servers reach the store.
+//!   to it, follow the fleet's network if there is one, and nothing else.
+//!   Only servers reach the store.
 //! - A *run* is one execution of a work. It is recorded before it starts, and stays recorded until
 //!   it has exited or its agent has confirmed that it stopped. So [`Work::runs`] counts every
 //!   repetition, and [`Work::unconfirmed`] names every agent on which an earlier run may be alive.
@@ -34,6 +36,7 @@
 //! | `servers` | an agent or a joining server reaches no server | unready |
 //! | `driver` | the driver cannot list its runs. The agent then gets no new work. | unhealthy |
 //! | `run` | a run cannot be started, stopped or reported | advisory |
+//! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `accept` | a server cannot accept connections | advisory |
 //!
 //! # Bounds
@@ -51,6 +54,8 @@
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
 //! | Starts in progress on an agent | 8 | Further ones wait |
 //! | A driver's `start` or `stop`; its `list` | 10 min; 1 min | It is dropped, and retried within 30 s |
+//! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
+//! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | The store | 2 GiB | Writes fail |
 
 mod agent;
@@ -61,6 +66,7 @@ mod containers;
 mod driver;
 mod error;
 mod machine;
+mod network;
 mod protocol;
 mod server;
 #[cfg(feature = "simulated")]
@@ -72,12 +78,15 @@ mod tests;
 mod work;
 
 pub use agent::Agent;
+#[cfg(feature = "network")]
+pub use agent::AgentNetwork;
 pub use authority::Role;
 pub use client::{AgentStatus, Client};
 pub use containers::{ContainerSpec, Containers};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};
 pub use machine::Machine;
+pub use network::NetworkSettings;
 pub use server::{Server, ServerBuilder};
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedMachines;

@@ -19,6 +19,7 @@ const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
     "luthier-net-node",
     "luthier-orchestrator",
     "luthier-example-fleet",
+    "luthier-example-fleet-network",
 ];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 

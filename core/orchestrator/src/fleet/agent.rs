@@ -1,10 +1,14 @@
 //! An agent: it joins, sends heartbeats, and runs its work.
 
 mod identity;
+#[cfg(feature = "network")]
+mod network;
 mod runs;
 
 #[cfg(test)]
 pub(super) use identity::Identity;
+#[cfg(feature = "network")]
+pub use network::AgentNetwork;
 
 use super::{
     authority::parse_token,
@@ -37,6 +41,8 @@ pub struct Agent<W> {
     name: String,
     offer: Offer,
     driver: Arc<dyn Driver<W>>,
+    #[cfg(feature = "network")]
+    network: Option<AgentNetwork>,
 }
 
 impl<W: Spec> Agent<W> {
@@ -47,12 +53,21 @@ impl<W: Spec> Agent<W> {
             name: name.to_owned(),
             offer: Offer::new(&capacity),
             driver: Arc::new(driver),
+            #[cfg(feature = "network")]
+            network: None,
         }
     }
 
     /// Adds a label, which the constraints of a [`Spec`] can select.
     pub fn with_label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.offer.labels.insert(key.into(), value.into());
+        self
+    }
+
+    /// Takes part in the fleet's network, which the agent follows under its own certificate.
+    #[cfg(feature = "network")]
+    pub fn with_network(mut self, network: &AgentNetwork) -> Self {
+        self.network = Some(network.clone());
         self
     }
 
@@ -81,7 +96,18 @@ impl<W: Spec> Agent<W> {
             .await?;
         let runs = Runs::new(connection.sibling(), identity.process, self.driver.clone());
 
+        #[cfg(feature = "network")]
+        let process = identity.process;
+        let network = async {
+            #[cfg(feature = "network")]
+            if let Some(own) = &self.network {
+                return network::follow(own, connection.sibling(), &self.name, process).await;
+            }
+            std::future::pending::<Infallible>().await
+        };
+
         let error = luthier_env::select! {
+            never = network => match never {},
             never = runs.supervise() => match never {},
             error = self.send_heartbeats(&connection, &runs, identity, &file) => error,
         };

@@ -99,6 +99,12 @@ impl Connection {
         }
     }
 
+    /// Makes the next request start with another server.
+    #[cfg(feature = "network")]
+    pub(super) fn pass_over(&self) {
+        lock(&self.servers).rotate_left(1);
+    }
+
     /// Repeats `request` for as long as the servers are unavailable.
     pub(super) async fn call_until_available<T: DeserializeOwned>(
         &self,

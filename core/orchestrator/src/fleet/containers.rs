@@ -50,6 +50,9 @@ pub trait ContainerSpec: Send + Sync + 'static {
 pub struct Containers {
     runtime: Arc<dyn ContainerRuntime>,
     network: Option<Arc<dyn NetworkPlugin>>,
+    /// The source of the sandboxes' resolver settings.
+    #[cfg(feature = "network")]
+    names: Option<super::AgentNetwork>,
     /// The addresses of the runs whose start this value has completed.
     started: Mutex<BTreeMap<String, Vec<IpAddr>>>,
     collected: OnceCell<()>,
@@ -61,6 +64,8 @@ impl Containers {
         Self {
             runtime: Arc::new(runtime),
             network: None,
+            #[cfg(feature = "network")]
+            names: None,
             started: Mutex::default(),
             collected: OnceCell::new(),
         }
@@ -71,6 +76,14 @@ impl Containers {
     pub fn with_network(mut self, network: impl NetworkPlugin) -> Self {
         self.network = Some(Arc::new(network));
         self
+    }
+
+    /// Attaches sandboxes to the fleet's network, and gives its DNS to those that set none.
+    #[cfg(feature = "network")]
+    #[must_use]
+    pub fn with_fleet_network(mut self, network: &super::AgentNetwork) -> Self {
+        self.names = Some(network.clone());
+        self.with_network(network.clone())
     }
 
     /// Returns the ID of the image, or an empty one if the runtime has no image service.
@@ -168,6 +181,12 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         let mut config = spec.sandbox(SandboxConfig::new(id, 0u32).with_name(id));
         config.pod_uid = id.to_owned();
         config.namespace = OWNER.to_owned();
+        #[cfg(feature = "network")]
+        if let Some(names) = &self.names
+            && config.dns.is_none()
+        {
+            config.dns = Some(names.dns()?);
+        }
 
         let mut container = spec.container();
         let pod = self.runtime.view(id).await?;

@@ -6,6 +6,7 @@
 
 use super::{
     error::{Error, ErrorKind, Result},
+    network::{Advertisement, Cursor},
     status::Observation,
 };
 use crate::Host;
@@ -66,6 +67,12 @@ pub(super) enum Request {
         process: Process,
         offer: Offer,
         known: Vec<u8>,
+    },
+    /// Gives the agent a range, and stores its advertisement. Returns the network's changes, if any.
+    Network {
+        process: Process,
+        advertisement: Option<Advertisement>,
+        cursor: Option<Cursor>,
     },
     /// Returns a verdict.
     Report {
@@ -132,6 +139,7 @@ impl Request {
             Self::Leader => ("get", "the leader"),
             Self::JoinServer | Self::JoinAgent { .. } => ("join", "the fleet"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
+            Self::Network { .. } => ("follow", "the network"),
             Self::Report { run, .. } => ("report on", run),
         }
     }

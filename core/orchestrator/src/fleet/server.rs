@@ -4,6 +4,7 @@ mod agents;
 mod api;
 mod cleanup;
 mod listener;
+mod network;
 mod records;
 
 use super::{
@@ -11,6 +12,7 @@ use super::{
     connection::{Connection, parse_address, parse_addresses},
     error::{Error, ErrorKind, Result},
     machine::Machine,
+    network::NetworkSettings,
     protocol::{Offer, Request},
     state_file::StateFile,
     status::Entry,
@@ -58,6 +60,7 @@ pub struct ServerBuilder<W> {
     /// The servers and the token.
     join: Option<(String, String)>,
     agent_timeout: Duration,
+    network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
 }
 
@@ -80,6 +83,7 @@ impl Server {
             address: address.to_owned(),
             join: None,
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
+            network: None,
             add_scheduler: adding(plugins::kubernetes),
         }
     }
@@ -135,6 +139,13 @@ impl<W: Spec> ServerBuilder<W> {
         self
     }
 
+    /// Gives the fleet a network. The first server that has this setting stores it for all, and a
+    /// server with another fails to start as [`Invalid`](ErrorKind::Invalid).
+    pub fn with_network(mut self, settings: NetworkSettings) -> Self {
+        self.network = Some(settings);
+        self
+    }
+
     /// Starts the server, and returns once it is a voter. That needs a majority, so start the
     /// servers of a stopped fleet concurrently.
     ///
@@ -146,6 +157,8 @@ impl<W: Spec> ServerBuilder<W> {
     pub async fn start(self) -> Result<Server> {
         let env = &self.machine.env;
         let address = parse_address(&self.address)?;
+        let layout = self.network.as_ref().map(NetworkSettings::layout);
+        let layout = layout.transpose()?;
         if !AGENT_TIMEOUT_SECONDS.contains(&self.agent_timeout.as_secs()) {
             let why = format!("{:?} is not from 10 s to a day", self.agent_timeout);
             let subject = "the agent timeout";
@@ -160,6 +173,13 @@ impl<W: Spec> ServerBuilder<W> {
         let tls = authority.server_tls()?;
         let store = open_store(&self.machine, address, tls.clone(), &identity.seeds).await?;
 
+        if let Some(layout) = layout
+            && let Err(error) = network::record(env, &*store, layout).await
+        {
+            store.close().await;
+            return Err(error);
+        }
+
         let work = Mirror::<Entry<W>>::builder(env, store.clone(), WORK)
             .with_index(BY_AGENT, |entry| entry.status.agents())
             .start();
@@ -172,6 +192,7 @@ impl<W: Spec> ServerBuilder<W> {
             store: store.clone(),
             authority: authority.clone(),
             agents,
+            network: network::Network::new(env, store.clone(), work.clone()),
             work: work.clone(),
         };
         let gate = Gate::new(env, &tls, authority.clone(), store.clone(), Arc::new(api));

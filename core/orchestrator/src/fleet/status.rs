@@ -7,7 +7,7 @@ use super::work::{Spec, State, Work};
 use crate::Workload;
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::{fmt, net::IpAddr};
 
 const MAX_ADDRESSES: usize = 16;
 const MAX_MESSAGE_BYTES: usize = 1024;
@@ -206,6 +206,14 @@ impl Status {
         let bound = self.agent.as_deref().filter(|_| !self.has_exited());
         let all = self.strays().map(|(agent, _)| agent).chain(bound);
         all.map(str::to_owned).collect()
+    }
+
+    /// Returns the addresses of the current run, while it is running.
+    pub(super) fn addresses(&self) -> &[IpAddr] {
+        match &self.state {
+            State::Running(addresses) => addresses,
+            _ => &[],
+        }
     }
 
     /// Stops waiting for an agent that was removed.

@@ -2,6 +2,7 @@
 
 mod access;
 mod lifecycle;
+mod network;
 
 use super::*;
 use luthier_env::Env;

@@ -3,6 +3,7 @@
 use super::{
     agents::{Agents, Permit},
     listener::Handler,
+    network::Network,
     records::{BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
 };
 use crate::{
@@ -33,6 +34,7 @@ pub(super) struct Api<W> {
     pub(super) store: Arc<dyn Store>,
     pub(super) authority: Arc<Authority>,
     pub(super) agents: Agents,
+    pub(super) network: Network<W>,
     pub(super) work: Mirror<Entry<W>>,
 }
 
@@ -93,6 +95,20 @@ impl<W: Spec> Handler for Api<W> {
                     break json(verdict);
                 }
             },
+            (
+                Agent(agent),
+                Request::Network {
+                    process,
+                    advertisement,
+                    cursor,
+                },
+            ) => {
+                let permit = self.agents.permit(agent, *process).await?;
+                let changes = self
+                    .network
+                    .follow(&permit, advertisement.as_ref(), *cursor);
+                json(changes.await?)
+            }
             (Token(role), _) => {
                 let why = format!("the token for the role {role:?} does not allow this");
                 Err(request.error(ErrorKind::Denied, why))

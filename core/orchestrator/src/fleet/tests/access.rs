@@ -13,7 +13,7 @@ use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked};
 use luthier_pki::{CertificateTemplate, Credentials};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-fn connection(world: &World, role: Role) -> Connection {
+pub(super) fn connection(world: &World, role: Role) -> Connection {
     let token = parse_token(&world.server.token(role)).unwrap();
     Connection::new(&world.laptop, parse_addresses(FIRST).unwrap(), &token, None).unwrap()
 }

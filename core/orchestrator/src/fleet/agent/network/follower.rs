@@ -1,0 +1,179 @@
+//! The loop that advertises an agent to the servers, and passes their changes to its network.
+
+use super::{AgentNetwork, failed, saved::Saved};
+use crate::fleet::{
+    connection::Connection,
+    error::{Error, ErrorKind, Result},
+    network::{Advertisement, Changes, Cursor},
+    protocol::{Process, Request},
+};
+use luthier_env::{Impact, error_chain};
+use luthier_net::NodeRoute;
+use luthier_net_node::{Backend, Topology};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    mem,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+struct Follower<'a> {
+    network: &'a AgentNetwork,
+    connection: Connection,
+    name: &'a str,
+    process: Process,
+    cursor: Option<Cursor>,
+    /// Whether the last page has left changes on the server.
+    has_more: bool,
+    agents: BTreeMap<String, NodeRoute>,
+    have_agents_changed: bool,
+    /// The last complete description that had a range for this agent.
+    known: Option<Saved>,
+    is_saved: bool,
+    /// The changes of names that the network does not have yet.
+    names: BTreeMap<String, Option<Vec<IpAddr>>>,
+    /// Whether those replace all that it has.
+    replaces_names: bool,
+}
+
+/// Keeps `network` in step with the servers, for the agent `name`.
+pub(in crate::fleet) async fn follow(
+    network: &AgentNetwork,
+    connection: Connection,
+    name: &str,
+    process: Process,
+) -> Infallible {
+    let env = connection.machine.env.clone();
+    let check = env.check("network", "the fleet's network", Impact::Unready);
+    let mut follower = Follower {
+        network,
+        connection,
+        name,
+        process,
+        cursor: None,
+        has_more: false,
+        agents: BTreeMap::new(),
+        have_agents_changed: false,
+        known: Saved::read(&network.directory).filter(|saved| saved.topology.own.node == name),
+        is_saved: true,
+        names: BTreeMap::new(),
+        replaces_names: false,
+    };
+    loop {
+        let applied = follower.apply().await;
+        match applied.and(follower.fetch().await) {
+            Ok(()) => check.passed(),
+            Err(error) => {
+                check.failed(error_chain(&error));
+                env.sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+impl Follower<'_> {
+    async fn fetch(&mut self) -> Result<()> {
+        let running = self.network.running.get();
+        let request = Request::Network {
+            process: self.process,
+            advertisement: running.map(|running| Advertisement::of(running.node.advertised())),
+            cursor: self.cursor,
+        };
+        let changes = self.connection.call::<Option<Changes>>(&request).await;
+        // A server of an earlier release cannot decode the request, and another may.
+        if changes
+            .as_ref()
+            .is_err_and(|error| *error.kind() == ErrorKind::Invalid)
+        {
+            self.connection.pass_over();
+        }
+        if let Some(changes) = changes? {
+            self.receive(changes);
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, changes: Changes) {
+        self.cursor = Some(changes.cursor);
+        self.has_more = changes.has_more;
+        if changes.is_first {
+            self.agents.clear();
+            self.names.clear();
+            self.replaces_names = true;
+        }
+        for (name, addresses) in changes.names {
+            if addresses.is_none() && self.replaces_names {
+                self.names.remove(&name);
+            } else {
+                self.names.insert(name, addresses);
+            }
+        }
+        for (name, route) in changes.agents {
+            self.have_agents_changed = true;
+            match route {
+                Some(route) => self.agents.insert(name, route),
+                None => self.agents.remove(&name),
+            };
+        }
+
+        // A part of the list would cut off the peers that it lacks.
+        if !self.is_listing() && mem::take(&mut self.have_agents_changed) {
+            let mut peers = self.agents.clone();
+            if let Some(own) = peers.remove(self.name) {
+                let topology = Topology::new(own, peers.into_values().collect());
+                let known = Some(Saved::new(changes.layout, topology));
+                self.is_saved &= known == self.known;
+                self.known = known;
+            }
+        }
+    }
+
+    fn is_listing(&self) -> bool {
+        self.replaces_names && self.has_more
+    }
+
+    async fn apply(&mut self) -> Result<()> {
+        let Some(known) = &self.known else {
+            return Ok(());
+        };
+        let env = &self.connection.machine.env;
+        let servers = self
+            .connection
+            .servers()
+            .iter()
+            .map(SocketAddr::ip)
+            .collect();
+        let running = self.network.start(env, known, servers).await?;
+
+        // A full disk must not keep changes from the network.
+        let mut result = Ok(());
+        if !self.is_saved {
+            if running.layout == known.layout {
+                running.node.set_topology(known.topology.clone());
+            }
+            result = known.write(env, &self.network.directory).await;
+            self.is_saved = result.is_ok();
+        }
+        if running.layout != known.layout {
+            let why = format!("the servers now have {}; restart the agent", known.layout);
+            result = Err(Error::new(ErrorKind::Failed, "follow", "the network", why));
+        }
+        if self.is_listing() {
+            return result;
+        }
+
+        let mut names = mem::take(&mut self.names).into_iter();
+        let named = if mem::take(&mut self.replaces_names) {
+            let all = names.filter_map(|(name, addresses)| Some((name, Backend::new(addresses?))));
+            running.node.replace_backends(all.collect())
+        } else {
+            names.try_for_each(|(name, addresses)| {
+                running.node.set_backend(&name, addresses.map(Backend::new))
+            })
+        };
+        result.and(named.map_err(|error| failed("update", error)))
+    }
+}

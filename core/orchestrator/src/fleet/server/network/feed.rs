@@ -1,0 +1,161 @@
+//! The agents and the names of a network, in the order of their last changes.
+
+use crate::fleet::network::{Changes, Cursor, Layout};
+use luthier_net::NodeRoute;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+/// With the bound on an advertisement, this keeps a page below the bound on a response.
+const PAGE_ENTRIES: usize = 1024;
+/// An agent that has missed more removals starts again.
+const MAX_REMOVALS: usize = 4096;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Agent(String),
+    Name(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Feed {
+    id: u64,
+    agents: BTreeMap<String, NodeRoute>,
+    names: BTreeMap<String, Vec<IpAddr>>,
+    /// The last change of each key, by its number and the other way round.
+    order: BTreeMap<u64, Key>,
+    numbers: BTreeMap<Key, u64>,
+    removals: BTreeSet<u64>,
+    /// The last removal that is no longer kept.
+    forgotten: u64,
+    head: u64,
+}
+
+impl Feed {
+    pub(super) fn new(id: u64) -> Self {
+        Self {
+            id,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn head(&self) -> u64 {
+        self.head
+    }
+
+    pub(super) fn agent(&self, name: &str) -> Option<&NodeRoute> {
+        self.agents.get(name)
+    }
+
+    pub(super) fn set_agent(&mut self, name: &str, route: Option<NodeRoute>) {
+        let is_removal = route.is_none();
+        if update(&mut self.agents, name, route) {
+            self.record(Key::Agent(name.to_owned()), is_removal);
+        }
+    }
+
+    pub(super) fn set_name(&mut self, name: &str, addresses: Option<Vec<IpAddr>>) {
+        let is_removal = addresses.is_none();
+        if update(&mut self.names, name, addresses) {
+            self.record(Key::Name(name.to_owned()), is_removal);
+        }
+    }
+
+    fn record(&mut self, key: Key, is_removal: bool) {
+        self.head += 1;
+        if let Some(earlier) = self.numbers.insert(key.clone(), self.head) {
+            self.order.remove(&earlier);
+            self.removals.remove(&earlier);
+        }
+        self.order.insert(self.head, key);
+
+        self.removals.extend(is_removal.then_some(self.head));
+        if self.removals.len() > MAX_REMOVALS
+            && let Some(oldest) = self.removals.pop_first()
+            && let Some(key) = self.order.remove(&oldest)
+        {
+            self.numbers.remove(&key);
+            self.forgotten = oldest;
+        }
+    }
+
+    /// Returns the next page for a reader at `cursor`, unless it has all changes.
+    pub(super) fn after(&self, cursor: Option<Cursor>, layout: Layout) -> Option<Changes> {
+        let usable = cursor.filter(|c| c.feed == self.id && c.began.max(c.read) >= self.forgotten);
+        if usable.is_some_and(|cursor| cursor.read >= self.head) {
+            return None;
+        }
+        let mut cursor = usable.unwrap_or(Cursor {
+            feed: self.id,
+            began: self.head,
+            read: 0,
+        });
+
+        let mut agents = BTreeMap::new();
+        let mut names = BTreeMap::new();
+        for (number, key) in self.order.range(cursor.read + 1..).take(PAGE_ENTRIES) {
+            cursor.read = *number;
+            match key {
+                Key::Agent(name) => {
+                    agents.insert(name.clone(), self.agents.get(name).cloned());
+                }
+                Key::Name(name) => {
+                    names.insert(name.clone(), self.names.get(name).cloned());
+                }
+            }
+        }
+        Some(Changes {
+            layout,
+            cursor,
+            is_first: usable.is_none(),
+            has_more: cursor.read < self.head,
+            agents,
+            names,
+        })
+    }
+}
+
+/// Sets or removes an entry, and returns whether that has changed it.
+fn update<T: PartialEq>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) -> bool {
+    if map.get(name) == value.as_ref() {
+        return false;
+    }
+    match value {
+        Some(value) => map.insert(name.to_owned(), value),
+        None => map.remove(name),
+    };
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::NetworkSettings;
+
+    #[test]
+    fn reader_that_missed_forgotten_removals_starts_again_once_and_gets_all_names() {
+        let layout = NetworkSettings::new("10.88.0.0/16").layout().unwrap();
+        let mut feed = Feed::new(1);
+        for number in 0..2 * MAX_REMOVALS {
+            feed.set_name(&number.to_string(), Some(vec![]));
+        }
+        let mut cursor = Some(feed.after(None, layout).unwrap().cursor);
+        for number in 0..=MAX_REMOVALS {
+            feed.set_name(&number.to_string(), None);
+        }
+        assert_eq!(feed.order.len(), feed.names.len() + MAX_REMOVALS);
+
+        let mut names = BTreeMap::new();
+        while let Some(page) = feed.after(cursor, layout) {
+            assert_eq!(page.is_first, names.is_empty());
+            assert!(page.names.len() <= PAGE_ENTRIES);
+            cursor = Some(page.cursor);
+            for (name, addresses) in page.names {
+                update(&mut names, &name, addresses);
+            }
+        }
+        assert_eq!(names, feed.names);
+        assert!(Feed::new(2).after(cursor, layout).unwrap().is_first);
+    }
+}

@@ -1,0 +1,201 @@
+//! The servers' side of the network. `examples/fleet-network` tests it with real packets.
+
+use super::*;
+use crate::fleet::{
+    agent::Identity,
+    authority::parse_token,
+    connection::{Connection, parse_addresses},
+    network::{Advertisement, Changes, Cursor},
+    protocol::{Process, Request},
+    state_file::StateFile,
+};
+use ErrorKind::{Denied, Failed, Invalid, NotFound, Revoked};
+
+/// An agent that only follows the network.
+struct Peer {
+    env: Env,
+    name: &'static str,
+    connection: Connection,
+    process: Process,
+    advertisement: Option<Advertisement>,
+    cursor: Option<Cursor>,
+}
+
+impl Peer {
+    async fn join(world: &World, machine: &str, name: &'static str) -> Self {
+        let machine = world.machines.boot(machine);
+        let file = StateFile::open(&machine, "agent").unwrap();
+        let mut identity = Identity::open(&machine, &file, name).await.unwrap();
+        let token = parse_token(&world.server.token(Role::Agent)).unwrap();
+        let seeds = parse_addresses(FIRST).unwrap();
+        let connection = identity
+            .connect(&machine, &file, seeds, &token)
+            .await
+            .unwrap();
+        Self {
+            env: world.sim.env.clone(),
+            name,
+            connection,
+            process: identity.process,
+            advertisement: None,
+            cursor: None,
+        }
+    }
+
+    fn request(&self) -> Request {
+        Request::Network {
+            process: self.process,
+            advertisement: self.advertisement.clone(),
+            cursor: self.cursor,
+        }
+    }
+
+    /// Advertises, and returns the changes once they have settled.
+    async fn changes(&mut self) -> Result<Changes> {
+        self.connection
+            .call::<Option<Changes>>(&self.request())
+            .await?;
+        self.env.sleep(Duration::from_secs(1)).await;
+        let changes: Changes = self.connection.call(&self.request()).await?;
+        self.cursor = Some(changes.cursor);
+        Ok(changes)
+    }
+
+    async fn range(&mut self) -> String {
+        let changes = self.changes().await.unwrap();
+        changes.agents[self.name].as_ref().unwrap().pods[0].to_string()
+    }
+
+    fn advertise(&mut self, address: [u8; 4]) {
+        self.advertisement = Some(Advertisement {
+            via: vec![address.into()],
+            ..Advertisement::default()
+        });
+    }
+}
+
+/// Starts the second server, which brings the network into a running fleet.
+async fn enable(world: &World, settings: NetworkSettings) -> Result<Server> {
+    Server::builder::<Job>(&world.machines.boot("second"), "10.0.0.2:7000")
+        .with_join(FIRST, &world.server.token(Role::Server))
+        .with_network(settings)
+        .start()
+        .await
+}
+
+#[test]
+fn agent_keeps_its_range_and_that_of_a_removed_one_is_given_out_last() {
+    simulate(async |world| {
+        let mut a = Peer::join(&world, "a", "a").await;
+        assert_fails(a.changes().await, NotFound, "`with_network`");
+        let _second = enable(&world, NetworkSettings::new("10.88.0.0/22"))
+            .await
+            .unwrap();
+
+        let mut b = Peer::join(&world, "b", "b").await;
+        let (of_a, of_b) = futures::join!(a.range(), b.range());
+        assert_ne!(of_a, of_b);
+        assert_eq!(Peer::join(&world, "a", "a").await.range().await, of_a);
+
+        world.client.remove_agent("b").await.unwrap();
+        assert_eq!(
+            Peer::join(&world, "c", "c").await.range().await,
+            "10.88.3.0/24"
+        );
+        assert_eq!(Peer::join(&world, "d", "d").await.range().await, of_b);
+        assert_fails(
+            Peer::join(&world, "e", "e").await.changes().await,
+            Failed,
+            "remove an agent",
+        );
+    });
+}
+
+#[test]
+fn removed_agent_is_no_peer_even_when_its_name_joins_again() {
+    simulate(async |world| {
+        let _second = enable(&world, NetworkSettings::new("10.88.0.0/16"))
+            .await
+            .unwrap();
+        let mut a = Peer::join(&world, "a", "a").await;
+        let mut b = Peer::join(&world, "b", "b").await;
+        b.advertise([10, 88, 1, 1]);
+        assert_fails(b.changes().await, Invalid, "inside the network");
+        b.advertise([192, 0, 2, 2]);
+        b.range().await;
+        let seen = a.changes().await.unwrap().agents["b"].clone();
+        assert_eq!(seen.map(Advertisement::of), b.advertisement);
+
+        world.client.remove_agent("b").await.unwrap();
+        Peer::join(&world, "other", "b").await;
+        assert_eq!(
+            a.changes().await.unwrap().agents,
+            [("b".to_owned(), None)].into()
+        );
+        assert_fails(b.changes().await, Revoked, "removed");
+
+        let with_token = access::connection(&world, Role::Agent);
+        assert_fails(
+            with_token.call::<()>(&a.request()).await,
+            Denied,
+            "role Agent",
+        );
+    });
+}
+
+#[test]
+fn agent_is_sent_only_the_names_that_have_changed() {
+    simulate(async |world| {
+        let _second = enable(&world, NetworkSettings::new("10.88.0.0/16"))
+            .await
+            .unwrap();
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        let web = world.run("web", &job("web")).await;
+        let mut b = Peer::join(&world, "b", "b").await;
+        let addresses = b.changes().await.unwrap().names["web"].clone();
+        assert_eq!(addresses.map(State::Running), Some(web.state));
+
+        world.run("db", &job("web")).await;
+        let changes = b.changes().await.unwrap();
+        assert!(changes.names.keys().eq(["db"]) && changes.agents.is_empty());
+
+        world.client.delete("web").await.unwrap();
+        assert_eq!(
+            b.changes().await.unwrap().names,
+            [("web".to_owned(), None)].into()
+        );
+    });
+}
+
+#[test]
+fn malformed_or_changed_network_is_refused() {
+    simulate(async |world| {
+        for range in [
+            "",
+            "10.88.0.1/16",
+            "0.0.0.0/0",
+            "127.0.0.0/8",
+            "10.88.0.0/24",
+        ] {
+            assert_fails(
+                enable(&world, NetworkSettings::new(range)).await,
+                Invalid,
+                "the network",
+            );
+        }
+
+        let plain = NetworkSettings::new("10.88.0.0/16");
+        let encrypted = plain.clone().with_encryption();
+        enable(&world, encrypted.clone())
+            .await
+            .unwrap()
+            .stop()
+            .await;
+        assert_fails(
+            enable(&world, plain).await,
+            Invalid,
+            "with encryption, which cannot",
+        );
+        enable(&world, encrypted).await.unwrap();
+    });
+}
