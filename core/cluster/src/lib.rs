@@ -61,6 +61,7 @@
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
 //! | `worker` | [`Worker`], with host programs and userspace Services |
+//! | `containers` | pull credentials, logs and probes over any runtime. `fleet` and `kubelet` have it |
 //! | `plugins`, `csi`, `devices` | for a kubelet: the registration of drivers; CSI volumes; device plugins and DRA. `worker` has all three |
 //! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
 //! | `process`, `oci`, `cri`, `docker` | runtimes: host programs; containers without a daemon; containerd and CRI-O; Docker Engine |
@@ -131,6 +132,8 @@ pub use {::k8s_openapi, ::kube as kube_rs};
 pub use luthier_apiserver as apiserver;
 #[cfg(feature = "console")]
 pub use luthier_console as console;
+#[cfg(feature = "containers")]
+pub use luthier_containers as containers;
 #[cfg(feature = "controllers")]
 pub use luthier_controllers as controllers;
 pub use luthier_core as core;

@@ -54,6 +54,7 @@ mod group;
 mod inspect;
 mod mounts;
 mod prune;
+mod regular;
 #[cfg(target_os = "linux")]
 mod remove;
 #[cfg(test)]
@@ -71,6 +72,7 @@ pub use event::{Entry, Event, Next};
 pub use inspect::{entries, is_generated_name, is_same_file, is_vacant, names, readable_entries};
 pub use mounts::{Mount, MountTable};
 pub use prune::{final_name, remove_matching, remove_special_files};
+pub use regular::open_regular;
 #[cfg(not(target_os = "linux"))]
 pub use without_linux::{
     attributes, copy, copy_data, is_mount_point, is_shared_with_group, remove, share_with_group,

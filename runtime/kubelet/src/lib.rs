@@ -33,6 +33,8 @@
 //! the containers to start and stop, [`pod_status`] computes a pod's status, and [`environment`]
 //! resolves a container's environment variables.
 //!
+//! Pull credentials, logs and probes come from [`luthier_containers`], which other agents can use too.
+//!
 //! # Layout of the root directory
 //! | path | content |
 //! |---|---|

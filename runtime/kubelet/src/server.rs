@@ -36,7 +36,6 @@ use crate::{
         pod_manager::PodManager,
         records::RecordStore,
     },
-    containers::logs::LogThreads,
     node::stats::{StatsCollector, cadvisor, metrics, probes, summary},
     settings::{
         machine::{Host, Machine},
@@ -52,6 +51,7 @@ use hyper_util::rt::TokioIo;
 use introspection::Settings;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
+use luthier_containers::logs::LogReader;
 use luthier_env::{Cancel, Env, WallTime};
 use luthier_pki::ServerTls;
 use luthier_runtime::ContainerRuntime;
@@ -152,7 +152,7 @@ fn json_page(rendered: io::Result<String>) -> HandlerResult {
 pub(crate) struct KubeletServer {
     context: Arc<ServerContext>,
     reviewer: Arc<Reviewer>,
-    log_threads: LogThreads,
+    log_reader: LogReader,
 }
 
 /// The timeout of a TLS handshake, so that idle sockets cannot accumulate.
@@ -168,7 +168,8 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 impl KubeletServer {
     pub(crate) fn new(context: Arc<ServerContext>) -> Self {
         Self {
-            log_threads: LogThreads::new(&context.env),
+            log_reader: LogReader::new(&context.env)
+                .with_memory_disk(context.runtime.memory_disk().cloned()),
             context,
             reviewer: Arc::new(Reviewer::new()),
         }
@@ -366,7 +367,7 @@ impl KubeletServer {
             )),
             ["logs", ..] if reads => {
                 let root = context.host.map(Host::log_directory);
-                node_logs::handle(&self.log_threads, root, &path, request.headers()).await
+                node_logs::handle(&self.log_reader, root, &path, request.headers()).await
             }
             ["debug", "pprof", ..] => Err(not_allowed("profiling endpoint is disabled.")),
             ["debug", "flags", "v"] => Err(not_allowed("flags endpoint is disabled.")),

@@ -48,12 +48,6 @@ pub(crate) async fn views(env: &Env, runtime: &dyn ContainerRuntime) -> Vec<PodS
     }
 }
 
-/// Returns whether the runtime is ready, and responds promptly.
-pub(crate) async fn is_responsive(env: &Env, runtime: &dyn ContainerRuntime) -> bool {
-    let status = env.timeout(RETRY_DELAY, runtime.status()).await;
-    matches!(status, Ok(Ok(status)) if status.ready)
-}
-
 /// Returns whether a failed call may have taken effect.
 pub(crate) fn is_indefinite(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout)

@@ -4,7 +4,7 @@
 
 use crate::{
     agent::{events::Events, records::RecordStore},
-    containers::network_check::{self, CheckError, Dialer, Origin, Purpose, check_error, excerpt},
+    containers::network_check::{self, CheckError, Dialer, check_error},
     lifecycle::record::PostStart,
     spec::{
         containers::{PodContainer, pod_container},
@@ -12,6 +12,7 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
+use luthier_containers::probes::{Check, Outcome};
 use luthier_env::Env;
 use luthier_runtime::{ContainerId, ContainerRuntime, ContainerStatus};
 use std::time::Duration;
@@ -119,40 +120,31 @@ async fn run(
     hook: &LifecycleHandler,
     timeout: Duration,
 ) -> Result<(), CheckError> {
-    if let Some(exec) = &hook.exec {
-        let command = exec.command.clone().unwrap_or_default();
-        let out = hook_runner.runtime.exec_sync(id, &command, timeout).await;
-        let out = out.map_err(check_error)?;
-        if out.code == 0 {
-            return Ok(());
-        }
+    let (check, origin) = if let Some(exec) = &hook.exec {
+        (
+            Check::command(exec.command.clone().unwrap_or_default()),
+            None,
+        )
+    } else if let Some(get) = &hook.http_get {
+        let check = network_check::http(&pod_container.container, get)?;
+        (check, Some(hook_runner.dialer.origin(pod).await?))
+    } else if let Some(sleep) = &hook.sleep {
+        let time = crate::spec::grace_period(sleep.seconds);
+        hook_runner.env.sleep(time).await;
+        return Ok(());
+    } else {
+        return Err(check_error("lifecycle hook has no supported handler"));
+    };
 
-        let output = excerpt(&[out.stdout, out.stderr].concat());
-        return Err(check_error(format!(
-            "command exited with {}: {output}",
-            out.code
-        )));
-    }
-    if let Some(get) = &hook.http_get {
-        let port = network_check::port(&pod_container.container, &get.port)?;
-        let origin = Origin::of(hook_runner.dialer, pod).await?;
-        let response = network_check::http(&origin, get, port, Purpose::Hook, timeout).await?;
-        if let Some(address) = response.fallback {
-            let note = format!(
-                "request to HTTPS lifecycle hook {address} got HTTP response, \
-                 retry with HTTP succeeded"
-            );
+    let outcome = check.run_as_hook(hook_runner.runtime, id, origin.as_ref(), timeout);
+    match outcome.await {
+        Outcome::Failure(why) => return Err(CheckError(why)),
+        Outcome::Warning(note) => {
             hook_runner
                 .events
                 .about_pod(pod, true, "LifecycleHTTPFallback", note);
         }
-        // A hook counts as delivered whatever the status (pkg/kubelet/lifecycle/handlers.go).
-        return Ok(());
+        _ => {}
     }
-    if let Some(sleep) = &hook.sleep {
-        let time = crate::spec::grace_period(sleep.seconds);
-        hook_runner.env.sleep(time).await;
-        return Ok(());
-    }
-    Err(check_error("lifecycle hook has no supported handler"))
+    Ok(())
 }

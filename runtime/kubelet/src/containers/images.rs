@@ -9,12 +9,13 @@ use crate::{
     },
     containers::checkpoint::{self, Item},
     lifecycle::actions::{StartFailure, StatusReason},
-    settings::credentials::{ImageCredentials, Keyring, PodAccount, Requester},
+    settings::credentials::{ImageCredentials, add_secret},
     spec::{containers::PodContainer, environment::namespace},
 };
-use account::Account;
+use account::PodAccount;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
+use luthier_containers::credentials::{Account, Keyring, Requester};
 use luthier_env::{Backoff, Env};
 use luthier_kube::ApiError;
 use luthier_runtime::{
@@ -269,12 +270,10 @@ async fn pull(
     request: PullRequest,
     secrets: &[Auth],
 ) -> luthier_runtime::Result<String> {
-    let account = Account::of(api, pod);
-    let requester = Requester {
-        secrets,
-        account: account.as_ref().map(|account| account as &dyn PodAccount),
-    };
-    credentials.pull_for(images, request, requester).await
+    let account = PodAccount::of(api, pod);
+    let account = account.as_ref().map(|account| account as &dyn Account);
+    let requester = Requester::new(secrets).with_account(account);
+    credentials.0.pull_for(images, request, requester).await
 }
 
 /// Returns the entries of the pod's imagePullSecrets that match the image.
@@ -283,14 +282,14 @@ async fn pull_credentials(puller: ImagePuller<'_>, pod: &Pod, image: &str) -> Ve
         return Vec::new();
     };
     let names = (pod.spec.iter()).flat_map(|s| s.image_pull_secrets.iter().flatten());
-    let mut keyring = Keyring::<Auth>::default();
+    let mut keyring = Keyring::default();
     for (index, name) in names
         .map(|n| &n.name)
         .filter(|name| !name.is_empty())
         .enumerate()
     {
         let secret = pull_secret(puller, pod, name, index).await;
-        let note = match secret.map(|secret| keyring.add(&secret)) {
+        let note = match secret.map(|secret| add_secret(&mut keyring, &secret)) {
             Ok(Ok(())) => continue,
             Ok(Err(why)) => format!("Unable to use image pull secret {name}: {why}"),
             Err(error) => {

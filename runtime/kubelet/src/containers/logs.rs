@@ -1,30 +1,19 @@
-//! Container logs in the CRI format: lines of `<RFC 3339 time> <stdout|stderr> <P|F> <text>`, in
-//! `<container>/<attempt>.log`.
+//! The places of a pod's logs, `<container>/<attempt>.log`, and their upkeep.
 //!
-//! A full file is rotated to `<attempt>.log.<YYYYMMDD-hhmmss>`, and the runtime opens a new one.
-//! Readers read the files in order and follow rotations. Earlier releases counted from
-//! `<attempt>.log.1`.
-//!
-//! Sources: `k8s.io/cri-client/pkg/logs/logs.go` and `pkg/kubelet/logs/container_log_manager.go`.
+//! Source: `pkg/kubelet/logs/container_log_manager.go`.
 
-mod filter;
 mod links;
-mod read;
-mod rotate;
-mod tail;
-mod threads;
 
-pub(crate) use filter::LogOptions;
 pub(crate) use links::Link;
-pub(crate) use read::{read, read_memory};
-pub(crate) use rotate::rotate_logs;
-pub(crate) use threads::LogThreads;
 
-use luthier_fstree::Usage;
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
+use crate::{
+    agent::{directories::Directories, runtime_calls},
+    settings::options::KubeletOptions,
 };
+use luthier_containers::logs::LogFile;
+use luthier_env::Env;
+use luthier_runtime::ContainerRuntime;
+use std::path::{Path, PathBuf};
 
 /// Returns the path of a container attempt's log on a runtime's memory disk.
 pub(crate) fn in_memory(uid: &str, container: &str, attempt: u32) -> PathBuf {
@@ -32,40 +21,62 @@ pub(crate) fn in_memory(uid: &str, container: &str, attempt: u32) -> PathBuf {
     directory.join(format!("{attempt}.log"))
 }
 
-/// Returns the log files of one container attempt, oldest first. The current file is last.
-///
-/// Only regular files count: a pod with the log directory as a volume can put anything there.
-fn files(directory: &Path, attempt: u32) -> Vec<PathBuf> {
-    let current = format!("{attempt}.log");
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut rotated: Vec<(u64, PathBuf)> = entries
-        .filter_map(|e| {
-            let name = e.file_name().into_string().ok()?;
-            let suffix = name.strip_prefix(&current)?.strip_prefix('.')?;
-            Some((suffix.replacen('-', "", 1).parse().ok()?, e.path()))
-        })
-        .collect();
-    rotated.sort();
-    let mut all: Vec<_> = rotated.into_iter().map(|(_, path)| path).collect();
-    all.push(directory.join(current));
-    all.retain(|path| fs::symlink_metadata(path).is_ok_and(|found| found.is_file()));
-    all
+/// Returns the log of a container attempt in its pod's log directory.
+pub(crate) fn on_disk(logs: &Path, container: &str, attempt: u32) -> LogFile {
+    LogFile::new(logs.join(container).join(format!("{attempt}.log")))
 }
 
-/// Returns the size of one container's logs.
-pub(crate) fn usage(directory: &Path, attempt: u32) -> Usage {
-    let all = files(directory, attempt).into_iter().flat_map(fs::metadata);
-    all.fold(Usage::default(), |sum, file| sum + Usage::of_file(&file))
-}
+/// Rotates the full logs of running containers, and brings the links to all logs up to date.
+pub(crate) async fn rotate_logs(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    directories: &Directories,
+    options: &KubeletOptions,
+) {
+    let policy = options.logs;
+    let Ok(views) = runtime_calls::read(env, runtime.views()).await else {
+        return;
+    };
+    let mut all = Vec::new();
+    let mut wanted = Vec::new();
+    for view in views {
+        let Some(sandbox) = view.sandbox() else {
+            continue;
+        };
+        let logs = directories.log_dir(&sandbox.namespace, &sandbox.name, &view.pod_uid);
+        let Some(logs) = logs else {
+            return;
+        };
+        for c in view.containers.iter().filter(|c| c.state.is_running()) {
+            all.push((c.id.clone(), on_disk(&logs, &c.name, c.attempt)));
+        }
 
-/// Removes the logs of one container.
-pub(crate) fn remove(directory: &Path, attempt: u32) {
-    for file in files(directory, attempt) {
-        match fs::remove_file(&file) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(file = %file.display(), "cannot remove the log file: {e}");
-            }
-            _ => {}
+        if directories.log_links.is_some() {
+            let pod: [&str; 3] = [&sandbox.namespace, &sandbox.name, &view.pod_uid];
+            let mut runs = Vec::from_iter(&view.containers);
+            runs.sort_by_key(|c| c.attempt);
+            wanted.extend(
+                runs.iter()
+                    .map(|c| Link::new(pod, &c.name, c.attempt, &c.id)),
+            );
+        }
+    }
+
+    // One blocking task checks all sizes, so an idle node wakes one thread.
+    let log_links = directories.log_links.clone();
+    let full = env.blocking(move || {
+        let linked = log_links.map(|at| links::reconcile(&at.directory, &at.visible_logs, &wanted));
+        all.retain(|(_, log)| log.needs_rotation(policy));
+        (all, linked)
+    });
+    let (full, linked) = full.await.unwrap_or_default();
+    if let Some(Err(e)) = linked {
+        tracing::warn!("cannot update the links to the containers' logs: {e}");
+    }
+
+    for (id, log) in full {
+        if let Err(e) = log.rotate(env, runtime, &id, policy).await {
+            tracing::warn!(container = %id, "cannot rotate the log: {e}");
         }
     }
 }

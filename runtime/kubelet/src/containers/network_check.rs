@@ -1,30 +1,78 @@
-//! The checks that probes and hooks make over the network: TCP, HTTP and gRPC health. Their
-//! messages follow Kubernetes' pkg/probe.
+//! The addresses, ports and requests of the network checks in a pod's probes and hooks.
 //!
-//! Simulated containers have no sockets: they are reached by the runtime's port forwarding.
+//! Source: `pkg/kubelet/prober/prober.go`.
 
-mod grpc;
-mod http;
-mod origin;
-mod redial;
-mod route;
-mod tls;
-mod transport;
-mod url;
+use crate::{
+    agent::{directories::Directories, pod_network::PodNetwork},
+    containers::checkpoint,
+    network,
+    settings::addresses::NodeAddresses,
+    spec::uid_of,
+};
+use k8s_openapi::{
+    api::core::v1::{Container, HTTPGetAction, Pod},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
+use luthier_containers::probes::{Check, Origin};
+use luthier_env::Env;
+use luthier_runtime::{ContainerRuntime, SandboxStatus};
+use std::{fmt, net::IpAddr};
 
-pub(crate) use grpc::grpc;
-pub(crate) use http::{Purpose, http};
-pub(crate) use origin::{Dialer, Origin};
-pub(crate) use transport::transport;
+/// The services that find a pod's address and connect to it.
+#[derive(Copy, Clone)]
+pub(crate) struct Dialer<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) runtime: &'a dyn ContainerRuntime,
+    pub(crate) network: &'a PodNetwork,
+    pub(crate) directories: &'a Directories,
+    pub(crate) addresses: &'a NodeAddresses,
+    /// Whether containers have sockets. Others are reached by the runtime's port forwarding.
+    pub(crate) has_sockets: bool,
+}
 
-use k8s_openapi::{api::core::v1::Container, apimachinery::pkg::util::intstr::IntOrString};
-use std::{fmt, time::Duration};
-use tokio::io::{AsyncRead, AsyncWrite};
+impl<'a> Dialer<'a> {
+    /// Returns the source of connections to the pod's primary address.
+    ///
+    /// # Errors
+    /// The sandbox or the address is unknown. This is not a failure of the pod's containers.
+    pub(crate) async fn origin(self, pod: &Pod) -> Result<Origin<'a>, CheckError> {
+        let (sandbox, addresses) = self.locate(pod).await?;
+        let pod_ip = addresses
+            .first()
+            .ok_or_else(|| check_error("the pod has no address"))?;
+        let sandbox = luthier_runtime::Sandbox {
+            id: sandbox.id,
+            network: sandbox.network,
+        };
+        Ok(Origin::new(self.env, self.runtime, sandbox, *pod_ip)
+            .with_node_addresses(self.addresses.get())
+            .with_sockets(self.has_sockets))
+    }
 
-/// The most output of a command or a server that an event or a log line quotes.
-const MAX_EXCERPT_BYTES: usize = 1024;
+    /// Finds the pod's sandbox and addresses. An address for a socket never comes from the pod's
+    /// status, through which others could direct the node's connections.
+    pub(crate) async fn locate(
+        self,
+        pod: &Pod,
+    ) -> Result<(SandboxStatus, Vec<IpAddr>), CheckError> {
+        let view = self.runtime.view(uid_of(pod)).await.map_err(check_error)?;
+        let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
+        let sandbox = sandbox.ok_or_else(|| check_error("the pod has no sandbox"))?;
 
-/// The cause of a failed check.
+        // A restarted agent may not have attached the pod yet, and never attaches one that is ending.
+        let addresses = match network::last_addresses(self.network, self.addresses, &sandbox) {
+            Some(addresses) => addresses,
+            None if self.has_sockets => {
+                let saved = checkpoint::load_pod(self.env, self.directories, uid_of(pod)).await;
+                saved.map(|(_, addresses)| addresses).unwrap_or_default()
+            }
+            None => network::reported_addresses(pod),
+        };
+        Ok((sandbox, addresses))
+    }
+}
+
+/// The reason why a check cannot be made, or a hook has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CheckError(pub(crate) String);
 
@@ -36,21 +84,6 @@ impl fmt::Display for CheckError {
 
 pub(crate) fn check_error(why: impl fmt::Display) -> CheckError {
     CheckError(why.to_string())
-}
-
-/// A bidirectional byte stream.
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
-
-/// Checks that something accepts connections.
-pub(crate) async fn tcp(
-    origin: &Origin<'_>,
-    host: Option<&str>,
-    port: u16,
-    timeout: Duration,
-) -> Result<(), CheckError> {
-    let host = origin.host(host);
-    origin.dial_within(&host, port, timeout).await.map(drop)
 }
 
 /// Resolves a port number, or the name of one of the container's ports.
@@ -72,16 +105,16 @@ pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Che
         .ok_or_else(|| check_error(format!("invalid port number: {number}")))
 }
 
-/// Returns the beginning of some output as text.
-pub(crate) fn excerpt(output: &[u8]) -> String {
-    String::from_utf8_lossy(&output[..output.len().min(MAX_EXCERPT_BYTES)]).into_owned()
-}
-
-/// Returns a host and port in the format of the `Host` header.
-fn authority(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
+/// Returns the check that sends a container's HTTP request.
+pub(crate) fn http(container: &Container, get: &HTTPGetAction) -> Result<Check, CheckError> {
+    let port = port(container, &get.port)?;
+    let path = get.path.as_deref().unwrap_or_default();
+    let mut check = match get.scheme.as_deref() {
+        Some("HTTPS") => Check::https(port, path),
+        _ => Check::http(port, path),
+    };
+    for header in get.http_headers.iter().flatten() {
+        check = check.with_header(&header.name, &header.value);
     }
+    Ok(check.with_host(get.host.as_deref().unwrap_or_default()))
 }

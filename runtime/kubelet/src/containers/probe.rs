@@ -1,135 +1,69 @@
-//! Startup, liveness and readiness probes: scheduling, thresholds and execution (Kubernetes:
-//! pkg/kubelet/prober).
+//! The check of a container's probe, and its event (Kubernetes: pkg/kubelet/prober).
 
 use crate::{
-    containers::network_check::{self, CheckError, Dialer, Origin, Purpose, excerpt},
-    lifecycle::probe_schedule::{self, ProbeType},
+    containers::network_check::{self, CheckError, Dialer, check_error, port},
     spec::environment::{Budget, ConfigError},
 };
 use k8s_openapi::{
     api::core::v1::{Container, ExecAction, Pod, Probe},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use luthier_runtime::{ContainerId, ContainerRuntime, ErrorKind};
+use luthier_containers::probes::{Check, Outcome, ProbeType};
+use luthier_runtime::ContainerId;
 use std::{collections::BTreeMap, time::Duration};
 
-/// The outcome of one run of a probe.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Success,
-    /// A success that is reported.
-    Warning(String),
-    Failure(String),
-    /// The probe cannot run as it is written. It has no result.
-    Invalid(String),
-    /// The node cannot run the probe at present. It has no result.
-    Skipped,
+/// Returns the reason and message of an outcome's Warning event (`probe` in prober.go).
+pub(crate) fn event(outcome: &Outcome, probe_type: ProbeType) -> Option<(&'static str, String)> {
+    let (reason, verdict, text) = match outcome {
+        Outcome::Warning(text) => ("ProbeWarning", "warning", text),
+        Outcome::Failure(text) => ("Unhealthy", "failed", text),
+        Outcome::Invalid(text) => ("Unhealthy", "errored and resulted in unknown state", text),
+        _ => return None,
+    };
+    Some((reason, format!("{probe_type} probe {verdict}: {text}")))
 }
 
-impl Outcome {
-    /// Returns whether the probe has succeeded, if it has a result.
-    pub(crate) fn result(&self) -> Option<bool> {
-        match self {
-            Self::Success | Self::Warning(_) => Some(true),
-            Self::Failure(_) => Some(false),
-            Self::Invalid(_) | Self::Skipped => None,
-        }
-    }
-
-    /// Returns the reason and message of the Warning event (`probe` in prober.go).
-    pub(crate) fn event(&self, probe_type: ProbeType) -> Option<(&'static str, String)> {
-        let (reason, verdict, text) = match self {
-            Self::Success | Self::Skipped => return None,
-            Self::Warning(text) => ("ProbeWarning", "warning", text),
-            Self::Failure(text) => ("Unhealthy", "failed", text),
-            Self::Invalid(text) => ("Unhealthy", "errored and resulted in unknown state", text),
-        };
-        Some((reason, format!("{probe_type} probe {verdict}: {text}")))
-    }
-
-    /// Judges an HTTP response (`DoHTTPProbe` in pkg/probe/http).
-    fn of_response(status: u16, body: &[u8]) -> Self {
-        match status {
-            200..300 => Self::Success,
-            300..400 => Self::Warning(format!(
-                "Probe terminated redirects, Response body: {}",
-                excerpt(body)
-            )),
-            _ => Self::Failure(format!("HTTP probe failed with statuscode: {status}")),
-        }
+/// Returns the check of a probe, or else the outcome of each of its runs.
+pub(crate) fn check_of(container: &Container, probe: &Probe) -> Result<Check, Outcome> {
+    match &probe.exec {
+        Some(exec) => exec_command(exec, container)
+            .map(Check::command)
+            .map_err(|e| Outcome::Failure(e.to_string())),
+        None => network_check_of(container, probe).map_err(|e| Outcome::Invalid(e.0)),
     }
 }
 
-/// Runs a probe once.
+/// Runs a check once.
 pub(crate) async fn run_once(
-    runtime: &dyn ContainerRuntime,
     dialer: Dialer<'_>,
     pod: &Pod,
-    container: &Container,
     id: &ContainerId,
-    probe: &Probe,
-) -> Outcome {
-    let timeout = probe_schedule::timeout(probe);
-    if let Some(exec) = &probe.exec {
-        return match exec_command(exec, container) {
-            Ok(command) => run_command(runtime, id, &command, timeout).await,
-            Err(e) => Outcome::Failure(e.to_string()),
-        };
-    }
-
-    let port = match port_of(probe).map(|port| network_check::port(container, &port)) {
-        Some(Ok(port)) => port,
-        Some(Err(e)) => return Outcome::Invalid(e.0),
-        None => return Outcome::Invalid("the probe has no handler".to_owned()),
-    };
-    let Ok(origin) = Origin::of(dialer, pod).await else {
-        return Outcome::Skipped;
-    };
-    let checked = connect(&origin, probe, port, timeout).await;
-    checked.unwrap_or_else(|e| Outcome::Failure(e.0))
-}
-
-async fn run_command(
-    runtime: &dyn ContainerRuntime,
-    id: &ContainerId,
-    command: &[String],
+    check: &Check,
     timeout: Duration,
 ) -> Outcome {
-    match runtime.exec_sync(id, command, timeout).await {
-        Ok(out) if out.code == 0 => Outcome::Success,
-        Ok(out) => Outcome::Failure(excerpt(&[out.stdout, out.stderr].concat())),
-        Err(e) if e.kind == ErrorKind::Timeout => Outcome::Failure(format!(
-            "command timed out: {:?} timed out after {timeout:?}",
-            command.join(" ")
-        )),
-        Err(e) if matches!(e.kind, ErrorKind::CannotRun(_)) => Outcome::Failure(e.to_string()),
-        Err(_) => Outcome::Skipped,
-    }
+    // Without an origin, a network check is skipped.
+    let origin = if check.is_command() {
+        None
+    } else {
+        dialer.origin(pod).await.ok()
+    };
+    check
+        .run(dialer.runtime, id, origin.as_ref(), timeout)
+        .await
 }
 
-fn port_of(probe: &Probe) -> Option<IntOrString> {
-    let http = probe.http_get.as_ref().map(|get| get.port.clone());
-    let tcp = probe.tcp_socket.as_ref().map(|at| at.port.clone());
-    let grpc = probe.grpc.as_ref().map(|at| IntOrString::Int(at.port));
-    http.or(tcp).or(grpc)
-}
-
-async fn connect(
-    origin: &Origin<'_>,
-    probe: &Probe,
-    port: u16,
-    timeout: Duration,
-) -> Result<Outcome, CheckError> {
+fn network_check_of(container: &Container, probe: &Probe) -> Result<Check, CheckError> {
     if let Some(get) = &probe.http_get {
-        let response = network_check::http(origin, get, port, Purpose::Probe, timeout).await?;
-        return Ok(Outcome::of_response(response.status, &response.body));
-    }
-    if let Some(at) = &probe.tcp_socket {
-        network_check::tcp(origin, at.host.as_deref(), port, timeout).await?;
+        network_check::http(container, get)
+    } else if let Some(at) = &probe.tcp_socket {
+        let host = at.host.as_deref().unwrap_or_default();
+        Ok(Check::tcp(port(container, &at.port)?).with_host(host))
     } else if let Some(at) = &probe.grpc {
-        network_check::grpc(origin, at, port, timeout).await?;
+        let port = port(container, &IntOrString::Int(at.port))?;
+        Ok(Check::grpc(port, at.service.as_deref().unwrap_or_default()))
+    } else {
+        Err(check_error("the probe has no handler"))
     }
-    Ok(Outcome::Success)
 }
 
 /// Expands `$(NAME)` in a probe's command to the literal values of the container's `env`. A
@@ -150,54 +84,14 @@ fn exec_command(exec: &ExecAction, c: &Container) -> Result<Vec<String>, ConfigE
 mod tests {
     use super::*;
     use crate::lifecycle::actions::ProbeResults;
-    use crate::lifecycle::probe_schedule::{Age, ProbeWorker};
-    use crate::test_fixtures;
-    use luthier_env::MonotonicTime;
+    use crate::lifecycle::probe_schedule::ProbeTypeExt;
     use serde_json::{from_value, json};
 
-    fn at(s: u64) -> MonotonicTime {
-        MonotonicTime(Duration::from_secs(s))
-    }
-
     #[test]
-    fn redirect_that_is_not_followed_succeeds_with_its_body_in_an_event() {
-        let outcome = Outcome::of_response(302, b"Found");
-        let note = "Liveness probe warning: Probe terminated redirects, Response body: Found";
-        assert_eq!(outcome.result(), Some(true));
-        assert_eq!(
-            outcome.event(ProbeType::Liveness),
-            Some(("ProbeWarning", note.to_owned()))
-        );
-    }
-
-    #[test]
-    fn probe_result_changes_only_at_its_threshold() {
-        let probe: Probe = from_value(json!({
-            "initialDelaySeconds": 5, "periodSeconds": 2, "failureThreshold": 3, "successThreshold": 2
-        }))
-        .unwrap();
-        let mut worker = ProbeWorker::new(
-            ProbeType::Readiness,
-            &probe,
-            None,
-            at(12),
-            Age::new(test_fixtures::seconds(10), test_fixtures::seconds(12)),
-        );
-        assert_eq!(worker.next, at(15));
-        let runs = "-++--+---+-++";
-        let reported: String = runs
-            .chars()
-            .zip((20..).step_by(2).map(at))
-            .map(
-                |(c, now)| match worker.record(&probe, Some(c == '+'), now, now) {
-                    Some(true) => '+',
-                    Some(false) => '-',
-                    None => '.',
-                },
-            )
-            .collect();
-        assert_eq!(reported, "..+.....-...+");
-        assert_eq!(worker.next, at(46));
+    fn success_with_a_warning_has_an_event() {
+        let outcome = Outcome::Warning("Found".to_owned());
+        let expected = ("ProbeWarning", "Liveness probe warning: Found".to_owned());
+        assert_eq!(event(&outcome, ProbeType::Liveness), Some(expected));
     }
 
     #[test]

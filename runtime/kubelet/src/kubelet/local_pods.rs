@@ -1,6 +1,6 @@
 //! The addresses and ports that belong to a node's pods.
 
-use crate::{agent::Agent, containers::network_check::Origin, spec::host_ports};
+use crate::{agent::Agent, spec::host_ports};
 use luthier_net::Protocol;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -19,8 +19,8 @@ impl LocalPods {
         let Some(pod) = self.0.pods.get(namespace, name, None) else {
             return false;
         };
-        let origin = Origin::of(self.0.dialer(), &pod).await;
-        origin.is_ok_and(|origin| origin.has_address(ip))
+        let found = self.0.dialer().locate(&pod).await;
+        found.is_ok_and(|(_, addresses)| addresses.contains(&ip))
     }
 
     /// Returns whether `address` is one of the node's, with a TCP port that a pod declares as its

@@ -104,7 +104,7 @@ fn walk(
         }
         let own = ContainerDiskUsage {
             rootfs,
-            logs: logs::usage(&logs.join(&container.name), container.attempt),
+            logs: logs::on_disk(logs, &container.name, container.attempt).usage(),
         };
         usage.containers.insert(container.name.clone(), own);
     }

@@ -4,10 +4,7 @@ use crate::{
     admission::PodChecks,
     agent::{Agent, qos::Sizing},
     containers::{
-        hooks::HookRunner,
-        images::ImagePuller,
-        launch::Launcher,
-        network_check::{self, Dialer},
+        hooks::HookRunner, images::ImagePuller, launch::Launcher, network_check::Dialer,
         sandbox::SandboxSources,
     },
     network::{Networking, dns::Resolver},
@@ -82,7 +79,7 @@ impl Agent {
             network: &self.network,
             directories: &self.directories,
             addresses: &self.addresses,
-            transport: network_check::transport(self.host),
+            has_sockets: self.host.is_some(),
         }
     }
 
@@ -158,7 +155,6 @@ impl Agent {
 
     pub(crate) fn prober(&self) -> Prober<'_> {
         Prober {
-            env: &self.env,
             runtime: &*self.runtime,
             events: &self.events,
             pods: &self.pods,

@@ -205,7 +205,7 @@ async fn remove_old_run(agent: &Agent, pod: &Pod, view: &PodStatus, old: &Contai
     } else if let Some(logs) = agent.directories.pod_log_dir(pod) {
         let (name, attempt) = (old.name.clone(), old.attempt);
         let remove = move |directory: &Path| {
-            crate::containers::logs::remove(&logs.join(&name), attempt);
+            crate::containers::logs::on_disk(&logs, &name, attempt).remove();
             luthier_fstree::remove(volumes::termination_file(directory, &name, attempt))
         };
         if let Err(e) = volumes::in_pod_directory(&agent.directories, &view.pod_uid, remove).await {

@@ -23,7 +23,10 @@ use crate::{
         Agent, timings,
         worker_handle::{HeldPod, Snapshot, WorkerHandle, WorkerRequest},
     },
-    lifecycle::{pacing::Pacing, record::Termination, stage::Stage, stops::StopAction},
+    lifecycle::{
+        pacing::Pacing, probe_schedule::ProbeTypeExt, record::Termination, stage::Stage,
+        stops::StopAction,
+    },
     spec::needed_images,
 };
 use checks::FailingChecks;

@@ -4,7 +4,7 @@
 
 use super::{Body, HandlerResult, HttpError, KubeletServer, bad_request, http_error, query::Query};
 use crate::{
-    containers::logs::{LogOptions, in_memory, read, read_memory},
+    containers::logs::{in_memory, on_disk},
     lifecycle::{
         Input,
         actions::{PodSyncState, api_status},
@@ -17,6 +17,8 @@ use http::{Response, StatusCode, header};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use k8s_openapi::{api::core::v1::Pod, jiff::Timestamp};
+use luthier_containers::logs::{LogFile, LogOptions, OutputStream};
+use luthier_env::WallTime;
 use luthier_runtime::{ContainerRuntimeExt, State};
 use std::time::Duration;
 
@@ -82,29 +84,20 @@ pub(super) async fn handle(
         };
         let _ = runtime.until(&uid, over).await;
     };
-    let lines = match (
+    let log = match (
         context.runtime.memory_disk(),
         context.directories.pod_log_dir(pod),
     ) {
-        (Some(disk), _) => read_memory(disk.clone(), path, options, ended).left_stream(),
-        (None, Some(logs)) => {
-            let lines = read(
-                &api.log_threads,
-                logs.join(container),
-                attempt,
-                options,
-                ended,
-            )
-            .await;
-            let missing =
-                |e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}"));
-            lines.map_err(missing)?.right_stream()
-        }
+        (Some(_), _) => LogFile::new(path),
+        (None, Some(logs)) => on_disk(&logs, container, attempt),
         (None, None) => {
             let why = "this node stores no logs: its kubelet has no root directory";
             return Err(bad_request(why));
         }
     };
+    let lines = api.log_reader.read(log, options, ended).await;
+    let lines = lines
+        .map_err(|e| http_error(StatusCode::NOT_FOUND, format!("cannot open the log: {e}")))?;
     let body = StreamBody::new(lines.map(|chunk| chunk.map(Frame::data)));
     let mut response = Response::new(Body::new(body));
     let text = header::HeaderValue::from_static("text/plain");
@@ -123,7 +116,7 @@ fn waiting_reason<'a>(pod: &'a Pod, container: &str) -> &'a str {
     }
 }
 
-fn options(query: &Query, now: luthier_env::WallTime) -> Result<LogOptions, HttpError> {
+fn options(query: &Query, now: WallTime) -> Result<LogOptions, HttpError> {
     let number = |name: &str| -> Result<Option<u64>, HttpError> {
         let parse = |text: &str| {
             let invalid = |_| bad_request(format!("invalid {name}: {text:?}"));
@@ -134,25 +127,25 @@ fn options(query: &Query, now: luthier_env::WallTime) -> Result<LogOptions, Http
     let since = match (number("sinceSeconds")?, query.get("sinceTime")) {
         (Some(seconds), _) => {
             let ago = Duration::from_secs(seconds).as_nanos();
-            let at = i128::from(now.0) - i128::try_from(ago).unwrap_or(i128::MAX);
-            Some(Timestamp::from_nanosecond(at).unwrap_or(Timestamp::MIN))
+            Some(i128::from(now.0) - i128::try_from(ago).unwrap_or(i128::MAX))
         }
         (None, Some(time)) => {
             let invalid = |e| bad_request(format!("invalid sinceTime: {e}"));
-            Some(time.parse().map_err(invalid)?)
+            Some(time.parse::<Timestamp>().map_err(invalid)?.as_nanosecond())
         }
         _ => None,
     };
-    Ok(LogOptions {
-        follow: query.flag(&["follow"]),
-        tail: number("tailLines")?,
-        since,
-        timestamps: query.flag(&["timestamps"]),
-        limit: number("limitBytes")?,
-        stream: match query.get("stream") {
-            Some("Stdout") => Some("stdout"),
-            Some("Stderr") => Some("stderr"),
-            _ => None,
-        },
-    })
+    let since = since.map(|nanos| WallTime(nanos.max(0).try_into().unwrap_or(u64::MAX)));
+    let stream = match query.get("stream") {
+        Some("Stdout") => Some(OutputStream::Stdout),
+        Some("Stderr") => Some(OutputStream::Stderr),
+        _ => None,
+    };
+    Ok(LogOptions::default()
+        .with_follow(query.flag(&["follow"]))
+        .with_tail(number("tailLines")?)
+        .with_since(since)
+        .with_timestamps(query.flag(&["timestamps"]))
+        .with_limit(number("limitBytes")?)
+        .with_stream(stream))
 }

@@ -5,12 +5,12 @@
 //! could otherwise read any file of the node.
 
 use super::{Body, HandlerResult, HttpError, full, http_error, query::percent_decode};
-use crate::containers::logs::LogThreads;
 use bytes::Bytes;
 use futures::stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use luthier_containers::logs::LogReader;
 use nix::{
     dir::{Dir, Type},
     fcntl::{OFlag, openat},
@@ -39,7 +39,7 @@ enum Found {
 /// Serves the file or directory that `url_path` names below `root`. A node without `root` has an
 /// empty directory.
 pub(super) async fn handle(
-    threads: &LogThreads,
+    threads: &LogReader,
     root: Option<&Path>,
     url_path: &str,
     headers: &HeaderMap,
@@ -137,7 +137,7 @@ fn listing(names: &[Vec<u8>]) -> Response<Body> {
     full("text/html; charset=utf-8", page + "</pre>\n")
 }
 
-fn send_file(threads: &LogThreads, file: File, length: u64, headers: &HeaderMap) -> HandlerResult {
+fn send_file(threads: &LogReader, file: File, length: u64, headers: &HeaderMap) -> HandlerResult {
     let range = headers
         .get(header::RANGE)
         .and_then(|value| requested_range(value.to_str().ok()?, length));
@@ -173,7 +173,7 @@ fn send_file(threads: &LogThreads, file: File, length: u64, headers: &HeaderMap)
 
 /// Reads the start of the range `left`, and returns it with the rest of the range.
 async fn next_chunk(
-    threads: LogThreads,
+    threads: LogReader,
     file: Arc<File>,
     left: Range<u64>,
 ) -> io::Result<Option<(Frame<Bytes>, Range<u64>)>> {
@@ -226,7 +226,7 @@ mod tests {
         symlink(outer.path(), root.join("outer")).unwrap();
         nix::unistd::mkfifo(&root.join("fifo"), Mode::S_IRWXU).unwrap();
 
-        let threads = LogThreads::new(&Env::real());
+        let threads = LogReader::new(&Env::real());
         for (path, range, code, text) in [
             ("/logs/", "", 200, "<a href=\"sub/\">sub/</a>"),
             ("/logs/sub/", "", 200, "<a href=\"a%20%3Cb\">a &lt;b</a>"),

@@ -13,7 +13,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     settings::thresholds::{Amount, EvictionPolicy, Signal},
 };
-use policies::{CrashLoopPolicy, ImageGcPolicy, LogPolicy, ShutdownPolicy, SwapBehavior};
+use luthier_containers::logs::Rotation;
+use policies::{CrashLoopPolicy, ImageGcPolicy, ShutdownPolicy, SwapBehavior};
 use std::{
     collections::BTreeMap,
     io,
@@ -40,7 +41,7 @@ pub struct KubeletOptions {
     pub(crate) eviction: EvictionPolicy,
     pub(crate) image_gc: ImageGcPolicy,
     pub(crate) shutdown: ShutdownPolicy,
-    pub(crate) logs: LogPolicy,
+    pub(crate) logs: Rotation,
     pub(crate) crash_loop: CrashLoopPolicy,
     system_reserved: BTreeMap<String, u64>,
     kube_reserved: BTreeMap<String, u64>,

@@ -1,24 +1,10 @@
 //! Reading a file that a container can write, or replace with a link or a FIFO.
 
-use nix::fcntl::OFlag;
+use luthier_fstree::open_regular;
 use std::{
-    fs,
     io::{self, Read, Seek, SeekFrom},
-    os::unix::fs::OpenOptionsExt,
     path::Path,
 };
-
-/// Opens a regular file for reading, without following a link or blocking on a FIFO.
-pub(crate) fn open_regular(path: &Path) -> io::Result<fs::File> {
-    let flags = (OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits();
-    let mut options = fs::OpenOptions::new();
-    let file = options.read(true).custom_flags(flags).open(path)?;
-    if file.metadata()?.is_file() {
-        Ok(file)
-    } else {
-        Err(io::Error::other("it is not a regular file"))
-    }
-}
 
 /// Reads the last `limit` bytes of a [regular file](open_regular).
 pub(crate) fn read_end(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
@@ -39,6 +25,7 @@ pub(crate) fn has_content(path: &Path, content: &[u8]) -> bool {
 mod tests {
     use super::*;
     use nix::{sys::stat::Mode, unistd::mkfifo};
+    use std::fs;
 
     #[test]
     fn link_and_fifo_are_refused_and_a_longer_file_does_not_match() {

@@ -4,21 +4,21 @@
 
 use crate::{
     agent::{api::ApiServer, fetch},
-    settings::credentials::PodAccount,
-    spec::{api_objects::Token, environment::namespace},
+    spec::environment::namespace,
 };
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};
 use kube::Api;
-use std::error::Error;
+use luthier_containers::credentials::{Account, AccountError, AccountInfo, AccountToken};
+use serde_json::json;
 
-pub(super) struct Account<'a> {
+pub(super) struct PodAccount<'a> {
     server: ApiServer<'a>,
     pod: &'a Pod,
     name: &'a str,
 }
 
-impl<'a> Account<'a> {
+impl<'a> PodAccount<'a> {
     /// Returns `None` for a pod without a service account, such as a static pod.
     pub(super) fn of(server: ApiServer<'a>, pod: &'a Pod) -> Option<Self> {
         let name = pod.spec.as_ref()?.service_account_name.as_deref()?;
@@ -27,22 +27,25 @@ impl<'a> Account<'a> {
 }
 
 #[async_trait]
-impl PodAccount for Account<'_> {
-    fn pod_uid(&self) -> &str {
+impl Account for PodAccount<'_> {
+    fn requester_id(&self) -> &str {
         self.pod.metadata.uid.as_deref().unwrap_or_default()
     }
 
-    async fn get(&self) -> kube::Result<ServiceAccount> {
+    async fn get(&self) -> Result<AccountInfo, AccountError> {
         let client = self.server.client.clone();
         let accounts = Api::<ServiceAccount>::namespaced(client, namespace(self.pod));
-        self.server.call(accounts.get(self.name)).await
+        let meta = self.server.call(accounts.get(self.name)).await?.metadata;
+        let id = json!([meta.namespace, meta.name, meta.uid]).to_string();
+        Ok(AccountInfo::new(id, meta.annotations.unwrap_or_default()))
     }
 
-    async fn token(&self, audience: &str) -> Result<Token, Box<dyn Error + Send + Sync>> {
+    async fn token(&self, audience: &str) -> Result<AccountToken, AccountError> {
         let wanted = ServiceAccountTokenProjection {
             audience: Some(audience.to_owned()),
             ..Default::default()
         };
-        Ok(fetch::request_token(self.server, self.pod, &wanted).await?)
+        let token = fetch::request_token(self.server, self.pod, &wanted).await?;
+        Ok(AccountToken::new(token.text, token.renew))
     }
 }

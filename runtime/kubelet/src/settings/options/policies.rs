@@ -119,20 +119,3 @@ impl fmt::Display for SwapBehavior {
         fmt::Debug::fmt(self, f)
     }
 }
-
-/// The rotation of container logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LogPolicy {
-    pub(crate) max_file_bytes: u64,
-    /// The files of one container attempt, with the current one.
-    pub(crate) max_files: usize,
-}
-
-impl Default for LogPolicy {
-    fn default() -> Self {
-        Self {
-            max_file_bytes: 10 << 20,
-            max_files: 5,
-        }
-    }
-}

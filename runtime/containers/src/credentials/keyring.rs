@@ -1,63 +1,85 @@
 //! Credentials by the images that they match (Kubernetes: pkg/credentialprovider/keyring.go).
 
+use crate::error::{Error, ErrorKind};
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
-use k8s_openapi::api::core::v1::Secret;
 use luthier_runtime::{Auth, ImageReference};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 /// Credentials by `HOST[:PORT][/PATH]`, where the host's labels may have wildcards.
-#[derive(Debug)]
-pub(crate) struct Keyring<T = Auth>(BTreeMap<String, Vec<T>>);
+///
+/// ```
+/// let mut keyring = luthier_containers::credentials::Keyring::default();
+/// keyring.add_docker_config(br#"{"auths": {"*.example/team": {"auth": "dTpw"}}}"#)?;
+/// assert_eq!(keyring.lookup(&"eu.example/team/app".parse()?).len(), 1);
+/// assert!(keyring.lookup(&"eu.example/other/app".parse()?).is_empty());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Default)]
+pub struct Keyring(ByLocation<Auth>);
 
-impl<T> Default for Keyring<T> {
+pub(super) struct ByLocation<T>(BTreeMap<String, Vec<T>>);
+
+impl<T> Default for ByLocation<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
+impl fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Keyring").field(&self.0.0.keys()).finish()
+    }
+}
+
 impl Keyring {
-    /// Adds a secret's entries.
+    /// Adds the `auths` in the content of Docker's `config.json`.
     ///
     /// # Errors
-    /// The reason that the secret, or one of its entries, is unusable. The other entries are added.
-    pub(crate) fn add(&mut self, secret: &Secret) -> Result<(), String> {
-        let (key, nested) = match secret.type_.as_deref().unwrap_or("Opaque") {
-            "kubernetes.io/dockerconfigjson" => (".dockerconfigjson", true),
-            "kubernetes.io/dockercfg" => (".dockercfg", false),
-            other => {
-                return Err(format!(
-                    "its type is {other}, not kubernetes.io/dockerconfigjson"
-                ));
-            }
-        };
-        let data = secret.data.as_ref().and_then(|data| data.get(key));
-        let config = data.and_then(|data| serde_json::from_slice::<Map<_, _>>(&data.0).ok());
-        let entries = config.as_ref().and_then(|config| {
-            if nested {
-                field(config, "auths")?.as_object()
-            } else {
-                Some(config)
-            }
-        });
-        self.add_entries(entries.ok_or_else(|| format!("{key} lists no registries"))?)
+    /// [`ErrorKind::NoRegistries`], or [`ErrorKind::Login`] after the other entries were added.
+    pub fn add_docker_config(&mut self, json: &[u8]) -> Result<(), Error> {
+        // The decoder's error may quote a secret
+        let config = serde_json::from_slice(json).map_err(|_| no_registries())?;
+        let auths = field(&config, "auths").and_then(Value::as_object);
+        self.add_entries(auths.ok_or_else(no_registries)?)
     }
 
-    /// Adds the `auths` of a Docker configuration, and fails like [`add`](Self::add).
-    pub(super) fn add_entries(&mut self, entries: &Map<String, Value>) -> Result<(), String> {
+    /// Adds the content of a `.dockercfg`, the predecessor of `config.json`.
+    ///
+    /// # Errors
+    /// Those of [`add_docker_config`](Self::add_docker_config).
+    pub fn add_dockercfg(&mut self, json: &[u8]) -> Result<(), Error> {
+        self.add_entries(&serde_json::from_slice(json).map_err(|_| no_registries())?)
+    }
+
+    /// Returns the credentials for an image, the most specific first.
+    pub fn lookup(&self, image: &ImageReference) -> Vec<Auth> {
+        self.0.lookup(image)
+    }
+
+    pub(super) fn insert(&mut self, location: &str, auth: Auth) {
+        self.0.extend([(location.to_owned(), auth)]);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.0.is_empty()
+    }
+
+    /// Adds the `auths` of a Docker configuration, and returns the fault of the last bad one.
+    pub(super) fn add_entries(&mut self, entries: &Map<String, Value>) -> Result<(), Error> {
         let mut result = Ok(());
         for (location, entry) in entries {
             match entry.as_object().map_or(Ok(None), auth) {
                 Ok(None) => {}
-                Ok(Some(auth)) => self.extend([(location.clone(), auth)]),
-                Err(why) => result = Err(format!("{location}: {why}")),
+                Ok(Some(auth)) => self.insert(location, auth),
+                Err(why) => result = Err(Error::new(ErrorKind::Login, location, why)),
             }
         }
         result
     }
 }
 
-impl<T: Clone + PartialEq> Keyring<T> {
+impl<T: Clone + PartialEq> ByLocation<T> {
     /// Adds credentials, each with its location.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (String, T)>) {
         for (location, entry) in entries {
@@ -65,12 +87,8 @@ impl<T: Clone + PartialEq> Keyring<T> {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Returns the credentials for an image, the most specific first.
-    pub(crate) fn lookup(&self, image: &ImageReference) -> Vec<T> {
+    pub(super) fn lookup(&self, image: &ImageReference) -> Vec<T> {
         let matching = self.0.iter().rev().filter(|(key, _)| matches(key, image));
         let mut found: Vec<_> = matching.flat_map(|(_, auths)| auths).collect();
         if found.is_empty() && image.registry == "docker.io" {
@@ -84,6 +102,11 @@ impl<T: Clone + PartialEq> Keyring<T> {
         }
         distinct
     }
+}
+
+fn no_registries() -> Error {
+    let why = "expected a JSON object that lists registries";
+    Error::new(ErrorKind::NoRegistries, "the Docker configuration", why)
 }
 
 /// Finds a field case-insensitively, as Go's JSON decoder does.
@@ -159,13 +182,7 @@ fn glob(pattern: &str, label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base64::prelude::BASE64_STANDARD;
-    use serde_json::{from_value, json};
-
-    fn secret(kind: &str, config: Value) -> Secret {
-        let data = json!({format!(".{kind}"): BASE64_STANDARD.encode(config.to_string())});
-        from_value(json!({"type": format!("kubernetes.io/{kind}"), "data": data})).unwrap()
-    }
+    use serde_json::json;
 
     #[test]
     fn keys_match_by_host_labels_port_and_path_prefix() {
@@ -182,7 +199,9 @@ mod tests {
         let entries = keys.map(|key| (key.to_owned(), json!({"username": key})));
         let config = json!({"auths": Map::from_iter(entries)});
         let mut keyring = Keyring::default();
-        keyring.add(&secret("dockerconfigjson", config)).unwrap();
+        keyring
+            .add_docker_config(config.to_string().as_bytes())
+            .unwrap();
         for (image, wanted) in [
             ("nginx:1", &[0][..]),
             ("index.docker.io/other/app", &[0]),
@@ -200,37 +219,6 @@ mod tests {
             let auth = |i: &usize| Auth::Basic(keys[*i].into(), String::new());
             let wanted: Vec<_> = wanted.iter().map(auth).collect();
             assert_eq!(keyring.lookup(&image.parse().unwrap()), wanted, "{image}");
-        }
-    }
-
-    #[test]
-    fn both_secret_types_are_read_and_tried_in_order() {
-        let mut keyring = Keyring::default();
-        for secret in [
-            secret("dockercfg", json!({"r.test": {"auth": "dTpwOng"}})),
-            secret("dockercfg", json!({"r.test": {"auth": "dTpw\nOng="}})),
-            secret(
-                "dockerconfigjson",
-                json!({"Auths": {"r.test": {"Username": "a", "Password": "b"}, "empty": {}}}),
-            ),
-        ] {
-            keyring.add(&secret).unwrap();
-        }
-        let basic = |user: &str, password: &str| Auth::Basic(user.into(), password.into());
-        let found = keyring.lookup(&"r.test/app".parse().unwrap());
-        assert_eq!(found, [basic("u", "p:x"), basic("a", "b")]);
-    }
-
-    #[test]
-    fn unusable_secrets_are_reported() {
-        let bad_auth = secret("dockercfg", json!({"r.test": {"auth": "!"}}));
-        for (secret, cause) in [
-            (Secret::default(), "type is Opaque"),
-            (secret("dockerconfigjson", json!({})), "no registries"),
-            (bad_auth, "r.test: auth must be"),
-        ] {
-            let why = Keyring::<Auth>::default().add(&secret).unwrap_err();
-            assert!(why.contains(cause), "{why}");
         }
     }
 }

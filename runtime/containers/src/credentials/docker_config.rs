@@ -65,12 +65,17 @@ impl DockerConfig {
         self.auths.is_empty() && self.store.is_none() && self.helpers.is_empty()
     }
 
+    fn add_auths(&mut self, auths: &Map<String, Value>) -> io::Result<()> {
+        let added = self.auths.add_entries(auths);
+        added.map_err(|e| io::Error::other(e.detail()))
+    }
+
     fn add(&mut self, file: &Path) -> io::Result<()> {
         let Some(object) = read(file)? else {
             return Ok(());
         };
         if file.ends_with(LEGACY_NAME) {
-            return self.auths.add_entries(&object).map_err(io::Error::other);
+            return self.add_auths(&object);
         }
 
         let store = field(&object, "credsStore").and_then(Value::as_str);
@@ -83,7 +88,7 @@ impl DockerConfig {
 
         match field(&object, "auths") {
             None | Some(Value::Null) => Ok(()),
-            Some(Value::Object(auths)) => self.auths.add_entries(auths).map_err(io::Error::other),
+            Some(Value::Object(auths)) => self.add_auths(auths),
             Some(_) => Err(io::Error::other("auths must be an object")),
         }
     }

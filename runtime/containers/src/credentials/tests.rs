@@ -1,7 +1,5 @@
 use super::*;
-use crate::spec::api_objects::Token;
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::ServiceAccount;
 use luthier_env::{WallTime, error_chain};
 use luthier_runtime::{FsUsage, Image};
 use serde_json::{Value, from_value, json};
@@ -48,24 +46,21 @@ impl ImageService for Registry {
 }
 
 /// A pod's UID, and the name and annotations of its service account.
-struct Account(&'static str, &'static str, Value);
+struct Pod(&'static str, &'static str, Value);
 
 #[async_trait]
-impl PodAccount for Account {
-    fn pod_uid(&self) -> &str {
+impl Account for Pod {
+    fn requester_id(&self) -> &str {
         self.0
     }
-    async fn get(&self) -> kube::Result<ServiceAccount> {
-        Ok(from_value(json!({"metadata": {"name": self.1, "annotations": self.2}})).unwrap())
+    async fn get(&self) -> std::result::Result<AccountInfo, AccountError> {
+        Ok(AccountInfo::new(self.1, from_value(self.2.clone())?))
     }
-    async fn token(
-        &self,
-        audience: &str,
-    ) -> std::result::Result<Token, Box<dyn std::error::Error + Send + Sync>> {
-        Ok(Token {
-            text: format!("{}@{audience}", self.0),
-            renew: WallTime(u64::MAX),
-        })
+    async fn token(&self, audience: &str) -> std::result::Result<AccountToken, AccountError> {
+        Ok(AccountToken::new(
+            format!("{}@{audience}", self.0),
+            WallTime(u64::MAX),
+        ))
     }
 }
 
@@ -86,9 +81,9 @@ impl Node {
         path
     }
 
-    /// Returns options with a provider that logs its request and prints `response`. Both are laid
-    /// over valid ones.
-    fn provider(&self, entry: Value, response: Value) -> KubeletOptions {
+    /// Returns credentials with a provider that logs its request and prints `response`. Both are
+    /// laid over valid ones.
+    fn provider(&self, entry: Value, response: Value) -> Result<Credentials> {
         let over = |mut base: Value, top: Value| {
             let top = top.as_object().unwrap().clone();
             base.as_object_mut().unwrap().extend(top);
@@ -113,15 +108,11 @@ impl Node {
         self.write("providers/10.json", config);
         self.write("providers/README", "not a configuration");
 
-        let dir = self.0.path().to_str().unwrap();
-        (KubeletOptions::default().with_flag("image-credential-provider-bin-dir", dir))
-            .and_then(|o| {
-                o.with_flag(
-                    "image-credential-provider-config",
-                    &format!("{dir}/providers"),
-                )
-            })
-            .unwrap()
+        self.load()
+    }
+
+    fn load(&self) -> Result<Credentials> {
+        empty().with_providers(&self.0.path().join("providers"), self.0.path())
     }
 
     fn requests(&self) -> Vec<Value> {
@@ -132,12 +123,12 @@ impl Node {
     }
 }
 
-fn open(options: &KubeletOptions) -> ImageCredentials {
-    ImageCredentials::new(Env::real(), options).unwrap()
+fn empty() -> Credentials {
+    Credentials::new(&Env::real())
 }
 
 /// Returns the attempts of a pull, and its error or an empty text.
-async fn pull(credentials: &ImageCredentials, image: &str, pod: Requester<'_>) -> (String, String) {
+async fn pull(credentials: &Credentials, image: &str, pod: Requester<'_>) -> (String, String) {
     let registry = Registry::default();
     let pulled = credentials
         .pull_for(&registry, PullRequest::new(image), pod)
@@ -153,7 +144,7 @@ async fn pull(credentials: &ImageCredentials, image: &str, pod: Requester<'_>) -
 async fn secrets_come_before_docker_config_providers_and_no_credentials() {
     let node = Node::new();
     let auth = json!({"*.test": {"username": "wide"}, "r.test/app": {"username": "narrow"}});
-    let options = node.provider(json!({}), json!({"auth": auth}));
+    let credentials = node.provider(json!({}), json!({"auth": auth})).unwrap();
     let files = [
         node.0.path().join("absent/config.json"),
         node.write("unrelated/config.json", json!({"theme": "dark"})),
@@ -166,7 +157,9 @@ async fn secrets_come_before_docker_config_providers_and_no_credentials() {
             json!({"auths": {"r.test": {"username": "shadowed"}}}),
         ),
     ];
-    let credentials = open(&options.with_docker_config(files));
+    let credentials = credentials
+        .with_docker_config(files)
+        .with_login("r.test", Auth::Identity("login".into()));
     let secrets = ["secret", "right"].map(|user| Auth::Basic(user.into(), String::new()));
     let pod = |secrets| Requester {
         secrets,
@@ -182,7 +175,7 @@ async fn secrets_come_before_docker_config_providers_and_no_credentials() {
     let (attempts, error) = pull(&credentials, "r.test/app:1", pod(&secrets[..1])).await;
     assert_eq!(
         attempts,
-        "pod secret, node file, node narrow, node wide, pod nobody"
+        "pod secret, node login, node file, node narrow, node wide, pod nobody"
     );
     assert!(error.ends_with("denied secret"), "{error}");
     let request =
@@ -198,7 +191,7 @@ async fn secrets_come_before_docker_config_providers_and_no_credentials() {
 
 #[tokio::test]
 async fn account_over_its_quota_does_not_end_the_pull() {
-    let credentials = open(&KubeletOptions::default());
+    let credentials = empty();
     let secrets = ["limited", "right"].map(|user| Auth::Basic(user.into(), String::new()));
     let pod = Requester {
         secrets: &secrets,
@@ -224,7 +217,7 @@ async fn broken_docker_config_spares_public_images_and_is_named_for_private_ones
         (r#"{"auths": "#, "config.json cannot be used"),
     ] {
         let file = node.write("config.json", text);
-        let credentials = open(&KubeletOptions::default().with_docker_config([file]));
+        let credentials = empty().with_docker_config([file]);
         assert_eq!(
             pull(&credentials, "r.test/public", Requester::default())
                 .await
@@ -258,7 +251,7 @@ async fn helper_of_a_registry_overrides_the_store_and_the_legacy_file_is_read() 
     }
 
     let file = node.write(".dockercfg", json!({"r.test": {"username": "right"}}));
-    let credentials = open(&KubeletOptions::default().with_docker_config([file]));
+    let credentials = empty().with_docker_config([file]);
     assert_eq!(
         pull(&credentials, "r.test/a", Requester::default()).await.0,
         "node right"
@@ -290,7 +283,7 @@ async fn response_is_cached_by_its_key_type_and_duration() {
         ),
     ] {
         let entry = json!({"defaultCacheDuration": default});
-        let credentials = open(&node.provider(entry, response.clone()));
+        let credentials = node.provider(entry, response.clone()).unwrap();
         for image in ["a.test/x:1", "a.test/x:2", "a.test/y", "b.test/x"] {
             assert_eq!(
                 pull(&credentials, image, Requester::default()).await.0,
@@ -304,7 +297,9 @@ async fn response_is_cached_by_its_key_type_and_duration() {
 #[tokio::test]
 async fn concurrent_pulls_share_one_run_of_an_uncached_provider() {
     let node = Node::new();
-    let credentials = open(&node.provider(json!({"defaultCacheDuration": "0s"}), json!({})));
+    let credentials = node
+        .provider(json!({"defaultCacheDuration": "0s"}), json!({}))
+        .unwrap();
     let pulls = (0..20).map(|_| pull(&credentials, "r.test/app", Requester::default()));
     assert!(
         join_all(pulls)
@@ -343,7 +338,7 @@ async fn faulty_provider_is_named_in_the_error_without_its_output() {
             "returned an invalid cacheDuration",
         ),
     ] {
-        let credentials = open(&node.provider(entry, response));
+        let credentials = node.provider(entry, response).unwrap();
         let (attempts, error) = pull(&credentials, "r.test/app", Requester::default()).await;
         assert_eq!(attempts, "pod nobody");
         assert!(
@@ -389,12 +384,12 @@ async fn credentials_for_a_token_belong_to_the_pod_or_its_service_account() {
     };
     let opted_in = json!({"role": "r", "other": "o"});
     let accounts = [
-        Account("1", "a", opted_in.clone()),
-        Account("1", "a", opted_in.clone()),
-        Account("2", "a", opted_in.clone()),
-        Account("3", "b", opted_in),
+        Pod("1", "a", opted_in.clone()),
+        Pod("1", "a", opted_in.clone()),
+        Pod("2", "a", opted_in.clone()),
+        Pod("3", "b", opted_in),
     ];
-    fn pod(account: &Account) -> Requester<'_> {
+    fn pod(account: &Pod) -> Requester<'_> {
         Requester {
             secrets: &[],
             account: Some(account),
@@ -405,15 +400,16 @@ async fn credentials_for_a_token_belong_to_the_pod_or_its_service_account() {
         ("Token", &["1@aud", "2@aud", "3@aud"][..]),
         ("ServiceAccount", &["1@aud", "3@aud"]),
     ] {
-        let credentials =
-            open(&node.provider(entry(cache_type), json!({"cacheKeyType": "Global"})));
+        let credentials = node
+            .provider(entry(cache_type), json!({"cacheKeyType": "Global"}))
+            .unwrap();
         for account in &accounts {
             assert_eq!(
                 pull(&credentials, "r.test/app", pod(account)).await.0,
                 "pod right"
             );
         }
-        for other in [pod(&Account("4", "c", json!({}))), Requester::default()] {
+        for other in [pod(&Pod("4", "c", json!({}))), Requester::default()] {
             assert_eq!(
                 pull(&credentials, "r.test/app", other).await.0,
                 "pod nobody"
@@ -434,7 +430,7 @@ async fn credentials_for_a_token_belong_to_the_pod_or_its_service_account() {
 
     let echo = json!({"auth": {"r.test": {"username": "right", "password": "1@aud"}}});
     for (cache_type, attempts) in [("Token", "pod right"), ("ServiceAccount", "pod nobody")] {
-        let credentials = open(&node.provider(entry(cache_type), echo.clone()));
+        let credentials = node.provider(entry(cache_type), echo.clone()).unwrap();
         assert_eq!(
             pull(&credentials, "r.test/app", pod(&accounts[0])).await.0,
             attempts
@@ -475,17 +471,32 @@ fn invalid_provider_configuration_is_refused_with_its_cause() {
             "listed twice",
         ),
     ] {
-        let error = ImageCredentials::new(Env::real(), &node.provider(entry, json!({})));
+        let error = node.provider(entry, json!({}));
         let error = error_chain(&error.unwrap_err());
         assert!(error.contains(cause), "{cause}: {error}");
     }
 
-    let options = node.provider(json!({}), json!({}));
+    node.provider(json!({}), json!({})).unwrap();
     let first = fs::read_to_string(node.0.path().join("providers/10.json")).unwrap();
     node.write("providers/20.yaml", first);
-    let error = error_chain(&ImageCredentials::new(Env::real(), &options).unwrap_err());
+    let error = error_chain(&node.load().unwrap_err());
     assert!(
         error.contains("20.yaml") && error.contains("used twice"),
         "{error}"
     );
+}
+
+#[tokio::test]
+async fn debug_shows_neither_passwords_nor_user_names() {
+    // Some registries take a token as the user name.
+    let secrets = [Auth::Basic("hunter2".into(), "hunter2".into())];
+    let credentials = empty().with_login("r.test", secrets[0].clone());
+    let token = AccountToken::new("hunter2", WallTime(0));
+    let all = (
+        &credentials,
+        &credentials.logins,
+        Requester::new(&secrets),
+        token,
+    );
+    assert!(!format!("{all:?}").contains("hunter2"));
 }

@@ -9,8 +9,10 @@ use super::{
     CheckError, Duplex, Origin, check_error, tls,
     url::{Url, is_absolute},
 };
-use k8s_openapi::api::core::v1::{HTTPGetAction, HTTPHeader};
-use std::{fmt::Write, time::Duration};
+use std::{
+    fmt::{self, Write},
+    time::Duration,
+};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 /// The maximum number of requests in one check, redirects included.
@@ -19,9 +21,30 @@ const MAX_HEAD_BYTES: u64 = 64 << 10;
 /// The maximum number of body bytes that are read.
 const MAX_BODY_BYTES: u64 = 10 << 10;
 
+/// The first request of a check.
+#[derive(Clone, Debug)]
+pub(super) struct Get {
+    pub(super) is_https: bool,
+    pub(super) path: String,
+    pub(super) headers: Vec<Header>,
+}
+
+#[derive(Clone)]
+pub(super) struct Header {
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+impl fmt::Debug for Header {
+    /// Omits the value, which may be a secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
 /// The reason for a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(super) enum Purpose {
     Probe,
     /// A hook falls back to HTTP if the server does not use TLS.
     Hook,
@@ -29,30 +52,31 @@ pub(crate) enum Purpose {
 
 /// The last response of a check.
 #[derive(Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) body: Vec<u8>,
+pub(super) struct Response {
+    pub(super) status: u16,
+    pub(super) body: Vec<u8>,
     /// The host and port that got an HTTPS hook over HTTP.
-    pub(crate) fallback: Option<String>,
+    pub(super) fallback: Option<String>,
 }
 
 /// Sends a GET and returns the last response. Redirects to the same host are followed; one to
 /// another host is the last response. The server's certificate is not verified.
-pub(crate) async fn http(
+pub(super) async fn http(
     origin: &Origin<'_>,
-    get: &HTTPGetAction,
+    get: &Get,
+    host: &str,
     port: u16,
     purpose: Purpose,
     timeout: Duration,
 ) -> Result<Response, CheckError> {
     let env = origin.env;
     let url = Url::new(
-        get.scheme.as_deref() == Some("HTTPS") && !origin.transport.is_plain_http_only(),
-        origin.host(get.host.as_deref()),
+        get.is_https && origin.has_sockets,
+        origin.host(host),
         port,
-        get.path.as_deref().unwrap_or_default(),
+        &get.path,
     );
-    let headers = get.http_headers.clone().unwrap_or_default();
+    let headers = get.headers.clone();
     let dial = |host: String, port| async move { origin.dial(&host, port).await };
     let exchange = follow(dial, url.clone(), headers, purpose);
     let timed_out = |_| Err(check_error("context deadline exceeded"));
@@ -66,7 +90,7 @@ pub(crate) async fn http(
 async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
     dial: impl Fn(String, u16) -> F,
     mut url: Url,
-    mut headers: Vec<HTTPHeader>,
+    mut headers: Vec<Header>,
     purpose: Purpose,
 ) -> Result<Response, CheckError> {
     let mut fallback = None;
@@ -112,7 +136,7 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
     )))
 }
 
-fn request(url: &Url, headers: &[HTTPHeader], purpose: Purpose) -> String {
+fn request(url: &Url, headers: &[Header], purpose: Purpose) -> String {
     let agent = match purpose {
         Purpose::Probe => "kube-probe/1.36",
         Purpose::Hook => "kube-lifecycle/1.36",
@@ -135,7 +159,7 @@ fn request(url: &Url, headers: &[HTTPHeader], purpose: Purpose) -> String {
             add(name, value);
         }
     }
-    for HTTPHeader { name, value } in headers {
+    for Header { name, value } in headers {
         if !value.is_empty() || !defaults.iter().any(|(n, _)| n.eq_ignore_ascii_case(name)) {
             add(name, value);
         }
@@ -244,7 +268,7 @@ mod tests {
             servers.lock().unwrap().push(far);
             Ok(Box::new(near) as Box<dyn Duplex>)
         };
-        let header = |(name, value): &(&str, &str)| HTTPHeader {
+        let header = |(name, value): &(&str, &str)| Header {
             name: (*name).to_owned(),
             value: (*value).to_owned(),
         };

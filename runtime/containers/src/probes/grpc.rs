@@ -7,20 +7,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, rt::Executor};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::GRPCAction;
 use luthier_env::Env;
 use std::time::Duration;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Calls `grpc.health.v1.Health/Check`, and succeeds if the status is `SERVING`.
-pub(crate) async fn grpc(
+pub(super) async fn grpc(
     origin: &Origin<'_>,
-    at: &GRPCAction,
+    service: &str,
+    host: &str,
     port: u16,
     timeout: Duration,
 ) -> Result<(), CheckError> {
-    let host = origin.host(None);
+    let host = origin.host(host);
     let address = authority(&host, port);
     let deadline = origin.env.now() + timeout;
     let stream = origin
@@ -33,7 +33,7 @@ pub(crate) async fn grpc(
         })?;
 
     let call = async {
-        if origin.transport.is_plain_http_only() {
+        if !origin.has_sockets {
             return Ok(()); // connecting counts as success
         }
         let spawn = EnvExecutor(origin.env.clone());
@@ -46,7 +46,7 @@ pub(crate) async fn grpc(
             std::future::pending().await
         };
         luthier_env::select! {
-            response = check(&mut send, at, &address) => response,
+            response = check(&mut send, service, &address) => response,
             never = drive => never,
         }
     };
@@ -64,10 +64,9 @@ fn rpc_error(why: impl std::fmt::Display) -> CheckError {
 
 async fn check(
     send: &mut hyper::client::conn::http2::SendRequest<Full<Bytes>>,
-    at: &GRPCAction,
+    service: &str,
     address: &str,
 ) -> Result<(), CheckError> {
-    let service = at.service.as_deref().unwrap_or_default();
     let request = Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")

@@ -4,17 +4,10 @@
 //! there, a check that names another `host` connects from the pod's network namespace, so that it
 //! reaches nothing that the pod could not. So does a check of a pod to which the node has no route.
 
-use super::{CheckError, Duplex, check_error, redial, route, transport::Transport};
-use crate::{
-    agent::{directories::Directories, pod_network::PodNetwork},
-    network,
-    settings::addresses::NodeAddresses,
-    spec::uid_of,
-};
-use k8s_openapi::api::core::v1::Pod;
+use super::{CheckError, Duplex, check_error, redial, route};
 use luthier_env::Env;
 use luthier_runtime::{
-    ContainerRuntime, ErrorKind, Output, SandboxNetwork, SandboxStatus, Session, StreamRequest,
+    ContainerRuntime, ErrorKind, Facility, Output, Sandbox, SandboxNetwork, Session, StreamRequest,
 };
 use std::{
     fmt,
@@ -31,83 +24,77 @@ use tokio::{
 /// of a probe's shortest timeout, 1 s.
 const ROUTE_CHECK_DELAY: Duration = Duration::from_millis(100);
 
-/// The services that find a pod's address and connect to it.
-#[derive(Copy, Clone)]
-pub(crate) struct Dialer<'a> {
-    pub(crate) env: &'a Env,
-    pub(crate) runtime: &'a dyn ContainerRuntime,
-    pub(crate) network: &'a PodNetwork,
-    pub(crate) directories: &'a Directories,
-    pub(crate) addresses: &'a NodeAddresses,
-    pub(crate) transport: &'static dyn Transport,
-}
-
-/// The source of the connections of one probe or hook.
+/// The source of a check's connections to one sandbox.
+///
+/// The node connects to the sandbox's address. A connection to any other host starts inside the
+/// sandbox if the runtime can [dial](ContainerRuntime::dial), and so does one for which the node
+/// has no route.
 #[derive(Debug)]
-pub(crate) struct Origin<'a> {
+pub struct Origin<'a> {
     pub(super) env: &'a Env,
     runtime: &'a dyn ContainerRuntime,
-    pub(super) transport: &'static dyn Transport,
-    sandbox: SandboxStatus,
+    pub(super) has_sockets: bool,
+    sandbox: Sandbox,
     pod_ip: IpAddr,
-    /// All addresses of the pod.
-    addresses: Vec<IpAddr>,
     node_addresses: Vec<IpAddr>,
 }
 
 impl<'a> Origin<'a> {
-    /// Finds the pod's sandbox and primary address. The address never comes from the pod's status,
-    /// through which others could direct the node's connections.
-    ///
-    /// # Errors
-    /// The sandbox or the address is unknown. This is not a failure of the pod's containers.
-    pub(crate) async fn of(dialer: Dialer<'a>, pod: &Pod) -> Result<Self, CheckError> {
-        let view = dialer
-            .runtime
-            .view(uid_of(pod))
-            .await
-            .map_err(check_error)?;
-        let sandbox = view.sandbox().filter(|sandbox| sandbox.ready).cloned();
-        let sandbox = sandbox.ok_or_else(|| check_error("the pod has no sandbox"))?;
-
-        let addresses = match network::last_addresses(dialer.network, dialer.addresses, &sandbox) {
-            Some(addresses) => addresses,
-            None => dialer.transport.former_addresses(dialer, pod).await,
-        };
-
-        let pod_ip = addresses.first().copied();
-        Ok(Self {
-            env: dialer.env,
-            runtime: dialer.runtime,
-            transport: dialer.transport,
+    /// Creates the origin for a sandbox with the primary address `address`.
+    pub fn new(
+        env: &'a Env,
+        runtime: &'a dyn ContainerRuntime,
+        sandbox: Sandbox,
+        address: IpAddr,
+    ) -> Self {
+        Self {
+            env,
+            runtime,
+            has_sockets: env.os().is_some() && runtime.capabilities().uses(Facility::Processes),
             sandbox,
-            pod_ip: pod_ip.ok_or_else(|| check_error("the pod has no address"))?,
-            addresses,
-            node_addresses: dialer.addresses.get(),
-        })
+            pod_ip: address,
+            node_addresses: Vec::new(),
+        }
     }
 
-    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
-        self.addresses.contains(&ip)
+    /// Sets the node's own addresses. An interface that has one is an uplink, like any hardware
+    /// interface, and a route through it does not lead to the sandbox.
+    #[must_use]
+    pub fn with_node_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
+        self.node_addresses = addresses;
+        self
+    }
+
+    /// Sets whether the containers have sockets. By default they do if the `Env` is real and the
+    /// runtime uses [`Facility::Processes`]. Others are reached by its port forwarding, without TLS
+    /// or HTTP/2.
+    #[must_use]
+    pub fn with_sockets(mut self, has_sockets: bool) -> Self {
+        self.has_sockets = has_sockets;
+        self
     }
 
     /// Returns the host that a check names, or else the pod's address.
-    pub(super) fn host(&self, given: Option<&str>) -> String {
-        let given = given.filter(|host| !host.is_empty());
-        given.map_or_else(|| self.pod_ip.to_string(), str::to_owned)
+    pub(super) fn host(&self, given: &str) -> String {
+        if given.is_empty() {
+            self.pod_ip.to_string()
+        } else {
+            given.to_owned()
+        }
     }
 
     /// Connects to an address, or to a name, which the node resolves.
     pub(super) async fn dial(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
-        self.transport.dial(self, host, port).await
+        if self.has_sockets {
+            // Boxed, so that the many checks of a simulation stay small.
+            Box::pin(self.open_socket(host, port)).await
+        } else {
+            self.forward(port).await
+        }
     }
 
     /// Opens a TCP connection to the first address of `host` that accepts one.
-    pub(super) async fn open_socket(
-        &self,
-        host: &str,
-        port: u16,
-    ) -> Result<Box<dyn Duplex>, CheckError> {
+    async fn open_socket(&self, host: &str, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         let addresses = lookup_host((host, port)).await;
         let addresses = addresses.map_err(|e| check_error(format!("lookup {host}: {e}")))?;
         let mut failure = format!("lookup {host}: no address");
@@ -176,7 +163,7 @@ impl<'a> Origin<'a> {
         matches!(is_missing.await, Ok(Ok(true)))
     }
 
-    pub(super) async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
+    async fn forward(&self, port: u16) -> Result<Box<dyn Duplex>, CheckError> {
         let sandbox = self.sandbox.id.clone();
         let request = StreamRequest::PortForward { sandbox, port };
         let session = self.runtime.open(request).await.map_err(check_error)?;

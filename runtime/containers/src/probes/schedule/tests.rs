@@ -1,11 +1,12 @@
 //! Compares the schedule with a model of Kubernetes' prober, at each phase of its ticker. Times are
 //! milliseconds since the start of the container.
 
-use super::{Age, ProbeType, ProbeWorker};
-use k8s_openapi::api::core::v1::{ExecAction, Probe};
+use super::{Age, ProbeType, Schedule, Timing};
 use luthier_env::{MonotonicTime, Rng, WallTime};
 use luthier_lab::few_or_all;
 use std::time::Duration;
+
+const SECOND: Duration = Duration::from_secs(1);
 
 /// The resolution of all generated times, and so of the phases that can differ.
 const STEP_MILLIS: u64 = 100;
@@ -36,7 +37,8 @@ enum Verdict {
 #[derive(Debug)]
 struct Case {
     probe_type: ProbeType,
-    probe: Probe,
+    probe: Timing,
+    is_command: bool,
     /// The fraction of a second that the container's `startedAt` lacks.
     truncated: u64,
     listens_at: u64,
@@ -45,17 +47,19 @@ struct Case {
 
 impl Case {
     fn new(rng: &mut Rng, probe_type: ProbeType) -> Self {
-        let mut pick = |values: &[i32]| Some(values[rng.below(values.len() as u64) as usize]);
-        let probe = Probe {
-            initial_delay_seconds: pick(&[0, 0, 1, 5, 10, 25]),
-            period_seconds: pick(&[1, 2, 3, 10, 30]),
-            timeout_seconds: pick(&[1, 5]),
+        let mut pick = |values: &[u32]| values[rng.below(values.len() as u64) as usize];
+        let mut probe = Timing {
+            initial_delay: SECOND * pick(&[0, 0, 1, 5, 10, 25]),
+            period: SECOND * pick(&[1, 2, 3, 10, 30]),
+            timeout: SECOND * pick(&[1, 5]),
             failure_threshold: pick(&[1, 2, 3, 30]),
-            success_threshold: pick(&[1, 2, 3, 4]).filter(|_| probe_type == ProbeType::Readiness),
-            exec: (pick(&[0, 1]) == Some(1)).then(ExecAction::default),
-            ..Default::default()
+            success_threshold: pick(&[1, 2, 3, 4]),
         };
-        let fates: &[Early] = if probe.exec.is_some() {
+        if probe_type != ProbeType::Readiness {
+            probe.success_threshold = 1;
+        }
+        let is_command = pick(&[0, 1]) == 1;
+        let fates: &[Early] = if is_command {
             &[Early::Refused, Early::Lost]
         } else {
             &[Early::Refused, Early::Queued, Early::Dropped, Early::Lost]
@@ -67,6 +71,7 @@ impl Case {
             listens_at: rng.below(steps) * STEP_MILLIS,
             early: fates[rng.below(fates.len() as u64) as usize],
             probe,
+            is_command,
         }
     }
 
@@ -76,7 +81,7 @@ impl Case {
             return (true, now);
         }
 
-        let deadline = now + millis(self.probe.timeout_seconds);
+        let deadline = now + millis(self.probe.timeout);
         let answered = match self.early {
             Early::Refused => return (false, now),
             Early::Queued => self.listens_at,
@@ -86,15 +91,16 @@ impl Case {
         (answered < deadline, answered.min(deadline))
     }
 
-    fn ours(&self, begin: u64, startup: Option<&Probe>) -> Verdict {
+    fn ours(&self, begin: u64, startup: Option<&Timing>) -> Verdict {
         let age = age(self.truncated, self.truncated + begin);
-        let mut worker = ProbeWorker::new(self.probe_type, &self.probe, startup, at(begin), age);
+        let mut worker = Schedule::new(self.probe_type, &self.probe, startup, at(begin), age);
+        worker.is_command = self.is_command;
         let mut now = begin;
         let mut response = None;
         loop {
             let due = worker.next.0.as_millis() as u64;
             let started = now.max(response.take_if(|at| *at <= due).unwrap_or(due));
-            assert!(started + self.truncated >= millis(self.probe.initial_delay_seconds));
+            assert!(started + self.truncated >= millis(self.probe.initial_delay));
             let (has_passed, ended) = self.run(started, REDIAL_MILLIS);
             now = ended;
             match worker.record(&self.probe, Some(has_passed), at(started), at(ended)) {
@@ -135,7 +141,7 @@ impl Case {
         let mut verdicts = Vec::new();
         for syncs in first_syncs {
             // A sync at the beginning sets the phase.
-            let period = millis(self.probe.period_seconds);
+            let period = millis(self.probe.period);
             let phases = if syncs.contains(&seen) {
                 0..1
             } else {
@@ -150,7 +156,7 @@ impl Case {
 
     /// Follows `run` in pkg/kubelet/prober/worker.go. The last of `syncs` is the first to happen.
     fn upstream_at(&self, seen: u64, phase: u64, mut syncs: Vec<u64>) -> Verdict {
-        let period = millis(self.probe.period_seconds);
+        let period = millis(self.probe.period);
         let is_readiness = self.probe_type == ProbeType::Readiness;
 
         // The first periodic sync, at its earliest. For a server that listens later, one may follow
@@ -171,18 +177,18 @@ impl Case {
                 now = now.max(tick);
                 tick += ((now - tick) / period + 1) * period;
             }
-            if now + self.truncated < millis(self.probe.initial_delay_seconds) {
+            if now + self.truncated < millis(self.probe.initial_delay) {
                 continue;
             }
 
             let (has_passed, ended) = self.run(now, RETRANSMIT_MILLIS);
             now = ended;
-            successes += i32::from(has_passed);
-            failures += i32::from(!has_passed);
-            if successes >= self.probe.success_threshold.unwrap_or(1) {
+            successes += u32::from(has_passed);
+            failures += u32::from(!has_passed);
+            if successes >= self.probe.success_threshold {
                 return Verdict::Passed(now);
             }
-            if !is_readiness && Some(failures) == self.probe.failure_threshold {
+            if !is_readiness && failures == self.probe.failure_threshold {
                 return Verdict::Killed(now);
             }
         }
@@ -190,12 +196,12 @@ impl Case {
 
     /// Returns the time by which a try can miss the moment at which the server listens.
     fn tolerance(&self) -> u64 {
-        let timeout = millis(self.probe.timeout_seconds);
+        let timeout = millis(self.probe.timeout);
         let is_late = self.listens_at > 60_000;
         let pause = if is_late { 1000 } else { 250 };
 
         // Further successes count from the start of the first, which may have waited.
-        let confirmation = if self.probe.success_threshold > Some(1) {
+        let confirmation = if self.probe.success_threshold > 1 {
             timeout
         } else {
             0
@@ -205,11 +211,9 @@ impl Case {
             Early::Queued => pause + confirmation,
             Early::Dropped => pause + REDIAL_MILLIS + confirmation,
             // Such a server cannot be told from one that still works on the lost requests.
-            Early::Lost if self.probe.exec.is_none() => {
-                millis(self.probe.period_seconds).max(timeout)
-            }
+            Early::Lost if !self.is_command => millis(self.probe.period).max(timeout),
             // A command that hangs for more than a minute is left to its period.
-            Early::Lost if is_late => millis(self.probe.period_seconds).max(timeout),
+            Early::Lost if is_late => millis(self.probe.period).max(timeout),
             Early::Lost => 1000 + timeout,
         }
     }
@@ -235,8 +239,8 @@ fn age(started: u64, now: u64) -> Age {
     Age::new(WallTime(started * 1_000_000), WallTime(now * 1_000_000))
 }
 
-fn millis(seconds: Option<i32>) -> u64 {
-    seconds.unwrap() as u64 * 1000
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
 }
 
 #[test]
@@ -270,8 +274,8 @@ fn successes_are_a_period_apart_but_for_one_run_each_minute() {
         };
 
         let syncs = ready / 60_000 - (case.listens_at - 1000) / 60_000;
-        let further = case.probe.success_threshold.unwrap() as u64 - 1;
-        let span = further.saturating_sub(syncs) * millis(case.probe.period_seconds);
+        let further = case.probe.success_threshold as u64 - 1;
+        let span = further.saturating_sub(syncs) * millis(case.probe.period);
         assert!(ready >= case.listens_at + span, "{ready}: {case:?}");
     }
 }
@@ -306,12 +310,10 @@ fn early_success_of_the_startup_probe_neither_advances_liveness_nor_delays_readi
 
 #[test]
 fn command_that_never_passes_is_tried_less_often_the_longer_it_takes() {
-    let probe = Probe {
-        exec: Some(ExecAction::default()),
-        ..Default::default()
-    };
+    let probe = Timing::default();
     for (takes, most_at_first, most_later) in [(20, 240, 60), (200, 60, 18), (900, 40, 6)] {
-        let mut worker = ProbeWorker::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
+        let mut worker = Schedule::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
+        worker.is_command = true;
         let mut runs_by_minute = [0; 3];
         let mut now = at(0);
         while let Some(runs) = runs_by_minute.get_mut(now.0.as_secs() as usize / 60) {
@@ -330,8 +332,8 @@ fn command_that_never_passes_is_tried_less_often_the_longer_it_takes() {
 
 #[test]
 fn server_that_is_too_slow_for_its_probe_gets_two_more_requests_than_periods() {
-    let probe = Probe::default();
-    let mut worker = ProbeWorker::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
+    let probe = Timing::default();
+    let mut worker = Schedule::new(ProbeType::Readiness, &probe, None, at(0), age(0, 0));
     let mut requests = 0;
     let mut response = None;
     let mut now = at(0);
@@ -347,4 +349,34 @@ fn server_that_is_too_slow_for_its_probe_gets_two_more_requests_than_periods() {
     }
 
     assert!((60..=62).contains(&requests), "{requests}");
+}
+
+#[test]
+fn probe_result_changes_only_at_its_threshold() {
+    let probe = Timing::default()
+        .with_initial_delay(5 * SECOND)
+        .with_period(2 * SECOND)
+        .with_success_threshold(2);
+    let mut worker = Schedule::new(
+        ProbeType::Readiness,
+        &probe,
+        None,
+        at(12_000),
+        age(10_000, 12_000),
+    );
+    assert_eq!(worker.next, at(15_000));
+
+    let mut reported = String::new();
+    for (run, now) in "-++--+---+-++"
+        .chars()
+        .zip((20_000..).step_by(2000).map(at))
+    {
+        reported.push(match worker.record(&probe, Some(run == '+'), now, now) {
+            Some(true) => '+',
+            Some(false) => '-',
+            None => '.',
+        });
+    }
+    assert_eq!(reported, "..+.....-...+");
+    assert_eq!(worker.next, at(46_000));
 }

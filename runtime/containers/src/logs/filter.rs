@@ -4,25 +4,9 @@
 //! A line consists of partial entries and a final one. It has the time of its first entry. Unlike in
 //! Kubernetes, entries of the other stream wait for its end, so that they do not split it.
 
+use super::LogOptions;
 use bytes::Bytes;
-use k8s_openapi::jiff::Timestamp;
-
-/// The options of `kubectl logs`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LogOptions {
-    /// Whether to stream until the container exits.
-    pub(crate) follow: bool,
-    /// The number of lines from the end to start at.
-    pub(crate) tail: Option<u64>,
-    /// The time of the earliest line to return.
-    pub(crate) since: Option<Timestamp>,
-    /// Whether to prefix each line with its timestamp.
-    pub(crate) timestamps: bool,
-    /// The maximum number of bytes to return.
-    pub(crate) limit: Option<u64>,
-    /// The only stream to return: `stdout` or `stderr`.
-    pub(crate) stream: Option<&'static str>,
-}
+use jiff::Timestamp;
 
 /// The bound on an incomplete entry, and on the text that waits for the end of a line. Runtimes
 /// split their lines at 16 KiB.
@@ -168,13 +152,9 @@ impl LineFilter {
         let is_too_old = self.options.since.is_some_and(|since| {
             let at = std::str::from_utf8(entry.time).ok();
             at.and_then(|at| at.parse::<Timestamp>().ok())
-                .is_some_and(|at| at < since)
+                .is_some_and(|at| at.as_nanosecond() < i128::from(since.0))
         });
-        !is_too_old
-            && self
-                .options
-                .stream
-                .is_none_or(|s| s.as_bytes() == entry.stream)
+        !is_too_old && self.options.stream.is_none_or(|s| s.name() == entry.stream)
     }
 
     /// Appends the waiting text, whose stream then ends the output.
@@ -240,7 +220,7 @@ mod tests {
         let log = "2026-01-01T00:00:01Z stdout P a\n2026-01-01T00:00:03Z stdout F b\n\
                    2026-01-01T00:00:04Z stdout F c\n";
         let options = LogOptions {
-            since: Some("2026-01-01T00:00:02Z".parse().unwrap()),
+            since: Some(luthier_env::WallTime(1_767_225_602_000_000_000)),
             ..LogOptions::default()
         };
         assert_eq!(output(log, options), "2026-01-01T00:00:04Z c\n");

@@ -3,10 +3,7 @@
 //! Source: `pkg/credentialprovider/plugin/config.go`.
 
 use super::keyring::normalized;
-use crate::{
-    error::Result,
-    settings::options::{KubeletOptions, PROVIDER_BIN_DIR_FLAG, PROVIDER_CONFIG_FLAG, invalid},
-};
+use crate::error::{Error, ErrorKind, Result};
 use luthier_apimachinery::name::qualified;
 use serde::Deserialize;
 use std::{
@@ -82,12 +79,8 @@ pub(super) enum CacheType {
 }
 
 /// Reads the providers of a file, or of the files in a directory.
-pub(super) fn load(options: &KubeletOptions) -> Result<Vec<ProviderConfig>> {
-    let Some((path, bin_dir)) = options.credential_providers()? else {
-        return Ok(Vec::new());
-    };
-    let fault =
-        |at: &Path, e: io::Error| invalid(PROVIDER_CONFIG_FLAG, format!("{}: {e}", at.display()));
+pub(super) fn load(path: &Path, bin_dir: &Path) -> Result<Vec<ProviderConfig>> {
+    let fault = |at: &Path, e: io::Error| Error::new(ErrorKind::ProviderConfig, at.display(), e);
 
     let mut providers: Vec<ProviderConfig> = Vec::new();
     for file in files(path).map_err(|e| fault(path, e))? {
@@ -100,8 +93,7 @@ pub(super) fn load(options: &KubeletOptions) -> Result<Vec<ProviderConfig>> {
             }
             let provider = entry.validate(bin_dir).map_err(|e| at(&e.to_string()))?;
             check_program(&provider.program).map_err(|e| {
-                let why = format!("{}: {e}", provider.program.display());
-                invalid(PROVIDER_BIN_DIR_FLAG, why)
+                Error::new(ErrorKind::ProviderProgram, provider.program.display(), e)
             })?;
             providers.push(provider);
         }

@@ -2,10 +2,10 @@
 //!
 //! Source: `k8s.io/cri-client/pkg/logs/logs.go`.
 
-use super::{LogOptions, LogThreads, files, filter::LineFilter, tail::Tail};
-use crate::volumes::pod_file::open_regular;
+use super::{LogFile, LogOptions, LogReader, filter::LineFilter, tail::Tail};
 use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
+use luthier_fstree::open_regular;
 use luthier_runtime::MemoryDisk;
 use std::{
     fs::{self, File},
@@ -21,23 +21,18 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// The polling interval of a followed file. Files that are not followed are never polled.
 const FOLLOW_POLL_PERIOD: Duration = Duration::from_millis(100);
 
-/// Returns a container's log as a stream of chunks. With `follow`, the stream ends after `ended`
-/// resolves, which signals that the container has exited.
-///
-/// # Errors
-/// The log does not exist or cannot be opened.
-pub(crate) async fn read(
-    threads: &LogThreads,
-    directory: PathBuf,
-    attempt: u32,
+/// Returns a log on the machine's disk as a stream of chunks.
+pub(super) async fn read(
+    threads: &LogReader,
+    log: LogFile,
     options: LogOptions,
     ended: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + 'static> {
     let (tail, follow) = (options.tail, options.follow);
     let reader = threads
-        .run(move || Reader::open(directory, attempt, tail, follow))
+        .run(move || Reader::open(log, tail, follow))
         .await??;
-    let state = LogStream {
+    let state = StreamState {
         threads: threads.clone(),
         reader: Some(reader),
         filter: LineFilter::new(options),
@@ -51,7 +46,7 @@ pub(crate) async fn read(
 }
 
 /// Returns a log on a runtime's memory disk, like [`read`]. A log that does not exist is empty.
-pub(crate) fn read_memory(
+pub(super) fn read_memory(
     disk: MemoryDisk,
     path: PathBuf,
     options: LogOptions,
@@ -95,8 +90,8 @@ pub(crate) fn read_memory(
 }
 
 /// The state of a log stream.
-struct LogStream {
-    threads: LogThreads,
+struct StreamState {
+    threads: LogReader,
     reader: Option<Reader>,
     filter: LineFilter,
     ended: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -104,7 +99,7 @@ struct LogStream {
     last: bool,
 }
 
-impl LogStream {
+impl StreamState {
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             let mut reader = self.reader.take()?;
@@ -146,16 +141,15 @@ impl LogStream {
 /// A rotation changes the names, also while a slow client reads. So the next file is looked up only
 /// at the end of the open one.
 struct Reader {
-    directory: PathBuf,
-    attempt: u32,
+    log: LogFile,
     file: File,
     /// The last file and the offset in it at which to stop. `None` when following.
     end: Option<(File, u64)>,
 }
 
 impl Reader {
-    fn open(directory: PathBuf, attempt: u32, tail: Option<u64>, follow: bool) -> io::Result<Self> {
-        let mut older = files(&directory, attempt);
+    fn open(log: LogFile, tail: Option<u64>, follow: bool) -> io::Result<Self> {
+        let mut older = log.files();
         let last = open_regular(&older.pop().ok_or(io::ErrorKind::NotFound)?)?;
         let length = last.metadata()?.len();
 
@@ -175,8 +169,7 @@ impl Reader {
             file = open_regular(oldest)?;
         }
         Ok(Self {
-            directory,
-            attempt,
+            log,
             file,
             end: (!follow).then_some((last, length)),
         })
@@ -225,11 +218,11 @@ impl Reader {
 
         let inode = self.file.metadata()?.ino();
         let is_open_file = |path: &PathBuf| fs::metadata(path).is_ok_and(|m| m.ino() == inode);
-        let mut all = files(&self.directory, self.attempt);
+        let mut all = self.log.files();
         let mut position = all.iter().position(is_open_file);
         if position.is_none() {
             // A listing misses a file that is renamed meanwhile.
-            all = files(&self.directory, self.attempt);
+            all = self.log.files();
             position = all.iter().position(is_open_file);
         }
 
@@ -254,10 +247,15 @@ mod tests {
     async fn all(directory: &Path, options: LogOptions) -> String {
         let env = Env::real();
         let ended = std::future::ready(());
-        let threads = LogThreads::new(&env);
-        let log = read(&threads, directory.to_owned(), 0, options, ended)
-            .await
-            .unwrap();
+        let threads = LogReader::new(&env);
+        let log = read(
+            &threads,
+            LogFile::new(directory.join("0.log")),
+            options,
+            ended,
+        )
+        .await
+        .unwrap();
         let chunks: Vec<Bytes> = log.try_collect().await.unwrap();
         String::from_utf8(chunks.concat()).unwrap()
     }
@@ -291,12 +289,12 @@ mod tests {
             let tail = Some(tail);
             assert_eq!(read(LogOptions { tail, ..options() }).await, lines(from..8));
         }
-        let since = Some("2026-01-01T00:00:06Z".parse().unwrap());
+        let since = Some(luthier_env::WallTime(1_767_225_606_000_000_000));
         assert_eq!(read(LogOptions { since, ..options() }).await, lines(6..8));
         let limit = Some(8);
         assert_eq!(read(LogOptions { limit, ..options() }).await, "line 0\nl");
         let only = LogOptions {
-            stream: Some("stderr"),
+            stream: Some(crate::logs::OutputStream::Stderr),
             timestamps: true,
             tail: Some(1),
             ..options()
@@ -309,7 +307,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let current = dir.path().join("0.log");
         fs::write(&current, line(1) + &line(2)).unwrap();
-        let open = |follow| Reader::open(dir.path().to_owned(), 0, Some(1), follow).unwrap();
+        let open =
+            |follow| Reader::open(LogFile::new(dir.path().join("0.log")), Some(1), follow).unwrap();
         let (mut once, mut follows) = (open(false), open(true));
         fs::write(&current, line(1) + &line(2) + &line(3)).unwrap();
         assert_eq!(once.next_chunk().unwrap(), line(2).as_bytes());
@@ -340,8 +339,13 @@ mod tests {
         };
         let ended = async move { drop(ended.await) };
         let env = Env::real();
-        let threads = LogThreads::new(&env);
-        let log = read(&threads, dir.path().to_owned(), 0, options, ended);
+        let threads = LogReader::new(&env);
+        let log = read(
+            &threads,
+            LogFile::new(dir.path().join("0.log")),
+            options,
+            ended,
+        );
         let mut log = Box::pin(log.await.unwrap());
         assert_eq!(log.next().await.unwrap().unwrap(), "line 1\n");
         #[expect(clippy::disallowed_methods, reason = "rotates a log")]
@@ -365,7 +369,7 @@ mod tests {
         // The link replaces a file after the reader has started.
         fs::remove_file(at("0.log")).unwrap();
         fs::write(at("0.log"), line(3)).unwrap();
-        let mut reader = Reader::open(dir.path().to_owned(), 0, None, true).unwrap();
+        let mut reader = Reader::open(LogFile::new(dir.path().join("0.log")), None, true).unwrap();
         fs::remove_file(at("0.log")).unwrap();
         std::os::unix::fs::symlink(at("elsewhere"), at("0.log")).unwrap();
         assert_eq!(reader.next_chunk().unwrap(), line(2).as_bytes());
@@ -379,7 +383,8 @@ mod tests {
             let at = |name: &str| dir.path().join(name);
             fs::write(at("0.log.1"), line(1)).unwrap();
             fs::write(at("0.log"), line(2)).unwrap();
-            let mut reader = Reader::open(dir.path().to_owned(), 0, None, follow).unwrap();
+            let mut reader =
+                Reader::open(LogFile::new(dir.path().join("0.log")), None, follow).unwrap();
             #[expect(clippy::disallowed_methods, reason = "rotates a log")]
             fs::rename(at("0.log"), at("0.log.2")).unwrap();
             fs::write(at("0.log"), line(3)).unwrap();

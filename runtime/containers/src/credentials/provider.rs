@@ -1,21 +1,17 @@
 //! The kubelet's credential provider plugins (Kubernetes: pkg/credentialprovider/plugin/plugin.go).
 
 use super::{
-    Credential, Fault,
+    Account, Credential, Fault,
     calls::Calls,
     keyring, program,
     provider_config::{self, CacheType, ProviderConfig, TokenAttributes},
 };
-use crate::spec::api_objects::Token;
-use async_trait::async_trait;
-use k8s_openapi::api::core::v1::ServiceAccount;
 use luthier_env::{Env, MonotonicTime, lock};
 use luthier_runtime::{Auth, ImageReference};
 use serde::Deserialize;
 use serde_json::json;
 use std::{
     collections::BTreeMap,
-    error::Error,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -24,17 +20,6 @@ use tokio::process::Command;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of cached responses of one provider. The one that expires first is dropped.
 const MAX_CACHED_RESPONSES: usize = 1024;
-
-/// The service account of a pod, for providers with `tokenAttributes`.
-#[async_trait]
-pub(crate) trait PodAccount: Sync {
-    fn pod_uid(&self) -> &str;
-
-    async fn get(&self) -> kube::Result<ServiceAccount>;
-
-    /// Requests a token that is bound to the pod.
-    async fn token(&self, audience: &str) -> Result<Token, Box<dyn Error + Send + Sync>>;
-}
 
 /// Credentials, each with the pattern of the images that it is for.
 type Entries = Vec<(String, Credential)>;
@@ -48,7 +33,7 @@ pub(super) struct Provider {
 
 /// A service account on whose behalf the provider is asked.
 struct Holder<'a> {
-    account: &'a dyn PodAccount,
+    account: &'a dyn Account,
     attributes: &'a TokenAttributes,
     annotations: BTreeMap<String, String>,
     /// Equal for the pods that may share a response.
@@ -89,7 +74,7 @@ impl Provider {
         &self,
         env: &Env,
         image: &ImageReference,
-        account: Option<&dyn PodAccount>,
+        account: Option<&dyn Account>,
     ) -> Result<Entries, Fault> {
         let config = &self.config;
         if !(config.match_images.iter()).any(|pattern| keyring::matches(pattern, image)) {
@@ -216,14 +201,13 @@ impl Provider {
 impl<'a> Holder<'a> {
     /// Returns `None` if the account lacks a required annotation, which is how it opts in.
     async fn of(
-        account: &'a dyn PodAccount,
+        account: &'a dyn Account,
         attributes: &'a TokenAttributes,
     ) -> Result<Option<Self>, Fault> {
         let found = account.get().await;
         let found = found.map_err(|e| Fault::new("got no service account", e))?;
-        let meta = found.metadata;
 
-        let mut annotations = meta.annotations.unwrap_or_default();
+        let mut annotations = found.annotations;
         let required = attributes
             .required_annotations
             .as_deref()
@@ -237,8 +221,8 @@ impl<'a> Holder<'a> {
         }
         annotations.retain(|key, _| required.contains(key) || optional.contains(key));
 
-        let pod = (attributes.cache_type == CacheType::Token).then(|| account.pod_uid());
-        let key = json!([meta.namespace, meta.name, meta.uid, annotations, pod]).to_string();
+        let pod = (attributes.cache_type == CacheType::Token).then(|| account.requester_id());
+        let key = json!([found.id, annotations, pod]).to_string();
         Ok(Some(Self {
             account,
             attributes,
