@@ -37,6 +37,7 @@
 //! | `driver` | the driver cannot list its runs. The agent then gets no new work. | unhealthy |
 //! | `run` | a run cannot be started, stopped or reported | advisory |
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
+//! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `accept` | a server cannot accept connections | advisory |
 //!
 //! # Bounds
@@ -56,6 +57,7 @@
 //! | A driver's `start` or `stop`; its `list` | 10 min; 1 min | It is dropped, and retried within 30 s |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
+//! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
 //! | The store | 2 GiB | Writes fail |
 
 mod agent;
@@ -82,7 +84,7 @@ pub use agent::Agent;
 pub use agent::AgentNetwork;
 pub use authority::Role;
 pub use client::{AgentStatus, Client};
-pub use containers::{ContainerSpec, Containers};
+pub use containers::{ContainerSpec, Containers, LogSettings};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};
 pub use machine::Machine;

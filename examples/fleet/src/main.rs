@@ -1,5 +1,6 @@
 //! An orchestrator of containers without Kubernetes. Its tests also run `run` in the simulator.
 
+use luthier_containers::credentials::Credentials;
 use luthier_net::{NetworkPlugin, NodeRanges};
 use luthier_net_linux::{NodeId, PodNetwork, PodNetworkOptions};
 use luthier_orchestrator::fleet::*;
@@ -60,7 +61,14 @@ async fn containers(host: &Machine, dir: &str, args: &[&str]) -> Outcome<Contain
     let network = PodNetwork::open(host.env(), options).await?;
     let ranges = NodeRanges::new(vec![args[4].parse()?]);
     network.configure(&ranges).await?;
-    Ok(Containers::new(runtime).with_network(network))
+
+    // `docker --config DIR/docker login` writes this file.
+    let logins =
+        Credentials::new(host.env()).with_docker_config([format!("{dir}/docker/config.json")]);
+    Ok(Containers::new(runtime)
+        .with_network(network)
+        .with_credentials(logins)
+        .with_logs(host.env(), LogSettings::new(format!("{dir}/logs"))))
 }
 
 fn main() -> Outcome {

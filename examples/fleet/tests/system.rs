@@ -4,6 +4,8 @@
 #[path = "../src/main.rs"]
 #[allow(dead_code, reason = "the test needs only the type of the work")]
 mod example;
+#[path = "system/running.rs"]
+mod running;
 
 use example::Job;
 use luthier_env::Env;
@@ -61,6 +63,17 @@ impl Lab {
         self.directory.path().join(host.to_string())
     }
 
+    /// Returns the name of an agent. It also names a cgroup, so no other test may have it.
+    fn name_of(&self, host: usize) -> String {
+        let unique = self.directory.path().file_name().unwrap().to_string_lossy();
+        format!("{}-{host}", unique.trim_start_matches('.').to_lowercase())
+    }
+
+    fn host_of(&self, work: &Work<Job>) -> usize {
+        let is_bound = |host: &usize| work.agent == Some(self.name_of(*host));
+        AGENT_HOSTS.into_iter().find(is_bound).unwrap()
+    }
+
     fn command(&self, host: usize, args: &[&str]) -> Command {
         let mut command = self.network.command(host);
         command.arg(env!("CARGO_BIN_EXE_luthier-example-fleet"));
@@ -95,7 +108,7 @@ impl Lab {
         };
         let address = SocketAddr::new(addresses[0], 80);
         let connect = || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok();
-        self.network.within(host_of(work), connect).unwrap()
+        self.network.within(self.host_of(work), connect).unwrap()
     }
 }
 
@@ -104,7 +117,8 @@ impl Drop for Lab {
         let mut failures = Vec::new();
         for host in AGENT_HOSTS {
             let directory = self.directory(host);
-            let process = ProcessOptions::new(directory.join(format!("run-{}", name_of(host))));
+            let process =
+                ProcessOptions::new(directory.join(format!("run-{}", self.name_of(host))));
             let options = luthier_runtime_oci::Options::new(directory.join("images"), process);
             let purge = luthier_runtime_oci::purge(&self.env, &options);
             failures.extend(self.runtime.block_on(purge).err());
@@ -118,16 +132,6 @@ impl Drop for Lab {
 
 fn address_of(host: usize) -> String {
     format!("{}:7000", Network::address(host))
-}
-
-/// Returns the name of an agent. It also names a cgroup, so it is unique on the machine.
-fn name_of(host: usize) -> String {
-    format!("agent-{}-{host}", std::process::id())
-}
-
-fn host_of(work: &Work<Job>) -> usize {
-    let is_bound = |host: &usize| work.agent == Some(name_of(*host));
-    AGENT_HOSTS.into_iter().find(is_bound).unwrap()
 }
 
 #[test]
@@ -152,7 +156,7 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
     // Agents and the client are given only the first server, which leads.
     let start_agent = |host: usize| {
         let range = format!("10.88.{host}.0/24");
-        let args = ["agent", &first, agent_token, &name_of(host), &range];
+        let args = ["agent", &first, agent_token, &lab.name_of(host), &range];
         lab.start(host, &args, "")
     };
     let mut agents = Vec::from(AGENT_HOSTS.map(start_agent));
@@ -177,7 +181,7 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
 
     let leader = lab.wait("a leader", async || client.leader().await.ok()?);
     let leader = (0..3).find(|host| address_of(*host) == leader).unwrap();
-    let lost = host_of(&before);
+    let lost = lab.host_of(&before);
     for mut daemon in [servers.remove(leader), agents.remove(lost - AGENT_HOSTS[0])] {
         daemon.signal("KILL");
         daemon.wait();
@@ -185,7 +189,7 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
 
     // The container has outlived its agent, and the status shows that it may have.
     let moved = serving("web", &|work| work.agent != before.agent);
-    assert!(moved.runs > before.runs && moved.unconfirmed.contains(&name_of(lost)));
+    assert!(moved.runs > before.runs && moved.unconfirmed.contains(&lab.name_of(lost)));
     assert!(lab.serves(&before));
     create(&address_of((leader + 1) % 3), "later");
     serving("later", &|_| true);

@@ -24,14 +24,36 @@ impl Registry {
     /// # Errors
     /// Fails if docker-registry is not installed or does not start.
     pub fn start(directory: &Path, address: SocketAddr) -> Outcome<Self> {
+        Self::serve(directory, address, None)
+    }
+
+    /// Starts a registry that admits only the user `u` with the password `secret`. Its images are
+    /// those that were pushed to an earlier registry in `directory`.
+    ///
+    /// # Errors
+    /// Those of [`start`](Self::start).
+    pub fn start_private(directory: &Path, address: SocketAddr) -> Outcome<Self> {
+        let users = directory.join("htpasswd");
+        fs::write(
+            &users,
+            "u:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\n",
+        )?;
+        let auth = json!({ "htpasswd": { "realm": "test", "path": users } });
+        Self::serve(directory, address, Some(auth))
+    }
+
+    fn serve(directory: &Path, address: SocketAddr, auth: Option<Value>) -> Outcome<Self> {
         let program = find_program("docker-registry").ok_or("docker-registry is not installed")?;
         fs::create_dir_all(directory)?;
-        let config = json!({
+        let mut config = json!({
             "version": "0.1",
             "log": { "accesslog": { "disabled": true } },
             "storage": { "filesystem": { "rootdirectory": directory.join("storage") } },
             "http": { "addr": address },
         });
+        if let Some(auth) = auth {
+            config["auth"] = auth;
+        }
         let file = directory.join("config.json");
         fs::write(&file, config.to_string())?;
         let mut command = Command::new(program);

@@ -11,7 +11,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier", "busybox docker-registry ip nft"),
     ("luthier-assembly", ""),
     ("luthier-bench", "busybox ip nft"),
-    ("luthier-example-fleet", "busybox ip nft"),
+    ("luthier-example-fleet", "busybox docker-registry ip nft"),
     ("luthier-example-fleet-network", "busybox ip nft"),
     ("luthier-example-sites", "nft nginx"),
     ("luthier-fstree", ""),

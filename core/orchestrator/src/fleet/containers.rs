@@ -1,16 +1,29 @@
 //! The driver that runs each work as one container in a sandbox of its own.
 
+mod images;
+mod logs;
+mod probes;
+mod verdicts;
+
+pub use logs::LogSettings;
+
 use super::{
     driver::{Driver, DriverError},
     work::State,
 };
 use async_trait::async_trait;
-use luthier_env::lock;
+use logs::Logs;
+use luthier_containers::{
+    credentials::Credentials,
+    probes::{Probe, ProbeType},
+};
+use luthier_env::{Task, lock};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, Protocol};
 use luthier_runtime::{
-    ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, PortMapping, PullRequest,
+    Auth, ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, PortMapping,
     SandboxConfig, SandboxNetwork,
 };
+use probes::Probes;
 use std::{
     collections::BTreeMap,
     net::IpAddr,
@@ -36,17 +49,31 @@ pub trait ContainerSpec: Send + Sync + 'static {
     fn sandbox(&self, sandbox: SandboxConfig) -> SandboxConfig {
         sandbox
     }
+
+    /// Returns the work's own login to its image's registry, which is tried before the
+    /// [agent's](Containers::with_credentials). Every client can read a secret that is in a spec.
+    fn pull_auth(&self) -> Option<Auth> {
+        None
+    }
+
+    /// Returns the container's probe of this type. A driver refuses to start work with a probe,
+    /// unless it [runs probes](Containers::with_probes).
+    fn probe(&self, probe_type: ProbeType) -> Option<Probe> {
+        let _ = probe_type;
+        None
+    }
 }
 
 /// The [`Driver`] for any [`ContainerRuntime`], with an optional [`NetworkPlugin`].
 ///
 /// It pulls an image that is missing, and gives a container 10 s to stop. It adopts the containers
-/// of an earlier agent process if the runtime does.
+/// of an earlier agent process if the runtime does. Clones share their runs, so the agent's program
+/// can keep one to [read logs](Self::read_log) and [readiness](Self::is_ready).
 ///
 /// # Assumptions
 /// The network plugin has its address ranges, and serves this driver alone. Routes between agents
 /// are up to the plugin.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Containers {
     runtime: Arc<dyn ContainerRuntime>,
     network: Option<Arc<dyn NetworkPlugin>>,
@@ -54,8 +81,21 @@ pub struct Containers {
     #[cfg(feature = "network")]
     names: Option<super::AgentNetwork>,
     /// The addresses of the runs whose start this value has completed.
-    started: Mutex<BTreeMap<String, Vec<IpAddr>>>,
-    collected: OnceCell<()>,
+    started: Arc<Mutex<BTreeMap<String, Vec<IpAddr>>>>,
+    collected: Arc<OnceCell<()>>,
+    credentials: Option<Arc<Credentials>>,
+    logs: Option<Arc<Logs>>,
+    probes: Option<Arc<Probes>>,
+}
+
+/// A task that ends with its owner.
+#[derive(Debug)]
+struct OwnedTask(Task<()>);
+
+impl Drop for OwnedTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 impl Containers {
@@ -66,8 +106,11 @@ impl Containers {
             network: None,
             #[cfg(feature = "network")]
             names: None,
-            started: Mutex::default(),
-            collected: OnceCell::new(),
+            started: Arc::default(),
+            collected: Arc::default(),
+            credentials: None,
+            logs: None,
+            probes: None,
         }
     }
 
@@ -84,17 +127,6 @@ impl Containers {
     pub fn with_fleet_network(mut self, network: &super::AgentNetwork) -> Self {
         self.names = Some(network.clone());
         self.with_network(network.clone())
-    }
-
-    /// Returns the ID of the image, or an empty one if the runtime has no image service.
-    async fn pull(&self, handler: &str, image: &str) -> Result<String, DriverError> {
-        let Some(images) = self.runtime.handler(handler).and_then(|h| h.images) else {
-            return Ok(String::new());
-        };
-        match images.status(image).await? {
-            Some(present) if !present.needs_credentials => Ok(present.id),
-            _ => Ok(images.pull(&PullRequest::new(image)).await?),
-        }
     }
 
     /// Returns the addresses of a sandbox, and first attaches it if the runtime has not.
@@ -123,6 +155,9 @@ impl Containers {
     /// Removes what a reboot has left, so that its runs count as vanished. It runs before any start.
     async fn collect_garbage(&self) -> Result<(), DriverError> {
         let collect = || async {
+            if let Some(probes) = &self.probes {
+                probes.verdicts.load(&self.runtime.views().await?).await?;
+            }
             for pod in self.runtime.views().await? {
                 let mut exits = pod.containers.iter().filter_map(|c| c.state.exit());
                 if is_own(&pod) && exits.any(|exit| exit.reason == UNKNOWN_EXIT_REASON) {
@@ -142,6 +177,9 @@ impl Containers {
 
     /// Stops a run's container, and removes its attachment and its sandbox.
     async fn remove(&self, id: &str) -> Result<(), DriverError> {
+        if let Some(probes) = &self.probes {
+            probes.stop(id);
+        }
         let pod = self.runtime.view(id).await?;
         for container in &pod.containers {
             self.runtime.stop(&container.id, STOP_GRACE).await?;
@@ -161,12 +199,18 @@ impl Containers {
             self.runtime.remove_sandbox(&sandbox.id).await?;
         }
         lock(&self.started).remove(id);
+        if let Some(probes) = &self.probes {
+            probes.forget(id).await;
+        }
+        if let Some(logs) = &self.logs {
+            logs.remove_if_empty(id).await;
+        }
         Ok(())
     }
 
     fn state_of(&self, pod: &PodStatus) -> State {
         if let Some(exit) = pod.containers.first().and_then(|c| c.state.exit()) {
-            return State::Exited(exit.code);
+            return State::Exited(self.exit_code(&pod.pod_uid, exit.code));
         }
         // An adopted container counts as starting, because repeating the start finds its addresses.
         let addresses = lock(&self.started).get(&pod.pod_uid).cloned();
@@ -189,24 +233,37 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         }
 
         let mut container = spec.container();
+        let probes = self.probes_of(spec, &config.runtime_handler)?;
+        if let Some(logs) = &self.logs {
+            logs.configure(&mut config, &mut container)?;
+        }
+
         let pod = self.runtime.view(id).await?;
         if pod.containers.is_empty() {
-            if pod.sandbox().is_some_and(|sandbox| !sandbox.ready) {
+            // An earlier agent process may have made the sandbox without the log directory.
+            if pod
+                .sandbox()
+                .is_some_and(|sandbox| !sandbox.ready || logs::has_moved(sandbox, &config))
+            {
                 // Nothing has run in it, so the run can begin again.
                 self.remove(id).await?;
             }
             if container.image_id.is_empty() {
-                container.image_id = self.pull(&config.runtime_handler, &container.image).await?;
+                container.image_id = self
+                    .pull(&config.runtime_handler, &container.image, spec.pull_auth())
+                    .await?;
             }
         }
 
         let sandbox = self.runtime.create_sandbox(&config).await?;
         let addresses = self.attach(&config, &sandbox.network).await?;
+        let probes = probes.at(&sandbox, &addresses)?;
         let container = match pod.containers.first() {
             Some(existing) => existing.id.clone(),
             None => self.runtime.create(&sandbox.id, &container).await?,
         };
         self.runtime.start(&container).await?;
+        self.start_probes(id, sandbox, container, probes).await?;
         lock(&self.started).insert(id.to_owned(), addresses);
         Ok(())
     }

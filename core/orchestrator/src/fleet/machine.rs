@@ -24,7 +24,7 @@ impl Machine {
     /// Returns this machine. It needs a tokio runtime with I/O.
     ///
     /// A server keeps its state in the folders `server` and `store` of `directory`, and an agent in
-    /// `agent`. They are created when needed. A client stores nothing.
+    /// `agent` and `probes`. They are created when needed. A client stores nothing.
     pub fn real(env: &Env, directory: impl Into<PathBuf>) -> Self {
         let platform = Real {
             env: env.clone(),

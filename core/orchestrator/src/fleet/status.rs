@@ -104,6 +104,18 @@ impl Observation {
     }
 }
 
+impl<W> Work<W> {
+    /// Returns the ID that its latest run has in the agent's driver, or `None` before the first.
+    pub fn run_id(&self) -> Option<String> {
+        let id = RunId {
+            name: &self.name,
+            uid: self.uid,
+            run: self.runs,
+        };
+        (self.runs > 0).then(|| id.to_string())
+    }
+}
+
 impl<W: Spec> Entry<W> {
     /// Returns the number of the run that `agent` should have.
     pub(super) fn wanted_run(&self, agent: &str) -> Option<u64> {

@@ -1,0 +1,312 @@
+//! The probes of runs: one task for each container that has any.
+
+use super::{
+    ContainerSpec, Containers, DriverError, OwnedTask, STOP_GRACE,
+    verdicts::{Verdict, Verdicts},
+};
+use crate::fleet::machine::Machine;
+use luthier_containers::probes::{Origin, Outcome, Probe, ProbeType, Prober};
+use luthier_env::{Env, Impact, WallTime, error_chain, lock};
+use luthier_runtime::{ContainerId, ContainerRuntime, Sandbox, SandboxNetwork, State};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The exit code of a container that a probe has ended, if its own would mean success.
+const FAILED_PROBE_EXIT_CODE: i32 = 137;
+const STOP_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The probed runs of a driver, by ID.
+#[derive(Debug)]
+pub(super) struct Probes {
+    env: Env,
+    pub(super) verdicts: Arc<Verdicts>,
+    runs: Mutex<BTreeMap<String, (Arc<ProbedRun>, OwnedTask)>>,
+}
+
+/// The probes of one work, and the address that they connect to.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    probes: BTreeMap<ProbeType, Probe>,
+    address: Option<IpAddr>,
+}
+
+#[derive(Debug)]
+struct ProbedRun {
+    env: Env,
+    runtime: Arc<dyn ContainerRuntime>,
+    id: String,
+    sandbox: Sandbox,
+    container: ContainerId,
+    started: WallTime,
+    plan: Plan,
+    verdicts: Arc<Verdicts>,
+    health: Mutex<Health>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Health {
+    Unready,
+    Ready,
+    /// The run is being removed, or has failed a probe.
+    Stopping,
+}
+
+impl Containers {
+    /// Runs the [probes](ContainerSpec::probe) of work, on the agent's `machine`.
+    ///
+    /// A container that fails its startup or liveness probe is stopped, and the cause is logged.
+    /// Its run exits with the container's code, or with 137 in place of 0.
+    ///
+    /// That failure, and the success of a startup probe, are recorded in the machine's directory. A
+    /// restarted agent resumes the probes once a server has sent it the spec.
+    #[must_use]
+    pub fn with_probes(mut self, machine: &Machine) -> Self {
+        self.probes = Some(Arc::new(Probes {
+            env: machine.env.clone(),
+            verdicts: Arc::new(Verdicts::new(machine)),
+            runs: Mutex::default(),
+        }));
+        self
+    }
+
+    /// Returns whether the run [`id`](crate::fleet::Work::run_id) is running on this agent, and
+    /// passes the probes that it has.
+    ///
+    /// # Errors
+    /// The runtime cannot be read.
+    pub async fn is_ready(&self, id: &str) -> Result<bool, DriverError> {
+        let pod = self.runtime.view(id).await?;
+        let is_started = lock(&self.started).contains_key(id);
+        let is_running = pod.containers.iter().any(|c| c.state.is_running());
+        Ok(is_started && is_running && matches!(self.health(id), None | Some(Health::Ready)))
+    }
+
+    /// Returns the exit code to report for a run whose container has exited with `code`.
+    pub(super) fn exit_code(&self, id: &str, code: i32) -> i32 {
+        if code == 0
+            && self
+                .probes
+                .as_ref()
+                .is_some_and(|probes| probes.verdicts.has(id, Verdict::Failed))
+        {
+            FAILED_PROBE_EXIT_CODE
+        } else {
+            code
+        }
+    }
+
+    /// Returns the probes of a work, or an error if one of them would never run.
+    pub(super) fn probes_of(
+        &self,
+        spec: &impl ContainerSpec,
+        handler: &str,
+    ) -> Result<Plan, DriverError> {
+        let mut plan = Plan::default();
+        for probe_type in ProbeType::ALL {
+            let Some(probe) = spec.probe(probe_type) else {
+                continue;
+            };
+            if self.probes.is_none() {
+                return Err("the work has a probe; call Containers::with_probes".into());
+            }
+            if let Some(handler) = self.runtime.handler(handler)
+                && let Err(error) = probe.check.validate(handler.capabilities)
+            {
+                return Err(format!("{probe_type} probe: {}", error_chain(&error)).into());
+            }
+            let successes = probe.timing.success_threshold;
+            if successes == 0 || probe.timing.failure_threshold == 0 {
+                return Err(
+                    format!("{probe_type} probe: its thresholds must be at least 1").into(),
+                );
+            }
+            if successes > 1 && probe_type != ProbeType::Readiness {
+                return Err(format!("{probe_type} probe: its success threshold must be 1").into());
+            }
+            plan.probes.insert(probe_type, probe);
+        }
+        Ok(plan)
+    }
+
+    /// Starts the probes of a running container, unless they run already.
+    pub(super) async fn start_probes(
+        &self,
+        id: &str,
+        sandbox: Sandbox,
+        container: ContainerId,
+        plan: Plan,
+    ) -> Result<(), DriverError> {
+        let Some(probes) = self.probes.as_ref().filter(|_| !plan.probes.is_empty()) else {
+            return Ok(());
+        };
+        let pod = self.runtime.view(id).await?;
+        let started = match pod.by_id(&container).map(|c| &c.state) {
+            Some(State::Running { started }) => *started,
+            _ => probes.env.wall(),
+        };
+
+        let run = Arc::new(ProbedRun {
+            env: probes.env.clone(),
+            runtime: self.runtime.clone(),
+            id: id.to_owned(),
+            sandbox,
+            container,
+            started,
+            plan,
+            verdicts: probes.verdicts.clone(),
+            health: Mutex::new(Health::Unready),
+        });
+        lock(&probes.runs).entry(id.to_owned()).or_insert_with(|| {
+            let task = probes
+                .env
+                .spawn(format!("probes of {id}"), run.clone().supervise());
+            (run, OwnedTask(task))
+        });
+        Ok(())
+    }
+
+    fn health(&self, id: &str) -> Option<Health> {
+        let runs = lock(&self.probes.as_ref()?.runs);
+        runs.get(id).map(|(run, _)| *lock(&run.health))
+    }
+}
+
+impl Probes {
+    /// Ends the probes of a run that is being removed.
+    pub(super) fn stop(&self, id: &str) {
+        if let Some((run, task)) = lock(&self.runs).get(id) {
+            task.0.abort();
+            run.set_health(Health::Stopping);
+        }
+    }
+
+    pub(super) async fn forget(&self, id: &str) {
+        lock(&self.runs).remove(id);
+        self.verdicts.forget(id).await;
+    }
+}
+
+impl Plan {
+    /// Directs the network checks to a sandbox with these addresses.
+    pub(super) fn at(
+        mut self,
+        sandbox: &Sandbox,
+        addresses: &[IpAddr],
+    ) -> Result<Self, DriverError> {
+        self.address = match sandbox.network {
+            SandboxNetwork::Host => Some(Ipv4Addr::LOCALHOST.into()),
+            _ => addresses.first().copied(),
+        };
+        if self.address.is_none() && !self.probes.values().all(|probe| probe.check.is_command()) {
+            return Err("the work has a network probe, but its sandbox has no address".into());
+        }
+        Ok(self)
+    }
+}
+
+impl ProbedRun {
+    /// Runs the probes until one fails for good, and then stops the container.
+    async fn supervise(self: Arc<Self>) {
+        // An earlier agent process may have ended between the verdict and the stop.
+        if !self.verdicts.has(&self.id, Verdict::Failed) {
+            let Err((probe_type, outcome)) = self.probe_all().await else {
+                return;
+            };
+            tracing::warn!(run = self.id, %probe_type, ?outcome, "a run has failed its probe");
+        }
+        self.set_health(Health::Stopping);
+
+        let check = self.env.check("probe", &self.id, Impact::Advisory);
+        loop {
+            let stop = self.stop_container();
+            match self.env.timeout(STOP_CALL_TIMEOUT, stop).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => check.failed(error_chain(&error)),
+                Err(_) => check.failed("the runtime does not respond to the container's stop"),
+            }
+            self.env.sleep(STOP_RETRY_DELAY).await;
+        }
+    }
+
+    async fn probe_all(&self) -> Result<(), (ProbeType, Outcome)> {
+        if self.plan.probes.contains_key(&ProbeType::Startup)
+            && !self.verdicts.has(&self.id, Verdict::Started)
+        {
+            self.probe(ProbeType::Startup).await?;
+            self.verdicts.record(&self.id, Verdict::Started).await;
+        }
+        if !self.plan.probes.contains_key(&ProbeType::Readiness) {
+            self.set_health(Health::Ready);
+        }
+        let liveness = self.probe(ProbeType::Liveness);
+        let readiness = self.probe(ProbeType::Readiness);
+        futures::future::try_join(liveness, readiness)
+            .await
+            .map(drop)
+    }
+
+    /// Runs one probe until its verdict is final. One that the work lacks passes at once.
+    async fn probe(&self, probe_type: ProbeType) -> Result<(), (ProbeType, Outcome)> {
+        let Some(Probe { check, timing, .. }) = self.plan.probes.get(&probe_type) else {
+            return Ok(());
+        };
+        let runtime = &*self.runtime;
+        let origin = self
+            .plan
+            .address
+            .map(|ip| Origin::new(&self.env, runtime, self.sandbox.clone(), ip));
+        let startup = self
+            .plan
+            .probes
+            .get(&ProbeType::Startup)
+            .map(|probe| probe.timing);
+        let mut prober = Prober::new(&self.env, probe_type, *timing, startup, self.started)
+            .with_command(check.is_command());
+        let can_run = self.env.check(
+            "probe",
+            format!("{probe_type} probe of {}", self.id),
+            Impact::Advisory,
+        );
+
+        loop {
+            prober.due().await;
+            let once = |limit| check.run(runtime, &self.container, origin.as_ref(), limit);
+            let report = prober.run(runtime, once).await;
+            match report.outcome.result() {
+                Some(_) => can_run.passed(),
+                None => can_run.failed("the runtime cannot run it"),
+            }
+
+            match (probe_type, report.verdict) {
+                (_, None) | (ProbeType::Liveness, Some(true)) => {}
+                (ProbeType::Readiness, Some(true)) => self.set_health(Health::Ready),
+                (ProbeType::Readiness, Some(false)) => self.set_health(Health::Unready),
+                (ProbeType::Startup, Some(true)) => return Ok(()),
+                (_, Some(false)) => return Err((probe_type, report.outcome)),
+            }
+        }
+    }
+
+    async fn stop_container(&self) -> luthier_runtime::Result<()> {
+        // A container that has exited by itself fails its probes too, and keeps its exit code.
+        let pod = self.runtime.view(&self.id).await?;
+        if !pod.containers.iter().any(|c| c.state.is_running()) {
+            return Ok(());
+        }
+        self.verdicts.record(&self.id, Verdict::Failed).await;
+        self.runtime.stop(&self.container, STOP_GRACE).await
+    }
+
+    /// Changes the health, unless the run is ending.
+    fn set_health(&self, new: Health) {
+        let mut health = lock(&self.health);
+        if matches!(*health, Health::Ready | Health::Unready) {
+            *health = new;
+        }
+    }
+}
