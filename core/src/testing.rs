@@ -1,7 +1,7 @@
 //! Contract tests for implementations of [`ControlLoop`].
 //!
-//! Implement a [`Fixture`] that sets up work for your loop, and pass it to [`verify`] under paused
-//! tokio time:
+//! Implement a [`Fixture`] that sets up work for your loop, and pass it to [`verify_strict`] under
+//! paused tokio time:
 //!
 //! ```
 //! use luthier_core::{Cache, ControlLoop, Ctx, MemoryCache, Next, Sources, testing};
@@ -59,9 +59,11 @@
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_time()
 //! #     .start_paused(true).build().unwrap().block_on(async {
-//! testing::verify(&Words::default()).await.assert_passed();
+//! testing::verify_strict(&Words::default()).await.assert_passed();
 //! # });
 //! ```
+
+mod strict;
 
 use crate::{ControlLoop, Ctx, Next, Options, Retry, Runner, Sources};
 use async_trait::async_trait;
@@ -84,6 +86,7 @@ use tokio::sync::mpsc;
 
 #[allow(deprecated)]
 pub use crate::compat::testing::{Clause, Outcome, clauses};
+pub use strict::strict_test_cases;
 
 /// The test environment of one loop. All methods refer to the environment most recently created by
 /// [`open`](Self::open).
@@ -151,11 +154,23 @@ impl fmt::Display for TestResult {
     }
 }
 
-/// Runs all tests of the contract in a simulated [`Env`] and returns the report.
+/// Runs the basic level of the contract in a simulated [`Env`]. Prefer [`verify_strict`].
 ///
 /// Call it under paused tokio time: a failing test waits for ten minutes.
 pub async fn verify<F: Fixture>(fixture: &F) -> Report {
-    let results = run(&Env::simulated(1), fixture).await;
+    verify_cases(test_cases(), fixture).await
+}
+
+/// Runs the strict level of the contract: the basic level, and what a [`Runner`] relies on beyond
+/// it. It gains tests when the runner comes to rely on more.
+///
+/// Call it under paused tokio time.
+pub async fn verify_strict<F: Fixture>(fixture: &F) -> Report {
+    verify_cases(strict_test_cases(), fixture).await
+}
+
+async fn verify_cases<F: Fixture>(cases: Vec<TestCase<F>>, fixture: &F) -> Report {
+    let results = run_cases(cases, &Env::simulated(1), fixture).await;
     let status =
         |result: Result<(), String>| result.map_or_else(Status::Failed, |()| Status::Passed);
     results
@@ -164,7 +179,7 @@ pub async fn verify<F: Fixture>(fixture: &F) -> Report {
         .collect()
 }
 
-/// Returns all tests of the contract.
+/// Returns the tests that [`verify`] runs.
 pub fn test_cases<F: Fixture>() -> Vec<TestCase<F>> {
     vec![
         TestCase {
@@ -192,10 +207,14 @@ pub fn test_cases<F: Fixture>() -> Vec<TestCase<F>> {
     ]
 }
 
-/// Runs all tests of the contract and returns their individual results. See also [`verify`].
+/// Runs the basic level and returns the individual results. See also [`verify`].
 pub async fn run<F: Fixture>(env: &Env, fixture: &F) -> Vec<TestResult> {
+    run_cases(test_cases(), env, fixture).await
+}
+
+async fn run_cases<F: Fixture>(cases: Vec<TestCase<F>>, env: &Env, fixture: &F) -> Vec<TestResult> {
     let mut outcomes = vec![];
-    for case in test_cases() {
+    for case in cases {
         outcomes.push(TestResult {
             name: case.name,
             result: case.check(env, fixture).await,
@@ -255,6 +274,10 @@ fn require_unchanged(before: &str, after: &str) -> Result<(), String> {
 
 /// Maximum time for which a test waits for the loop.
 const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A key pauses for a second after this many reconciles. Paused time would otherwise stand still
+/// under a loop that keeps triggering itself.
+const RECONCILES_PER_PAUSE: u32 = 1000;
 
 /// The number of reconciles of a key, and the error of the last one that completed.
 #[derive(Clone, Debug, Default)]
@@ -376,7 +399,12 @@ impl<L: ControlLoop> ControlLoop for InstrumentedLoop<L> {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &L::Key) -> Result<Next, Self::Error> {
-        let first = !lock(&self.attempt_log).contains_key(key);
+        let times = lock(&self.attempt_log).get(key).map_or(0, |a| a.times);
+        let first = times == 0;
+        if !first && times.is_multiple_of(RECONCILES_PER_PAUSE) {
+            cx.env.sleep(Duration::from_secs(1)).await;
+        }
+
         let mut awaits = self.drop_at.filter(|_| first);
         let mut work = pin!(self.control.reconcile(cx, key));
         let ended = poll_fn(|cx| match (work.as_mut().poll(cx), &mut awaits) {

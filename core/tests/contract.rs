@@ -7,7 +7,7 @@
 use async_trait::async_trait;
 use luthier_core::{
     Cache, ControlLoop, Ctx, MemoryCache, Next, Sources,
-    testing::{self, Fixture, test_cases},
+    testing::{self, Fixture, strict_test_cases},
 };
 use luthier_env::Env;
 use std::{
@@ -23,14 +23,22 @@ enum Fault {
     AlwaysWrites,
     FailsOnMissingKey,
     NotCancelSafe,
+    Nameless,
+    RecordsLaterInput,
+    Spins,
+    FailsWhenDone,
 }
 
-const FAULTS: [Fault; 5] = [
+const FAULTS: [Fault; 9] = [
     Fault::NeverWrites,
     Fault::IgnoresChanges,
     Fault::AlwaysWrites,
     Fault::FailsOnMissingKey,
     Fault::NotCancelSafe,
+    Fault::Nameless,
+    Fault::RecordsLaterInput,
+    Fault::Spins,
+    Fault::FailsWhenDone,
 ];
 
 type Numbers = Arc<MemoryCache<u32, u32>>;
@@ -55,7 +63,10 @@ impl ControlLoop for CopyLoop {
     type Error = NotFound;
 
     fn name(&self) -> &'static str {
-        "copying"
+        match self.fault {
+            Some(Fault::Nameless) => "",
+            _ => "copying",
+        }
     }
 
     fn sources(&self, sources: &mut Sources<u32>) {
@@ -76,12 +87,19 @@ impl ControlLoop for CopyLoop {
         let skip = match self.fault {
             Some(Fault::NeverWrites) => true,
             Some(Fault::AlwaysWrites) => false,
-            Some(Fault::NotCancelSafe) => self.started.get(key) == Some(want.clone()),
+            Some(Fault::Spins) if up_to_date => return Ok(Next::After(Duration::ZERO)),
+            Some(Fault::FailsWhenDone) if up_to_date => return Err(NotFound(*key)),
+            Some(Fault::NotCancelSafe | Fault::RecordsLaterInput) => {
+                self.started.get(key) == Some(want.clone())
+            }
             _ => up_to_date,
         };
         if !skip {
             self.started.put(*key, *want);
-            cx.env.sleep(Duration::from_millis(1)).await;
+            cx.env.sleep(Duration::from_millis(2)).await;
+            if self.fault == Some(Fault::RecordsLaterInput) {
+                self.started.put(*key, *self.want.get(key).unwrap());
+            }
             self.have.put(*key, *want);
             let writes = self.writes.get(key).map_or(0, |n| *n);
             self.writes.put(*key, writes + 1);
@@ -136,7 +154,7 @@ impl Fixture for CopyFixture {
 
 #[tokio::test(start_paused = true)]
 async fn contract_passes_for_correct_loop() {
-    let report = testing::verify(&CopyFixture(None, Mutex::default())).await;
+    let report = testing::verify_strict(&CopyFixture(None, Mutex::default())).await;
     report.assert_passed();
     for (name, _) in report.results() {
         eprintln!("CLAUSE ControlLoop | copying | yes | {name}");
@@ -145,8 +163,8 @@ async fn contract_passes_for_correct_loop() {
 
 #[tokio::test(start_paused = true)]
 async fn contract_detects_each_faulty_loop() {
-    assert_eq!(test_cases::<CopyFixture>().len(), FAULTS.len());
-    for (case, fault) in test_cases().iter().zip(FAULTS) {
+    assert_eq!(strict_test_cases::<CopyFixture>().len(), FAULTS.len());
+    for (case, fault) in strict_test_cases().iter().zip(FAULTS) {
         let fixture = CopyFixture(Some(fault), Mutex::default());
         let caught = case.check(&Env::simulated(1), &fixture).await;
         assert!(

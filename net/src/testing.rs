@@ -1,7 +1,8 @@
 //! Contract tests for implementations of this crate's traits.
 //!
 //! Each trait has a module with a `Fixture`, which creates the implementation under test, and a
-//! `test_cases()` function. Pass both to [`verify`].
+//! `test_cases()` function. Pass both to [`verify`]. A network plugin also has a strict level,
+//! [`attach::verify_strict`].
 //!
 //! ```
 //! use luthier_net::{Ipam, MemoryIpam, testing::{self, ipam}};

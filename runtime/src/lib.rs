@@ -34,7 +34,7 @@
 //! | `process` | [`ProcessRuntime`]: host programs, with a per-pod [`shim`] that outlives the agent |
 //!
 //! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
-//! enable the `testing` feature and call [`testing::verify`]. To change a few operations of an
+//! enable the `testing` feature and call [`testing::verify_strict`]. To change operations of an
 //! existing one, implement [`RuntimeWrapper`], or [`ImageWrapper`] for its images. [`Router`]
 //! combines several runtimes, for RuntimeClasses.
 //!

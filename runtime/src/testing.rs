@@ -1,17 +1,18 @@
 //! Contract tests for implementations of [`ContainerRuntime`].
 //!
-//! Implement [`Fixture`] for your runtime, or use [`ShellFixture`], and pass it to [`verify`]. A
-//! test that needs something the fixture lacks is skipped. Each test is itself shown to fail on a
-//! deliberately faulty runtime.
+//! Implement [`Fixture`] for your runtime, or use [`ShellFixture`], and pass it to
+//! [`verify_strict`]. A test that needs something the fixture lacks is skipped. Each test is itself
+//! shown to fail on a deliberately faulty runtime. [`verify`] runs only the basic level, which is
+//! not enough for the kubelet or a fleet.
 //!
 //! ```
 //! # #[cfg(feature = "simulated")]
 //! # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true)
 //! #     .build().unwrap().block_on(async {
-//! use luthier_runtime::testing::{SimulatedFixture, verify};
+//! use luthier_runtime::testing::{SimulatedFixture, verify_strict};
 //! use std::sync::Arc;
 //!
-//! verify(|| Arc::new(SimulatedFixture::new(1))).await.assert_passed();
+//! verify_strict(|| Arc::new(SimulatedFixture::new(1))).await.assert_passed();
 //! # });
 //! ```
 
@@ -30,6 +31,7 @@ mod resources;
 mod shell;
 #[cfg(feature = "simulated")]
 mod simulated;
+mod strict;
 mod test_cases;
 
 #[allow(deprecated)]
@@ -38,7 +40,7 @@ pub use faulty::{Fault, inject_fault};
 pub use shell::ShellFixture;
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedFixture;
-pub use test_cases::test_cases;
+pub use test_cases::{strict_test_cases, test_cases};
 
 use crate::{ContainerConfig, ContainerId, ContainerRuntime, Error, SandboxConfig, SandboxId};
 use async_trait::async_trait;
@@ -187,25 +189,43 @@ impl TestCase {
     }
 }
 
-/// Runs all contract tests in order and returns a report. Calls `fixture` once per test.
+/// Runs the basic level of the contract, and calls `fixture` once per test. Prefer
+/// [`verify_strict`].
+pub async fn verify(fixture: impl FnMut() -> Arc<dyn Fixture>) -> Report {
+    report(check(fixture).await)
+}
+
+/// Runs the strict level of the contract: the basic level, and what the kubelet and a fleet rely on
+/// beyond it. It gains tests when they come to rely on more. Calls `fixture` once per test.
 ///
 /// See the [module documentation](self) for an example.
-pub async fn verify(fixture: impl FnMut() -> Arc<dyn Fixture>) -> Report {
+pub async fn verify_strict(fixture: impl FnMut() -> Arc<dyn Fixture>) -> Report {
+    report(check_cases(strict_test_cases(), fixture).await)
+}
+
+fn report(results: Vec<(TestCase, TestResult)>) -> Report {
     let status = |result| match result {
         TestResult::Passed => Status::Passed,
         TestResult::Failed(message) => Status::Failed(message),
         TestResult::NotClaimed => Status::Skipped("not supported by the fixture".to_owned()),
     };
-    let results = check(fixture).await.into_iter();
     results
+        .into_iter()
         .map(|(case, result)| (case.name, status(result)))
         .collect()
 }
 
-/// Runs all contract tests like [`verify`], and returns each test with its result.
-pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCase, TestResult)> {
+/// Runs the basic level like [`verify`], and returns each test with its result.
+pub async fn check(fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCase, TestResult)> {
+    check_cases(test_cases(), fixture).await
+}
+
+async fn check_cases(
+    cases: Vec<TestCase>,
+    mut fixture: impl FnMut() -> Arc<dyn Fixture>,
+) -> Vec<(TestCase, TestResult)> {
     let mut results = Vec::new();
-    for case in test_cases() {
+    for case in cases {
         let result = case.check(fixture()).await;
         results.push((case, result));
     }
@@ -214,11 +234,16 @@ pub async fn check(mut fixture: impl FnMut() -> Arc<dyn Fixture>) -> Vec<(TestCa
 
 /// Creates a sandbox for the pod `uid`, with its own log directory if the runtime writes logs.
 async fn sandbox(f: &dyn Fixture, uid: &str) -> std::result::Result<SandboxId, EarlyExit> {
-    let mut config = SandboxConfig::new(uid, 0u32).with_name(uid);
+    let config = sandbox_config(f, uid, 0);
+    Ok(f.runtime().create_sandbox(&config).await?.id)
+}
+
+fn sandbox_config(f: &dyn Fixture, uid: &str, attempt: u32) -> SandboxConfig {
+    let mut config = SandboxConfig::new(uid, attempt).with_name(uid);
     if let Some(logs) = f.logs() {
         config.log_directory = logs.join(uid);
     }
-    Ok(f.runtime().create_sandbox(&config).await?.id)
+    config
 }
 
 /// Starts a container in a new sandbox, and waits until a long-running script is ready.

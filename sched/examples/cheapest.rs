@@ -69,7 +69,7 @@ impl Scheduler for Cheapest {
 }
 
 fn main() {
-    let report = testing::verify(&|| Box::new(Cheapest));
+    let report = testing::verify_strict(&|| Box::new(Cheapest));
     print!("{report}");
     report.assert_passed();
     let mut cluster = Snapshot::default();

@@ -73,7 +73,7 @@
 //!
 //! `examples/cheapest.rs` is a custom scheduler in under a hundred lines. `examples/plugin` adds a
 //! custom filter to the default plugins. With the `testing` feature,
-//! `luthier_sched::testing::verify` runs the contract tests against any [`Scheduler`].
+//! `luthier_sched::testing::verify_strict` runs the contract tests against any [`Scheduler`].
 
 mod activity;
 mod affinity;

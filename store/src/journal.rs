@@ -7,7 +7,10 @@ use crate::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use luthier_env::Env;
-use std::fmt::Debug;
+use std::{
+    fmt::Debug,
+    sync::{Arc, OnceLock},
+};
 use tokio::sync::{mpsc, oneshot};
 
 /// A durable, append-only log of records, such as a file, database table or bucket.
@@ -20,6 +23,15 @@ use tokio::sync::{mpsc, oneshot};
 ///   crash.
 /// - A crash during `append` may leave a prefix of the batch, but no partial record.
 /// - A crash during `replace` leaves either the old or the new records.
+/// - A record is any bytes, and may be several MiB long.
+///
+/// With the feature `testing`, `testing::journal::verify` checks these.
+///
+/// # Errors
+///
+/// After an error or a panic in `append` or `replace` the content is unknown, so the store rejects
+/// all further writes and has [failed](crate::Store::failed). Retry a passing fault, such as a busy
+/// database, inside the journal.
 ///
 /// # Examples
 ///
@@ -94,16 +106,22 @@ pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Resul
     let (state, length) = read(&mut journal).await?;
     let machine = StateMachine::new(state);
     let (queue, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
+    let failure = Arc::new(OnceLock::new());
     let writer = Writer {
         journal,
         machine: machine.clone(),
         length,
+        failure: failure.clone(),
     };
     env.spawn("store journal", writer.run(waiting)).detach();
     Ok(LocalStore::with(
         env,
         machine.clone(),
-        Journaled { queue, machine },
+        Journaled {
+            queue,
+            machine,
+            failure,
+        },
         limits,
     ))
 }
@@ -113,6 +131,8 @@ pub async fn open(env: &Env, mut journal: impl Journal, limits: Limits) -> Resul
 pub struct Journaled {
     queue: mpsc::Sender<QueuedCommand>,
     machine: StateMachine,
+    /// The journal's error, which the writer sets before it closes the queue.
+    failure: Arc<OnceLock<Error>>,
 }
 
 type QueuedCommand = (Command, oneshot::Sender<Result<ApplyResult>>);
@@ -178,6 +198,15 @@ impl Sequencer for Journaled {
         true
     }
 
+    async fn failed(&self) -> Error {
+        self.queue.closed().await;
+        let error = Error::new(ErrorKind::Unavailable, "write").with_subject("to the journal");
+        match self.failure.get() {
+            Some(cause) => error.with_source(cause.clone()),
+            None => error.with_source("its task has panicked or was aborted"),
+        }
+    }
+
     async fn submit(&self, command: Command) -> Result<ApplyResult> {
         if matches!(&command, Command::Txn(t) if !t.writes()) {
             return self.machine.apply(&command); // read-only: nothing to log
@@ -200,6 +229,7 @@ struct Writer<J> {
     journal: J,
     machine: StateMachine,
     length: u64,
+    failure: Arc<OnceLock<Error>>,
 }
 
 impl<J: Journal> Writer<J> {
@@ -242,6 +272,7 @@ impl<J: Journal> Writer<J> {
     /// reopened, so nothing may be appended.
     fn fail(self, batch: Vec<QueuedCommand>, cause: Error) {
         tracing::error!(error = %cause, "the journal failed; the store rejects all further writes");
+        self.failure.get_or_init(|| cause.clone());
         for (_, response) in batch {
             let _ = response.send(Err(
                 Error::new(ErrorKind::Indeterminate, "write").with_source(cause.clone())

@@ -36,7 +36,8 @@
 //!   this for any backend that can append records and read them back. `examples/redb-journal` uses
 //!   it with redb.
 //!
-//! With the `testing` feature, `testing::verify` runs the contract tests against any [`Store`].
+//! With the `testing` feature, `testing::verify_strict` runs the contract tests against any
+//! [`Store`], and `testing::journal::verify` those of a journal.
 //!
 //! The unit tests of the store crates fuzz their decoders. To fuzz each for ten minutes, run
 //! `LUTHIER_FUZZ_SECONDS=600 cargo test -p 'luthier-store*' --lib fuzz`.

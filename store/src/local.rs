@@ -56,6 +56,11 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Waits until no command can succeed any more, and returns the cause. See [`Store::failed`].
+    async fn failed(&self) -> Error {
+        std::future::pending().await
+    }
+
     /// Returns whether commands outlast the process. See [`Store::is_durable`].
     fn is_durable(&self) -> bool {
         false
@@ -434,6 +439,10 @@ impl<S: Sequencer> Store for LocalStore<S> {
         self.0.sequencer.barrier().await?;
         self.0.machine.progress();
         Ok(())
+    }
+
+    async fn failed(&self) -> Error {
+        self.0.sequencer.failed().await
     }
 
     fn quota(&self) -> Option<&dyn Quota> {

@@ -64,6 +64,14 @@ pub trait Store: Debug + Send + Sync + 'static {
     async fn progress(&self) -> Result<()> {
         Err(Error::new(ErrorKind::Unsupported, "progress"))
     }
+    /// Waits until the store has stopped for good, and returns the cause. From then on the future
+    /// is ready at its first poll.
+    ///
+    /// Only opening the store again can help, so its host reports that it is no longer live. An
+    /// outage that may pass, such as a lost quorum, does not count. The default waits for ever.
+    async fn failed(&self) -> Error {
+        std::future::pending().await
+    }
     /// Returns the lease API, if the store supports leases.
     fn leases(&self) -> Option<&dyn Leases> {
         None
@@ -128,6 +136,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         async fn compact(&self, revision: Revision) -> Result<()> { (**self).compact(revision).await }
         async fn status(&self) -> Result<StoreStatus> { (**self).status().await }
         async fn progress(&self) -> Result<()> { (**self).progress().await }
+        async fn failed(&self) -> Error { (**self).failed().await }
         fn leases(&self) -> Option<&dyn Leases> { (**self).leases() }
         fn quota(&self) -> Option<&dyn Quota> { (**self).quota() }
         fn membership(&self) -> Option<&dyn Membership> { (**self).membership() }

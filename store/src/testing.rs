@@ -1,6 +1,6 @@
 //! Contract tests for any implementation of [`Store`].
 //!
-//! Write a [`Fixture`] that opens your store, and pass it to [`verify`]:
+//! Write a [`Fixture`] that opens your store, and pass it to [`verify_strict`]:
 //!
 //! ```
 //! use luthier_env::Env;
@@ -22,16 +22,20 @@
 //!
 //! # let mut builder = tokio::runtime::Builder::new_current_thread();
 //! # builder.enable_time().start_paused(true).build().unwrap().block_on(async {
-//! testing::verify(&Memory(Env::simulated(1))).await.assert_passed();
+//! testing::verify_strict(&Memory(Env::simulated(1))).await.assert_passed();
 //! # });
 //! ```
 //!
 //! A test that needs a feature which the store lacks, such as leases or durability, is reported as
-//! skipped. To run a subset, use [`test_cases`] and [`run_test_case`].
+//! skipped. To run a subset, use [`strict_test_cases`] and [`run_test_case`]. [`verify`] runs only
+//! the basic level, which is not enough for the API server or the orchestrator.
 
 mod durability;
 mod history;
+#[cfg(feature = "journal")]
+pub mod journal;
 mod leases;
+mod strict;
 mod transactions;
 mod updates;
 mod watches;
@@ -45,9 +49,10 @@ use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, future::BoxFuture};
 use luthier_env::contract::{self, Status};
 use std::{
+    any::Any,
     fmt::{self, Debug},
     panic::AssertUnwindSafe,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -61,6 +66,12 @@ pub trait Fixture: Debug + Send + Sync {
     /// `None` if the store is not durable.
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
         None
+    }
+
+    /// Breaks the storage of the most recently opened store, so that its next write stops it for
+    /// good. Returns `false` if the store cannot fail in that way.
+    async fn break_storage(&self) -> bool {
+        false
     }
 
     /// Advances the store's clock by `time`: immediately under paused time, otherwise by sleeping.
@@ -103,17 +114,25 @@ pub type Outcome = std::result::Result<(), NotOffered>;
 pub struct NotOffered(pub &'static str);
 
 macro_rules! table { ($($level:ident in $module:ident: $($name:ident)*;)*) => {
-    /// Returns all contract tests, ordered by level.
-    pub fn test_cases() -> &'static [TestCase] {
-        &[$($(TestCase {
-            name: stringify!($name),
-            level: Level::$level,
-            run: |f| Box::pin($module::$name(f)),
-        }),*),*]
-    }
+    &[$($(TestCase {
+        name: stringify!($name),
+        level: Level::$level,
+        run: |f| Box::pin($module::$name(f)),
+    }),*),*]
 } }
 
-table! {
+/// Returns the tests that [`verify`] runs, ordered by [`Level`].
+pub fn test_cases() -> &'static [TestCase] {
+    BASIC
+}
+
+/// Returns the tests that [`verify_strict`] runs, which begin with [`test_cases`].
+pub fn strict_test_cases() -> &'static [TestCase] {
+    static ALL: LazyLock<Vec<TestCase>> = LazyLock::new(|| [BASIC, STRICT].concat());
+    &ALL
+}
+
+const BASIC: &[TestCase] = table! {
     Transactions in transactions:
         a_key_is_created_once
         a_stale_update_is_refused_and_shows_what_is_there
@@ -157,8 +176,29 @@ table! {
         what_was_acknowledged_survives_a_crash
         revisions_go_on_after_a_crash
         a_watch_goes_on_or_is_refused_after_a_crash
-        a_lease_survives_a_crash;
-}
+        a_lease_survives_a_crash
+        an_old_key_survives_a_long_log_and_a_crash;
+};
+
+const STRICT: &[TestCase] = table! {
+    Transactions in strict:
+        each_operation_has_its_response_in_order
+        a_nested_transaction_reports_its_outcome
+        all_compares_must_hold
+        every_response_has_the_current_revision
+        large_values_and_ranges_are_returned_whole
+        failed_returns_only_after_a_failure;
+    History in strict:
+        pages_of_one_revision_are_complete_and_counted;
+    Watches in strict:
+        reads_and_events_agree_on_every_field
+        a_slow_watch_skips_nothing;
+    Leases in strict:
+        reads_and_events_name_the_lease
+        a_lease_expires_soon_after_its_ttl_and_alone;
+    Durability in strict:
+        a_store_that_survives_a_crash_is_declared_durable;
+};
 
 /// The result of one contract test.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,24 +243,33 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs every contract test against the stores of `fixture` and returns the results.
-///
-/// See the [module documentation](self) for an example.
+/// Runs the basic level of the contract against the stores of `fixture`. Prefer [`verify_strict`].
 pub async fn verify(fixture: &dyn Fixture) -> contract::Report {
-    let results = run(fixture).await.verdicts.into_iter();
-    results
-        .map(|(case, result)| {
-            let status = match result {
-                TestResult::Passed => Status::Passed,
-                TestResult::Skipped(feature) => Status::Skipped(feature.to_owned()),
-                TestResult::Failed(message) => Status::Failed(message),
-            };
-            (case.name, status)
-        })
-        .collect()
+    verify_cases(fixture, test_cases()).await
 }
 
-/// Runs every contract test. Unlike [`verify`], it returns the [`Level`] of each test too.
+/// Runs the strict level of the contract: the basic level, and what the API server and the
+/// orchestrator rely on beyond it. It gains tests when they come to rely on more.
+///
+/// See the [module documentation](self) for an example.
+pub async fn verify_strict(fixture: &dyn Fixture) -> contract::Report {
+    verify_cases(fixture, strict_test_cases()).await
+}
+
+async fn verify_cases(fixture: &dyn Fixture, cases: &[TestCase]) -> contract::Report {
+    let mut results = vec![];
+    for case in cases {
+        let status = match run_test_case(fixture, case).await {
+            TestResult::Passed => Status::Passed,
+            TestResult::Skipped(feature) => Status::Skipped(feature.to_owned()),
+            TestResult::Failed(message) => Status::Failed(message),
+        };
+        results.push((case.name, status));
+    }
+    results.into_iter().collect()
+}
+
+/// Runs the basic level. Unlike [`verify`], it returns the [`Level`] of each test too.
 pub async fn run(fixture: &dyn Fixture) -> Report {
     let mut report = Report::default();
     for case in test_cases() {
@@ -237,12 +286,14 @@ pub async fn run_test_case(fixture: &dyn Fixture, case: &TestCase) -> TestResult
     match AssertUnwindSafe((case.run)(fixture)).catch_unwind().await {
         Ok(Ok(())) => TestResult::Passed,
         Ok(Err(NotOffered(what))) => TestResult::Skipped(what),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            TestResult::Failed(text.unwrap_or("a panic without a message").to_owned())
-        }
+        Err(panic) => TestResult::Failed(message_of(&*panic)),
     }
+}
+
+fn message_of(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("a panic without a message").to_owned()
 }
 
 /// Timeout for any store operation. Generous, so that a loaded machine does not fail a test.

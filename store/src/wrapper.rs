@@ -1,7 +1,7 @@
 //! [`StoreWrapper`], which changes some operations of a store and passes on the rest.
 
 use crate::{
-    Backup, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Store,
+    Backup, Error, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Store,
     StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use async_trait::async_trait;
@@ -79,6 +79,11 @@ pub trait StoreWrapper: Debug + Send + Sync + 'static {
         self.inner().progress().await
     }
 
+    /// See [`Store::failed`].
+    async fn failed(&self) -> Error {
+        self.inner().failed().await
+    }
+
     /// See [`Store::leases`].
     fn leases(&self) -> Option<&dyn Leases> {
         self.inner().leases()
@@ -133,6 +138,9 @@ impl<W: StoreWrapper> Store for WrappedStore<W> {
     }
     async fn progress(&self) -> Result<()> {
         self.0.progress().await
+    }
+    async fn failed(&self) -> Error {
+        self.0.failed().await
     }
     fn leases(&self) -> Option<&dyn Leases> {
         self.0.leases()

@@ -89,6 +89,12 @@ impl ApiServer {
         http::client_with(router, None, certificate, running)
     }
 
+    /// Waits until the store has [failed](Store::failed) for good, and returns the cause. From then
+    /// on the server fails `/livez`.
+    pub async fn failed(&self) -> luthier_store::Error {
+        self.0.server.cx.storage.store.failed().await
+    }
+
     /// Stops the server for all clones and clients: watches end, and every new request gets 503.
     pub fn stop(&self) {
         self.0.server.closing.cancel();

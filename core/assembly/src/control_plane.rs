@@ -18,10 +18,11 @@ mod start;
 
 pub use builder::Builder;
 
+use crate::{Error, ErrorKind};
 use kube::Client;
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{Metrics, ShutdownReport};
-use luthier_env::{Cancel, Env, Task};
+use luthier_env::{Cancel, Env, Task, error_chain};
 use luthier_macros::compiled_once;
 
 /// A running control plane in this process: the API server, the controllers and the scheduler.
@@ -112,6 +113,26 @@ impl ControlPlane {
     /// Returns the metrics of the control loops.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// Waits until the store has [failed](luthier_store::Store::failed) for good, and returns the
+    /// reason: its disk or journal failed, or this server was removed from the cluster. Call
+    /// [`stop`](Self::stop) afterwards.
+    pub async fn failed(&self) -> Error {
+        // A wrapper that implements `Store` itself may not pass on the failure.
+        let own_store = async {
+            #[cfg(feature = "server")]
+            if let Some(raft) = self.served().and_then(|served| served.resources.raft.get()) {
+                return raft.stopped().await;
+            }
+            std::future::pending().await
+        };
+        let cause: luthier_store::Error = luthier_env::select! {
+            cause = own_store => cause,
+            cause = self.api.failed() => cause,
+        };
+        let text = format!("the store has stopped: {}", error_chain(&cause));
+        Error::message(ErrorKind::Store, text).with_op("run")
     }
 
     /// Gracefully stops the control loops and the scheduler.

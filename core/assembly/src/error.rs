@@ -122,7 +122,7 @@ impl Error {
         }
     }
 
-    #[cfg(any(feature = "server", feature = "worker"))]
+    #[cfg(any(feature = "api", feature = "worker"))]
     pub(crate) fn with_op(self, op: &'static str) -> Self {
         Self { op, ..self }
     }

@@ -111,6 +111,10 @@ impl Store for FencedStore {
         self.store.progress().await
     }
 
+    async fn failed(&self) -> Error {
+        self.store.failed().await
+    }
+
     fn leases(&self) -> Option<&dyn Leases> {
         self.store.leases()
     }

@@ -184,9 +184,19 @@ impl ContainerRuntime for FutureRuntime {
         let uid = &config.pod_uid;
         let name = format!("{uid}/{}", config.attempt);
         let id = SandboxId(name.clone());
-        let network = SandboxNetwork::Simulated(name);
-        let status =
+        let network = if config.host_network {
+            SandboxNetwork::Host
+        } else {
+            SandboxNetwork::Simulated(name)
+        };
+
+        // Agents keep their own state in these fields, and read it back from the status.
+        let mut status =
             SandboxStatus::new(id.clone(), config.attempt, network.clone(), self.env.wall());
+        status.namespace.clone_from(&config.namespace);
+        status.name.clone_from(&config.name);
+        status.labels.clone_from(&config.labels);
+        status.annotations.clone_from(&config.annotations);
 
         self.lock()
             .pods
@@ -241,6 +251,8 @@ impl ContainerRuntime for FutureRuntime {
         let mut status =
             ContainerStatus::new(id.clone(), sandbox.clone(), name, config.attempt, now);
         status.image.clone_from(&config.image);
+        status.labels.clone_from(&config.labels);
+        status.annotations.clone_from(&config.annotations);
         self.update_pod(is_ready, |pod| {
             if pod.by_id(&id).is_some() {
                 return None;

@@ -1,6 +1,6 @@
 //! The contract tests of the store, scheduler, network and runtime.
 //!
-//! Each trait crate has a `testing::verify` function. It takes a fixture that creates the
+//! Each trait crate has a `verify_strict` function. It takes a fixture that creates the
 //! implementation under test, and returns a report.
 
 use async_trait::async_trait;
@@ -36,7 +36,7 @@ impl luthier_store::testing::Fixture for StoreFixture {
 #[tokio::test(start_paused = true)]
 async fn simple_store_passes_the_store_contract() {
     let env = Env::simulated(1);
-    let report = luthier_store::testing::verify(&StoreFixture { env }).await;
+    let report = luthier_store::testing::verify_strict(&StoreFixture { env }).await;
     check("Store", &report);
     assert!(
         passed_tests(&report).len() >= 25,
@@ -46,7 +46,7 @@ async fn simple_store_passes_the_store_contract() {
 
 #[test]
 fn least_pods_scheduler_passes_the_scheduler_contract() {
-    let report = luthier_sched::testing::verify(&|| Box::new(LeastPodsScheduler));
+    let report = luthier_sched::testing::verify_strict(&|| Box::new(LeastPodsScheduler));
     check("Scheduler", &report);
 }
 
@@ -63,11 +63,15 @@ impl attach::Fixture for NetworkFixture {
     async fn place(&self, sandbox: &str) -> AttachTarget {
         AttachTarget::Simulated(sandbox.into())
     }
+
+    fn capacity(&self) -> Option<usize> {
+        Some(254)
+    }
 }
 
 #[tokio::test]
 async fn simple_network_passes_the_network_contract() {
-    let report = luthier_net::testing::verify(attach::test_cases(), &NetworkFixture).await;
+    let report = attach::verify_strict(&NetworkFixture).await;
     check("NetworkPlugin", &report);
 }
 
@@ -119,10 +123,10 @@ impl luthier_runtime::testing::Fixture for RuntimeFixture {
 
 #[tokio::test(start_paused = true)]
 async fn future_runtime_passes_the_runtime_contract() {
-    let report = luthier_runtime::testing::verify(|| Arc::new(RuntimeFixture::new())).await;
+    let report = luthier_runtime::testing::verify_strict(|| Arc::new(RuntimeFixture::new())).await;
     check("ContainerRuntime", &report);
     let passed = passed_tests(&report);
-    for case in luthier_runtime::testing::test_cases() {
+    for case in luthier_runtime::testing::strict_test_cases() {
         let is_optional = case.level != "core";
         assert!(
             is_optional || passed.contains(&case.name),

@@ -50,7 +50,7 @@ impl Fixture for RenewalFixture {
 
 #[tokio::test(start_paused = true)]
 async fn renewal_passes_the_control_loop_contract() {
-    let report = testing::verify(&RenewalFixture::default()).await;
+    let report = testing::verify_strict(&RenewalFixture::default()).await;
     report.assert_passed();
     for (name, _) in report.results() {
         eprintln!("CLAUSE ControlLoop | own store | yes | {name}");

@@ -2,8 +2,8 @@
 //!
 //! The database only has to keep a list of records, by implementing [`Journal`].
 //! [`journal::open`](luthier_store::journal::open) adds revisions, transactions, watches and
-//! leases, and returns a store that the API server can use. `tests/contract.rs` runs the full store
-//! contract against it.
+//! leases, and returns a store that the API server can use. `tests/contract.rs` runs the contracts
+//! of both the journal and the store.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! The store contract, run against a store on the redb journal.
+//! The contracts of the redb journal, and of a store on it.
 
 use async_trait::async_trait;
 use luthier_env::{Env, contract::Status};
@@ -10,7 +10,10 @@ use luthier_store::{
 };
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tempfile::TempDir;
@@ -62,30 +65,53 @@ async fn redb_store_passes_the_full_store_contract() {
         dir: tempfile::tempdir().expect("a temporary directory is created"),
         stores: Mutex::default(),
     };
-    let report = testing::verify(&fixture).await;
+    let report = testing::verify_strict(&fixture).await;
     for (name, status) in report.results() {
         assert_eq!(*status, Status::Passed, "{name}");
         eprintln!("CLAUSE Store | redb | yes | {name}");
     }
 }
 
-/// The contract tests write too little to make the store call `replace`.
+#[derive(Debug)]
+struct JournalFixture {
+    env: Env,
+    dir: TempDir,
+    /// The number of journals opened so far, which is the name of the next file.
+    opened: AtomicUsize,
+}
+
+impl JournalFixture {
+    fn file(&self, number: usize) -> PathBuf {
+        self.dir.path().join(number.to_string())
+    }
+}
+
+#[async_trait]
+impl testing::journal::Fixture for JournalFixture {
+    async fn open(&self) -> Box<dyn Journal> {
+        let file = self.file(self.opened.fetch_add(1, Relaxed));
+        Box::new(RedbJournal::open(&self.env, &file).expect("the database opens"))
+    }
+
+    /// Simulates a crash by copying the file before the database is closed.
+    async fn crash_and_reopen(&self, journal: Box<dyn Journal>) -> Box<dyn Journal> {
+        let next = self.opened.load(Relaxed);
+        std::fs::copy(self.file(next - 1), self.file(next)).expect("the database file is copied");
+        drop(journal);
+        self.open().await
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn replace_discards_old_records_and_append_continues_after_it() -> luthier_store::Result<()> {
-    let dir = tempfile::tempdir().expect("a temporary directory is created");
-    let mut journal = RedbJournal::open(&Env::simulated(1), &dir.path().join("db"))?;
-    journal
-        .append(&["a".into(), "b".into(), "c".into()])
-        .await?;
-    journal.replace(&mut ["d".into()].into_iter()).await?;
-    journal.append(&["e".into()]).await?;
-    let mut found = vec![];
-    journal
-        .read(&mut |record| {
-            found.push(record);
-            Ok(())
-        })
-        .await?;
-    assert_eq!(found, ["d", "e"]);
-    Ok(())
+async fn redb_journal_passes_the_journal_contract() {
+    let fixture = JournalFixture {
+        env: Env::simulated(1),
+        dir: tempfile::tempdir().expect("a temporary directory is created"),
+        opened: AtomicUsize::new(0),
+    };
+    let report = testing::journal::verify(&fixture).await;
+    report.assert_passed();
+    for (name, _) in report.results() {
+        eprintln!("CLAUSE Journal | redb | yes | {name}");
+    }
 }

@@ -1,9 +1,19 @@
 //! The contract of [`NetworkPlugin`].
+//!
+//! Pass a [`Fixture`] to [`verify_strict`]. [`test_cases`] has only the basic level, which is not
+//! enough for the kubelet or a fleet.
+
+mod strict;
 
 use super::{Failure, Level, TestCase, TestFuture, ensure};
 use crate::{AttachKey, AttachRequest, AttachTarget, ErrorKind, NetworkPlugin};
 use async_trait::async_trait;
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use luthier_env::contract::Report;
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{Arc, LazyLock},
+};
 
 /// A factory for the plugin under test.
 #[async_trait]
@@ -21,6 +31,12 @@ pub trait Fixture: fmt::Debug + Send + Sync {
     async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
         None
     }
+
+    /// Returns the number of addresses that an opened plugin has, or any larger number. One test
+    /// attaches more sandboxes than that, one at a time. `None` skips it.
+    fn capacity(&self) -> Option<usize> {
+        None
+    }
 }
 
 #[allow(deprecated)]
@@ -28,7 +44,22 @@ pub use crate::compat::testing::attach::clauses;
 
 type Contract = TestCase<dyn Fixture>;
 
-/// Returns the test cases of the contract.
+/// Runs the strict level of the contract: the basic level, and what the kubelet and a fleet rely on
+/// beyond it. It gains tests when they come to rely on more.
+pub async fn verify_strict(fixture: &(dyn Fixture + 'static)) -> Report {
+    super::verify(strict_test_cases(), fixture).await
+}
+
+/// Returns the tests that [`verify_strict`] runs, which begin with [`test_cases`].
+pub fn strict_test_cases() -> &'static [Contract] {
+    static ALL: LazyLock<Vec<Contract>> = LazyLock::new(|| {
+        let all = test_cases().iter().chain(strict::TEST_CASES);
+        all.map(|case| TestCase { ..*case }).collect()
+    });
+    &ALL
+}
+
+/// Returns the test cases of the basic level.
 pub fn test_cases() -> &'static [Contract] {
     const {
         &[

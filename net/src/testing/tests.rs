@@ -22,16 +22,16 @@ type Fault = Option<usize>;
 
 /// Defines a test that runs one trait's contract, first without a fault and then with each fault.
 macro_rules! contract {
-    ($name:ident, $trait:literal, $module:ident, $fixture:expr) => {
+    ($name:ident, $trait:literal, $module:ident::$cases:ident, $fixture:expr) => {
         #[tokio::test]
         async fn $name() {
             let make: fn(Fault) -> Box<dyn $module::Fixture> = |fault| Box::new($fixture(fault));
-            let report = verify($module::test_cases(), &*make(None)).await;
+            let report = verify($module::$cases(), &*make(None)).await;
             for (name, status) in report.results() {
                 assert_eq!(*status, Status::Passed, "{name}");
                 eprintln!("CLAUSE {} | simulated | yes | {name}", $trait);
             }
-            for (n, case) in $module::test_cases().iter().enumerate() {
+            for (n, case) in $module::$cases().iter().enumerate() {
                 let outcome = &run(std::slice::from_ref(case), &*make(Some(n))).await[0];
                 assert!(outcome.is_broken(), "undetected fault: {outcome}");
                 eprintln!("CLAUSE {} | liar | caught | {}", $trait, outcome.name);
@@ -43,31 +43,31 @@ macro_rules! contract {
 contract!(
     ipam_contract_detects_each_fault,
     "Ipam",
-    ipam,
+    ipam::test_cases,
     IpamFixture::new
 );
 contract!(
     plugin_contract_detects_each_fault,
     "NetworkPlugin",
-    attach,
+    attach::strict_test_cases,
     NetworkFixture::new
 );
 contract!(
     overlay_contract_detects_each_fault,
     "Overlay",
-    overlay,
+    overlay::test_cases,
     OverlayFixture::new
 );
 contract!(
     service_contract_detects_each_fault,
     "ServiceDataplane",
-    service,
+    service::test_cases,
     ServiceFixture::new
 );
 contract!(
     policy_contract_detects_each_fault,
     "PolicyDataplane",
-    policy,
+    policy::test_cases,
     PolicyFixture::new
 );
 
@@ -147,6 +147,9 @@ impl attach::Fixture for NetworkFixture {
     async fn place(&self, sandbox: &str) -> AttachTarget {
         AttachTarget::Simulated(sandbox.into())
     }
+    fn capacity(&self) -> Option<usize> {
+        Some(254)
+    }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
         match self.0 {
             None => self.1.lock().unwrap().clone(),
@@ -161,7 +164,7 @@ struct FaultyNetwork(Fault, Simulated);
 #[async_trait]
 impl NetworkPlugin for FaultyNetwork {
     fn capabilities(&self) -> Capabilities {
-        self.1.capabilities()
+        self.1.capabilities().with_host_ports(self.0 != Some(11))
     }
     async fn status(&self) -> Result<()> {
         self.1.status().await
@@ -172,7 +175,12 @@ impl NetworkPlugin for FaultyNetwork {
                 self.1.detach(&request.key, None, None).await?;
                 self.1.attach(request).await
             }
-            Some(1) => {
+            Some(7) => {
+                let mut request = request.clone();
+                request.key.network = "pods".into();
+                self.1.attach(&request).await
+            }
+            Some(1 | 8) => {
                 let address = "10.9.0.2/24".parse().unwrap();
                 Ok(Attachment::new(request.key.clone(), vec![address]))
             }
@@ -180,7 +188,7 @@ impl NetworkPlugin for FaultyNetwork {
         }
     }
     async fn check(&self, attachment: &Attachment) -> Result<()> {
-        if self.0 == Some(2) {
+        if matches!(self.0, Some(2 | 10)) {
             return Ok(());
         }
         self.1.check(attachment).await
@@ -195,7 +203,11 @@ impl NetworkPlugin for FaultyNetwork {
             let kind = ErrorKind::NotAttached("no attachment was passed".into());
             return Err(Error::new(kind, "detach", key.to_string()));
         }
-        self.1.detach(key, place, attachment).await
+        match self.0 {
+            Some(9) => self.1.teardown().await,
+            Some(12) => Ok(()),
+            _ => self.1.detach(key, place, attachment).await,
+        }
     }
     async fn gc(&self, live: &BTreeSet<AttachKey>) -> Result<Vec<AttachKey>> {
         if self.0 == Some(4) {

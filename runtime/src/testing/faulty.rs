@@ -64,6 +64,14 @@ pub enum Fault {
     MountsNothing,
     TruncatesLog,
     IgnoresDevices,
+    NeverReady,
+    NoNamespace,
+    IgnoresHostNetwork,
+    NoAnnotations,
+    NoFinishTime,
+    NewestFirst,
+    NoEnvironment,
+    NoImageName,
 }
 
 /// Wraps a fixture so that its runtime has one fault. Intended for this crate's own tests.
@@ -157,7 +165,9 @@ impl ContainerRuntime for FaultyRuntime {
         self.inner.capabilities()
     }
     async fn status(&self) -> Result<RuntimeStatus> {
-        self.inner.status().await
+        let mut status = self.inner.status().await?;
+        status.ready &= !self.has_fault(Fault::NeverReady);
+        Ok(status)
     }
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
         let mut config = config.clone();
@@ -170,6 +180,10 @@ impl ContainerRuntime for FaultyRuntime {
         if self.has_fault(Fault::AnyHandler) {
             config.runtime_handler.clear();
         }
+        if self.has_fault(Fault::NoNamespace) {
+            config.namespace.clear();
+        }
+        config.host_network &= !self.has_fault(Fault::IgnoresHostNetwork);
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
@@ -190,6 +204,8 @@ impl ContainerRuntime for FaultyRuntime {
         match self.fault {
             Fault::ContainerTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
             Fault::TakesAnything => config.extensions.clear(),
+            Fault::NoAnnotations => config.annotations.clear(),
+            Fault::NoEnvironment => config.env.clear(),
             Fault::NoLog => config.log_path = PathBuf::new(),
             Fault::AllowsEscalation => config.no_new_privileges = false,
             Fault::KeepsCapabilities => config.drop_capabilities.clear(),
@@ -270,12 +286,17 @@ impl ContainerRuntime for FaultyRuntime {
             Fault::UnknownIsError if view.sandboxes.is_empty() => {
                 return Err(Error::new(ErrorKind::NotFound, "view", pod_uid));
             }
+            Fault::NewestFirst => view.containers.reverse(),
+            Fault::NoImageName => view.containers.iter_mut().for_each(|c| c.image.clear()),
             Fault::Forgetful => view.containers.clear(),
             _ => {}
         }
         for container in &mut view.containers {
             match &mut container.state {
                 State::Exited(exit) if self.has_fault(Fault::WrongCode) => exit.code = 0,
+                State::Exited(exit) if self.has_fault(Fault::NoFinishTime) => {
+                    exit.finished = exit.started.unwrap_or_default();
+                }
                 State::Running { started } if self.has_fault(Fault::StartsAgain) => {
                     *started = WallTime(started.0 + u64::from(self.calls.load(Relaxed)));
                 }

@@ -2,7 +2,7 @@
 
 use super::{
     CaseResult, EarlyExit, Fault, Fixture, Script, TestCase, isolation, logs, resources, running,
-    sandbox,
+    sandbox, strict,
 };
 use crate::{
     ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint, PullRequest,
@@ -16,19 +16,27 @@ const SECOND: Duration = Duration::from_secs(1);
 
 macro_rules! test_cases {
     ($($level:literal $name:literal $lie:ident $run:path;)*) => {
-        /// Returns all contract tests, grouped by level.
-        pub fn test_cases() -> Vec<TestCase> {
-            vec![$(TestCase {
-                name: $name,
-                level: $level,
-                lie: Fault::$lie,
-                run: |f| async move { $run(&*f).await }.boxed(),
-            }),*]
-        }
+        &[$(TestCase {
+            name: $name,
+            level: $level,
+            lie: Fault::$lie,
+            run: |f| async move { $run(&*f).await }.boxed(),
+        }),*]
     };
 }
 
-test_cases! {
+/// Returns the tests that [`verify`](super::verify) runs.
+pub fn test_cases() -> Vec<TestCase> {
+    BASIC.to_vec()
+}
+
+/// Returns the tests that [`verify_strict`](super::verify_strict) runs, which begin with
+/// [`test_cases()`].
+pub fn strict_test_cases() -> Vec<TestCase> {
+    [BASIC, STRICT].concat()
+}
+
+const BASIC: &[TestCase] = test_cases! {
     "core" "create_sandbox is idempotent" SandboxTwice sandbox_once;
     "core" "create is idempotent" ContainerTwice container_once;
     "core" "start is idempotent" StartsAgain start_once;
@@ -79,7 +87,22 @@ test_cases! {
     "isolation" "an update of a container is enforced or rejected" IgnoresUpdates resources::container_update;
     "isolation" "an update of a pod is enforced or rejected" IgnoresUpdates resources::sandbox_update;
     "isolation" "an update of a QoS class is enforced or rejected" IgnoresUpdates resources::parent_update;
-}
+};
+
+const STRICT: &[TestCase] = test_cases! {
+    "core" "the runtime is ready and declares what it does" NeverReady strict::declarations;
+    "core" "a sandbox's status repeats its configuration" NoNamespace strict::sandbox_status;
+    "core" "a sandbox has the declared network, or the host's if it asks" IgnoresHostNetwork strict::network;
+    "core" "a container's status repeats its configuration" NoAnnotations strict::container_status;
+    "core" "an exit has its times and reason, and is final" NoFinishTime strict::exit;
+    "core" "attempts are listed in order and removed one by one" NewestFirst strict::attempts;
+    "core" "a stop affects only its target" SandboxRunsOn strict::independence;
+    "core" "the list has each pod's whole status until it is removed" HidesPods strict::list;
+    "core" "every subscriber gets the hint of a later exit" Silent strict::subscribers;
+    "core" "stats name their pod, container and time" NoStats strict::stats;
+    "exec" "a container gets its arguments and environment" NoEnvironment strict::arguments;
+    "images" "a present image runs by its ID and keeps its name" NoImageName strict::image;
+};
 
 pub(super) async fn ended(f: &dyn Fixture, uid: &str, id: &ContainerId) -> Result<Exit, EarlyExit> {
     let exit = f

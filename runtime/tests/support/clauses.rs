@@ -3,7 +3,7 @@
 use crate::TestNode;
 use luthier_runtime::{
     ContainerRuntime, ProcessRuntime,
-    testing::{Fixture, ShellFixture, TestCase, TestResult, inject_fault, test_cases},
+    testing::{Fixture, ShellFixture, TestCase, TestResult, inject_fault, strict_test_cases},
 };
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub(crate) async fn shell_fixture(node: &TestNode) -> Arc<dyn Fixture> {
 /// Checks that each restriction is enforced, or rejected if the caller lacks the privileges.
 pub(crate) async fn assert_process_runtime_passes() {
     let mut failed = Vec::new();
-    for case in test_cases() {
+    for case in strict_test_cases() {
         let node = TestNode::new();
         let result = case.check(shell_fixture(&node).await).await;
         print_result("process", &case, &result);

@@ -14,7 +14,7 @@ mod process;
 mod unprivileged;
 
 use clauses::{assert_fault_is_detected, assert_process_runtime_passes, shell_fixture};
-use luthier_runtime::testing::test_cases;
+use luthier_runtime::testing::strict_test_cases;
 use process::TestNode;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,7 +26,7 @@ async fn process_runtime_keeps_the_contract_as_root() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
     luthier_lab::require::root();
-    for case in test_cases() {
+    for case in strict_test_cases() {
         if !matches!(case.level, "core" | "exec") {
             let node = TestNode::new();
             assert_fault_is_detected(&case, shell_fixture(&node).await).await;

@@ -4,15 +4,16 @@ use super::{Fixture, Level, TestCase};
 use crate::{Decision, Event, NodeInfo, PodInfo, Resources, Snapshot, Verdict};
 use std::sync::Arc;
 
-/// Returns all test cases of the contract.
+pub(super) const fn case(
+    name: &'static str,
+    level: Level,
+    check: fn(Fixture<'_>) -> Result<(), String>,
+) -> TestCase {
+    TestCase { name, level, check }
+}
+
+/// Returns the tests that [`verify`](super::verify) runs.
 pub fn test_cases() -> &'static [TestCase] {
-    const fn case(
-        name: &'static str,
-        level: Level,
-        check: fn(Fixture<'_>) -> Result<(), String>,
-    ) -> TestCase {
-        TestCase { name, level, check }
-    }
     const {
         &[
             case(
@@ -71,11 +72,11 @@ pub fn test_cases() -> &'static [TestCase] {
 
 const MILLICORES_PER_CORE: i64 = 1_000;
 
-fn node(name: &str, cores: i64) -> NodeInfo {
+pub(super) fn node(name: &str, cores: i64) -> NodeInfo {
     NodeInfo::new(name).with_allocatable(Resources::new(cores * MILLICORES_PER_CORE, cores << 30))
 }
 
-fn cluster(cores: &[i64]) -> Snapshot {
+pub(super) fn cluster(cores: &[i64]) -> Snapshot {
     let mut cluster = Snapshot::default();
     for (i, c) in cores.iter().enumerate() {
         cluster.set_node(node(&format!("n{i}"), *c));
@@ -83,11 +84,11 @@ fn cluster(cores: &[i64]) -> Snapshot {
     cluster
 }
 
-fn pod(name: &str, cores: i64) -> Arc<PodInfo> {
+pub(super) fn pod(name: &str, cores: i64) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(name).with_requests(Resources::new(cores * MILLICORES_PER_CORE, 1 << 20)))
 }
 
-fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
+pub(super) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(message()) }
 }
 

@@ -21,7 +21,7 @@ fn built_in_schedulers_pass_the_contract() {
         ("framework", &|| Box::new(plugins::kubernetes())),
     ];
     for (name, fixture) in all {
-        let report = verify(fixture);
+        let report = verify_strict(fixture);
         assert!(report.passed(), "{name}: {report}");
         for (case, _) in report.results() {
             eprintln!("CLAUSE Scheduler | {name} | yes | {case}");
@@ -41,6 +41,9 @@ enum Fault {
     IgnoresEvents,
     ExplainsNothing,
     SplitsGroups,
+    GivesNoReason,
+    PreemptsNobody,
+    SortsGroups,
 }
 
 #[derive(Debug)]
@@ -70,6 +73,16 @@ impl Scheduler for FaultyScheduler {
             }
             (Fault::SplitsGroups, Decision::Wait(_)) if pods.len() > 1 => {
                 Decision::Group(vec![NodeId(0); pods.len()])
+            }
+            (Fault::GivesNoReason, Decision::Wait(_)) => Decision::Wait(Rejection::default()),
+            (Fault::PreemptsNobody, Decision::Wait(why)) if !pods[0].patient => Decision::Preempt {
+                node: NodeId(1),
+                victims: vec![],
+                why,
+            },
+            (Fault::SortsGroups, Decision::Group(mut nodes)) => {
+                nodes.sort();
+                Decision::Group(nodes)
             }
             (_, correct) => correct,
         }
@@ -108,9 +121,16 @@ fn each_contract_case_detects_its_faulty_scheduler() {
         Fault::IgnoresEvents,
         Fault::ExplainsNothing,
         Fault::SplitsGroups,
+        Fault::NeverWaits,
+        Fault::RepeatsLastDecision,
+        Fault::ForgetsToRelease,
+        Fault::GivesNoReason,
+        Fault::IgnoresEvents,
+        Fault::PreemptsNobody,
+        Fault::SortsGroups,
     ];
-    assert_eq!(faults.len(), test_cases().len());
-    for (case, fault) in test_cases().iter().zip(faults) {
+    assert_eq!(faults.len(), strict_test_cases().len());
+    for (case, fault) in strict_test_cases().iter().zip(faults) {
         let fixture = || -> Box<dyn Scheduler> {
             Box::new(FaultyScheduler {
                 fault,

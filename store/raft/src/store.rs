@@ -533,6 +533,9 @@ impl Store for RaftStore {
     async fn progress(&self) -> Result<()> {
         self.store.progress().await
     }
+    async fn failed(&self) -> Error {
+        self.stopped().await
+    }
     fn leases(&self) -> Option<&dyn Leases> {
         self.store.leases()
     }

@@ -43,6 +43,11 @@ impl Fixture for SimulatedDisk {
         let left = disk.after_crash(&mut Rng::new(1));
         Some(self.start(left).await)
     }
+    async fn break_storage(&self) -> bool {
+        let (_, disk) = &*self.now.lock().expect("mutex poisoned");
+        disk.fail(Some(std::io::ErrorKind::Other));
+        true
+    }
     async fn advance(&self, time: Duration) {
         self.env.sleep(time).await;
     }
@@ -118,17 +123,15 @@ impl Fixture for ThreeMembers {
 async fn three_members_pass_the_contract_through_a_follower() {
     let env = Env::simulated(1);
     let now = Mutex::default();
-    let report = testing::run(&ThreeMembers { env, now }).await;
-    for (case, result) in &report.verdicts {
-        print_result_for("raft, three members", case, result);
+    assert_passes_every_test("raft, three members", &ThreeMembers { env, now }).await;
+}
+
+async fn assert_passes_every_test(implementation: &str, fixture: &dyn Fixture) {
+    for case in testing::strict_test_cases() {
+        let result = testing::run_test_case(fixture, case).await;
+        print_result_for(implementation, case, &result);
+        assert_eq!(result, TestResult::Passed, "{}", case.name);
     }
-    assert!(
-        report
-            .verdicts
-            .iter()
-            .all(|(_, v)| *v == TestResult::Passed),
-        "{report}"
-    );
 }
 
 fn print_result(case: &testing::TestCase, result: &TestResult) {
@@ -149,21 +152,7 @@ fn print_result_for(implementation: &str, case: &testing::TestCase, result: &Tes
 async fn single_member_passes_the_contract_with_power_loss() {
     let env = Env::simulated(1);
     let now = Mutex::new((env.node("0", None), MemoryDisk::new()));
-    let fixture = SimulatedDisk { env, now };
-    testing::verify(&fixture).await.assert_passed();
-
-    // `run` also returns the test cases, which the table needs.
-    let report = testing::run(&fixture).await;
-    for (case, result) in &report.verdicts {
-        print_result(case, result);
-    }
-    assert!(
-        report
-            .verdicts
-            .iter()
-            .all(|(_, v)| *v == TestResult::Passed),
-        "{report}"
-    );
+    assert_passes_every_test("raft", &SimulatedDisk { env, now }).await;
 }
 
 /// A store with a real disk, clock and thread.
@@ -208,7 +197,7 @@ async fn single_member_passes_the_contract_on_a_real_disk() {
         now: Mutex::default(),
     };
     // Skip leases: they do not depend on the disk, and real time is unreliable on a loaded machine.
-    for case in testing::test_cases()
+    for case in testing::strict_test_cases()
         .iter()
         .filter(|c| c.level != Level::Leases)
     {

@@ -88,6 +88,25 @@ async fn failed_append_stops_writes_but_not_reads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_returns_the_journals_error_or_its_panic() {
+    for (panics, expected) in [(false, "no space left"), (true, "panicked")] {
+        let list = MemoryJournal::default();
+        let store = opened(&Env::simulated(1), &list).await;
+        // A poisoned lock makes the next append panic.
+        let _ = std::panic::catch_unwind(|| {
+            let mut list = list.0.lock().unwrap();
+            list.1 = true;
+            assert!(!panics);
+        });
+
+        store.put("a", "1").await.unwrap_err();
+
+        let cause = luthier_env::error_chain(&store.failed().await);
+        assert!(cause.contains(expected), "{cause}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn malformed_records_are_rejected_as_corrupt() {
     for malformed in [&b""[..], b"\x09", b"\x02\xff\xff", b"\x01\xff"] {
         let list = MemoryJournal::default();

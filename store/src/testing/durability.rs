@@ -4,7 +4,7 @@ use super::{Fixture, NotOffered, Outcome, TIMEOUT, next};
 use crate::{ErrorKind, KeyRange, Put, RangeRequest, Store, StoreExt, Txn, WatchRequest};
 use std::sync::Arc;
 
-async fn crash(f: &dyn Fixture) -> Result<Arc<dyn Store>, NotOffered> {
+pub(super) async fn crash(f: &dyn Fixture) -> Result<Arc<dyn Store>, NotOffered> {
     f.crash_and_reopen()
         .await
         .ok_or(NotOffered("crash recovery"))
@@ -88,5 +88,31 @@ pub(super) async fn a_lease_survives_a_crash(f: &dyn Fixture) -> Outcome {
     );
     leases.revoke(lease.id).await.expect("lease revoke failed");
     assert!(s.get("k").await.expect("read failed").is_none());
+    Ok(())
+}
+
+/// Writes 17 MiB, after which a store on a journal has replaced its log with a snapshot.
+pub(super) async fn an_old_key_survives_a_long_log_and_a_crash(f: &dyn Fixture) -> Outcome {
+    let s = f.open().await;
+    s.put("old", "1").await.expect("write failed");
+    let old = s.get("old").await.expect("read failed");
+    drop(s);
+    let s = crash(f).await?;
+
+    // A store may refuse this much, but must not accept it and lose data.
+    let refused = |_| NotOffered("17 MiB of writes");
+    for _ in 0..36 {
+        for _ in 0..10 {
+            s.put("busy", vec![b'x'; 48 << 10]).await.map_err(refused)?;
+        }
+        let revision = s.put("busy", "").await.map_err(refused)?;
+        s.compact(revision).await.map_err(refused)?;
+    }
+    let last = s.put("busy", "").await.map_err(refused)?;
+    drop(s);
+
+    let s = crash(f).await?;
+    assert_eq!(s.get("old").await.expect("read failed"), old);
+    assert_eq!(s.status().await.expect("request failed").revision, last);
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! A store wrapper that injects one fault.
 
+use crate::journals::Fault;
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_store::{
@@ -25,6 +26,7 @@ pub(crate) struct FaultyStore {
     ttl: Option<fn(Duration) -> Duration>,
     ignores_lease_calls: bool,
     pub(crate) loses_last_write: bool,
+    pub(crate) journal: Option<Fault>,
 }
 
 /// Returns a faulty store for each contract test, by test name.
@@ -357,6 +359,86 @@ pub(crate) fn faulty_stores() -> Vec<(&'static str, FaultyStore)> {
                 ..l()
             },
         ),
+        (
+            "an_old_key_survives_a_long_log_and_a_crash",
+            FaultyStore {
+                journal: Some(Fault::ReplacesWithNothing),
+                ..l()
+            },
+        ),
+        (
+            "each_operation_has_its_response_in_order",
+            FaultyStore {
+                done: Some(|d| d.responses.reverse()),
+                ..l()
+            },
+        ),
+        (
+            "a_nested_transaction_reports_its_outcome",
+            FaultyStore {
+                done: Some(|d| d.responses.retain(|r| !matches!(r, OpResponse::Txn(_)))),
+                ..l()
+            },
+        ),
+        (
+            "all_compares_must_hold",
+            FaultyStore {
+                txn: Some(|t| t.when.truncate(1)),
+                ..l()
+            },
+        ),
+        (
+            "every_response_has_the_current_revision",
+            FaultyStore {
+                found: Some(|f| f.revision = f.kvs.first().map_or(f.revision, |kv| kv.modified)),
+                ..l()
+            },
+        ),
+        (
+            "large_values_and_ranges_are_returned_whole",
+            FaultyStore {
+                range: Some(|r| r.limit = 1000),
+                ..l()
+            },
+        ),
+        (
+            "pages_of_one_revision_are_complete_and_counted",
+            FaultyStore {
+                range: Some(|r| r.total = false),
+                ..l()
+            },
+        ),
+        (
+            "reads_and_events_agree_on_every_field",
+            FaultyStore {
+                found: Some(|f| f.kvs.iter_mut().for_each(|kv| kv.version = 1)),
+                ..l()
+            },
+        ),
+        (
+            "a_slow_watch_skips_nothing",
+            FaultyStore {
+                changes: Some(|c| c.revision != Revision(130)),
+                ..l()
+            },
+        ),
+        (
+            "reads_and_events_name_the_lease",
+            FaultyStore {
+                found: Some(|f| f.kvs.iter_mut().for_each(|kv| kv.lease = LeaseId::NONE)),
+                ..l()
+            },
+        ),
+        (
+            "a_lease_expires_soon_after_its_ttl_and_alone",
+            FaultyStore {
+                ttl: Some(|ttl| ttl * 10),
+                ..l()
+            },
+        ),
+        // The wrapper passes on neither `failed` nor `is_durable`.
+        ("failed_returns_only_after_a_failure", l()),
+        ("a_store_that_survives_a_crash_is_declared_durable", l()),
     ]
 }
 

@@ -2,18 +2,22 @@
 //! faulty store.
 
 mod faulty_store;
+mod journals;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use faulty_store::{FaultyStore, faulty_stores};
-use luthier_env::Env;
+use journals::MemoryJournal;
+use luthier_env::{
+    Env,
+    contract::{Report, Status},
+    lock,
+};
 use luthier_store::{
-    Limits, MemoryStore, Result, Store,
-    journal::{self, Journal},
+    Limits, MemoryStore, Store, journal,
     testing::{self, Fixture, TestResult},
 };
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -27,29 +31,6 @@ impl Fixture for Memory {
     }
     async fn advance(&self, time: Duration) {
         self.0.sleep(time).await;
-    }
-}
-
-/// An in-memory journal that survives the simulated crashes of [`Durable`].
-#[derive(Clone, Debug, Default)]
-struct MemoryJournal(Arc<Mutex<Vec<Bytes>>>);
-
-#[async_trait]
-impl Journal for MemoryJournal {
-    async fn read(&mut self, each: &mut (dyn FnMut(Bytes) -> Result<()> + Send)) -> Result<()> {
-        let all = self.0.lock().expect("mutex poisoned").clone();
-        all.into_iter().try_for_each(each)
-    }
-    async fn append(&mut self, records: &[Bytes]) -> Result<()> {
-        self.0
-            .lock()
-            .expect("mutex poisoned")
-            .extend_from_slice(records);
-        Ok(())
-    }
-    async fn replace(&mut self, records: &mut (dyn Iterator<Item = Bytes> + Send)) -> Result<()> {
-        *self.0.lock().expect("mutex poisoned") = records.collect();
-        Ok(())
     }
 }
 
@@ -86,13 +67,18 @@ impl Durable {
 #[async_trait]
 impl Fixture for Durable {
     async fn open(&self) -> Arc<dyn Store> {
-        self.start(MemoryJournal::default()).await
+        let fault = self.fault.as_ref().and_then(|store| store.journal);
+        self.start(MemoryJournal::new(fault)).await
+    }
+    async fn break_storage(&self) -> bool {
+        lock(&self.now).1.is_broken.store(true, Relaxed);
+        true
     }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
         let (node, list) = self.now.lock().expect("mutex poisoned").clone();
         node.kill();
         if self.fault.as_ref().is_some_and(|l| l.loses_last_write) {
-            list.0.lock().expect("mutex poisoned").pop();
+            lock(&list.records).pop();
         }
         Some(self.start(list).await)
     }
@@ -101,50 +87,32 @@ impl Fixture for Durable {
     }
 }
 
-/// Prints the results in the format that `cargo xtask contract --table` parses.
-fn print_results(implementation: &str, report: &testing::Report) {
-    for (case, result) in &report.verdicts {
-        let result = match result {
-            TestResult::Passed => "yes",
-            TestResult::Skipped(_) => "-",
-            _ => "NO",
-        };
-        eprintln!("CLAUSE Store | {implementation} | {result} | {}", case.name);
+/// Asserts that no test failed, and prints the results for `cargo xtask contract --table`.
+fn assert_passed(implementation: &str, report: &Report, expected_skips: usize) {
+    report.assert_passed();
+    let mut skips = 0;
+    for (name, status) in report.results() {
+        let has_run = *status == Status::Passed;
+        skips += usize::from(!has_run);
+        let result = if has_run { "yes" } else { "-" };
+        eprintln!("CLAUSE Store | {implementation} | {result} | {name}");
     }
+    assert_eq!(skips, expected_skips, "{report}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn memory_store_passes_the_contract() {
-    testing::verify(&Memory(Env::simulated(1)))
-        .await
-        .assert_passed();
+async fn memory_store_passes_the_contract_except_for_durability() {
+    let fixture = Memory(Env::simulated(1));
+    assert_passed("memory", &testing::verify_strict(&fixture).await, 6);
 
-    // `run` also returns the test cases, which the table needs.
-    let report = testing::run(&Memory(Env::simulated(1))).await;
-    print_results("memory", &report);
-    assert!(report.passed(), "{report}");
-    let skipped = report
-        .verdicts
-        .iter()
-        .filter(|(_, v)| matches!(v, TestResult::Skipped(_)));
-    assert_eq!(
-        skipped.count(),
-        4,
-        "only durability tests may be skipped:\n{report}"
-    );
+    let basic = testing::run(&fixture).await;
+    assert!(basic.passed(), "{basic}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn journal_store_passes_the_whole_contract() {
-    let report = testing::run(&Durable::new(None)).await;
-    print_results("journal", &report);
-    assert!(
-        report
-            .verdicts
-            .iter()
-            .all(|(_, v)| *v == TestResult::Passed),
-        "{report}"
-    );
+    let report = testing::verify_strict(&Durable::new(None)).await;
+    assert_passed("journal", &report, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,7 +137,7 @@ async fn lease_with_maximum_ttl_does_not_block_expiry_of_others() {
 #[tokio::test(start_paused = true)]
 async fn every_contract_test_detects_its_faulty_store() {
     let faulty_stores = faulty_stores();
-    for case in testing::test_cases() {
+    for case in testing::strict_test_cases() {
         let (_, fault) = faulty_stores
             .iter()
             .find(|(name, _)| *name == case.name)
@@ -182,5 +150,5 @@ async fn every_contract_test_detects_its_faulty_store() {
         );
         eprintln!("CLAUSE Store | liar | caught | {}", case.name);
     }
-    assert_eq!(faulty_stores.len(), testing::test_cases().len());
+    assert_eq!(faulty_stores.len(), testing::strict_test_cases().len());
 }

@@ -12,8 +12,9 @@ use crate::{
     request::Request,
     response::{ApiResponse, Body, ROUTED, check_routable},
 };
+use futures::FutureExt;
 use http::{Method, header};
-use luthier_env::Impact;
+use luthier_env::{Impact, error_chain};
 use luthier_object::status::{Result, Status};
 use serde_json::{Value, json};
 use std::{sync::atomic::Ordering, time::Duration};
@@ -154,13 +155,20 @@ fn exposition(text: String) -> ApiResponse {
 }
 
 /// Handles the health endpoints. A server that cannot reach its store is live but not ready, which
-/// load balancers rely on.
+/// load balancers rely on. One whose store has failed for good is not live, since it needs a restart.
 async fn health(
     Router { cx, metrics, .. }: &Router,
     request: &Request,
     parts: &[&str],
 ) -> ApiResponse {
-    // `/livez` ignores the store, but its check can be requested by name, as in Kubernetes.
+    let failure = cx.storage.store.failed().now_or_never();
+    let excludes_store = request.query.all("exclude").any(|name| name == "etcd");
+    if parts == ["livez"] && failure.is_some() && !excludes_store {
+        let text = "[+]ping ok\n[-]etcd failed: reason withheld\nlivez check failed\n";
+        return ApiResponse::text(500, text.to_owned());
+    }
+
+    // `/livez` ignores an outage, but the check can be requested by name, as in Kubernetes.
     let parts = match parts {
         ["livez", "etcd"] | ["healthz" | "readyz", "etcd-readiness"] => &["readyz", "etcd"],
         other => other,
@@ -171,7 +179,9 @@ async fn health(
 
     let store = cx.env.check("etcd", "the store", Impact::Unready);
     let store = store.with_grace(Duration::ZERO);
-    if matches!(
+    if let Some(cause) = failure {
+        store.failed(error_chain(&cause));
+    } else if matches!(
         parts,
         ["healthz" | "readyz"] | ["healthz" | "readyz", "etcd"]
     ) {

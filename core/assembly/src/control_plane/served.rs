@@ -1,6 +1,6 @@
 //! The methods of a control plane that serves on the network.
 
-use crate::{ControlPlane, Error, ErrorKind, server::served::Served};
+use crate::{ControlPlane, server::served::Served};
 use std::{net::SocketAddr, path::Path};
 
 /// # A real server
@@ -35,17 +35,6 @@ impl ControlPlane {
     /// data directory.
     pub fn kubeconfig_path(&self) -> Option<&Path> {
         self.served()?.kubeconfig_path.as_deref()
-    }
-
-    /// Waits until the Raft store stops, because its disk failed or this server was removed from
-    /// the cluster, and returns the reason. Call [`stop`](Self::stop) afterwards. With any other
-    /// store it waits for ever.
-    pub async fn failed(&self) -> Error {
-        let Some(raft) = self.served().and_then(|served| served.resources.raft.get()) else {
-            return std::future::pending().await;
-        };
-        let text = format!("the store has stopped: {}", raft.stopped().await);
-        Error::message(ErrorKind::Store, text).with_op("run")
     }
 
     pub(crate) fn served(&self) -> Option<&Served> {

@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn store_behind_healthy_links_passes_the_contract() {
         run(1, async |sim| {
-            testing::verify(&Remote(sim)).await.assert_passed();
+            testing::verify_strict(&Remote(sim)).await.assert_passed();
         });
     }
 

@@ -50,7 +50,7 @@ fn bridge_plugin_passes_the_contract() {
     isolated(DEBIAN.as_ref(), async |node| {
         node.configure("1.1.0", &[node.main_plugin("bridge")]);
         let fixture = Fixture(node, Mutex::default());
-        let report = testing::verify(attach::test_cases(), &fixture).await;
+        let report = testing::verify(attach::strict_test_cases(), &fixture).await;
         report.assert_passed();
         assert_eq!(fixture.0.reserved(), [""; 0]);
     });

@@ -25,7 +25,7 @@ mod api {
 use futures::FutureExt;
 use luthier_runtime::{
     ContainerRuntime,
-    testing::{ShellFixture, TestResult, test_cases},
+    testing::{ShellFixture, TestResult, strict_test_cases},
 };
 use luthier_runtime_cri::CriRuntime;
 use node::{IMAGE, TestNode};
@@ -35,7 +35,7 @@ use std::sync::Arc;
 async fn containerd_keeps_the_contract() {
     let node = TestNode::new();
     let mut failed = vec![];
-    for (number, case) in test_cases().into_iter().enumerate() {
+    for (number, case) in strict_test_cases().into_iter().enumerate() {
         let owner = number.to_string();
         let env = node.env.clone();
         let options = node.options(&owner);

@@ -10,7 +10,7 @@ mod test_node;
 use futures::{FutureExt, StreamExt, stream};
 use luthier_runtime::{
     ContainerRuntime,
-    testing::{ShellFixture, TestResult, test_cases},
+    testing::{ShellFixture, TestResult, strict_test_cases},
 };
 use luthier_runtime_docker::DockerRuntime;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use test_node::{IMAGE, TestNode};
 #[tokio::test]
 async fn docker_passes_the_contract() {
     let node = &TestNode::new();
-    let cases = stream::iter(test_cases())
+    let cases = stream::iter(strict_test_cases())
         .enumerate()
         .map(|(n, case)| async move {
             let env = node.env.clone();

@@ -19,7 +19,7 @@ use luthier_runtime::{
     NO_GRACE, Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim,
     StreamRequest, User,
     cdi::SpecDirs,
-    testing::{Fixture, ShellFixture, TestResult, test_cases},
+    testing::{Fixture, ShellFixture, TestResult, strict_test_cases},
 };
 use luthier_runtime_oci::{Options, open, purge};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -267,7 +267,7 @@ fn output(node: &TestNode) -> Vec<String> {
 async fn containers_of_images_keep_the_contract() {
     let mut failed = Vec::new();
     let mut node = TestNode::new();
-    for case in test_cases() {
+    for case in strict_test_cases() {
         let (env, options) = (node.env.clone(), node.options());
         let open = move || -> futures::future::BoxFuture<'static, _> {
             let (env, options) = (env.clone(), options.clone());

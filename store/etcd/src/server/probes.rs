@@ -1,6 +1,7 @@
 //! The plain HTTP endpoints: health checks, metrics and version.
 
 use super::{ServerState, VERSION};
+use futures::FutureExt;
 use http::{HeaderValue, Response, StatusCode, Uri, header::CONTENT_TYPE};
 use http_body_util::Full;
 use tonic::{Status, body::Body};
@@ -13,6 +14,9 @@ impl ServerState {
     pub(super) async fn probe(&self, uri: &Uri) -> Response<Body> {
         let ok = || response(StatusCode::OK, TEXT, "ok\n");
         let result = match uri.path() {
+            "/livez" | "/readyz" if self.store.failed().now_or_never().is_some() => {
+                Err(Status::unavailable("the store has stopped"))
+            }
             "/health" => Ok(self.health(uri.query().unwrap_or_default()).await),
             // Succeeds without a quorum, since a restart would not restore one.
             "/livez" => self.cluster().await.map(|_| ok()),

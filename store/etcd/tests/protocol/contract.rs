@@ -3,6 +3,7 @@
 use crate::contract_table::print_results;
 use crate::test_server::{TestServer, serve};
 use async_trait::async_trait;
+use futures::{StreamExt, stream};
 use luthier_env::Env;
 use luthier_store::{
     Store,
@@ -32,14 +33,21 @@ impl Fixture for OwnServer {
 
 #[tokio::test]
 async fn client_passes_store_contract_against_own_server() {
-    let report = testing::run(&OwnServer::default()).await;
+    // Four at a time, because they mostly wait for leases.
+    let verdicts = stream::iter(testing::strict_test_cases()).map(|case| async move {
+        let fixture = OwnServer::default();
+        (*case, testing::run_test_case(&fixture, case).await)
+    });
+    let mut report = testing::Report::default();
+    report.verdicts = verdicts.buffered(4).collect().await;
+
     print_results("etcd protocol", &report);
     assert!(report.passed(), "{report}");
     let skipped = |v: &TestResult| matches!(v, TestResult::Skipped(_));
     let skipped = report.verdicts.iter().filter(|(_, v)| skipped(v));
     assert_eq!(
         skipped.count(),
-        4,
+        6,
         "only the crash tests are skipped:\n{report}"
     );
 }

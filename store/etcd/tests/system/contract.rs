@@ -72,7 +72,7 @@ impl Fixture for RealEtcd {
 /// Runs four cases at a time, each with its own etcd. They mostly wait for elections and leases.
 async fn over_etcd(version: &str) {
     let program = &require::program(&format!("etcd-{version}"));
-    let verdicts = stream::iter(testing::test_cases()).map(|case| async move {
+    let verdicts = stream::iter(testing::strict_test_cases()).map(|case| async move {
         let fixture = RealEtcd {
             env: Env::real(),
             program: program.clone(),

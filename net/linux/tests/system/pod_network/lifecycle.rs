@@ -67,9 +67,10 @@ fn ptp_and_host_gateway_keep_their_contracts() {
             ip link set uplink up",
         );
         let kernel = Kernel(tempfile::tempdir().unwrap(), Mutex::default());
-        for outcome in testing::run(testing::attach::test_cases(), &kernel).await {
-            assert!(outcome.result.is_ok(), "{outcome}");
-            eprintln!("CLAUSE NetworkPlugin | ptp | yes | {}", outcome.name);
+        for outcome in testing::run(testing::attach::strict_test_cases(), &kernel).await {
+            assert!(!outcome.is_broken(), "{outcome}");
+            let result = if outcome.result.is_ok() { "yes" } else { "-" };
+            eprintln!("CLAUSE NetworkPlugin | ptp | {result} | {}", outcome.name);
         }
         for outcome in testing::run(testing::overlay::test_cases(), &kernel).await {
             assert!(outcome.result.is_ok(), "{outcome}");
