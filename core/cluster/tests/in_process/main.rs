@@ -18,6 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 mod builder;
 mod cluster_identity;
+mod contracts;
 mod devices;
 mod fencing;
 mod history;

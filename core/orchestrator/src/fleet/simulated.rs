@@ -221,3 +221,12 @@ impl Transport for Peers {
         sim.env.spawn("peer message", deliver).detach();
     }
 }
+
+#[cfg(test)]
+impl SimulatedMachines {
+    /// Makes every later write to the disks of the machine `name` fail.
+    pub(super) fn fail_disks(&self, name: &str, kind: io::ErrorKind) {
+        let disks = lock(&self.machines)[name].disks.clone();
+        lock(&disks).values().for_each(|disk| disk.fail(Some(kind)));
+    }
+}

@@ -24,7 +24,10 @@ const REFERENCE_PLUGINS: &str = "/usr/lib/cni";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `test` in a new network namespace, on the list that `list` returns for a data directory.
-fn with_network(list: impl FnOnce(&Path) -> Value + Send, test: impl AsyncFnOnce(Cni) + Send) {
+pub(crate) fn with_network(
+    list: impl FnOnce(&Path) -> Value + Send,
+    test: impl AsyncFnOnce(Cni) + Send,
+) {
     require::root();
     require::programs(&["ip", "nft", "iptables"]);
     require::program(&format!("{REFERENCE_PLUGINS}/bridge"));

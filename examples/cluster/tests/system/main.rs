@@ -21,6 +21,7 @@ mod embedded;
 mod envtest;
 mod etcd;
 mod failover;
+mod fleet_drivers;
 mod go_components;
 mod helm;
 mod images;

@@ -5,6 +5,18 @@ use luthier_net::NetworkPlugin;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
+fn server_whose_disk_has_failed_stops_with_the_cause() {
+    simulate(async |w| {
+        let fault = std::io::ErrorKind::ReadOnlyFilesystem;
+        w.machines.fail_disks("server", fault);
+        w.client.create("web", &job("web")).await.unwrap_err();
+
+        let error = w.server.stopped().await;
+        assert_fails::<()>(Err(error), ErrorKind::Failed, "read-only");
+    });
+}
+
+#[test]
 fn exited_and_deleted_work_releases_its_container_and_address() {
     simulate(async |world| {
         let host = Host::new(&world.sim.env);
