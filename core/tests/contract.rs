@@ -87,7 +87,6 @@ impl ControlLoop for CopyLoop {
         let skip = match self.fault {
             Some(Fault::NeverWrites) => true,
             Some(Fault::AlwaysWrites) => false,
-            Some(Fault::Spins) if up_to_date => return Ok(Next::After(Duration::ZERO)),
             Some(Fault::FailsWhenDone) if up_to_date => return Err(NotFound(*key)),
             Some(Fault::NotCancelSafe | Fault::RecordsLaterInput) => {
                 self.started.get(key) == Some(want.clone())
@@ -104,7 +103,10 @@ impl ControlLoop for CopyLoop {
             let writes = self.writes.get(key).map_or(0, |n| *n);
             self.writes.put(*key, writes + 1);
         }
-        Ok(Next::Done)
+        match self.fault {
+            Some(Fault::Spins) => Ok(Next::After(Duration::ZERO)),
+            _ => Ok(Next::Done),
+        }
     }
 }
 

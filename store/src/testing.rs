@@ -176,8 +176,7 @@ const BASIC: &[TestCase] = table! {
         what_was_acknowledged_survives_a_crash
         revisions_go_on_after_a_crash
         a_watch_goes_on_or_is_refused_after_a_crash
-        a_lease_survives_a_crash
-        an_old_key_survives_a_long_log_and_a_crash;
+        a_lease_survives_a_crash;
 };
 
 const STRICT: &[TestCase] = table! {
@@ -187,7 +186,8 @@ const STRICT: &[TestCase] = table! {
         all_compares_must_hold
         every_response_has_the_current_revision
         large_values_and_ranges_are_returned_whole
-        failed_returns_only_after_a_failure;
+        a_working_store_has_not_failed
+        broken_storage_fails_the_store;
     History in strict:
         pages_of_one_revision_are_complete_and_counted;
     Watches in strict:
@@ -198,6 +198,8 @@ const STRICT: &[TestCase] = table! {
         a_lease_expires_soon_after_its_ttl_and_alone;
     Durability in strict:
         a_store_that_survives_a_crash_is_declared_durable;
+    Durability in durability:
+        an_old_key_survives_a_long_log_and_a_crash;
 };
 
 /// The result of one contract test.

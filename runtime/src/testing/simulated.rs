@@ -1,7 +1,7 @@
 //! The contract fixture for the simulated runtime.
 
 use super::{Fixture, Script};
-use crate::{ContainerConfig, ContainerRuntime, Program, Simulated};
+use crate::{ContainerConfig, ContainerRuntime, NetworkOwner, Program, Simulated};
 use async_trait::async_trait;
 use luthier_env::Env;
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -23,6 +23,7 @@ impl SimulatedFixture {
         let env = Env::simulated(seed);
         let runtime = Simulated::new(env.node("containers", None))
             .with_programs(program)
+            .with_network(NetworkOwner::Agent)
             .with_shell()
             .with_features("", []);
         Self { env, runtime }

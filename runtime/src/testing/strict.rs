@@ -311,14 +311,15 @@ pub(super) async fn image(f: &dyn Fixture) -> CaseResult {
         ensure_eq!(image.id, image_id);
     }
 
-    let config = config.with_image_id(image_id);
+    let config = config.with_image_id(&image_id);
     let sandbox = sandbox(f, "p").await?;
     let id = start(f, &sandbox, &config).await?;
     let exit = ended(f, "p", &id).await?;
     ensure_eq!(exit.code, 3);
     let container = status_of(f, "p", &id).await?;
     ensure_eq!(container.image, config.image);
-    ensure!(!container.image_id.is_empty(), "the status has no image ID");
+    let reported = images.status(&container.image_id).await?;
+    ensure_eq!(reported.map(|image| image.id), Some(image_id));
     Ok(runtime.remove_sandbox(&sandbox).await?)
 }
 

@@ -107,6 +107,11 @@ impl Fixture for ThreeMembers {
         ])
         .await
     }
+    async fn break_storage(&self) -> bool {
+        let (_, disks) = &*self.now.lock().expect("mutex poisoned");
+        disks[2].fail(Some(std::io::ErrorKind::Other));
+        true
+    }
     async fn crash_and_reopen(&self) -> Option<Arc<dyn Store>> {
         let (nodes, disks) = self.now.lock().expect("mutex poisoned").clone();
         nodes.iter().for_each(Env::kill);
@@ -124,6 +129,23 @@ async fn three_members_pass_the_contract_through_a_follower() {
     let env = Env::simulated(1);
     let now = Mutex::default();
     assert_passes_every_test("raft, three members", &ThreeMembers { env, now }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_without_a_quorum_has_not_failed() {
+    let fixture = ThreeMembers {
+        env: Env::simulated(1),
+        now: Mutex::default(),
+    };
+    let store = fixture.open().await;
+    let (nodes, _) = fixture.now.lock().expect("mutex poisoned").clone();
+    nodes[..2].iter().for_each(Env::kill);
+
+    store.status().await.expect_err("there is no quorum");
+    let failed = fixture
+        .env
+        .timeout(Duration::from_secs(600), store.failed());
+    assert!(failed.await.is_err());
 }
 
 async fn assert_passes_every_test(implementation: &str, fixture: &dyn Fixture) {
@@ -199,7 +221,7 @@ async fn single_member_passes_the_contract_on_a_real_disk() {
     // Skip leases: they do not depend on the disk, and real time is unreliable on a loaded machine.
     for case in testing::strict_test_cases()
         .iter()
-        .filter(|c| c.level != Level::Leases)
+        .filter(|c| c.level != Level::Leases && c.name != "broken_storage_fails_the_store")
     {
         let result = testing::run_test_case(&fixture, case).await;
         print_result(case, &result);

@@ -99,16 +99,16 @@ pub(super) async fn an_old_key_survives_a_long_log_and_a_crash(f: &dyn Fixture) 
     drop(s);
     let s = crash(f).await?;
 
-    // A store may refuse this much, but must not accept it and lose data.
-    let refused = |_| NotOffered("17 MiB of writes");
     for _ in 0..36 {
         for _ in 0..10 {
-            s.put("busy", vec![b'x'; 48 << 10]).await.map_err(refused)?;
+            s.put("busy", vec![b'x'; 48 << 10])
+                .await
+                .expect("write failed");
         }
-        let revision = s.put("busy", "").await.map_err(refused)?;
-        s.compact(revision).await.map_err(refused)?;
+        let revision = s.put("busy", "").await.expect("write failed");
+        s.compact(revision).await.expect("compaction failed");
     }
-    let last = s.put("busy", "").await.map_err(refused)?;
+    let last = s.put("busy", "").await.expect("write failed");
     drop(s);
 
     let s = crash(f).await?;

@@ -45,6 +45,7 @@ pub(super) async fn each_operation_has_its_response_in_order(f: &dyn Fixture) ->
         panic!("expected two ranges, a put and a delete: {responses:?}");
     };
     assert_eq!((missing.kvs.len(), found.kvs.len()), (0, 1));
+    assert_eq!((found.count, found.more), (1, false));
     Ok(())
 }
 
@@ -137,30 +138,40 @@ pub(super) async fn large_values_and_ranges_are_returned_whole(f: &dyn Fixture) 
     Ok(())
 }
 
-/// A server stops when `failed` returns, and polls it once for `/livez`.
-pub(super) async fn failed_returns_only_after_a_failure(f: &dyn Fixture) -> Outcome {
+/// A server stops when `failed` returns.
+pub(super) async fn a_working_store_has_not_failed(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
-    let mut failed = s.failed();
     let invalid = Txn::new().then(Put::new("missing", "").with_ignore_value());
     s.txn(invalid).await.expect_err("an invalid put succeeded");
-    let early = (&mut failed).now_or_never();
-    assert!(early.is_none(), "a working store has failed: {early:?}");
+    let failure = s.failed().now_or_never();
+    assert!(failure.is_none(), "{failure:?}");
     let status = s.status().await.expect("request failed");
     assert!(!status.no_space, "an empty store is full");
+    Ok(())
+}
 
-    if f.break_storage().await {
-        s.put("k", "")
-            .await
-            .expect_err("a write to broken storage succeeded");
-        luthier_env::select! {
-            _ = failed => {}
-            () = f.advance(TIMEOUT) => panic!("`failed` did not return within {TIMEOUT:?}"),
-        }
-        assert!(
-            s.failed().now_or_never().is_some(),
-            "a later call of `failed` waits"
-        );
+/// A server waits for `failed` from its start, and polls it once for each `/livez`.
+pub(super) async fn broken_storage_fails_the_store(f: &dyn Fixture) -> Outcome {
+    let s = f.open().await;
+    let mut failed = s.failed();
+    assert!(
+        (&mut failed).now_or_never().is_none(),
+        "a new store has failed"
+    );
+    if !f.break_storage().await {
+        return Err(NotOffered("storage faults"));
     }
+
+    // The other members of a replicated store may still commit it.
+    let _ = s.put("k", "").await;
+    luthier_env::select! {
+        _ = failed => {}
+        () = f.advance(TIMEOUT) => panic!("`failed` did not return within {TIMEOUT:?}"),
+    }
+    assert!(
+        s.failed().now_or_never().is_some(),
+        "a later call of `failed` waits"
+    );
     Ok(())
 }
 
@@ -267,6 +278,7 @@ pub(super) async fn a_lease_expires_soon_after_its_ttl_and_alone(f: &dyn Fixture
         .await
         .expect("lease grant failed");
     let short = leases.grant(TTL, None).await.expect("lease grant failed");
+    assert_eq!(long.ttl, TIMEOUT, "the TTL that etcd clients are sent");
     let puts = Txn::new()
         .then(Put::new("long", "").with_lease(long.id))
         .then(Put::new("short", "").with_lease(short.id));

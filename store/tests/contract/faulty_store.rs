@@ -4,9 +4,9 @@ use crate::journals::Fault;
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_store::{
-    Changes, CompareOp, KeyRange, Lease, LeaseId, Leases, Op, OpResponse, Put, RangeRequest,
-    RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse, WatchRequest,
-    WatchStream,
+    Changes, CompareOp, Error, ErrorKind, KeyRange, Lease, LeaseId, Leases, Op, OpResponse, Put,
+    RangeRequest, RangeResponse, Result, Revision, Store, StoreStatus, Txn, TxnResponse,
+    WatchRequest, WatchStream,
 };
 use std::{sync::Arc, time::Duration};
 
@@ -17,6 +17,7 @@ pub(crate) struct FaultyStore {
     txn: Option<fn(&mut Txn)>,
     done: Option<fn(&mut TxnResponse)>,
     one_by_one: bool,
+    has_failed: bool,
     range: Option<fn(&mut RangeRequest)>,
     found: Option<fn(&mut RangeResponse)>,
     compact: Option<fn(Revision) -> Revision>,
@@ -436,8 +437,15 @@ pub(crate) fn faulty_stores() -> Vec<(&'static str, FaultyStore)> {
                 ..l()
             },
         ),
+        (
+            "a_working_store_has_not_failed",
+            FaultyStore {
+                has_failed: true,
+                ..l()
+            },
+        ),
         // The wrapper passes on neither `failed` nor `is_durable`.
-        ("failed_returns_only_after_a_failure", l()),
+        ("broken_storage_fails_the_store", l()),
         ("a_store_that_survives_a_crash_is_declared_durable", l()),
     ]
 }
@@ -522,6 +530,13 @@ impl Store for FaultyStore {
 
     async fn progress(&self) -> Result<()> {
         self.inner().progress().await
+    }
+
+    async fn failed(&self) -> Error {
+        if self.has_failed {
+            return Error::new(ErrorKind::Unavailable, "write");
+        }
+        std::future::pending().await
     }
 
     fn leases(&self) -> Option<&dyn Leases> {

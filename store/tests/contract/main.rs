@@ -103,7 +103,7 @@ fn assert_passed(implementation: &str, report: &Report, expected_skips: usize) {
 #[tokio::test(start_paused = true)]
 async fn memory_store_passes_the_contract_except_for_durability() {
     let fixture = Memory(Env::simulated(1));
-    assert_passed("memory", &testing::verify_strict(&fixture).await, 6);
+    assert_passed("memory", &testing::verify_strict(&fixture).await, 7);
 
     let basic = testing::run(&fixture).await;
     assert!(basic.passed(), "{basic}");

@@ -189,9 +189,11 @@ impl Offer {
 
 impl Host for Offer {
     fn describe(&self, node: NodeInfo) -> NodeInfo {
+        // The contract of a scheduler covers room, and not the flag `unschedulable`.
+        let slots = if self.is_failing { 0 } else { self.work };
         let mut capacity = Resources::new(self.cpu, self.memory)
             .with_ephemeral_storage(self.storage)
-            .with_pods(self.work);
+            .with_pods(slots);
         for (name, amount) in &self.others {
             capacity = capacity.with(name.as_str(), *amount);
         }

@@ -14,7 +14,7 @@ impl ServerState {
     pub(super) async fn probe(&self, uri: &Uri) -> Response<Body> {
         let ok = || response(StatusCode::OK, TEXT, "ok\n");
         let result = match uri.path() {
-            "/livez" | "/readyz" if self.store.failed().now_or_never().is_some() => {
+            "/health" | "/livez" | "/readyz" if self.store.failed().now_or_never().is_some() => {
                 Err(Status::unavailable("the store has stopped"))
             }
             "/health" => Ok(self.health(uri.query().unwrap_or_default()).await),

@@ -47,7 +47,7 @@ async fn client_passes_store_contract_against_own_server() {
     let skipped = report.verdicts.iter().filter(|(_, v)| skipped(v));
     assert_eq!(
         skipped.count(),
-        6,
-        "only the crash tests are skipped:\n{report}"
+        7,
+        "only the tests of crashes and storage faults are skipped:\n{report}"
     );
 }

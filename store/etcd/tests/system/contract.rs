@@ -85,11 +85,15 @@ async fn over_etcd(version: &str) {
 
     print_results(&format!("etcd {version}"), &report);
     assert!(report.passed(), "{report}");
-    let progress =
-        |v: &TestResult| matches!(v, TestResult::Passed | TestResult::Skipped("progress"));
+    let progress = |v: &TestResult| {
+        matches!(
+            v,
+            TestResult::Passed | TestResult::Skipped("progress" | "storage faults")
+        )
+    };
     assert!(
         report.verdicts.iter().all(|(_, v)| progress(v)),
-        "only progress tests may be skipped:\n{report}"
+        "only progress and storage faults may be skipped:\n{report}"
     );
 }
 

@@ -17,7 +17,11 @@ use luthier_example_custom_orchestrator::{
     FutureRuntime, LeastPodsScheduler, Program, SimpleNetwork, SimpleStore,
 };
 use luthier_example_redb_journal::RedbJournal;
-use std::{io, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
 
 async fn run_under_consumers(env: &Env, store: impl Store) {
     let store = Arc::new(store);
@@ -57,20 +61,43 @@ fn raft_store_carries_the_api_server_and_the_orchestrator() {
     });
 }
 
-#[tokio::test]
-async fn etcd_client_carries_the_api_server_and_the_orchestrator() {
-    let env = Env::real();
-    let backend = Arc::new(MemoryStore::new(&env));
-    let server = EtcdServer::new(&env, backend, ServerOptions::default());
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
+/// Serves `store` over the etcd protocol until the guard is dropped.
+async fn serve_etcd(env: &Env, store: Arc<dyn Store>) -> (SocketAddr, CancelOnDrop) {
+    let server = EtcdServer::new(env, store, ServerOptions::default());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     let guard = CancelOnDrop::default();
     let stop = guard.0.clone();
     let serve = async move { server.serve(listener, None, stop).await };
     env.spawn("etcd", serve).detach();
+    (address, guard)
+}
 
-    let client = EtcdStore::connect(&env, ClientOptions::new([url])).await;
+#[tokio::test]
+async fn etcd_client_carries_the_api_server_and_the_orchestrator() {
+    let env = Env::real();
+    let (address, _guard) = serve_etcd(&env, Arc::new(MemoryStore::new(&env))).await;
+    let options = ClientOptions::new([format!("http://{address}")]);
+    let client = EtcdStore::connect(&env, options).await;
     run_under_consumers(&env, client.unwrap()).await;
+}
+
+#[tokio::test]
+async fn store_that_has_stopped_fails_the_probes_of_the_etcd_server() {
+    let env = Env::real();
+    let store = Arc::new(raft_store(&env, MemoryDisk::new()).await);
+    let (address, _guard) = serve_etcd(&env, store.clone()).await;
+    for code in [" 200 ", " 503 "] {
+        for path in ["/health", "/livez", "/readyz"] {
+            let mut socket = TcpStream::connect(address).await.unwrap();
+            let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+            socket.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            socket.read_to_string(&mut response).await.unwrap();
+            assert!(response.contains(code), "{path}: {response}");
+        }
+        store.close().await;
+    }
 }
 
 #[test]

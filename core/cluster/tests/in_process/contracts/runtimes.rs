@@ -81,7 +81,7 @@ const CAUGHT: &[(&str, Distortion)] = named![
     Container(|c| c.name.clear()),
     Container(|c| c.attempt = 0),
     Container(|c| c.image.insert_str(0, "docker.io/")),
-    Container(|c| c.image_id.clear()),
+    Container(|c| c.image_id = "sha256:0".into()),
     Container(|c| c.created = WallTime(0)),
     Container(|c| c.state = State::Created),
     Container(|c| c.labels.clear()),
@@ -116,7 +116,7 @@ const HARMLESS: &[(&str, Distortion)] = named![
     Container(|c| (c.user, c.notices, c.writable_layer) = (None, vec![], None)),
     Exited(|e| e.message.clear()),
     EachHint(|h| *h = Hint::Resync),
-    Sample(|s| (s.cpu_usage, s.memory_usage, s.memory_rss) = (0, None, None)),
+    Sample(|s| (s.memory_usage, s.memory_rss) = (None, None)),
 ];
 
 #[tokio::test(start_paused = true)]

@@ -65,6 +65,8 @@ const CAUGHT: &[(&str, Distortion)] = named![
     Nested(|r| r.succeeded = true),
     Nested(|r| r.responses.clear()),
     FoundInTxn(|r| r.kvs.clear()),
+    FoundInTxn(|r| r.count = 0),
+    FoundInTxn(|r| r.more = true),
     Watch(|w| w.after = None),
     Watch(|w| w.prev = false),
     Watch(|w| w.progress = false),
@@ -79,6 +81,7 @@ const CAUGHT: &[(&str, Distortion)] = named![
     Ttl(|ttl| *ttl *= 5),
     Ttl(|ttl| *ttl /= 5),
     Granted(|l| l.id = LeaseId::NONE),
+    Granted(|l| l.ttl = Duration::ZERO),
     SkipsCompact,
     SkipsProgress,
     SkipsKeepAlive,
@@ -99,9 +102,9 @@ const CAUGHT_IN_KEYS: &[(&str, KeyDistortion)] = named![
 
 const HARMLESS: &[(&str, Distortion)] = named![
     Nested(|r| r.revision = Revision(0)),
-    FoundInTxn(|r| (r.revision, r.count, r.more) = (Revision(0), 0, true)),
+    FoundInTxn(|r| r.revision = Revision(0)),
     Status(|s| (s.keys, s.bytes) = (0, 0)),
-    Granted(|l| (l.ttl, l.remaining) = (Duration::ZERO, Duration::ZERO)),
+    Granted(|l| l.remaining = Duration::ZERO),
 ];
 
 #[tokio::test(start_paused = true)]
@@ -179,7 +182,7 @@ impl Store for Distorted {
                 (Nested(distort), OpResponse::Txn(nested)) => distort(nested),
                 (FoundInTxn(distort), OpResponse::Range(found)) => distort(found),
                 (KeyInTxn(distort), OpResponse::Range(found)) => {
-                    found.kvs.iter_mut().for_each(distort)
+                    found.kvs.iter_mut().for_each(distort);
                 }
                 _ => {}
             }
