@@ -54,6 +54,7 @@
 //! | `orchestrator` | [`orchestrator`], [`sched`], [`runtime`] and [`net`], still without Kubernetes types |
 //! | `fleet` | `orchestrator::fleet`: servers on Raft, agents and a client, without Kubernetes types |
 //! | `fleet-network` | routes or a mesh, and names, between a fleet's containers |
+//! | `membership` | [`membership`]: the identity, keys, tokens and backups of servers on Raft |
 //! | `testing` | [`testing`] |
 //! | `testing-containers` | [`testing`] with [real containers](testing::Builder::with_containers) |
 //! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
@@ -146,6 +147,8 @@ pub use luthier_env as env;
 pub use luthier_kube as kube;
 #[cfg(feature = "kubelet")]
 pub use luthier_kubelet as kubelet;
+#[cfg(feature = "membership")]
+pub use luthier_membership as membership;
 #[cfg(feature = "orchestrator")]
 pub use luthier_net as net;
 #[cfg(feature = "net-cni")]

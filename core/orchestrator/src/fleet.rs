@@ -22,10 +22,14 @@
 //!   repetition, and [`Work::unconfirmed`] names every agent on which an earlier run may be alive.
 //! - Two runs of [exclusive](Spec::is_exclusive) work never overlap. This relies on no clock.
 //! - Work keeps running while its agent restarts, and while no server is reachable.
+//! - A server that has lost data stops no work, unless it is [restored](Server::restore) or its
+//!   [`Loss`] is accepted.
 //!
 //! # Caveats
 //! - Work that has exited is not started again, and a spec cannot be changed.
-//! - The three tokens last as long as the fleet. Every client may do all that [`Client`] offers.
+//! - Every client may do all that [`Client`] offers.
+//! - A restore forgets the runs since its backup. They stop when their agents reach a server, and
+//!   until then may overlap with others, even of exclusive work.
 //! - Specs are stored unencrypted. An agent declares its own labels and capacity.
 //! - A work's room is free as soon as it is deleted or preempted, while it may still be stopping.
 //!
@@ -39,6 +43,9 @@
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `accept` | a server cannot accept connections | advisory |
+//! | `snapshots` | a server cannot save its scheduled backup | advisory |
+//! | `certificates` | an agent cannot renew its key | advisory |
+//! | `cluster-position` | a server or an agent cannot save the newest revision that it has seen | advisory |
 //!
 //! # Bounds
 //!
@@ -61,7 +68,6 @@
 //! | The store | 2 GiB | Writes fail |
 
 mod agent;
-mod authority;
 mod client;
 mod connection;
 mod containers;
@@ -73,7 +79,6 @@ mod protocol;
 mod server;
 #[cfg(feature = "simulated")]
 mod simulated;
-mod state_file;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -82,11 +87,11 @@ mod work;
 pub use agent::Agent;
 #[cfg(feature = "network")]
 pub use agent::AgentNetwork;
-pub use authority::Role;
 pub use client::{AgentStatus, Client};
 pub use containers::{ContainerSpec, Containers, LogSettings};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};
+pub use luthier_membership::{Backup, Backups, Loss, Role};
 pub use machine::Machine;
 pub use network::NetworkSettings;
 pub use server::{Server, ServerBuilder};

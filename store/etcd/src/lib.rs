@@ -63,11 +63,12 @@ mod codec;
 mod cork;
 pub mod proto;
 mod server;
-pub mod snapshot;
 mod status;
 mod streams;
 mod tls;
 mod wire;
 
 pub use client::{Channel, ClientOptions, EtcdStore};
+#[doc(inline)]
+pub use luthier_store_recovery::snapshot;
 pub use server::{EtcdServer, Member, ServerOptions, peer_address};

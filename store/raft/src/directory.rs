@@ -67,6 +67,22 @@ pub(crate) fn initialize(disk: &Arc<dyn Disk>, new: &NewMember, state: &State) -
     Ok(())
 }
 
+/// Initializes an empty directory, which errors call `name`, as the only member of `cluster`.
+pub(crate) fn restore(disk: Arc<dyn Disk>, name: &str, cluster: u64, state: &State) -> Result<()> {
+    let failed = |e| io_error("restore", name, e);
+    let _lock = disk.lock().map_err(failed)?;
+    if !disk.list().map_err(failed)?.is_empty() {
+        let what = format!("{name}: the directory is not empty");
+        return Err(Error::new(ErrorKind::InUse, "restore").with_subject(what));
+    }
+    let new = NewMember {
+        cluster,
+        member: 1,
+        metadata: SnapshotMetadata::first(1),
+    };
+    initialize(&disk, &new, state).map_err(failed)
+}
+
 /// The contents of a data directory.
 struct Recovered {
     cluster: u64,
@@ -200,6 +216,18 @@ impl DataDirReport {
 
     pub(crate) fn recover(env: &Env, dir: &Path) -> Result<Self> {
         let (disk, _lock) = existing(dir, |dir| RealDisk::new(dir))?;
+        Self::recover_locked(env, disk, &dir.display().to_string())
+    }
+
+    pub(crate) fn recover_if_alone(env: &Env, disk: Arc<dyn Disk>) -> Result<()> {
+        let _lock = disk.lock().map_err(failed)?;
+        if Self::find(disk.clone())?.0.members.len() <= 1 {
+            Self::recover_locked(env, disk, "the store")?;
+        }
+        Ok(())
+    }
+
+    fn recover_locked(env: &Env, disk: Arc<dyn Disk>, name: &str) -> Result<Self> {
         let (mut this, mut metadata, newest) = Self::find(disk.clone())?;
         this.state.skip_to_unused_revision(env, Revision(0));
         metadata.term += RECOVERY_TERM_BUMP;
@@ -209,7 +237,7 @@ impl DataDirReport {
         metadata.learners.clear();
         metadata.removed.retain(|id| *id != this.member);
         let written = checkpoint::write(&disk, this.cluster, &metadata, newest + 1, &this.state);
-        written.map_err(|e| io_error("recover", &dir.display().to_string(), e))?;
+        written.map_err(|e| io_error("recover", name, e))?;
         this.members = metadata.members(None);
         Ok(this)
     }

@@ -246,20 +246,9 @@ impl RaftStore {
         let dir = dir.as_ref().to_owned();
         let cluster = options.cluster.unwrap_or_else(|| random_id(env, "cluster"));
         let write = move || {
-            let failed = |e| io_error("restore", &dir.display().to_string(), e);
-            let disk = RealDisk::new(&dir).map_err(failed)?;
-            let _lock = disk.lock().map_err(failed)?;
-            if !disk.list().map_err(failed)?.is_empty() {
-                let what = format!("{}: the directory is not empty", dir.display());
-                return Err(Error::new(ErrorKind::InUse, "restore").with_subject(what));
-            }
-            let disk: Arc<dyn Disk> = Arc::new(disk);
-            let new = NewMember {
-                cluster,
-                member: 1,
-                metadata: SnapshotMetadata::first(1),
-            };
-            directory::initialize(&disk, &new, &state).map_err(failed)
+            let name = dir.display().to_string();
+            let disk = RealDisk::new(&dir).map_err(|e| io_error("restore", &name, e))?;
+            directory::restore(Arc::new(disk), &name, cluster, &state)
         };
         let written = env.blocking(write).await;
         written.map_err(|e| Error::new(ErrorKind::Corrupt, "restore").with_source(e))?
@@ -308,6 +297,43 @@ impl RaftStore {
             .blocking(move || DataDirReport::recover(&clock, &dir))
             .await;
         recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
+    }
+
+    /// Initializes any [`Disk`] as [`restore`](Self::restore) does, with a new cluster ID.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`restore`](Self::restore).
+    #[compiled_once(Self)]
+    pub async fn restore_on(env: &Env, disk: Arc<dyn Disk>, state: State) -> Result<()> {
+        let cluster = random_id(env, "restored cluster");
+        let write = move || directory::restore(disk, "the store", cluster, &state);
+        let written = env.blocking(write).await;
+        written.map_err(|e| Error::new(ErrorKind::Corrupt, "restore").with_source(e))?
+    }
+
+    /// Takes a stopped store that was rolled back to a revision that it has never used, as
+    /// [`recover`](Self::recover) does. A store with other members is left unchanged.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`open`](Self::open).
+    #[compiled_once(Self)]
+    pub async fn skip_lost_revisions(env: &Env, disk: Arc<dyn Disk>) -> Result<()> {
+        let clock = env.clone();
+        let skipped = env
+            .blocking(move || DataDirReport::recover_if_alone(&clock, disk))
+            .await;
+        skipped.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
+    }
+
+    /// Returns whether a store has been initialized on `disk`. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`Corrupt`](ErrorKind::Corrupt) if it has lost its identity, and any file system error.
+    pub fn exists_on(disk: &dyn Disk) -> Result<bool> {
+        Ok(!directory::is_new(disk)?)
     }
 
     /// Returns the cluster ID.

@@ -6,6 +6,7 @@
 
 mod cluster;
 pub mod containerd;
+pub mod damage;
 pub mod dockerd;
 mod extent;
 mod image;

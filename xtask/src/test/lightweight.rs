@@ -16,6 +16,7 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
 ];
 /// Crates that may be larger, but have no Kubernetes types either.
 const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
+    "luthier-membership",
     "luthier-net-node",
     "luthier-containers",
     "luthier-orchestrator",

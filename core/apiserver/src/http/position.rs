@@ -80,7 +80,7 @@ impl Seen {
                 );
                 Err(Status::new(421, "OtherCluster", message))
             }
-            Some(Mismatch::WentBack) => {
+            Some(_) => {
                 let message = format!(
                     "the server's store went back in time without a restore: it lacks writes that \
                      were made up to revision {}",

@@ -18,6 +18,7 @@ use luthier_macros::compiled_once;
 use luthier_store::{KeyRange, RangeRequest, Revision, State, StoreStatus};
 use luthier_store_etcd::snapshot;
 use luthier_store_raft::{Options, RaftStore};
+use luthier_store_recovery::Position;
 use std::{
     fmt,
     fs::{self, File},
@@ -199,7 +200,7 @@ pub(super) fn mark_restored(data: &DataDir) -> Result<(), Error> {
 /// Returns the newest revision that an earlier server in `data` has recorded, or 0.
 fn seen_revision(env: &Env, data: &DataDir) -> Revision {
     let position = ClusterGuard::saved_in(env, data.path()).position();
-    let revision = position.and_then(|text| text.split(';').nth(2)?.parse().ok());
+    let revision = position.and_then(|text| Some(Position::parse(&text)?.revision));
     Revision(revision.unwrap_or(0))
 }
 
@@ -212,7 +213,7 @@ fn has_served(env: &Env, data: &DataDir, state: &State) -> bool {
             .iter()
             .any(|name| DataDir::has_own(data.path(), name));
     };
-    cluster_uid(state).as_deref() == position.split(';').next()
+    cluster_uid(state).as_deref() == Position::parse(&position).map(|seen| seen.cluster)
 }
 
 /// Returns the UID of the namespace `default`, by which a position names its cluster.

@@ -15,7 +15,6 @@ use luthier_pki::JoinToken;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-const TOKEN_ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
 /// The tokens with which workers join a cluster.
 ///
@@ -75,15 +74,10 @@ impl JoinTokens {
         ttl: Option<Duration>,
         description: &str,
     ) -> Result<(JoinToken, Secret), Error> {
-        // In a simulation, one name would give every token the same ID.
-        let stream = self.env.fresh_rng("join token").uuid();
-        let mut random = [0; 22];
-        self.env.secret(&stream, &mut random);
-        let letter = |b: &u8| char::from(TOKEN_ALPHABET[usize::from(*b) % TOKEN_ALPHABET.len()]);
-        let text: String = random.iter().map(letter).collect();
-        let (id, secret) = text.split_at(6);
-        let token = JoinToken::pinning(authority_pem, id, secret)
+        let token = luthier_membership::generate_token(&self.env, authority_pem)
             .map_err(failed(ErrorKind::Certificate, "create"))?;
+        let bearer = token.bearer();
+        let (id, secret) = bearer.split_once('.').expect("a bearer token has a dot");
         let mut data = BTreeMap::from(
             [
                 ("token-id", id),

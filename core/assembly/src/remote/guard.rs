@@ -3,13 +3,13 @@
 use crate::wording::Wording;
 use http::{HeaderValue, Request, Response, StatusCode};
 use kube::{Client, client::Body, core::Status};
-use luthier_env::{Check, Env, Impact};
+use luthier_env::{Env, lock};
+use luthier_store_recovery::{Mismatch, Position, Witness};
 use std::{
     fmt, fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    sync::{Arc, Mutex},
 };
 use tower::service_fn;
 
@@ -17,11 +17,8 @@ use tower::service_fn;
 const HEADER: &str = "luthier-position";
 /// The name of the file that keeps the position for the next start.
 pub(crate) const POSITION_FILE: &str = "position";
-const FILE_HEADER: &str = "luthier-position 1\n";
 /// The size up to which a write survives a power cut whole or not at all.
 const SECTOR_BYTES: usize = 512;
-/// The pause after a save, in which further changes are collected.
-const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client's memory of its cluster's identity, and of the newest state that it has seen.
 ///
@@ -40,45 +37,11 @@ const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub struct ClusterGuard(Arc<Shared>);
 
-#[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
-    file: Option<PositionFile>,
-}
-
 #[derive(Debug, Default)]
-struct State {
-    seen: Option<Position>,
-    saver: Saver,
-    wording: Wording,
-}
-
-/// The state of the task that writes the file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Saver {
-    #[default]
-    Idle,
-    Running,
-    /// It is running, and the position has changed since it read it.
-    Behind,
-}
-
-#[derive(Debug)]
-struct PositionFile {
-    env: Env,
-    path: PathBuf,
-    /// The lock is held during a write.
-    check: Mutex<Check>,
-}
-
-/// A point in a cluster's history, as `CLUSTER;RESTORE;REVISION;TIMELINE`.
-#[derive(Clone, Debug)]
-struct Position {
-    text: HeaderValue,
-    cluster: String,
-    /// The time of the last restore, and the revision.
-    order: (u64, u64),
-    timeline: String,
+struct Shared {
+    witness: Witness,
+    file: Option<PathBuf>,
+    wording: Mutex<Wording>,
 }
 
 impl Default for ClusterGuard {
@@ -90,16 +53,13 @@ impl Default for ClusterGuard {
 impl ClusterGuard {
     /// Creates a guard that adopts the cluster of the first response.
     pub fn new() -> Self {
-        Self(Arc::new(Shared {
-            state: Mutex::default(),
-            file: None,
-        }))
+        Self(Arc::default())
     }
 
     /// Passes the remedy for a refusal through `reword`, also in the clones of this guard.
     #[doc(hidden)]
     pub fn with_wording(self, reword: fn(String) -> String) -> Self {
-        self.lock().wording = Wording(reword);
+        *lock(&self.0.wording) = Wording(reword);
         self
     }
 
@@ -113,33 +73,25 @@ impl ClusterGuard {
 
     /// Fails if the position in `dir` has a newer format, which a guard would overwrite.
     pub(crate) fn check_saved_version(dir: &Path) -> io::Result<()> {
-        luthier_env::refuse_newer_format(&dir.join(POSITION_FILE), FILE_HEADER)
+        luthier_env::refuse_newer_format(&dir.join(POSITION_FILE), Witness::FILE_HEADER)
     }
 
     /// Creates a guard whose memory is kept in the directory `dir`.
     pub(crate) fn saved_in(env: &Env, dir: &Path) -> Self {
         let path = dir.join(POSITION_FILE);
-        let state = State {
-            seen: Position::load(&path),
-            ..State::default()
-        };
-        let subject = format!("saving {}", path.display());
-        let file = PositionFile {
-            check: Mutex::new(env.check("cluster-position", subject, Impact::Advisory)),
-            env: env.clone(),
-            path,
-        };
+        let name = path.display().to_string();
+        let content = fs::read_to_string(&path);
         Self(Arc::new(Shared {
-            state: Mutex::new(state),
-            file: Some(file),
+            file: Some(path.clone()),
+            witness: Witness::with_file(env, &name, content, move |new| write_position(&path, new)),
+            wording: Mutex::default(),
         }))
     }
 
     /// Returns the newest position that was seen.
     #[cfg(feature = "server")]
     pub(crate) fn position(&self) -> Option<String> {
-        let state = self.lock();
-        Some(state.seen.as_ref()?.text.to_str().ok()?.to_owned())
+        self.0.witness.position()
     }
 
     async fn send(self, inner: Client, mut request: Request<Body>) -> kube::Result<Response<Body>> {
@@ -149,7 +101,8 @@ impl ClusterGuard {
         // A node reports each pod that it takes on. Its heartbeats are not worth a write to disk.
         let is_report = !request.method().is_safe() && !path.contains("/leases");
 
-        let seen = self.lock().seen.as_ref().map(|seen| seen.text.clone());
+        let seen = self.0.witness.position();
+        let seen = seen.and_then(|text| HeaderValue::try_from(text).ok());
         let seen = seen.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(HEADER, seen);
         let response = inner.send(request).await?;
@@ -161,7 +114,7 @@ impl ClusterGuard {
         }
 
         let text = response.headers().get(HEADER).and_then(|v| v.to_str().ok());
-        if let Some(position) = text.and_then(Position::parse) {
+        if let Some(position) = text {
             self.advance(position, is_report)?;
         }
         Ok(response)
@@ -182,80 +135,32 @@ impl ClusterGuard {
         Ok(Response::from_parts(head, body.into()))
     }
 
-    fn advance(&self, new: Position, is_report: bool) -> kube::Result<()> {
-        let mut state = self.lock();
-        let mut must_save = is_report;
-        match &state.seen {
-            // The first requests may have gone to several servers at once.
-            Some(old) if old.cluster != new.cluster => {
-                let cause = format!("the server belongs to another cluster than {}", old.cluster);
-                return Err(kube::Error::Service(cause.into()));
-            }
-            Some(old) if old.order >= new.order => {}
-            old => {
-                must_save |= old.as_ref().is_none_or(|old| old.timeline != new.timeline);
-                state.seen = Some(new);
-            }
+    fn advance(&self, position: &str, is_report: bool) -> kube::Result<()> {
+        // A response from before a restore may only be late. Its server checks the next request.
+        if self.0.witness.advance(position, is_report) != Err(Mismatch::OtherCluster) {
+            return Ok(());
         }
-
-        if let Some(file) = self.0.file.as_ref().filter(|_| must_save)
-            && std::mem::replace(&mut state.saver, Saver::Behind) == Saver::Idle
-        {
-            let saving = self.clone().keep_saved(file.env.clone());
-            file.env.spawn("position", saving).detach();
-        }
-        Ok(())
-    }
-
-    async fn keep_saved(self, env: Env) {
-        while self.take_change() {
-            let guard = self.clone();
-            if let Err(error) = env.blocking(move || guard.save()).await {
-                debug!("the position was not saved: {error}");
-            }
-            env.sleep(MIN_SAVE_INTERVAL).await;
-        }
-    }
-
-    fn take_change(&self) -> bool {
-        let mut state = self.lock();
-        let is_behind = state.saver == Saver::Behind;
-        state.saver = if is_behind {
-            Saver::Running
-        } else {
-            Saver::Idle
-        };
-        is_behind
+        let seen = self.0.witness.position().unwrap_or_default();
+        let own = Position::parse(&seen).map_or("", |seen| seen.cluster);
+        let cause = format!("the server belongs to another cluster than {own}");
+        Err(kube::Error::Service(cause.into()))
     }
 
     /// Writes the file, unless it is current. A failure is reported by the health check. Blocks.
+    #[cfg(feature = "server")]
     pub(crate) fn save(&self) {
-        let Some(file) = &self.0.file else { return };
-        let check = file.check.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(seen) = self.lock().seen.clone() else {
-            return;
-        };
-
-        let content = [FILE_HEADER.as_bytes(), seen.text.as_bytes(), b"\n"].concat();
-        match write_position(&file.path, &content) {
-            Ok(()) => check.passed(),
-            Err(error) => check.failed(error),
-        }
+        self.0.witness.save();
     }
 
     fn refusal(&self, fault: Fault, cause: String) -> kube::Error {
-        let file = self.0.file.as_ref().map(|file| file.path.clone());
-        let wording = self.lock().wording;
+        let file = self.0.file.clone();
+        let wording = *lock(&self.0.wording);
         kube::Error::Service(Box::new(Refusal {
             fault,
             cause,
             file,
             wording,
         }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -268,7 +173,7 @@ fn write_position(path: &Path, content: &[u8]) -> io::Result<()> {
     }
 
     #[cfg(any(feature = "server", feature = "worker"))]
-    if !current.starts_with(FILE_HEADER.as_bytes()) {
+    if !current.starts_with(Witness::FILE_HEADER.as_bytes()) {
         crate::data_dir::check_replaceable(path).map_err(io::Error::other)?;
     }
 
@@ -282,39 +187,6 @@ fn write_position(path: &Path, content: &[u8]) -> io::Result<()> {
         return file.sync_data();
     }
     luthier_env::replace_file(path, content)
-}
-
-impl Position {
-    fn parse(text: &str) -> Option<Self> {
-        let mut fields = text.split(';');
-        Some(Self {
-            text: HeaderValue::from_str(text).ok()?,
-            cluster: fields.next()?.to_owned(),
-            order: (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?),
-            timeline: fields.next()?.to_owned(),
-        })
-    }
-
-    fn load(path: &Path) -> Option<Self> {
-        let cause = match fs::read_to_string(path) {
-            Ok(text) => {
-                let line = text
-                    .strip_prefix(FILE_HEADER)
-                    .and_then(|l| l.strip_suffix('\n'));
-                if let Some(position) = line.and_then(Self::parse) {
-                    return Some(position);
-                }
-                "it is damaged".to_owned()
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) => error.to_string(),
-        };
-        warn!(
-            "cannot read {}: {cause}. It is written anew from the first server that responds",
-            path.display()
-        );
-        None
-    }
 }
 
 /// The error of a request that a server has rejected because of the client's position.

@@ -2,21 +2,19 @@
 
 use http::Uri;
 use k8s_openapi::api::core::v1::Endpoints;
+use luthier_store_recovery::KnownServers;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
-/// A server that is down may return, so an address is dropped only to stay within this limit.
-const MAX_LEARNED_SERVERS: usize = 16;
+const MAX_LEARNED_SERVERS: usize = KnownServers::<Uri>::MAX_LEARNED;
 
 #[derive(Debug)]
 pub(super) struct Servers {
-    given: Vec<Uri>,
-    /// The servers that were live most recently come first.
-    learned: Vec<Uri>,
-    /// The file that holds `learned`, one URL on each line.
+    known: KnownServers<Uri>,
+    /// The file that holds the learned servers, one URL on each line.
     file: Option<PathBuf>,
 }
 
@@ -37,27 +35,21 @@ impl Servers {
         let urls = text
             .split_whitespace()
             .filter(|url| url.starts_with("https://"));
-        let learned = urls
-            .filter_map(|url| url.parse().ok())
-            .take(MAX_LEARNED_SERVERS)
-            .collect();
-        Self {
-            given,
-            learned,
-            file,
-        }
+        let saved: Vec<Uri> = urls.filter_map(|url| url.parse().ok()).collect();
+        let mut known = KnownServers::new(given);
+        known.learn(&saved);
+        Self { known, file }
     }
 
     pub(super) fn all(&self) -> Vec<Uri> {
-        let learned = self.learned.iter().filter(|url| !self.given.contains(url));
-        self.given.iter().chain(learned).cloned().collect()
+        self.known.all()
     }
 
     /// Returns the servers in the Endpoints `default/kubernetes` that this machine may reach.
     pub(super) fn live(&self, endpoints: &Endpoints) -> Vec<Uri> {
         let mut live = urls(endpoints);
         // The loopback address of a server on another machine leads to this one.
-        if !self.given.iter().any(is_loopback) {
+        if !self.known.given().iter().any(is_loopback) {
             live.retain(|url| !is_loopback(url));
         }
         live.truncate(MAX_LEARNED_SERVERS);
@@ -66,18 +58,15 @@ impl Servers {
 
     /// Adds the [live](Self::live) servers.
     pub(super) fn learn(&mut self, endpoints: &Endpoints) {
-        let mut learned = self.live(endpoints);
-        if learned.iter().all(|url| self.learned.contains(url)) {
+        let live = self.live(endpoints);
+        if !self.known.learn(&live) {
             return;
         }
-        self.learned.retain(|url| !learned.contains(url));
-        learned.append(&mut self.learned);
-        learned.truncate(MAX_LEARNED_SERVERS);
-        self.learned = learned;
-        let Some(file) = self.file.as_ref().filter(|_| self.learned.len() > 1) else {
+        let learned = self.known.learned();
+        let Some(file) = self.file.as_ref().filter(|_| learned.len() > 1) else {
             return;
         };
-        let text: String = self.learned.iter().map(|url| format!("{url}\n")).collect();
+        let text: String = learned.iter().map(|url| format!("{url}\n")).collect();
         if let Err(error) = save(file, &text) {
             let file = file.display();
             warn!("cannot save the known servers for the next start in {file}: {error}");

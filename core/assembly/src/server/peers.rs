@@ -383,15 +383,10 @@ fn tls(env: &Env, pki: &PkiDir) -> pki::Result<Tls> {
     let server_params =
         CertificateTemplate::server("master", [PEER_DNS_NAME]).with_group(PEER_GROUP);
     let client_params = CertificateTemplate::client("master").with_group(PEER_GROUP);
-    let server = pki::server_config(
-        env,
-        &pki.identity("store-server", &server_params)?,
-        authority,
-    )?;
-    let mut client = pki::client_config(env, authority, None)?;
-    client.client_auth_cert_resolver = Arc::new(pki.identity("store-client", &client_params)?);
+    let server = pki.identity("store-server", &server_params)?;
+    let client = pki.identity("store-client", &client_params)?;
     let name = ServerName::try_from(PEER_DNS_NAME).expect("the constant is a valid DNS name");
-    Ok(Tls::new(server, Arc::new(client), name, is_peer))
+    luthier_membership::peer_tls(env, authority, &server, &client, name, is_peer)
 }
 
 fn is_peer(certificate: &CertificateDer<'_>) -> bool {

@@ -3,23 +3,16 @@
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{create_private_dir, explain},
-    join::expiry::timestamp,
     server::snapshot_file,
 };
-use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
-use luthier_apimachinery::cron::Schedule;
-use luthier_env::{Env, Impact, error_chain, replace_file};
+use luthier_env::{Env, RealDisk, WallTime, replace_file};
+use luthier_membership::{Schedule, Series};
 use std::{
     ffi::OsString,
     fs, io,
     os::unix::ffi::{OsStrExt, OsStringExt},
     path::{Path, PathBuf},
-    time::Duration,
 };
-
-/// The interval at which the schedule is compared with the wall clock, which may jump.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The subdirectory of the data directory for snapshots, unless the schedule names another.
 const DEFAULT_DIR: &str = "snapshots";
@@ -83,20 +76,14 @@ impl SnapshotSchedule {
             let message = "`with_snapshots` requires the Raft store";
             return Err(Error::message(ErrorKind::Config, message));
         }
-        let invalid = |why: &str| {
-            let message = format!("invalid value `{}` for `with_cron`: {why}", self.cron);
+        let schedule = Schedule::parse(env, &self.cron).map_err(|e| {
+            let message = format!(
+                "invalid value `{}` for `with_cron`: {}",
+                self.cron,
+                e.reason()
+            );
             Error::message(ErrorKind::Config, message)
-        };
-        let schedule = self
-            .cron
-            .parse::<Schedule>()
-            .map_err(|e| invalid(&error_chain(&e)))?;
-        if schedule
-            .next(timestamp(env.wall()), &TimeZone::UTC)
-            .is_none()
-        {
-            return Err(invalid("it matches no date"));
-        }
+        })?;
         if let Some(dir) = &self.dir {
             let writable = create_private_dir(dir).and_then(|()| tempfile::tempfile_in(dir));
             writable.map_err(|e| {
@@ -122,10 +109,9 @@ impl SnapshotSchedule {
         Ok(Some(Snapshotter {
             env: env.clone(),
             schedule,
-            retention: self.retention,
             data: data.path().to_owned(),
             dir,
-            prefix,
+            series: Series::new(prefix, self.retention),
         }))
     }
 }
@@ -133,58 +119,41 @@ impl SnapshotSchedule {
 pub(crate) struct Snapshotter {
     env: Env,
     schedule: Schedule,
-    retention: usize,
     data: PathBuf,
     dir: PathBuf,
-    /// The start of each file's name. The Unix time in seconds follows it.
-    prefix: String,
+    series: Series,
 }
 
 impl Snapshotter {
     pub(crate) async fn run(self) {
-        let check = self
-            .env
-            .check("snapshots", "the scheduled snapshot", Impact::Advisory);
-        let check = check.with_grace(Duration::ZERO);
-        let mut last = timestamp(self.env.wall());
-        loop {
-            self.env.sleep(CHECK_INTERVAL).await;
-            let now = timestamp(self.env.wall());
-            last = last.min(now); // the clock may have been set back
-            if self
-                .schedule
-                .next(last, &TimeZone::UTC)
-                .is_none_or(|due| now < due)
-            {
-                continue;
-            }
-            match self.save(now).await {
-                Ok(()) => {
-                    check.passed();
-                    last = now;
-                }
-                Err(error) => {
-                    check.failed(error_chain(&error));
-                    self.env.sleep(RETRY_INTERVAL).await;
-                }
-            }
-        }
+        self.schedule.run(&self.env, |now| self.save(now)).await;
     }
 
-    async fn save(&self, now: Timestamp) -> Result<(), Error> {
+    async fn save(&self, now: WallTime) -> Result<(), Error> {
         create_private_dir(&self.dir).map_err(|e| explain(&self.dir, &e))?;
-        let file = self.dir.join(format!("{}{}", self.prefix, now.as_second()));
-        let saved = snapshot_file::save(&self.env, self.data.as_ref(), &file).await;
+        let name = self.series.name(now);
+        let saved = snapshot_file::save(&self.env, &self.data, &self.dir.join(&name)).await;
         saved.map_err(|e| e.with_op("save"))?;
+
         // Not a failure of the snapshot: retries would fill the directory.
-        let pruned = prune(&self.dir, &self.prefix, &file, self.retention);
-        if let Err(error) = pruned.and(remove_partial(&self.dir, &self.prefix)) {
+        if let Err(error) = self.prune(&name) {
             warn!(
                 "cannot remove old snapshots in {}: {error}",
                 self.dir.display()
             );
         }
         Ok(())
+    }
+
+    fn prune(&self, newest: &str) -> io::Result<()> {
+        let mut result = Ok(());
+        for name in self
+            .series
+            .obsolete(&RealDisk::read_only(&self.dir), newest)?
+        {
+            result = result.and(fs::remove_file(self.dir.join(name)));
+        }
+        result
     }
 }
 
@@ -213,63 +182,6 @@ fn record_dir(data: &Path, dir: Option<&Path>) -> io::Result<()> {
     }
 }
 
-/// Removes this server's interrupted snapshots, which are named `.<prefix><time>.<random>`.
-fn remove_partial(dir: &Path, prefix: &str) -> io::Result<()> {
-    let time = |name: &str| {
-        let rest = name.strip_prefix('.')?.strip_prefix(prefix)?;
-        rest.rsplit_once('.')?.0.parse::<u64>().ok()
-    };
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let is_empty = || {
-            entry
-                .metadata()
-                .is_ok_and(|found| found.is_file() && found.len() == 0)
-        };
-        if entry.file_name().to_str().and_then(time).is_some()
-            && (is_empty() || is_snapshot(&entry.path()))
-        {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether `path` is a regular file in Luthier's format. k3s uses the same names.
-fn is_snapshot(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_file())
-        && fs::File::open(path).is_ok_and(luthier_store_etcd::snapshot::has_magic)
-}
-
-/// Removes the oldest snapshots beyond `retention`. `newest` stays, whatever time is in its name.
-fn prune(dir: &Path, prefix: &str, newest: &Path, retention: usize) -> io::Result<()> {
-    let Some(kept) = retention.checked_sub(1) else {
-        return Ok(());
-    };
-    let time = |path: &Path| {
-        path.file_name()?
-            .to_str()?
-            .strip_prefix(prefix)?
-            .parse::<u64>()
-            .ok()
-    };
-    let mut older = vec![];
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        older.extend(
-            time(&path)
-                .filter(|_| path != newest && is_snapshot(&path))
-                .map(|time| (time, path)),
-        );
-    }
-    older.sort();
-    older
-        .iter()
-        .rev()
-        .skip(kept)
-        .try_for_each(|(_, path)| fs::remove_file(path))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -280,45 +192,21 @@ mod tests {
         let [original, copy, shared] = ["a", "b", "shared"].map(|name| temp.path().join(name));
         drop(DataDir::open(&original).unwrap());
         luthier_fstree::copy(&original, &copy).unwrap();
-        let schedule = SnapshotSchedule::default().with_dir(&shared);
+        let schedule = SnapshotSchedule::default()
+            .with_dir(&shared)
+            .with_retention(1);
 
         let saved = [(&original, 1), (&copy, 2), (&original, 3), (&copy, 4)].map(|(dir, time)| {
             let data = DataDir::open(dir).unwrap();
             let task = schedule.prepare(&Env::real(), &data, "n", true).unwrap();
-            let prefix = task.unwrap().prefix;
-            let file = shared.join(format!("{prefix}{time}"));
+            let task = task.unwrap();
+            let name = task.series.name(WallTime(time * 1_000_000_000));
+            let file = shared.join(&name);
             fs::write(&file, "LUTHSNAP").unwrap();
-            prune(&shared, &prefix, &file, 1).unwrap();
+            task.prune(&name).unwrap();
             file
         });
 
         assert_eq!(saved.map(|file| file.exists()), [false, false, true, true]);
-    }
-
-    #[test]
-    fn only_this_servers_interrupted_snapshots_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let files = [".a-1.x", ".a-2-1.x", "a-1"].map(|name| dir.path().join(name));
-        files
-            .iter()
-            .for_each(|file| fs::write(file, "LUTHSNAP").unwrap());
-        remove_partial(dir.path(), "a-").unwrap();
-        assert_eq!(files.map(|file| file.exists()), [false, true, true]);
-    }
-
-    #[test]
-    fn pruning_keeps_the_snapshot_just_saved_and_all_foreign_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let names = ["a-1", "a-4", "a-9", "a-10", "a-2-5", "a-3.saved", "b-1"];
-        let path = |name: &str| dir.path().join(name);
-        names
-            .iter()
-            .for_each(|name| fs::write(path(name), "LUTHSNAP").unwrap());
-        fs::write(path("a-4"), "of k3s").unwrap();
-        for (retention, expected) in [(0, &[][..]), (2, &["a-9"])] {
-            prune(dir.path(), "a-", &path("a-1"), retention).unwrap();
-            let removed = Vec::from_iter(names.into_iter().filter(|name| !path(name).exists()));
-            assert_eq!(removed, expected);
-        }
     }
 }

@@ -11,26 +11,25 @@ pub(super) use identity::Identity;
 pub use network::AgentNetwork;
 
 use super::{
-    authority::parse_token,
-    connection::{Connection, RETRY_DELAY, parse_addresses},
+    connection::{Connection, RETRY_DELAY, parse_addresses, parse_token},
     driver::Driver,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     machine::Machine,
     protocol::{Assignments, Offer, Request, check_name},
-    state_file::StateFile,
     work::Spec,
 };
 use luthier_env::{Impact, error_chain};
 use luthier_sched::Resources;
 use runs::Runs;
-use std::{convert::Infallible, fmt, sync::Arc};
+use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc};
 
 /// An agent of a fleet, which runs work of the type `W` through a [`Driver`].
 ///
 /// # Expected flow
 /// At its first start the agent makes a key, and trades the token for a certificate. Later starts
 /// use that identity, adopt the runs that the driver lists, and also try the servers that the agent
-/// has learned of.
+/// has learned of. It replaces its key each month. The token must be valid again only if the agent
+/// was off until its certificate of one year expired, or a restore has lost its record.
 ///
 /// # Assumptions
 /// Its directory is not copied to another machine. A copy that starts takes over the identity, and
@@ -76,24 +75,22 @@ impl<W: Spec> Agent<W> {
     /// Dropping the future leaves the runs alive.
     ///
     /// # Errors
-    /// - [`Invalid`](ErrorKind::Invalid) for a malformed name, address, token, capacity or label,
+    /// - [`Invalid`](super::ErrorKind::Invalid) for a malformed name, address, token, capacity or label,
     ///   and if the directory has an agent of another name.
-    /// - [`Denied`](ErrorKind::Denied) if the token is not the agent token of the fleet that the
+    /// - [`Denied`](super::ErrorKind::Denied) if the token is not the agent token of the fleet that the
     ///   servers, or the directory, belong to.
-    /// - [`Exists`](ErrorKind::Exists) if another agent has the name.
-    /// - [`Revoked`](ErrorKind::Revoked) if it was removed or replaced. It stops its runs first.
-    /// - [`Failed`](ErrorKind::Failed) if the directory cannot be used.
+    /// - [`Exists`](super::ErrorKind::Exists) if another agent has the name.
+    /// - [`Revoked`](super::ErrorKind::Revoked) if it was removed or replaced. It stops its runs
+    ///   first, as it does if a restored fleet refuses its token or its name.
+    /// - [`Failed`](super::ErrorKind::Failed) if the directory cannot be used.
     pub async fn run(self, servers: &str, token: &str) -> Result<Infallible> {
         check_name(&self.name)?;
         self.offer.check()?;
         let seeds = parse_addresses(servers)?;
         let token = parse_token(token)?;
 
-        let file = StateFile::open(&self.machine, "agent")?;
-        let mut identity = identity::Identity::open(&self.machine, &file, &self.name).await?;
-        let connection = identity
-            .connect(&self.machine, &file, seeds, &token)
-            .await?;
+        let (mut identity, connection) =
+            identity::Identity::connect(&self.machine, &self.name, seeds, &token).await?;
         let runs = Runs::new(connection.sibling(), identity.process, self.driver.clone());
 
         #[cfg(feature = "network")]
@@ -109,7 +106,7 @@ impl<W: Spec> Agent<W> {
         let error = luthier_env::select! {
             never = network => match never {},
             never = runs.supervise() => match never {},
-            error = self.send_heartbeats(&connection, &runs, identity, &file) => error,
+            error = self.send_heartbeats(&connection, &runs, &mut identity) => error,
         };
         runs.stop_all().await;
         Err(error)
@@ -120,8 +117,7 @@ impl<W: Spec> Agent<W> {
         &self,
         connection: &Connection,
         runs: &Runs<W>,
-        mut identity: identity::Identity,
-        file: &StateFile,
+        identity: &mut identity::Identity,
     ) -> Error {
         let env = &self.machine.env;
         let check = env.check("servers", "the heartbeat", Impact::Unready);
@@ -141,11 +137,13 @@ impl<W: Spec> Agent<W> {
                         known = assignments.digest;
                         runs.assign(assignments.runs);
                     }
-                    identity.remember(file, connection.servers()).await;
+                    identity.maintain(connection).await;
                 }
-                Err(error) if *error.kind() == ErrorKind::Revoked => return error,
                 Err(error) => {
-                    check.failed(error_chain(&error));
+                    match identity.recover(error).await {
+                        ControlFlow::Break(error) => return error,
+                        ControlFlow::Continue(error) => check.failed(error_chain(&error)),
+                    }
                     env.sleep(RETRY_DELAY).await;
                 }
             }

@@ -1,8 +1,7 @@
 //! The typed client.
 
 use super::{
-    authority::parse_token,
-    connection::{Connection, RETRY_DELAY, parse_addresses},
+    connection::{Connection, RETRY_DELAY, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
     machine::Machine,
     protocol::{Request, check_name, check_spec},
@@ -22,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// Each call tries the servers in turn, and fails as [`Unavailable`](ErrorKind::Unavailable) after
-/// 30 s. It fails as [`Denied`](ErrorKind::Denied) if the token is not this fleet's client token,
+/// 30 s. It fails as [`Denied`](ErrorKind::Denied) if the token is no valid client token,
 /// and as [`Invalid`](ErrorKind::Invalid) for a malformed name or a spec of another type.
 pub struct Client<W> {
     connection: Arc<Connection>,
@@ -48,7 +47,7 @@ impl<W: Spec> Client<W> {
     /// [`Invalid`](ErrorKind::Invalid) if an address or the token is malformed.
     pub fn new(machine: &Machine, servers: &str, token: &str) -> Result<Self> {
         let servers = parse_addresses(servers)?;
-        let connection = Connection::new(machine, servers, &parse_token(token)?, None)?;
+        let connection = Connection::new(machine, servers, &parse_token(token)?)?;
         Ok(Self {
             connection: Arc::new(connection),
             spec: PhantomData,

@@ -1,25 +1,27 @@
 //! Requests to whichever server responds.
 
 use super::{
-    authority::server_name,
     error::{Error, ErrorKind, Result},
     machine::{Machine, Socket},
     protocol::{Greeting, MAX_RESPONSE_BYTES, Request, Response, VERSION, receive, send},
 };
 use luthier_env::{Impact, error_chain, lock};
 use luthier_macros::compiled_once;
-use luthier_pki::{Credentials, JoinToken, ServerIdentity, explain_tls_error};
+use luthier_membership::{
+    recovery::{KnownServers, Mismatch, Witness},
+    server_name,
+};
+use luthier_pki::{JoinToken, ServerIdentity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
-    collections::VecDeque,
     io,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::sync::Semaphore;
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::{TlsConnector, client::TlsStream, rustls::client::Resumption};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,37 +34,55 @@ pub(super) struct Connection {
     pub(super) machine: Machine,
     tls: TlsConnector,
     bearer: Option<String>,
-    /// The addresses that stay known even if a server does not list them.
-    seeds: Vec<SocketAddr>,
-    /// All known addresses, starting with the one to try next.
-    servers: Arc<Mutex<VecDeque<SocketAddr>>>,
+    servers: Arc<Mutex<Servers>>,
+    witness: Witness,
     idle: Mutex<Vec<(SocketAddr, TlsStream<Socket>)>>,
     in_flight: Semaphore,
 }
 
+struct Servers {
+    known: KnownServers<SocketAddr>,
+    /// The one to try first.
+    current: Option<SocketAddr>,
+}
+
+impl Servers {
+    fn order(&self) -> Vec<SocketAddr> {
+        let mut order = self.known.all();
+        let first = order.iter().position(|one| Some(*one) == self.current);
+        order.rotate_left(first.unwrap_or(0));
+        order
+    }
+
+    fn pass_over(&mut self) {
+        self.current = self.order().get(1).copied();
+    }
+}
+
 impl Connection {
-    /// Trusts the CA that `token` pins. Authenticates with `credentials`, or else with the token.
+    /// Trusts the CA that `token` pins, and authenticates with the token.
     pub(super) fn new(
         machine: &Machine,
         seeds: Vec<SocketAddr>,
         token: &JoinToken,
-        credentials: Option<&Credentials>,
     ) -> Result<Self> {
-        let failed = |e| Error::new(ErrorKind::Failed, "configure", "TLS", e);
-        let (mut config, _) = token.client_config(&machine.env).map_err(failed)?;
-        if let Some(credentials) = credentials {
-            let identity = ServerIdentity::new(credentials).map_err(failed)?;
-            config.client_auth_cert_resolver = Arc::new(identity);
-        }
+        let servers = Servers {
+            known: KnownServers::new(seeds),
+            current: None,
+        };
         Ok(Self {
             machine: machine.clone(),
-            tls: TlsConnector::from(Arc::new(config)),
-            bearer: credentials.is_none().then(|| token.bearer()),
-            servers: Arc::new(Mutex::new(seeds.iter().copied().collect())),
-            seeds,
+            tls: connector(machine, token, None)?,
+            bearer: Some(token.bearer()),
+            servers: Arc::new(Mutex::new(servers)),
+            witness: Witness::default(),
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
         })
+    }
+
+    pub(super) fn with_witness(self, witness: Witness) -> Self {
+        Self { witness, ..self }
     }
 
     /// Returns a connection to the same servers whose requests do not queue behind these.
@@ -71,38 +91,36 @@ impl Connection {
             machine: self.machine.clone(),
             tls: self.tls.clone(),
             bearer: self.bearer.clone(),
-            seeds: self.seeds.clone(),
             servers: self.servers.clone(),
+            witness: self.witness.clone(),
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
         }
     }
 
-    /// Returns the known addresses, sorted.
+    /// Returns a sibling that authenticates with a certificate.
+    pub(super) fn certified(&self, token: &JoinToken, identity: &ServerIdentity) -> Result<Self> {
+        Ok(Self {
+            tls: connector(&self.machine, token, Some(identity))?,
+            bearer: None,
+            ..self.sibling()
+        })
+    }
+
+    /// Returns the known addresses.
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
-        let mut servers = Vec::from(lock(&self.servers).clone());
-        servers.sort_unstable();
-        servers
+        lock(&self.servers).known.all()
     }
 
     /// Replaces the known addresses with `listed` and the seeds.
     pub(super) fn learn(&self, listed: &[SocketAddr]) {
-        if listed.is_empty() {
-            return;
-        }
-        let mut servers = lock(&self.servers);
-        servers.retain(|known| listed.contains(known) || self.seeds.contains(known));
-        for address in listed {
-            if !servers.contains(address) {
-                servers.push_back(*address);
-            }
-        }
+        lock(&self.servers).known.replace(listed);
     }
 
     /// Makes the next request start with another server.
     #[cfg(feature = "network")]
     pub(super) fn pass_over(&self) {
-        lock(&self.servers).rotate_left(1);
+        lock(&self.servers).pass_over();
     }
 
     /// Repeats `request` for as long as the servers are unavailable.
@@ -132,11 +150,8 @@ impl Connection {
         let _permit = self.in_flight.acquire().await;
         let mut failures = vec![];
         let mut kind = ErrorKind::Denied;
-        let attempts = lock(&self.servers).len();
-        for _ in 0..attempts {
-            let Some(address) = lock(&self.servers).front().copied() else {
-                break;
-            };
+        let order = lock(&self.servers).order();
+        for address in order {
             let cause = match self.call_at(address, request).await {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err((ErrorKind::Unavailable, cause))) => {
@@ -154,8 +169,8 @@ impl Connection {
 
             // A concurrent call may have moved on already.
             let mut servers = lock(&self.servers);
-            if servers.front() == Some(&address) {
-                servers.rotate_left(1);
+            if servers.order().first() == Some(&address) {
+                servers.pass_over();
             }
         }
         Err(request.error(kind, failures.join("; ")))
@@ -178,8 +193,22 @@ impl Connection {
         };
         let response = self.within(RESPONSE_TIMEOUT, exchange(&mut stream, request));
         let response = response.await?;
+
+        // An agent reports each run that it takes on. Its heartbeats are not worth a write to disk.
+        let is_report = matches!(request, Request::Report { .. });
+        if let Some(position) = &response.position
+            && let Err(mismatch) = self.witness.advance(position, is_report)
+        {
+            return Err(io::Error::other(match mismatch {
+                Mismatch::WentBack => "the fleet was restored without this server",
+                _ => "agent/position is of another fleet; remove that file",
+            }));
+        }
         self.learn(&response.servers);
-        lock(&self.idle).push((address, stream));
+        // The certificate of this connection may have expired, and the next one shows its successor.
+        if !matches!(response.result, Err((ErrorKind::Unavailable, _))) {
+            lock(&self.idle).push((address, stream));
+        }
         Ok(response.result)
     }
 
@@ -199,6 +228,7 @@ impl Connection {
         let greeting = Greeting {
             version: VERSION,
             bearer: self.bearer.clone(),
+            position: self.witness.position(),
         };
         let welcome = exchange(&mut stream, &greeting).await?;
         Ok((stream, welcome))
@@ -221,6 +251,37 @@ async fn exchange(
     send(stream, message).await?;
     let json = receive(stream, MAX_RESPONSE_BYTES).await?;
     Ok(serde_json::from_slice(&json)?)
+}
+
+fn connector(
+    machine: &Machine,
+    token: &JoinToken,
+    identity: Option<&ServerIdentity>,
+) -> Result<TlsConnector> {
+    let failed = |e| Error::new(ErrorKind::Failed, "configure", "TLS", e);
+    let (mut config, _) = token.client_config(&machine.env).map_err(failed)?;
+    if let Some(identity) = identity {
+        config.client_auth_cert_resolver = Arc::new(identity.clone());
+        // A resumed session would keep a certificate that has been replaced.
+        config.resumption = Resumption::disabled();
+    }
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+pub(super) fn parse_token(token: &str) -> Result<JoinToken> {
+    let parsed = token.parse::<JoinToken>();
+    parsed.map_err(|e| Error::new(ErrorKind::Invalid, "use", "the token", e))
+}
+
+/// Checks that `token` is of the fleet whose CA a machine has stored.
+pub(super) fn check_same_fleet(token: &JoinToken, authority: &str) -> Result<()> {
+    let pins = token.pins(authority);
+    if pins.map_err(|e| Error::new(ErrorKind::Failed, "read", "the stored CA", e))? {
+        return Ok(());
+    }
+    let why =
+        "the directory belongs to another fleet; use that fleet's token or an empty directory";
+    Err(Error::new(ErrorKind::Denied, "use", "the token", why))
 }
 
 /// Parses addresses that are separated by commas. The result is not empty.

@@ -1,5 +1,6 @@
 //! The error of a fleet's operations.
 
+use luthier_membership::Loss;
 use serde::{Deserialize, Serialize};
 use std::{error::Error as StdError, fmt, sync::Arc};
 
@@ -16,6 +17,7 @@ pub struct Error {
     op: &'static str,
     subject: String,
     source: Arc<dyn StdError + Send + Sync>,
+    loss: Option<Loss>,
 }
 
 /// The category of an [`Error`].
@@ -28,9 +30,9 @@ pub enum ErrorKind {
     Denied,
     /// The agent was removed, or another process has taken over its identity.
     Revoked,
-    /// The name belongs to other work or to another agent.
+    /// The name belongs to other work or to another agent, or a restore finds a store.
     Exists,
-    /// No work has the name.
+    /// No work has the name, or no token has the ID.
     NotFound,
     /// No server with a quorum responded. A write may have been applied, and is safe to repeat.
     Unavailable,
@@ -50,6 +52,7 @@ impl Error {
             op,
             subject: subject.into(),
             source: Arc::from(source.into()),
+            loss: None,
         }
     }
 
@@ -62,6 +65,46 @@ impl Error {
             _ => ErrorKind::Unavailable,
         };
         Self::new(kind, "use", "the store", error)
+    }
+
+    /// Converts an error of the membership, and adds the remedy in the terms of a fleet.
+    pub(super) fn membership(error: luthier_membership::Error) -> Self {
+        use luthier_membership::ErrorKind as Theirs;
+        let kind = match error.kind() {
+            Theirs::Invalid => ErrorKind::Invalid,
+            Theirs::Denied => ErrorKind::Denied,
+            Theirs::Revoked => ErrorKind::Revoked,
+            Theirs::Exists => ErrorKind::Exists,
+            Theirs::NotFound => ErrorKind::NotFound,
+            Theirs::Unavailable => ErrorKind::Unavailable,
+            _ => ErrorKind::Failed,
+        };
+        let (loss, remedy) = match error.kind() {
+            Theirs::Lost(loss) => (Some(loss), remedy(loss)),
+            Theirs::Damaged => (
+                None,
+                format!("To recover, move {} away, and start again", error.subject()),
+            ),
+            _ => {
+                return Self {
+                    kind,
+                    op: error.op(),
+                    subject: error.subject().to_owned(),
+                    source: error.into_source(),
+                    loss: None,
+                };
+            }
+        };
+        let why = format!("{}. {remedy}", error.reason());
+        Self {
+            loss,
+            ..Self::new(kind, error.op(), error.subject(), why)
+        }
+    }
+
+    /// Returns what a server has lost, if it refused to start for that reason.
+    pub fn loss(&self) -> Option<Loss> {
+        self.loss
     }
 
     /// Returns the category of the error.
@@ -83,6 +126,23 @@ impl Error {
     pub(super) fn cause(&self) -> String {
         luthier_env::error_chain(&*self.source)
     }
+}
+
+fn remedy(loss: Loss) -> String {
+    let (stale, restore, price) = match loss {
+        Loss::Keys => (
+            "`server` (or of `store`, if that is the foreign one)",
+            "restore_keys",
+            "locks out all tokens and machines",
+        ),
+        _ => ("`store`", "restore", "stops the work that it lacks"),
+    };
+    format!(
+        "To recover, move what is left of the folder {stale} away, and then start with `with_join` \
+         if the fleet has other servers, or else pass a backup to `Server::{restore}`. Only if there \
+         is neither, move nothing and start once with `with_accepted_loss(Loss::{loss:?})`, which \
+         {price}"
+    )
 }
 
 impl fmt::Display for Error {

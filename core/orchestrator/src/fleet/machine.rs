@@ -1,8 +1,10 @@
 //! The directory and the sockets of a server, an agent or a client.
 
+use super::error::{Error, ErrorKind, Result};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Disk, Env, RealDisk};
+use luthier_membership::Folder;
 use luthier_store_raft::{TcpTransport, Tls, Transport};
 use std::{fmt::Debug, io, net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::{
@@ -40,6 +42,30 @@ impl Machine {
     pub fn env(&self) -> &Env {
         &self.env
     }
+
+    pub(super) fn disk(&self, folder: &'static str) -> Result<Arc<dyn Disk>> {
+        let disk = self.platform.disk(folder);
+        disk.map_err(|e| Error::new(ErrorKind::Failed, "open", format!("the folder {folder}"), e))
+    }
+
+    /// Locks the folder with the identity of a server or an agent.
+    pub(super) fn folder(&self, name: &'static str) -> Result<Folder> {
+        Folder::open(&self.env, self.disk(name)?, name, "fleet").map_err(Error::membership)
+    }
+}
+
+/// The port for the messages of Raft.
+#[async_trait]
+pub(super) trait PeerPort: Transport {
+    /// Returns once the port is free again.
+    async fn close(&self) {}
+}
+
+#[async_trait]
+impl PeerPort for TcpTransport {
+    async fn close(&self) {
+        TcpTransport::close(self).await;
+    }
 }
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -56,7 +82,7 @@ pub(super) trait Platform: Debug + Send + Sync {
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
     async fn connect(&self, address: SocketAddr) -> io::Result<Socket>;
     /// Listens for the messages of Raft.
-    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn Transport>>;
+    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn PeerPort>>;
 }
 
 #[derive(Debug)]
@@ -86,9 +112,9 @@ impl Platform for Real {
         socket(TcpStream::connect(address).await?)
     }
 
-    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn Transport>> {
+    async fn peers(&self, address: SocketAddr, tls: Tls) -> io::Result<Arc<dyn PeerPort>> {
         let transport = TcpTransport::bind_with_thread(&self.env, address, tls).await?;
-        Ok(transport as Arc<dyn Transport>)
+        Ok(transport as Arc<dyn PeerPort>)
     }
 }
 

@@ -10,6 +10,7 @@ use super::{
     status::Observation,
 };
 use crate::Host;
+pub(super) use luthier_membership::Process;
 use luthier_sched::{NodeInfo, Resources};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -32,6 +33,8 @@ pub(super) struct Greeting {
     pub(super) version: u32,
     /// The secret of a token. An agent that has joined shows its certificate instead.
     pub(super) bearer: Option<String>,
+    /// The newest position that the caller has received.
+    pub(super) position: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -58,8 +61,16 @@ pub(super) enum Request {
     Leader,
     /// Returns the fleet's secrets.
     JoinServer,
-    /// Returns an [`Admission`] for a certificate request in PEM.
+    /// Returns an admission for a certificate request in PEM.
     JoinAgent {
+        request: String,
+        /// Whether the agent renews its certificate, which may then expire.
+        #[serde(default)]
+        renews: bool,
+    },
+    /// Returns an admission for an agent's new key.
+    Renew {
+        process: Process,
         request: String,
     },
     /// Renews the agent's lease. Returns its [`Assignments`], unless they have the digest `known`.
@@ -88,22 +99,8 @@ pub(super) struct Response {
     /// The addresses of all servers, so that a caller can fail over to ones that it was not given.
     pub(super) servers: Vec<SocketAddr>,
     pub(super) result: Result<Value, (ErrorKind, String)>,
-}
-
-/// An agent's certificate, and that of the CA.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Admission {
-    pub(super) certificate: String,
-    pub(super) authority: String,
-}
-
-/// One start of an agent.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Process {
-    /// The number of starts from the agent's directory.
-    pub(super) starts: u64,
-    /// A random number, which differs between copies of that directory.
-    pub(super) nonce: u64,
+    /// The server's position in the fleet's history, if the request has succeeded.
+    pub(super) position: Option<String>,
 }
 
 /// The runs that an agent should report on.
@@ -138,6 +135,7 @@ impl Request {
             Self::RemoveAgent { name } => ("remove", name),
             Self::Leader => ("get", "the leader"),
             Self::JoinServer | Self::JoinAgent { .. } => ("join", "the fleet"),
+            Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
             Self::Network { .. } => ("follow", "the network"),
             Self::Report { run, .. } => ("report on", run),

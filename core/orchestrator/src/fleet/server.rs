@@ -4,17 +4,16 @@ mod agents;
 mod api;
 mod cleanup;
 mod listener;
+mod membership;
 mod network;
 mod records;
 
 use super::{
-    authority::{Authority, Role, Secrets, check_same_fleet, parse_token},
-    connection::{Connection, parse_address, parse_addresses},
+    connection::{check_same_fleet, parse_address, parse_token},
     error::{Error, ErrorKind, Result},
-    machine::Machine,
+    machine::{Machine, PeerPort},
     network::NetworkSettings,
-    protocol::{Offer, Request},
-    state_file::StateFile,
+    protocol::Offer,
     status::Entry,
     work::Spec,
 };
@@ -25,31 +24,27 @@ use cleanup::Cleanup;
 use listener::Gate;
 use luthier_core::{Leadership, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
-use luthier_macros::compiled_once;
+use luthier_membership::{Backup, Backups, Loss, Member, Role};
 use luthier_sched::{Scheduler, plugins};
-use luthier_store::Limits;
-use luthier_store_raft::{Network, RaftStore, Tls};
+use luthier_store_raft::RaftStore;
+use membership::{Joined, Membership, cannot_listen};
 use records::{AGENTS, BY_AGENT, HOSTS, LEADER, WORK};
-use serde::{Deserialize, Serialize};
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 
 const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest lets an agent give up on one silent server, and reach the next.
 const AGENT_TIMEOUT_SECONDS: RangeInclusive<u64> = 10..=86_400;
 const LEADER_TTL: Duration = Duration::from_secs(6);
-const STORE_QUOTA_BYTES: u64 = 2 << 30;
-const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running server of a fleet. Dropping it stops it without waiting.
 ///
 /// Every server serves clients and agents, and one of them schedules. All of that needs a majority
 /// of the servers, so three survive the loss of one.
 pub struct Server {
-    authority: Arc<Authority>,
-    store: Arc<RaftStore>,
+    member: Member,
+    peers: Arc<dyn PeerPort>,
     stop: CancelOnDrop,
     tasks: Vec<Task<()>>,
-    _file: StateFile,
 }
 
 /// The settings of a [`Server`] for work of the type `W`.
@@ -57,22 +52,13 @@ pub struct Server {
 pub struct ServerBuilder<W> {
     machine: Machine,
     address: String,
-    /// The servers and the token.
-    join: Option<(String, String)>,
+    membership: Membership,
     agent_timeout: Duration,
     network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
 }
 
 type AddScheduler<W> = Box<dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>) + Send + Sync>;
-
-/// The content of a server's file.
-#[derive(Serialize, Deserialize)]
-struct Identity {
-    secrets: Secrets,
-    /// The servers that it joined. Without them, a server with an empty store starts a new fleet.
-    seeds: Vec<SocketAddr>,
-}
 
 impl Server {
     /// Returns the settings of a server at `address`, an `IP:PORT` of the machine that all others
@@ -81,28 +67,98 @@ impl Server {
         ServerBuilder {
             machine: machine.clone(),
             address: address.to_owned(),
-            join: None,
+            membership: Membership::default(),
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
             network: None,
             add_scheduler: adding(plugins::kubernetes),
         }
     }
 
-    /// Returns the token for `role`, which is the same on all servers. Keep it secret.
-    pub fn token(&self, role: Role) -> String {
-        self.authority.token(role).to_string()
+    /// Makes the stopped server of `machine` the only one of a backup's fleet, with the same tokens.
+    /// Start it at an address that the agents know, and let further servers join with empty stores.
+    ///
+    /// Agents keep the runs that the backup has, and stop the others.
+    ///
+    /// # Errors
+    /// - [`Exists`](ErrorKind::Exists) if the folder `store` has files.
+    /// - [`Denied`](ErrorKind::Denied) if the folder `server` belongs to another fleet.
+    /// - [`Failed`](ErrorKind::Failed) if the directory is in use or cannot be written.
+    pub async fn restore(machine: &Machine, backup: Backup) -> Result<()> {
+        let folder = machine.folder("server")?;
+        backup
+            .restore(&folder, machine.disk("store")?)
+            .await
+            .map_err(Error::membership)
     }
 
-    /// Returns the store, for backups, for removing a dead server, and for keys of your own. The
-    /// fleet's keys start with `fleet/`.
+    /// Restores only the keys of a stopped server that still has its store, so no data is lost.
+    ///
+    /// # Errors
+    /// As [`restore`](Self::restore), apart from `Exists`.
+    pub async fn restore_keys(machine: &Machine, backup: Backup) -> Result<()> {
+        let folder = machine.folder("server")?;
+        backup
+            .restore_keys(&folder)
+            .await
+            .map_err(Error::membership)
+    }
+
+    /// Saves a backup now, and returns its name.
+    ///
+    /// # Errors
+    /// [`Failed`](ErrorKind::Failed) without a majority, or if the file cannot be written.
+    pub async fn back_up(&self, backups: &Backups) -> Result<String> {
+        self.member
+            .back_up(backups)
+            .await
+            .map_err(Error::membership)
+    }
+
+    /// Returns the first token for `role`, which is the same on all servers and does not expire.
+    /// Keep it secret.
+    pub fn token(&self, role: Role) -> String {
+        self.member.authority().token(role).to_string()
+    }
+
+    /// Issues a token that expires after `ttl`.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if `ttl` is zero or 1,024 tokens are valid, and
+    /// [`Unavailable`](ErrorKind::Unavailable) without a majority.
+    pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<String> {
+        let issued = self.member.authority().issue_token(role, ttl).await;
+        Ok(issued.map_err(Error::membership)?.to_string())
+    }
+
+    /// Revokes an issued or a first token, given whole or by its ID, which is its third part.
+    /// Machines that have joined with it are not affected.
+    ///
+    /// # Caveats
+    /// A server of a release without this method still accepts the first tokens, and no others.
+    ///
+    /// # Errors
+    /// [`NotFound`](ErrorKind::NotFound) if there is no such token, [`Denied`](ErrorKind::Denied) if
+    /// it is another fleet's, and [`Unavailable`](ErrorKind::Unavailable) without a majority.
+    pub async fn revoke_token(&self, token: &str) -> Result<()> {
+        let authority = self.member.authority();
+        let whole = parse_token(token).ok();
+        if let Some(whole) = &whole {
+            check_same_fleet(whole, authority.keys().certificate())?;
+        }
+        let id = whole.as_ref().map_or(token, |whole| whole.id());
+        authority.revoke_token(id).await.map_err(Error::membership)
+    }
+
+    /// Returns the store, for removing a dead server and for keys of your own. The fleet's keys
+    /// start with `fleet/`.
     pub fn store(&self) -> &Arc<RaftStore> {
-        &self.store
+        self.member.store()
     }
 
     /// Waits until the server cannot go on, because its disk failed or it was removed from the
     /// store's members.
     pub async fn stopped(&self) -> Error {
-        let cause = self.store.stopped().await;
+        let cause = self.store().stopped().await;
         Error::new(ErrorKind::Failed, "run", "the server", cause)
     }
 
@@ -110,7 +166,8 @@ impl Server {
     pub async fn stop(self) {
         self.stop.0.cancel();
         futures::future::join_all(self.tasks).await;
-        self.store.close().await;
+        self.member.stop().await;
+        self.peers.close().await;
     }
 }
 
@@ -118,7 +175,21 @@ impl<W: Spec> ServerBuilder<W> {
     /// Joins the fleet of `servers`, one or more `IP:PORT` separated by commas, with its
     /// [server token](Role::Server). Without this, an empty directory starts a new fleet.
     pub fn with_join(mut self, servers: &str, token: &str) -> Self {
-        self.join = Some((servers.to_owned(), token.to_owned()));
+        self.membership.join = Some((servers.to_owned(), token.to_owned()));
+        self
+    }
+
+    /// Saves the store and the keys on the schedule of `backups`. By default nothing is saved.
+    pub fn with_backups(mut self, backups: Backups) -> Self {
+        self.membership.backups = Some(backups);
+        self
+    }
+
+    /// Gives up what the server has lost, instead of refusing to start. Use it for one start of the
+    /// only server. Agents then stop the work that it lacks. Left in place, it has no effect on
+    /// later starts.
+    pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
+        self.membership.accepted.push(loss);
         self
     }
 
@@ -150,10 +221,11 @@ impl<W: Spec> ServerBuilder<W> {
     /// servers of a stopped fleet concurrently.
     ///
     /// # Errors
-    /// - [`Invalid`](ErrorKind::Invalid) for a malformed address, token or timeout.
+    /// - [`Invalid`](ErrorKind::Invalid) for a malformed address, token, timeout or schedule.
     /// - [`Denied`](ErrorKind::Denied) if the token is not the server token of the fleet that the
     ///   other servers, or the directory, belong to.
-    /// - [`Failed`](ErrorKind::Failed) if a port or the directory cannot be used.
+    /// - [`Failed`](ErrorKind::Failed) if a port or the directory cannot be used, or if the server
+    ///   has [lost](Error::loss) a part of its state.
     pub async fn start(self) -> Result<Server> {
         let env = &self.machine.env;
         let address = parse_address(&self.address)?;
@@ -165,18 +237,21 @@ impl<W: Spec> ServerBuilder<W> {
             return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
         }
 
-        let file = StateFile::open(&self.machine, "server")?;
+        let folder = self.machine.folder("server")?;
         let sockets = self.machine.platform.listen(address).await;
         let sockets = sockets.map_err(|e| cannot_listen(address, e))?;
-        let identity = self.identity(&file).await?;
-        let authority = Arc::new(Authority::new(env, identity.secrets)?);
-        let tls = authority.server_tls()?;
-        let store = open_store(&self.machine, address, tls.clone(), &identity.seeds).await?;
+        let Joined { member, tls, peers } = self
+            .membership
+            .start(&self.machine, folder, address)
+            .await?;
+        let store = member.store().clone();
+        let authority = member.authority().clone();
 
         if let Some(layout) = layout
             && let Err(error) = network::record(env, &*store, layout).await
         {
-            store.close().await;
+            member.stop().await;
+            peers.close().await;
             return Err(error);
         }
 
@@ -185,6 +260,7 @@ impl<W: Spec> ServerBuilder<W> {
             .start();
         let agents = Agents {
             store: store.clone(),
+            roster: member.roster().clone(),
             timeout: self.agent_timeout,
         };
         let api = Api {
@@ -195,44 +271,17 @@ impl<W: Spec> ServerBuilder<W> {
             network: network::Network::new(env, store.clone(), work.clone()),
             work: work.clone(),
         };
-        let gate = Gate::new(env, &tls, authority.clone(), store.clone(), Arc::new(api));
+        let gate = Gate::new(env, &tls, authority, store.clone(), Arc::new(api));
 
         let stop = CancelOnDrop::default();
         let terms = schedule(env, &store, address, work, self.add_scheduler, &stop.0)?;
         let serving = env.spawn("fleet API", gate.serve(sockets, stop.0.clone()));
         Ok(Server {
-            authority,
-            store,
+            member,
+            peers,
             stop,
             tasks: vec![terms, serving],
-            _file: file,
         })
-    }
-
-    /// Loads the fleet's secrets, or else fetches or creates them.
-    async fn identity(&self, file: &StateFile) -> Result<Identity> {
-        let stored = file.load::<Identity>()?;
-        let identity = match (stored, &self.join) {
-            (Some(stored), None) => return Ok(stored),
-            (None, None) => Identity {
-                secrets: Secrets::generate(&self.machine.env)?,
-                seeds: vec![],
-            },
-            (stored, Some((servers, token))) => {
-                let seeds = parse_addresses(servers)?;
-                let token = parse_token(token)?;
-                let secrets = if let Some(Identity { secrets, .. }) = stored {
-                    check_same_fleet(&token, secrets.certificate())?;
-                    secrets
-                } else {
-                    let fleet = Connection::new(&self.machine, seeds.clone(), &token, None)?;
-                    fleet.call_until_available(&Request::JoinServer).await?
-                };
-                Identity { secrets, seeds }
-            }
-        };
-        file.save(&identity).await?;
-        Ok(identity)
     }
 }
 
@@ -240,38 +289,6 @@ fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) ->
     Box::new(move |runner, work, hosts| {
         runner.add(SchedulingLoop::new(new(), work, hosts), Options::default());
     })
-}
-
-/// Opens the store, and waits until this member votes.
-#[compiled_once]
-async fn open_store(
-    machine: &Machine,
-    address: SocketAddr,
-    tls: Tls,
-    seeds: &[SocketAddr],
-) -> Result<Arc<RaftStore>> {
-    let own = peer_address(&address);
-    let transport = machine.platform.peers(own, tls).await;
-    let transport = transport.map_err(|e| cannot_listen(own, e))?;
-    let network = Network::new(transport, own.to_string())
-        .with_client_urls([address.to_string()])
-        .with_join(seeds.iter().map(|seed| peer_address(seed).to_string()));
-
-    let disk = machine.platform.disk("store");
-    let disk = disk.map_err(|e| Error::new(ErrorKind::Failed, "open", "the store", e))?;
-    let failed = |e| Error::new(ErrorKind::Failed, "open", "the store", e);
-    let limits = Limits::default().with_quota(STORE_QUOTA_BYTES);
-    let options = luthier_store_raft::Options::default().with_limits(limits);
-    let store = RaftStore::open_member(&machine.env, disk, options, network).await;
-    let store = store.map_err(failed)?;
-
-    loop {
-        let members = store.members().await.map_err(failed)?;
-        if members.iter().any(|m| m.id == store.member() && m.votes) {
-            return Ok(Arc::new(store));
-        }
-        machine.env.sleep(VOTER_POLL_INTERVAL).await;
-    }
 }
 
 /// Campaigns in a task, and runs the control loops while elected.
@@ -303,19 +320,9 @@ fn schedule<W: Spec>(
     Ok(env.spawn("fleet leadership", async move { drop(terms.await) }))
 }
 
-fn peer_address(address: &SocketAddr) -> SocketAddr {
-    let mut peer = *address;
-    peer.set_port(address.port().saturating_add(1));
-    peer
-}
-
-fn cannot_listen(address: SocketAddr, cause: std::io::Error) -> Error {
-    Error::new(ErrorKind::Failed, "listen on", address.to_string(), cause)
-}
-
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Server(member {})", self.store.member())
+        write!(f, "Server(member {})", self.store().member())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Machines in the simulator.
 
-use super::machine::{Listener, Machine, Platform, Socket};
+use super::machine::{Listener, Machine, PeerPort, Platform, Socket};
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_env::{Disk, Env, MemoryDisk, Rng, lock};
@@ -158,7 +158,7 @@ impl Platform for Simulated {
         Ok(Box::new(client_socket))
     }
 
-    async fn peers(&self, address: SocketAddr, _: Tls) -> io::Result<Arc<dyn Transport>> {
+    async fn peers(&self, address: SocketAddr, _: Tls) -> io::Result<Arc<dyn PeerPort>> {
         Ok(Arc::new(Peers {
             address: address.to_string(),
             rng: Mutex::new(self.rng.fork("links")),
@@ -192,6 +192,8 @@ struct Peers {
     rng: Mutex<Rng>,
     machine: Simulated,
 }
+
+impl PeerPort for Peers {}
 
 impl Transport for Peers {
     fn open(&self, inbox: Inbox) {

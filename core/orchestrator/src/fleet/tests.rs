@@ -2,8 +2,11 @@
 
 mod access;
 mod containers;
+mod damage;
 mod lifecycle;
 mod network;
+mod recovery;
+mod site;
 
 use super::*;
 use luthier_env::Env;

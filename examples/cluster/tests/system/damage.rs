@@ -4,11 +4,10 @@
 //! lose its pod. `LUTHIER_DAMAGE=pki,store/log` limits the large tests to paths that begin so.
 
 mod lab;
-mod paths;
 mod remedies;
 
 use lab::{Lab, Victim};
-use paths::{Case, Damage};
+use luthier_lab::damage::{self, Case, Damage};
 use std::{collections::VecDeque, thread};
 
 /// Runs all cases that `select` accepts, and then reports every one that failed.
@@ -22,7 +21,7 @@ fn run(victim: Victim, select: impl Fn(&Case) -> bool + Sync) {
         let work = || {
             let mut lab = Lab::start(victim);
             let cases = pending.get_or_insert_with(|| {
-                let cases = paths::cases(&lab.victim_dir()).into_iter();
+                let cases = damage::cases(&lab.victim_dir()).into_iter();
                 cases.filter(&select).collect()
             });
             while let Some(case) = cases.pop_front() {

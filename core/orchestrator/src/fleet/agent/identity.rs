@@ -1,41 +1,179 @@
-//! An agent's key and certificate, and how it gets them.
+//! The requests by which an agent gets its certificate and renews it.
 
 use crate::fleet::{
-    authority::{AgentId, check_same_fleet},
-    connection::Connection,
+    connection::{Connection, check_same_fleet},
     error::{Error, ErrorKind, Result},
     machine::Machine,
-    protocol::{Admission, Process, Request},
-    state_file::StateFile,
+    protocol::{Process, Request},
 };
-use luthier_env::error_chain;
+use luthier_env::{Check, Env, Impact, MonotonicTime, error_chain};
 use luthier_macros::compiled_once;
-use luthier_pki::{Credentials, JoinToken};
+use luthier_membership::{Admission, AgentId, Folder};
+use luthier_pki::{Credentials, JoinToken, ServerIdentity};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::{net::SocketAddr, ops::ControlFlow, time::Duration};
+
+/// The interval at which the age of the certificate is checked, and a failed renewal is repeated.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The identity of a running agent, with the lock on its folder.
+pub(in crate::fleet) struct Identity {
+    pub(in crate::fleet) process: Process,
+    env: Env,
+    folder: Folder,
+    stored: Stored,
+    /// The certificate that new connections show.
+    shown: ServerIdentity,
+    /// The connection under the token.
+    joining: Connection,
+    next_renewal: MonotonicTime,
+    renewal: Check,
+}
 
 /// The content of an agent's file.
-#[derive(Serialize, Deserialize)]
-pub(in crate::fleet) struct Identity {
+#[derive(Clone, Serialize, Deserialize)]
+struct Stored {
     name: String,
     key: String,
     request: String,
     admission: Option<Admission>,
-    pub(in crate::fleet) process: Process,
+    process: Process,
     /// The servers that it knew last, in case those that it is given are down.
     servers: Vec<SocketAddr>,
 }
 
 impl Identity {
-    /// Loads or creates the identity, and counts this start.
+    /// Returns the identity and a connection under its certificate, and first joins if it has none.
     #[compiled_once(Self)]
-    pub(in crate::fleet) async fn open(
+    pub(in crate::fleet) async fn connect(
         machine: &Machine,
-        file: &StateFile,
         name: &str,
-    ) -> Result<Self> {
+        seeds: Vec<SocketAddr>,
+        token: &JoinToken,
+    ) -> Result<(Self, Connection)> {
         let env = &machine.env;
-        let mut identity = match file.load::<Self>()? {
+        let folder = machine.folder("agent")?;
+        let stored = Stored::open(env, &folder, name).await?;
+        let joining = Connection::new(machine, seeds, token)?.with_witness(folder.witness());
+        joining.learn(&stored.servers);
+
+        let admission = match &stored.admission {
+            Some(admission) => admission.clone(),
+            None => joining.call_until_available(&stored.join()).await?,
+        };
+        check_same_fleet(token, &admission.authority)?;
+
+        let shown = ServerIdentity::pending();
+        let connection = joining.certified(token, &shown)?;
+        let mut identity = Self {
+            process: stored.process,
+            env: env.clone(),
+            folder,
+            stored: stored.clone(),
+            shown,
+            joining,
+            next_renewal: env.now(),
+            renewal: env.check("certificates", "the agent's key", Impact::Advisory),
+        };
+        identity.adopt(stored, admission).await?;
+        Ok((identity, connection))
+    }
+
+    /// Stores the addresses of the servers, and renews the key when that is due. The agent can go
+    /// on without either.
+    #[compiled_once]
+    pub(super) async fn maintain(&mut self, connection: &Connection) {
+        let servers = connection.servers();
+        if self.stored.servers != servers {
+            self.stored.servers = servers;
+            if let Err(error) = self.folder.save(&self.stored).await {
+                let error = error_chain(&error);
+                tracing::warn!(error, "cannot store the addresses of the servers");
+            }
+        }
+
+        if self.env.now() >= self.next_renewal {
+            self.next_renewal = self.env.now() + RENEWAL_INTERVAL;
+            match self.renew_if_due(connection).await {
+                Ok(()) => self.renewal.passed(),
+                Err(error) => self.renewal.failed(error_chain(&error)),
+            }
+        }
+    }
+
+    /// Joins again if a request has failed with `error` because a restore has lost this agent, or
+    /// its certificate has expired. Breaks if the agent has no way back into the fleet.
+    #[compiled_once]
+    pub(super) async fn recover(&mut self, error: Error) -> ControlFlow<Error, Error> {
+        let is_valid = self
+            .stored
+            .admission
+            .as_ref()
+            .is_some_and(|own| own.is_valid(&self.env));
+        match error.kind() {
+            ErrorKind::NotFound => {}
+            ErrorKind::Denied | ErrorKind::Unavailable if !is_valid => {}
+            ErrorKind::Revoked => return ControlFlow::Break(error),
+            _ => return ControlFlow::Continue(error),
+        }
+        let joined = async {
+            let admission = self.joining.sibling().call(&self.stored.join()).await?;
+            self.adopt(self.stored.clone(), admission).await
+        };
+        let Err(refusal) = joined.await else {
+            return ControlFlow::Continue(error);
+        };
+        match (error.kind(), refusal.kind()) {
+            // A restored fleet does not wait for this agent's runs, so they must not go on.
+            (ErrorKind::NotFound, ErrorKind::Denied | ErrorKind::Exists)
+            | (_, ErrorKind::Revoked) => ControlFlow::Break(refusal),
+            _ => ControlFlow::Continue(refusal),
+        }
+    }
+
+    async fn renew_if_due(&mut self, connection: &Connection) -> Result<()> {
+        if !self
+            .stored
+            .admission
+            .as_ref()
+            .is_some_and(|own| own.is_due(&self.env))
+        {
+            return Ok(());
+        }
+        let made = AgentId::from_request(&self.stored.request).and_then(|id| id.request());
+        let (request, key) = made.map_err(Error::membership)?;
+        let renew = Request::Renew {
+            process: self.process,
+            request: request.clone(),
+        };
+        let admission = connection.call(&renew).await?;
+        self.adopt(
+            Stored {
+                key,
+                request,
+                ..self.stored.clone()
+            },
+            admission,
+        )
+        .await
+    }
+
+    /// Saves a key together with its certificate, and then shows them.
+    async fn adopt(&mut self, mut stored: Stored, admission: Admission) -> Result<()> {
+        let failed = |e| Error::new(ErrorKind::Failed, "load", "the certificate", e);
+        let credentials = Credentials::new(&admission.certificate, &stored.key).map_err(failed)?;
+        stored.admission = Some(admission);
+        stored.servers = self.joining.servers();
+        self.folder.save(&stored).await.map_err(Error::membership)?;
+        self.stored = stored;
+        self.shown.replace(&credentials).map_err(failed)
+    }
+}
+
+impl Stored {
+    /// Loads or creates the content, and counts this start.
+    async fn open(env: &Env, folder: &Folder, name: &str) -> Result<Self> {
+        let mut stored = match folder.load::<Self>().map_err(Error::membership)? {
             Some(stored) if stored.name == name => stored,
             Some(Self {
                 name: other,
@@ -47,9 +185,9 @@ impl Identity {
             }
             // There is none, or it has not joined, perhaps because its name was taken.
             _ => {
-                let made = Credentials::request(&AgentId::template(env, name));
-                let failed = |e| Error::new(ErrorKind::Failed, "make a key for", name, e);
-                let (request, key) = made.map_err(failed)?;
+                let (request, key) = AgentId::new(env, name)
+                    .request()
+                    .map_err(Error::membership)?;
                 Self {
                     name: name.to_owned(),
                     key,
@@ -60,56 +198,20 @@ impl Identity {
                 }
             }
         };
-
-        let mut nonce = [0; 8];
-        env.secret("agent process", &mut nonce);
-        identity.process.starts += 1;
-        identity.process.nonce = u64::from_le_bytes(nonce);
+        if stored.admission.is_none() {
+            folder.forget_position().map_err(Error::membership)?;
+        }
 
         // This precedes the join, so that a crash cannot lose a key that holds the name.
-        file.save(&identity).await?;
-        Ok(identity)
+        stored.process = stored.process.next(env);
+        folder.save(&stored).await.map_err(Error::membership)?;
+        Ok(stored)
     }
 
-    /// Returns a connection under the agent's certificate, and first joins if it has none.
-    #[compiled_once]
-    pub(in crate::fleet) async fn connect(
-        &mut self,
-        machine: &Machine,
-        file: &StateFile,
-        seeds: Vec<SocketAddr>,
-        token: &JoinToken,
-    ) -> Result<Connection> {
-        let admission = if let Some(admission) = &self.admission {
-            admission.clone()
-        } else {
-            let fleet = Connection::new(machine, seeds.clone(), token, None)?;
-            let request = self.request.clone();
-            let join = Request::JoinAgent { request };
-            let admission: Admission = fleet.call_until_available(&join).await?;
-            self.admission = Some(admission.clone());
-            self.servers = fleet.servers();
-            file.save(&*self).await?;
-            admission
-        };
-        check_same_fleet(token, &admission.authority)?;
-
-        let credentials = Credentials::new(admission.certificate, &self.key)
-            .map_err(|e| Error::new(ErrorKind::Failed, "load", "the certificate", e))?;
-        let connection = Connection::new(machine, seeds, token, Some(&credentials))?;
-        connection.learn(&self.servers);
-        Ok(connection)
-    }
-
-    /// Stores the addresses of the servers, if they have changed. The agent can go on without.
-    pub(super) async fn remember(&mut self, file: &StateFile, servers: Vec<SocketAddr>) {
-        if self.servers == servers {
-            return;
-        }
-        self.servers = servers;
-        if let Err(error) = file.save(&*self).await {
-            let error = error_chain(&error);
-            tracing::warn!(error, "cannot store the addresses of the servers");
+    fn join(&self) -> Request {
+        Request::JoinAgent {
+            request: self.request.clone(),
+            renews: true,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The authorization and the effect of each request.
 
 use super::{
-    agents::{Agents, Permit},
+    agents::Agents,
     listener::Handler,
     network::Network,
     records::{BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
@@ -9,7 +9,6 @@ use super::{
 use crate::{
     Mirror,
     fleet::{
-        authority::{Authority, Caller, Role},
         error::{Error, ErrorKind, Result},
         protocol::{Assignments, HEARTBEAT_INTERVAL, Request, check_name, check_spec},
         status::{Entry, Observation, RunId, Stamp, Status, Verdict},
@@ -20,6 +19,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_core::Cache;
 use luthier_env::Env;
+use luthier_membership::{Authority, Caller, Permit, Role};
 use luthier_store::{Compare, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt, Txn};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
@@ -40,7 +40,7 @@ pub(super) struct Api<W> {
 
 #[async_trait]
 impl<W: Spec> Handler for Api<W> {
-    async fn handle(&self, caller: &Caller, request: &Request) -> Result<Value> {
+    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value> {
         use Caller::{Agent, Token};
         match (caller, request) {
             (Token(Role::Client), Request::Create { name, spec }) => {
@@ -62,11 +62,15 @@ impl<W: Spec> Handler for Api<W> {
                 let leader = self.store.get(LEADER).await.map_err(Error::store)?;
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
             }
-            (Token(Role::Server), Request::JoinServer) => json(self.authority.secrets()),
-            (Token(Role::Agent), Request::JoinAgent { request }) => {
-                let (agent, admission) = self.authority.certify(request)?;
-                self.agents.register(agent, request).await?;
-                json(admission)
+            (Token(Role::Server), Request::JoinServer) => json(self.authority.keys()),
+            (Token(Role::Agent), Request::JoinAgent { request, renews }) => {
+                let admitted = self.agents.roster.admit(request, *renews).await;
+                json(admitted.map_err(Error::membership)?)
+            }
+            (Agent(agent), Request::Renew { process, request }) => {
+                let permit = self.agents.permit(agent, *process).await?;
+                let renewed = self.agents.roster.renew(&permit, request).await;
+                json(renewed.map_err(Error::membership)?)
             }
             (
                 Agent(agent),
@@ -113,7 +117,7 @@ impl<W: Spec> Handler for Api<W> {
                 let why = format!("the token for the role {role:?} does not allow this");
                 Err(request.error(ErrorKind::Denied, why))
             }
-            (Agent(_), _) => {
+            _ => {
                 let why = "an agent may only send heartbeats and report on its own work";
                 Err(request.error(ErrorKind::Denied, why))
             }

@@ -1,7 +1,6 @@
 //! The server's port: it authenticates connections, and bounds what they can take.
 
 use crate::fleet::{
-    authority::{Authority, Caller},
     error::{Error, ErrorKind, Result},
     machine::{Listener, Socket},
     protocol::{
@@ -12,11 +11,12 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
+use luthier_membership::{Authority, Caller, Session};
 use luthier_store_raft::{RaftStore, Tls};
 use serde_json::Value;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{TlsAcceptor, rustls::pki_types::CertificateDer, server::TlsStream};
 
 /// The oldest handshake is evicted, so that strangers can neither exhaust file descriptors nor keep
 /// others out.
@@ -29,7 +29,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[async_trait]
 pub(super) trait Handler: Send + Sync {
-    async fn handle(&self, caller: &Caller, request: &Request) -> Result<Value>;
+    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value>;
 }
 
 pub(super) struct Gate {
@@ -99,14 +99,14 @@ impl Gate {
     }
 
     async fn converse(&self, socket: Socket, evicted: oneshot::Receiver<()>) -> io::Result<()> {
-        let (mut stream, caller, _seat) = luthier_env::select! {
+        let (mut stream, session, _seat) = luthier_env::select! {
             admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket)) => {
                 admitted.map_err(io::Error::other)??
             }
             _ = evicted => return Err(io::Error::other("too many handshakes")),
         };
         loop {
-            let exchange = self.exchange(&mut stream, &caller);
+            let exchange = self.exchange(&mut stream, &session);
             let result = self.env.timeout(EXCHANGE_TIMEOUT, exchange).await;
             result.map_err(io::Error::other)??;
         }
@@ -115,26 +115,29 @@ impl Gate {
     async fn admit(
         &self,
         socket: Socket,
-    ) -> io::Result<(TlsStream<Socket>, Caller, SemaphorePermit<'_>)> {
+    ) -> io::Result<(TlsStream<Socket>, Session, SemaphorePermit<'_>)> {
         let mut stream = self.tls.accept(socket).await?;
         let greeting = receive(&mut stream, MAX_GREETING_BYTES).await?;
         let greeting: Greeting = serde_json::from_slice(&greeting)?;
 
-        let admitted = self.authenticate(&greeting, &stream);
+        let chain = stream.get_ref().1.peer_certificates();
+        let leaf = chain.and_then(|chain| chain.first());
+        let admitted = self.authenticate(&greeting, leaf).await;
         let welcome = Response {
             servers: vec![],
+            position: None,
             result: admitted.as_ref().map(|_| Value::Null).map_err(refusal),
         };
         send(&mut stream, &welcome).await?;
-        let (caller, seat) = admitted.map_err(|e| io::Error::other(error_chain(&e)))?;
-        Ok((stream, caller, seat))
+        let (session, seat) = admitted.map_err(|e| io::Error::other(error_chain(&e)))?;
+        Ok((stream, session, seat))
     }
 
-    fn authenticate(
+    async fn authenticate(
         &self,
         greeting: &Greeting,
-        stream: &TlsStream<Socket>,
-    ) -> Result<(Caller, SemaphorePermit<'_>)> {
+        leaf: Option<&CertificateDer<'_>>,
+    ) -> Result<(Session, SemaphorePermit<'_>)> {
         let refused = |kind, why: String| Error::new(kind, "accept", "a connection", why);
         if greeting.version != VERSION {
             let theirs = greeting.version;
@@ -142,23 +145,30 @@ impl Gate {
             return Err(refused(ErrorKind::Invalid, why));
         }
 
-        let chain = stream.get_ref().1.peer_certificates();
-        let leaf = chain.and_then(|chain| chain.first());
         let bearer = greeting.bearer.as_deref();
-        let caller = self.authority.authenticate(bearer, leaf)?;
+        let session = self
+            .authority
+            .open_session(bearer, leaf, greeting.position.as_deref())
+            .await;
+        let session = session.map_err(Error::membership)?;
         let seat = self.connections.try_acquire().map_err(|_| {
             let why = format!("the server has {MAX_CONNECTIONS} connections");
             refused(ErrorKind::Unavailable, why)
         })?;
-        Ok((caller, seat))
+        Ok((session, seat))
     }
 
-    async fn exchange(&self, stream: &mut TlsStream<Socket>, caller: &Caller) -> io::Result<()> {
+    async fn exchange(&self, stream: &mut TlsStream<Socket>, session: &Session) -> io::Result<()> {
         let json = receive(stream, MAX_REQUEST_BYTES).await?;
         let result = match serde_json::from_slice::<Request>(&json) {
-            Ok(request) => self.handler.handle(caller, &request).await,
+            Ok(request) => match self.authority.authenticate(session).await {
+                Ok(caller) => self.handler.handle(&caller, &request).await,
+                Err(error) => Err(Error::membership(error)),
+            },
             Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
         };
+
+        let position = self.authority.position().await.filter(|_| result.is_ok());
 
         // A store that has stopped lists no members, and the caller then keeps those that it knows.
         let members = self.store.members().await.unwrap_or_default();
@@ -166,6 +176,7 @@ impl Gate {
         let response = Response {
             servers: addresses.filter_map(|text| text.parse().ok()).collect(),
             result: result.map_err(|error| refusal(&error)),
+            position,
         };
         send(stream, &response).await
     }

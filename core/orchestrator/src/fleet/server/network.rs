@@ -5,10 +5,7 @@
 
 mod feed;
 
-use super::{
-    agents::Permit,
-    records::{AGENTS, BY_AGENT, Registration, decode},
-};
+use super::records::{AGENTS, BY_AGENT, Registration, decode};
 use crate::{
     Mirror, Record, encode,
     fleet::{
@@ -27,6 +24,7 @@ use futures::{
 use ipnet::IpNet;
 use luthier_core::{Cache, Delta};
 use luthier_env::{CancelOnDrop, Env, lock};
+use luthier_membership::Permit;
 use luthier_net::NodeRoute;
 use luthier_store::{Compare, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt};
 use serde::{Deserialize, Serialize};

@@ -4,12 +4,11 @@ use crate::{
     encode,
     fleet::{
         error::{Error, ErrorKind, Result},
-        protocol::Process,
         status::Entry,
     },
 };
 use luthier_store::{Delete, KeyRange, KeyValue, Op, Put};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 
 /// The prefix of each [`Entry`]. The revision that created one is the work's UID.
 pub(super) const WORK: &str = "fleet/work/";
@@ -21,15 +20,8 @@ pub(super) const LEADER: &str = "fleet/leader";
 /// The index of work by the agents that have a run of it.
 pub(super) const BY_AGENT: &str = "agent";
 
-/// An agent's claim to its name. It lasts until the agent is removed.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Registration {
-    pub(super) key_id: String,
-    /// The certificate request, by which a repeated join is recognized.
-    pub(super) request: String,
-    /// The only process that may act as this agent.
-    pub(super) process: Process,
-}
+/// An agent's claim to its name. Only the roster reads its content.
+pub(super) type Registration = serde::de::IgnoredAny;
 
 pub(super) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T> {
     let key = || String::from_utf8_lossy(&kv.key);

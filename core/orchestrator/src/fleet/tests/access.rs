@@ -3,10 +3,8 @@
 use super::*;
 use crate::fleet::{
     agent::Identity,
-    authority::parse_token,
-    connection::{Connection, parse_addresses},
+    connection::{Connection, parse_addresses, parse_token},
     protocol::{Assignments, MAX_REQUEST_BYTES, Offer, Process, Request},
-    state_file::StateFile,
     status::{Observation, Verdict},
 };
 use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked};
@@ -15,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 pub(super) fn connection(world: &World, role: Role) -> Connection {
     let token = parse_token(&world.server.token(role)).unwrap();
-    Connection::new(&world.laptop, parse_addresses(FIRST).unwrap(), &token, None).unwrap()
+    Connection::new(&world.laptop, parse_addresses(FIRST).unwrap(), &token).unwrap()
 }
 
 #[test]
@@ -48,10 +46,83 @@ fn token_allows_only_its_role_in_its_fleet() {
 
         let template = CertificateTemplate::client("server").with_group("servers");
         let (request, _) = Credentials::request(&template).unwrap();
-        let join = Request::JoinAgent { request };
+        let join = Request::JoinAgent {
+            request,
+            renews: true,
+        };
         let signed = connection(&world, Role::Agent).call::<()>(&join).await;
         assert_fails(signed, Denied, "more than the identity of an agent");
     });
+}
+
+#[test]
+fn expired_or_revoked_token_is_denied_on_open_connections_and_its_agent_stays() {
+    simulate(async |world| {
+        let server = &world.server;
+        let host = Host::new(&world.sim.env);
+        world.agent("a", &host).detach();
+        let brief = server.issue_token(Role::Client, MINUTE / 2).await.unwrap();
+        let lasting = server
+            .issue_token(Role::Client, Duration::MAX)
+            .await
+            .unwrap();
+        let clients = [&brief, &lasting]
+            .map(|token| Client::<Job>::new(&world.laptop, FIRST, token).unwrap());
+        for client in &clients {
+            client.list().await.unwrap();
+        }
+        let joining = host.agent(&world.machines.boot("b"), "b");
+        assert_fails(joining.run(FIRST, &lasting).await, Denied, "role Client");
+        let mistyped = format!("{}0", &lasting[..lasting.len() - 1]);
+        let mistyped = Client::<Job>::new(&world.laptop, FIRST, &mistyped).unwrap();
+        assert_fails(mistyped.list().await, Denied, "secret is wrong");
+
+        world.sim.env.sleep(MINUTE / 2).await;
+        assert_fails(clients[0].list().await, Denied, "the token has expired");
+        clients[1].list().await.unwrap();
+        server.revoke_token(&lasting).await.unwrap();
+        assert_fails(clients[1].list().await, Denied, "revoked");
+        assert_fails(
+            server.revoke_token(&lasting).await,
+            ErrorKind::NotFound,
+            "misspelled",
+        );
+
+        server.revoke_token("agents").await.unwrap();
+        server.issue_token(Role::Agent, MINUTE).await.unwrap();
+        assert_fails(world.agent("b", &host).await.unwrap(), Denied, "revoked");
+        world.agent("a", &host).detach();
+        world.run("web", &job("web")).await;
+    });
+}
+
+#[test]
+fn repeated_join_needs_the_same_key() {
+    simulate(async |world| {
+        let fleet = connection(&world, Role::Agent);
+        let agent = luthier_membership::AgentId::new(&world.sim.env, "a");
+        let [first, other] = [(); 2].map(|()| Request::JoinAgent {
+            request: agent.request().unwrap().0,
+            renews: true,
+        });
+        for _ in 0..2 {
+            fleet
+                .call::<luthier_membership::Admission>(&first)
+                .await
+                .unwrap();
+        }
+        assert_fails(fleet.call::<()>(&other).await, Exists, "another agent");
+    });
+}
+
+#[test]
+fn messages_without_positions_and_renewal_decode() {
+    use crate::fleet::protocol::{Greeting, Response};
+    let greeting: Greeting = serde_json::from_str(r#"{"version":1,"bearer":null}"#).unwrap();
+    let response: Response = serde_json::from_str(r#"{"servers":[],"result":{"Ok":1}}"#).unwrap();
+    let join = serde_json::from_str(r#"{"JoinAgent":{"request":""}}"#).unwrap();
+    assert!(greeting.position.is_none() && response.position.is_none());
+    assert!(matches!(join, Request::JoinAgent { renews: false, .. }));
 }
 
 #[test]
@@ -73,7 +144,7 @@ fn name_and_directory_belong_to_one_agent_of_one_fleet() {
         let moved = host.agent(&machine, "a").run(FIRST, &foreign).await;
         assert_fails(moved, Denied, "another fleet");
 
-        let _held = StateFile::open(&machine, "agent").unwrap();
+        let _held = machine.folder("agent").unwrap();
         let twice = host.agent(&machine, "a").run(FIRST, &token).await;
         assert_fails(twice, Failed, "another process");
     });
@@ -86,12 +157,10 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
         let web = world.run("web", &job("web")).await;
 
         let machine = world.machines.boot("b");
-        let file = StateFile::open(&machine, "agent").unwrap();
-        let mut identity = Identity::open(&machine, &file, "b").await.unwrap();
         let token = parse_token(&world.server.token(Role::Agent)).unwrap();
         let seeds = parse_addresses(FIRST).unwrap();
-        let b = identity.connect(&machine, &file, seeds, &token).await;
-        let b = b.unwrap();
+        let b = Identity::connect(&machine, "b", seeds, &token).await;
+        let (identity, b) = b.unwrap();
 
         let heartbeat = |process| Request::Heartbeat {
             process,
@@ -116,10 +185,16 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
         for request in [get, Request::Agents, Request::JoinServer] {
             assert_fails(b.call::<()>(&request).await, Denied, "its own work");
         }
-        let copy = Process {
-            nonce: 0,
-            ..identity.process
+        let (request, _) = luthier_membership::AgentId::new(machine.env(), "a")
+            .request()
+            .unwrap();
+        let renew = Request::Renew {
+            process: identity.process,
+            request,
         };
+        assert_fails(b.call::<()>(&renew).await, Denied, "another agent");
+
+        let copy = Process::default().next(&world.sim.env);
         let replaced = b.call::<()>(&heartbeat(copy)).await;
         assert_fails(replaced, Revoked, "another process");
     });

@@ -3,11 +3,9 @@
 use super::*;
 use crate::fleet::{
     agent::Identity,
-    authority::parse_token,
-    connection::{Connection, parse_addresses},
+    connection::{Connection, parse_addresses, parse_token},
     network::{Advertisement, Changes, Cursor},
     protocol::{Process, Request},
-    state_file::StateFile,
 };
 use ErrorKind::{Denied, Failed, Invalid, NotFound, Revoked};
 
@@ -24,12 +22,9 @@ struct Peer {
 impl Peer {
     async fn join(world: &World, machine: &str, name: &'static str) -> Self {
         let machine = world.machines.boot(machine);
-        let file = StateFile::open(&machine, "agent").unwrap();
-        let mut identity = Identity::open(&machine, &file, name).await.unwrap();
         let token = parse_token(&world.server.token(Role::Agent)).unwrap();
         let seeds = parse_addresses(FIRST).unwrap();
-        let connection = identity
-            .connect(&machine, &file, seeds, &token)
+        let (identity, connection) = Identity::connect(&machine, name, seeds, &token)
             .await
             .unwrap();
         Self {

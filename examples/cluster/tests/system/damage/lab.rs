@@ -1,6 +1,6 @@
 //! A cluster with a machine to damage, and a pod on another machine that must not notice.
 
-use super::{paths::Case, remedies};
+use super::{Case, remedies};
 use crate::{
     sandbox::Sandbox,
     wait::{check, eventually},

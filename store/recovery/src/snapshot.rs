@@ -1,5 +1,4 @@
-//! The snapshot file format, as written by `etcdctl snapshot save` from an
-//! [`EtcdServer`](crate::EtcdServer).
+//! The snapshot file format, which `etcdctl snapshot save` also gets from Luthier's etcd server.
 //!
 //! A file consists of a magic number, the length-prefixed chunks of the store's
 //! [`Backup`](luthier_store::Backup), a zero length, zero padding to a multiple of 512 bytes, and
@@ -47,7 +46,7 @@ pub fn write<S: Stream<Item = Result<Bytes>> + Send + Unpin>(
 ///
 /// ```
 /// use luthier_store::ErrorKind;
-/// use luthier_store_etcd::snapshot;
+/// use luthier_store_recovery::snapshot;
 ///
 /// let error = snapshot::read(&b"not a snapshot"[..]).next().unwrap().unwrap_err();
 /// assert_eq!(error.kind(), &ErrorKind::Corrupt);

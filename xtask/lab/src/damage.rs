@@ -1,4 +1,5 @@
 //! The paths of a data directory, and the ways to damage one.
+#![allow(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use std::{
     collections::BTreeMap,
@@ -19,18 +20,24 @@ const OPAQUE: [&str; 7] = [
     "storage/*",
 ];
 
+/// A way to damage a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Damage {
+pub enum Damage {
+    /// Cuts a file to half its length.
     Halve,
+    /// Removes the content of a file or a folder.
     Empty,
+    /// Removes the path.
     Delete,
 }
 
+/// One damage to the paths of one pattern.
 #[derive(Clone, Debug)]
-pub(super) struct Case {
+pub struct Case {
     /// The path in the data directory, with `*` for each generated name.
-    pub(super) pattern: String,
-    pub(super) damage: Damage,
+    pub pattern: String,
+    /// The damage to each of them.
+    pub damage: Damage,
 }
 
 impl fmt::Display for Case {
@@ -40,7 +47,7 @@ impl fmt::Display for Case {
 }
 
 /// Returns each damage that would change something in `dir`.
-pub(super) fn cases(dir: &Path) -> Vec<Case> {
+pub fn cases(dir: &Path) -> Vec<Case> {
     let mut cases = Vec::new();
     for (pattern, paths) in discover(dir) {
         let path = &paths[0];
@@ -60,11 +67,13 @@ pub(super) fn cases(dir: &Path) -> Vec<Case> {
 }
 
 impl Case {
-    pub(super) fn find(&self, dir: &Path) -> Option<Vec<PathBuf>> {
+    /// Returns the paths in `dir` that match, if any.
+    pub fn find(&self, dir: &Path) -> Option<Vec<PathBuf>> {
         discover(dir).remove(&self.pattern)
     }
 
-    pub(super) fn apply(&self, dir: &Path) {
+    /// Damages those paths.
+    pub fn apply(&self, dir: &Path) {
         for path in self.find(dir).expect("the path should exist") {
             if self.damage == Damage::Delete {
                 remove(&[path]);

@@ -1,0 +1,230 @@
+//! The authentication of a server's callers.
+
+use crate::{
+    AgentId, Error, ErrorKind, Keys, Result, Role,
+    keys::Signer,
+    tokens::{Shown, Tokens},
+};
+use luthier_env::{Env, lock};
+use luthier_macros::compiled_once;
+use luthier_pki::JoinToken;
+use luthier_store::{KeyRange, RangeRequest, Revision, Store};
+use luthier_store_recovery::{History, Position, Timelines};
+use rustls::pki_types::CertificateDer;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// A server's means to issue tokens, and to decide whom it serves.
+///
+/// # Expected flow
+/// Open a [`Session`] for each connection, and call [`authenticate`](Self::authenticate) for each
+/// request. Send [`position`](Self::position) with each response that succeeds, and with no other.
+///
+/// # Errors
+/// A method that needs the store fails as [`Unavailable`](ErrorKind::Unavailable) without a quorum.
+#[derive(Debug)]
+pub struct Authority {
+    store: Arc<dyn Store>,
+    signer: Arc<Signer>,
+    tokens: Tokens,
+    history_key: String,
+    /// The decoded history, and the revision that wrote it.
+    history: Mutex<(Revision, Arc<History>)>,
+}
+
+/// The credentials of one connection.
+#[derive(Debug)]
+pub struct Session(Credential);
+
+#[derive(Debug)]
+enum Credential {
+    Token(Shown),
+    Certificate(AgentId),
+}
+
+/// An authenticated caller.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Caller<'a> {
+    /// The holder of a valid token.
+    Token(Role),
+    /// The holder of an agent's certificate. It may have been removed, so it still needs a
+    /// [permit](crate::Roster::permit).
+    Agent(&'a AgentId),
+}
+
+impl Authority {
+    pub(crate) fn new(env: &Env, store: Arc<dyn Store>, signer: Arc<Signer>, system: &str) -> Self {
+        let tokens = Tokens {
+            env: env.clone(),
+            store: store.clone(),
+            signer: signer.clone(),
+            prefix: format!("{system}/tokens/"),
+        };
+        Self {
+            store,
+            signer,
+            tokens,
+            history_key: format!("{system}/timelines"),
+            history: Mutex::default(),
+        }
+    }
+
+    /// Returns the keys, which a joining server needs.
+    pub fn keys(&self) -> &Keys {
+        &self.signer.keys
+    }
+
+    /// Returns the first token for `role`. It is the same on all servers, and does not expire.
+    pub fn token(&self, role: Role) -> &JoinToken {
+        self.signer.token(role)
+    }
+
+    /// Issues a token that expires after `ttl`, by the clock of the server that checks it. The store
+    /// gets only its digest.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if `ttl` is zero, or 1,024 tokens are valid.
+    #[compiled_once]
+    pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<JoinToken> {
+        self.tokens.issue(role, ttl).await
+    }
+
+    /// Revokes the issued or first token with this [ID](JoinToken::id), also on open connections.
+    /// Machines that have joined with it are not affected. A server without a quorum may still
+    /// accept it for the role [`Server`](Role::Server).
+    ///
+    /// # Errors
+    /// [`NotFound`](ErrorKind::NotFound) if there is no such token.
+    #[compiled_once]
+    pub async fn revoke_token(&self, id: &str) -> Result<()> {
+        self.tokens.revoke(id).await
+    }
+
+    /// Identifies a caller by its [`bearer`](JoinToken::bearer) token, or else by the `certificate`
+    /// that the handshake has verified. `seen` is the newest position that it has received.
+    ///
+    /// # Errors
+    /// - [`Denied`](ErrorKind::Denied) without valid credentials.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the store lacks what the caller has seen.
+    pub async fn open_session(
+        &self,
+        bearer: Option<&str>,
+        certificate: Option<&CertificateDer<'_>>,
+        seen: Option<&str>,
+    ) -> Result<Session> {
+        let session = Session(
+            match (bearer, certificate.and_then(AgentId::of_certificate)) {
+                (Some(bearer), _) => Credential::Token(Shown::new(bearer)),
+                (None, Some(agent)) => Credential::Certificate(agent),
+                (None, None) => {
+                    let why = "there is no token and no certificate of an agent";
+                    return Err(Error::new(
+                        ErrorKind::Denied,
+                        "authenticate",
+                        "the caller",
+                        why,
+                    ));
+                }
+            },
+        );
+        let caller = self.authenticate(&session).await?;
+
+        if let Some(seen) = seen.and_then(Position::parse) {
+            let is_included = self.check_position(&seen).await?;
+            // An agent gets positions only while it is registered.
+            if let Caller::Agent(agent) = caller
+                && is_included
+            {
+                agent.mark_registered();
+            }
+        }
+        Ok(session)
+    }
+
+    /// Returns the caller of a request.
+    ///
+    /// # Errors
+    /// [`Denied`](ErrorKind::Denied) if its token has expired or was revoked, and
+    /// [`Unavailable`](ErrorKind::Unavailable) if the connection has outlasted its certificate.
+    pub async fn authenticate<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
+        match &session.0 {
+            Credential::Token(shown) => self.tokens.check(shown).await.map(Caller::Token),
+            Credential::Certificate(agent) => {
+                if let Some(Err(why)) = agent
+                    .validity
+                    .map(|period| period.check(self.tokens.env.wall()))
+                {
+                    return Err(Error::new(
+                        ErrorKind::Unavailable,
+                        "authenticate",
+                        "the caller",
+                        why,
+                    ));
+                }
+                Ok(Caller::Agent(agent))
+            }
+        }
+    }
+
+    /// Returns the text of this server's [`Position`], unless its store has stopped. It needs no
+    /// quorum.
+    #[compiled_once]
+    pub async fn position(&self) -> Option<String> {
+        let (history, revision) = self.local_history().await.ok()?;
+        Some(
+            history
+                .position(&self.signer.cluster, revision.0)?
+                .to_string(),
+        )
+    }
+
+    pub(crate) fn timelines(&self) -> Timelines {
+        Timelines::at(self.history_key.clone())
+    }
+
+    /// Rejects a caller that has seen what the store has lost without a restore, and returns
+    /// whether nothing was lost at all. TLS has shown that the cluster is the same.
+    async fn check_position(&self, seen: &Position<'_>) -> Result<bool> {
+        let (history, revision) = self.local_history().await?;
+        if history.continues(seen, revision.0) {
+            return Ok(history.includes(seen, revision.0));
+        }
+
+        // The caller may come from a server that is ahead of this one.
+        let (history, revision) = self
+            .timelines()
+            .read(&*self.store)
+            .await
+            .map_err(Error::store)?;
+        if history.continues(seen, revision.0) {
+            return Ok(history.includes(seen, revision.0));
+        }
+        let why = format!(
+            "the server's store went back in time without a restore: it lacks writes that were \
+             made up to revision {}. Join it again, restore a backup there, or accept its loss of \
+             history",
+            seen.revision
+        );
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            "serve",
+            "the caller",
+            why,
+        ))
+    }
+
+    async fn local_history(&self) -> Result<(Arc<History>, Revision)> {
+        let request = RangeRequest::new(KeyRange::one(self.history_key.clone())).with_stale();
+        let found = self.store.range(request).await.map_err(Error::store)?;
+
+        let mut cached = lock(&self.history);
+        if let Some(kv) = found.kvs.first().filter(|kv| kv.modified != cached.0) {
+            let history = History::decode(&kv.value, kv.modified.0).unwrap_or_default();
+            *cached = (kv.modified, Arc::new(history));
+        }
+        Ok((cached.1.clone(), found.revision))
+    }
+}

@@ -1,0 +1,46 @@
+//! The content of a server's folder.
+
+use crate::{Folder, Keys, Loss};
+use luthier_store::Revision;
+use luthier_store_recovery::Position;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    #[serde(rename = "secrets")]
+    pub(crate) keys: Keys,
+    /// The servers that it joined, from which it can get its store again.
+    pub(crate) seeds: Vec<String>,
+    #[serde(default)]
+    pub(crate) stage: Stage,
+    /// The losses that the last successful start was told to accept.
+    #[serde(default)]
+    pub(crate) accepted: Vec<Loss>,
+}
+
+impl Identity {
+    pub(crate) fn new(keys: Keys, stage: Stage) -> Self {
+        Self {
+            keys,
+            seeds: vec![],
+            stage,
+            accepted: vec![],
+        }
+    }
+}
+
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    /// The first start of a new cluster has not ended, so there may be no store yet.
+    Founding,
+    /// The store was replaced on purpose, and its history does not record that yet.
+    Restored,
+    #[default]
+    Serving,
+}
+
+/// Returns the newest revision that an earlier server in `folder` has recorded, or 0.
+pub(crate) fn seen_revision(folder: &Folder) -> Revision {
+    let text = folder.witness().position().unwrap_or_default();
+    Revision(Position::parse(&text).map_or(0, |seen| seen.revision))
+}

@@ -1,0 +1,164 @@
+//! The CA and the first tokens of a cluster, and TLS between its servers.
+
+use crate::{Error, ErrorKind, Result};
+use luthier_env::Env;
+use luthier_pki::{CertificateAuthority, CertificateTemplate, JoinToken, ServerIdentity, Subject};
+use luthier_store_raft::Tls;
+use rustls::pki_types::{CertificateDer, ServerName};
+use serde::{Deserialize, Serialize};
+use std::{fmt, sync::Arc, time::Duration};
+
+const SERVER_NAME: &str = "server.fleet.invalid";
+const SERVERS_GROUP: &str = "servers";
+/// The lifetime of a certificate that is not renewed. A server gets a new key at each start, and
+/// expiry would add nothing, because it also holds the CA's.
+pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
+const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+
+/// The right that a token grants.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Role {
+    /// Joining as a server, which receives the CA's key and the first tokens.
+    Server,
+    /// Joining as an agent, under a name that no other agent has.
+    Agent,
+    /// All that a client can do.
+    Client,
+}
+
+/// All that the servers of a cluster share outside the store: the CA with its key, and the first
+/// token of each [`Role`]. Send it only to a caller with the role [`Server`](Role::Server).
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keys {
+    certificate: String,
+    key: String,
+    server: String,
+    agent: String,
+    client: String,
+}
+
+/// The [`Keys`], parsed.
+#[derive(Debug)]
+pub(crate) struct Signer {
+    pub(crate) keys: Keys,
+    pub(crate) ca: CertificateAuthority,
+    /// The ID of the cluster, which follows from the CA's public key.
+    pub(crate) cluster: String,
+    server: JoinToken,
+    agent: JoinToken,
+    client: JoinToken,
+}
+
+impl Keys {
+    /// Returns the CA's certificate as PEM.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    pub(crate) fn generate(env: &Env, system: &str) -> Result<Self> {
+        let failed = |e| Error::new(ErrorKind::Failed, "create", "the CA", e);
+        // `CertificateAuthority::create` does not disclose its key, which other servers need.
+        let key = rcgen::KeyPair::generate().map_err(failed)?;
+        let mut params = rcgen::CertificateParams::default();
+        let name = &mut params.distinguished_name;
+        name.push(rcgen::DnType::CommonName, format!("luthier-{system}-ca"));
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
+        params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
+        params.not_before = rcgen::date_time_ymd(1975, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2200, 1, 1);
+        Ok(Self {
+            certificate: params.self_signed(&key).map_err(failed)?.pem(),
+            key: key.serialize_pem(),
+            server: random_text(env, "server token", 16),
+            agent: random_text(env, "agent token", 16),
+            client: random_text(env, "client token", 16),
+        })
+    }
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keys").finish_non_exhaustive()
+    }
+}
+
+impl Signer {
+    pub(crate) fn new(keys: Keys) -> Result<Self> {
+        let failed = |e| Error::new(ErrorKind::Failed, "load", "the CA", e);
+        let ca = CertificateAuthority::from_pem(&keys.certificate, &keys.key).map_err(failed)?;
+        Ok(Self {
+            server: JoinToken::new(&ca, "server", &keys.server).map_err(failed)?,
+            agent: JoinToken::new(&ca, "agents", &keys.agent).map_err(failed)?,
+            client: JoinToken::new(&ca, "client", &keys.client).map_err(failed)?,
+            cluster: ca.public_key_hash()[..16].to_owned(),
+            ca,
+            keys,
+        })
+    }
+
+    pub(crate) fn token(&self, role: Role) -> &JoinToken {
+        match role {
+            Role::Server => &self.server,
+            Role::Agent => &self.agent,
+            Role::Client => &self.client,
+        }
+    }
+
+    /// Returns the role whose first token has this ID.
+    pub(crate) fn role_of(&self, id: &str) -> Option<Role> {
+        let mut roles = [Role::Server, Role::Agent, Role::Client].into_iter();
+        roles.find(|role| self.token(*role).id() == id)
+    }
+
+    /// Issues a server's certificate, and returns its settings for both of its ports.
+    pub(crate) fn server_tls(&self, env: &Env) -> luthier_pki::Result<Tls> {
+        let mut template = CertificateTemplate::server("server", [SERVER_NAME])
+            .with_group(SERVERS_GROUP)
+            .with_lifetime(LONG_LIFETIME);
+        template.client = true;
+        let identity = ServerIdentity::new(&self.ca.issue(env, &template)?)?;
+        let ca = self.ca.certificate_pem();
+        peer_tls(env, ca, &identity, &identity, server_name(), is_server)
+    }
+}
+
+/// Returns the name in the certificate of every [`Member`](crate::Member), and in no other.
+pub fn server_name() -> ServerName<'static> {
+    ServerName::try_from(SERVER_NAME).expect("the constant should be a DNS name")
+}
+
+/// Returns mutual TLS between the members of a Raft store, for a program that keeps its own keys.
+///
+/// A member accepts connections as `server`, which must have `name`, and makes them as `client`.
+/// Renewed identities apply from the next handshake on. The CA may sign other certificates, which
+/// `is_member` must reject.
+///
+/// # Errors
+/// Fails if `authority_pem` is not a certificate.
+pub fn peer_tls(
+    env: &Env,
+    authority_pem: &str,
+    server: &ServerIdentity,
+    client: &ServerIdentity,
+    name: ServerName<'static>,
+    is_member: fn(&CertificateDer<'_>) -> bool,
+) -> luthier_pki::Result<Tls> {
+    let accepting = luthier_pki::server_config(env, server, authority_pem)?;
+    let mut dialing = luthier_pki::client_config(env, authority_pem, None)?;
+    dialing.client_auth_cert_resolver = Arc::new(client.clone());
+    Ok(Tls::new(accepting, Arc::new(dialing), name, is_member))
+}
+
+fn is_server(certificate: &CertificateDer<'_>) -> bool {
+    Subject::of(certificate).is_ok_and(|subject| subject.groups == [SERVERS_GROUP])
+}
+
+pub(crate) fn random_text(env: &Env, purpose: &str, chars: usize) -> String {
+    // In a simulation, one name would give the same text each time.
+    let stream = env.fresh_rng(purpose).uuid();
+    let mut bytes = vec![0; chars];
+    env.secret(&stream, &mut bytes);
+    let letter = |byte: u8| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()]);
+    bytes.into_iter().map(letter).collect()
+}

@@ -1,0 +1,102 @@
+//! A running server's share of its cluster.
+
+mod start;
+
+pub use start::{MemberBuilder, PreparedMember};
+
+use crate::{Authority, Backups, Folder, Result, Roster, backup::Saver};
+use luthier_env::{Disk, Env, Task};
+use luthier_macros::compiled_once;
+use luthier_store_raft::RaftStore;
+use luthier_store_recovery::Witness;
+use std::{fmt, sync::Arc, time::Duration};
+
+/// The age of the writes whose loss a server may miss after a crash. Its callers still notice.
+const POSITION_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A voting member of a cluster's Raft store, with the cluster's keys.
+///
+/// # Guarantees
+/// A server never serves an empty, older or foreign store under its cluster's CA, unless that
+/// [`Loss`](crate::Loss) is accepted. If its folder went back in time together with its store, it
+/// starts, and refuses the callers that have seen more.
+pub struct Member {
+    store: Arc<RaftStore>,
+    authority: Arc<Authority>,
+    roster: Roster,
+    saver: Arc<Saver>,
+    witness: Witness,
+    tasks: Vec<Task<()>>,
+    folder: Folder,
+}
+
+impl Member {
+    /// Returns the settings of a server with its identity in `folder`, and its Raft log on `store`.
+    /// If both are empty, it founds a cluster.
+    pub fn builder(folder: Folder, store: Arc<dyn Disk>) -> MemberBuilder {
+        MemberBuilder::new(folder, store)
+    }
+
+    /// Returns the store. Below `SYSTEM/`, this crate uses `cluster`, `timelines`, `tokens/`,
+    /// `agents/`, `renewed/` and `removed/`.
+    pub fn store(&self) -> &Arc<RaftStore> {
+        &self.store
+    }
+
+    /// Returns the authority for tokens and callers.
+    pub fn authority(&self) -> &Arc<Authority> {
+        &self.authority
+    }
+
+    /// Returns the cluster's agents.
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    /// Saves a backup now, and returns its name. It counts towards the retention.
+    ///
+    /// # Errors
+    /// [`Failed`](crate::ErrorKind::Failed) without a quorum, or if the file cannot be written.
+    #[compiled_once]
+    pub async fn back_up(&self, backups: &Backups) -> Result<String> {
+        self.saver.save(backups).await
+    }
+
+    /// Hands over leadership, closes the store and unlocks the folder.
+    #[compiled_once]
+    pub async fn stop(self) {
+        self.tasks.iter().for_each(Task::abort);
+        save_position(&self.folder.env, &self.authority, &self.witness).await;
+        self.store.close().await;
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(Task::abort);
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Member({})", self.store.member())
+    }
+}
+
+async fn keep_position_saved(env: Env, authority: Arc<Authority>, witness: Witness) {
+    loop {
+        env.sleep(POSITION_INTERVAL).await;
+        save_position(&env, &authority, &witness).await;
+    }
+}
+
+async fn save_position(env: &Env, authority: &Authority, witness: &Witness) {
+    if let Some(position) = authority.position().await
+        && witness.advance(&position, false).is_ok()
+    {
+        let witness = witness.clone();
+        if let Err(error) = env.blocking(move || witness.save()).await {
+            tracing::debug!("the position was not saved: {error}");
+        }
+    }
+}

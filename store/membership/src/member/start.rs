@@ -1,0 +1,373 @@
+//! The start of a server, and the checks that its folder and its store belong together.
+
+use super::{Member, keep_position_saved, save_position};
+use crate::{
+    Authority, Backups, Error, ErrorKind, Folder, Keys, Loss, Result, Roster, Schedule,
+    backup::{Saver, install},
+    identity::{Identity, Stage},
+    keys::Signer,
+};
+use luthier_env::{Disk, error_chain};
+use luthier_macros::compiled_once;
+use luthier_store::{Delete, KeyRange, Put, State, Store, StoreExt, Txn};
+use luthier_store_raft::{Network, Options, RaftStore, Tls};
+use luthier_store_recovery::{Position, Timelines};
+use std::{sync::Arc, time::Duration};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The settings of a [`Member`].
+#[derive(Debug)]
+#[must_use = "nothing runs before prepare() and start()"]
+pub struct MemberBuilder {
+    folder: Folder,
+    disk: Arc<dyn Disk>,
+    options: Options,
+    join: Option<(Keys, Vec<String>)>,
+    accepted: Vec<Loss>,
+    backups: Option<Backups>,
+}
+
+/// A server that has its keys, and needs a network to its peers.
+#[derive(Debug)]
+#[must_use = "nothing runs before start()"]
+pub struct PreparedMember {
+    settings: MemberBuilder,
+    identity: Identity,
+    signer: Arc<Signer>,
+    tls: Tls,
+    schedule: Option<Schedule>,
+    has_store: bool,
+}
+
+impl MemberBuilder {
+    pub(super) fn new(folder: Folder, disk: Arc<dyn Disk>) -> Self {
+        Self {
+            folder,
+            disk,
+            options: Options::default(),
+            join: None,
+            accepted: vec![],
+            backups: None,
+        }
+    }
+
+    /// Returns the keys in the folder. A joining server that has none must fetch them.
+    ///
+    /// # Errors
+    /// As [`Folder::load`].
+    pub fn stored_keys(&self) -> Result<Option<Keys>> {
+        Ok(self.folder.load::<Identity>()?.map(|stored| stored.keys))
+    }
+
+    /// Joins the cluster that has `keys`. The addresses of its servers, in any form, are kept as
+    /// the [`seeds`](PreparedMember::seeds) of this and all later starts.
+    pub fn with_join(mut self, keys: Keys, seeds: Vec<String>) -> Self {
+        self.join = Some((keys, seeds));
+        self
+    }
+
+    /// Sets the options of the store.
+    pub fn with_options(mut self, options: Options) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Saves backups on their schedule.
+    pub fn with_backups(mut self, backups: Backups) -> Self {
+        self.backups = Some(backups);
+        self
+    }
+
+    /// Gives up what was lost, instead of refusing to start. Use it for one start of a cluster's
+    /// only server. Calls add up.
+    ///
+    /// The folder records it, and it has no effect again until after an attempt without it. A server
+    /// with [seeds](PreparedMember::seeds) gets a lost store from them instead.
+    pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
+        self.accepted.push(loss);
+        self
+    }
+
+    /// Loads or creates the keys, and issues this server's certificate. It writes no file.
+    ///
+    /// # Errors
+    /// - [`Lost`](ErrorKind::Lost) if there is a store without keys.
+    /// - [`Damaged`](ErrorKind::Damaged) if the identity or the store is.
+    /// - [`Denied`](ErrorKind::Denied) if the folder has other keys than the cluster to join.
+    /// - [`Invalid`](ErrorKind::Invalid) for a malformed schedule.
+    pub fn prepare(self) -> Result<PreparedMember> {
+        let env = &self.folder.env;
+        let schedule = self
+            .backups
+            .as_ref()
+            .map(|backups| Schedule::parse(env, &backups.cron))
+            .transpose()?;
+        let has_store = RaftStore::exists_on(&*self.disk).map_err(Error::opening)?;
+
+        let identity = self.identity(has_store)?;
+        let signer = Arc::new(Signer::new(identity.keys.clone())?);
+        let tls = signer.server_tls(env);
+        let tls = tls.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a certificate", e))?;
+        Ok(PreparedMember {
+            settings: self,
+            identity,
+            signer,
+            tls,
+            schedule,
+            has_store,
+        })
+    }
+
+    fn identity(&self, has_store: bool) -> Result<Identity> {
+        match (self.folder.load::<Identity>()?, self.join.clone()) {
+            (Some(stored), None) => Ok(stored),
+            (Some(stored), Some((keys, _))) if stored.keys != keys => {
+                let why = "the folder belongs to another cluster";
+                Err(Error::new(ErrorKind::Denied, "join", "the cluster", why))
+            }
+            (stored, Some((keys, seeds))) => {
+                let kept = stored.filter(|_| has_store);
+                Ok(Identity {
+                    seeds,
+                    ..kept.unwrap_or_else(|| Identity::new(keys, Stage::Serving))
+                })
+            }
+            (None, None) if has_store && !self.accepted.contains(&Loss::Keys) => Err(Error::lost(
+                Loss::Keys,
+                "it has a store, but its keys are missing",
+            )),
+            (None, None) => Ok(Identity::new(
+                Keys::generate(&self.folder.env, self.folder.system)?,
+                Stage::Founding,
+            )),
+        }
+    }
+}
+
+impl PreparedMember {
+    /// Returns the settings for the port of Raft. [`Tls::server`] also serves callers.
+    pub fn tls(&self) -> &Tls {
+        &self.tls
+    }
+
+    /// Returns the servers that it has joined. Pass their peer addresses to [`Network::with_join`].
+    pub fn seeds(&self) -> &[String] {
+        &self.identity.seeds
+    }
+
+    /// Opens the store, and returns once this member votes. That needs a majority, so start the
+    /// servers of a stopped cluster concurrently.
+    ///
+    /// # Errors
+    /// - [`Lost`](ErrorKind::Lost) if the store is missing and there is no server to join, or if it
+    ///   is older than this server remembers, or of another cluster.
+    /// - [`Damaged`](ErrorKind::Damaged) if the store is.
+    /// - [`Failed`](ErrorKind::Failed) if a disk cannot be used, or the member was removed.
+    #[compiled_once]
+    pub async fn start(self, network: Network) -> Result<Member> {
+        self.open(network).await
+    }
+
+    async fn open(mut self, network: Network) -> Result<Member> {
+        self.prepare_store(&network).await?;
+        let MemberBuilder {
+            folder,
+            disk,
+            options,
+            ..
+        } = &self.settings;
+        let store = RaftStore::open_member(&folder.env, disk.clone(), *options, network).await;
+        let store = Arc::new(store.map_err(Error::opening)?);
+        let authority = Authority::new(
+            &folder.env,
+            store.clone(),
+            self.signer.clone(),
+            folder.system,
+        );
+
+        if let Err(error) = self.settle(&store, &authority.timelines()).await {
+            store.close().await;
+            return Err(error);
+        }
+        Ok(self.run(store, Arc::new(authority)).await)
+    }
+
+    /// An acceptance that was left in the program must not cover the next incident.
+    fn accepts(&self, loss: Loss) -> bool {
+        self.settings.accepted.contains(&loss) && !self.identity.accepted.contains(&loss)
+    }
+
+    /// Rejects a start that would create a store in place of a lost one, and applies the accepted
+    /// losses.
+    async fn prepare_store(&mut self, network: &Network) -> Result<()> {
+        let MemberBuilder { folder, disk, .. } = &self.settings;
+        // Even a start that is refused makes an acceptance usable again.
+        let given = &self.settings.accepted;
+        if self
+            .identity
+            .accepted
+            .iter()
+            .any(|used| !given.contains(used))
+        {
+            self.identity.accepted.retain(|used| given.contains(used));
+            folder.save(&self.identity).await?;
+        }
+        for loss in &self.identity.accepted {
+            tracing::warn!(
+                ?loss,
+                "ignoring an accepted loss until after a start without it"
+            );
+        }
+
+        let is_missing = !self.has_store && self.identity.stage != Stage::Founding;
+
+        if is_missing && network.join.iter().all(|peer| *peer == network.address) {
+            if !self.accepts(Loss::Store) {
+                let why = "its store is missing or incomplete, but it remembers a cluster";
+                return Err(Error::lost(Loss::Store, why));
+            }
+            self.identity.stage = Stage::Restored;
+            return install(folder, &self.identity, disk.clone(), State::new()).await;
+        }
+        if !self.has_store {
+            // Keys for an existing store are saved only once they have proved to be its own.
+            return folder.save(&self.identity).await;
+        }
+
+        if self.accepts(Loss::History) {
+            self.identity.stage = Stage::Restored;
+            folder.save(&self.identity).await?;
+            let skipped = RaftStore::skip_lost_revisions(&folder.env, disk.clone()).await;
+            skipped.map_err(Error::opening)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until this member votes, checks the store, and records this start in it.
+    async fn settle(&mut self, store: &RaftStore, timelines: &Timelines) -> Result<()> {
+        loop {
+            let members = store.members().await.map_err(Error::opening)?;
+            if members.iter().any(|m| m.id == store.member() && m.votes) {
+                match self.begin_timeline(store, timelines).await {
+                    // Leaders change while servers start.
+                    Err(error) if error.kind() == ErrorKind::Unavailable => {
+                        tracing::info!(
+                            error = error_chain(&error),
+                            "waiting for the other servers"
+                        );
+                    }
+                    result => return result,
+                }
+            }
+            self.settings.folder.env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn begin_timeline(&mut self, store: &RaftStore, timelines: &Timelines) -> Result<()> {
+        let folder = &self.settings.folder;
+        let key = format!("{}/cluster", folder.system);
+        let own = format!("\"{}\"", self.signer.cluster);
+        let recorded = store.get(key.clone()).await.map_err(Error::store)?;
+        let has_other_keys = recorded.is_some_and(|kv| kv.value != own);
+        if has_other_keys && !self.accepts(Loss::Keys) {
+            return Err(Error::lost(
+                Loss::Keys,
+                "its store and its keys belong to different clusters",
+            ));
+        }
+        self.check_history(store, timelines).await?;
+        folder.save(&self.identity).await?;
+
+        let begun = async {
+            // This comes first, or another write could reuse a lost revision of the old timeline.
+            if self.identity.stage == Stage::Restored {
+                timelines.begin_after_restore(&folder.env, store).await?;
+            } else {
+                timelines.begin(&folder.env, store).await?;
+            }
+            let mut txn = Txn::new().then(Put::new(key, own));
+            if has_other_keys {
+                txn = txn.then(Delete::new(KeyRange::prefix(format!(
+                    "{}/tokens/",
+                    folder.system
+                ))));
+            }
+            store.txn(txn).await.map(drop)
+        };
+        match begun.await {
+            Ok(()) => self.identity.stage = Stage::Serving,
+            // Not fatal: only a running server can free space.
+            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => tracing::warn!(
+                "cannot record this start in the store: {error}. After a restore, free some space \
+                 and restart, or agents do not accept this server"
+            ),
+            Err(error) => return Err(Error::store(error)),
+        }
+        self.identity.accepted.clone_from(&self.settings.accepted);
+        folder.save(&self.identity).await
+    }
+
+    /// Rejects a store that lacks what this server has seen, before anything acts on it.
+    async fn check_history(&self, store: &RaftStore, timelines: &Timelines) -> Result<()> {
+        let folder = &self.settings.folder;
+        let saved = folder.witness().position().unwrap_or_default();
+        let seen = Position::parse(&saved).filter(|seen| seen.cluster == self.signer.cluster);
+        let Some(seen) = seen.filter(|_| self.identity.stage == Stage::Serving) else {
+            return folder.forget_position();
+        };
+
+        if timelines
+            .verify(&folder.env, store, &seen)
+            .await
+            .map_err(Error::store)?
+        {
+            return Ok(());
+        }
+        Err(Error::lost(
+            Loss::History,
+            "its store went back in time without a restore",
+        ))
+    }
+
+    async fn run(self, store: Arc<RaftStore>, authority: Arc<Authority>) -> Member {
+        let MemberBuilder {
+            folder, backups, ..
+        } = self.settings;
+        let env = &folder.env;
+        let roster = Roster {
+            env: env.clone(),
+            store: store.clone(),
+            signer: self.signer.clone(),
+            timelines: authority.timelines(),
+            system: folder.system,
+        };
+        let saver = Arc::new(Saver {
+            env: env.clone(),
+            store: store.clone(),
+            signer: self.signer,
+            system: folder.system,
+            turn: Default::default(),
+        });
+
+        let witness = folder.witness();
+        save_position(env, &authority, &witness).await;
+        let saving = keep_position_saved(env.clone(), authority.clone(), witness.clone());
+        let mut tasks = vec![env.spawn("server position", saving)];
+        if let Some((schedule, backups)) = self.schedule.zip(backups) {
+            let saver = saver.clone();
+            tasks.push(env.spawn("backups", async move {
+                schedule.run(&saver.env, |_| saver.save(&backups)).await;
+            }));
+        }
+        Member {
+            store,
+            authority,
+            roster,
+            saver,
+            witness,
+            tasks,
+            folder,
+        }
+    }
+}
