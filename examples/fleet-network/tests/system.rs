@@ -241,6 +241,16 @@ impl Drop for Fleet {
     }
 }
 
+/// Makes the router drop all else between the agents.
+fn allow_only_wireguard() {
+    let rules = "add table inet router; \
+        add chain inet router forward { type filter hook forward priority 0; policy drop; }; \
+        add rule inet router forward iifname eth0 accept; \
+        add rule inet router forward oifname eth0 accept; \
+        add rule inet router forward udp dport 51820 accept";
+    output(Command::new("nft").arg(rules)).unwrap();
+}
+
 /// Waits until `probe` returns a text with `expected`.
 #[track_caller]
 fn until(expected: &str, probe: impl Fn() -> String) -> String {
@@ -276,14 +286,7 @@ fn containers_on_two_agents_reach_each_other_by_name_over_routes() {
 #[test]
 fn containers_on_two_agents_reach_each_other_by_name_over_the_mesh() {
     let mut fleet = Fleet::new(Topology::Routed, &["--encrypt"]);
-    // Between the agents, the router lets only WireGuard through.
-    let rules = "add table inet router; \
-        add chain inet router forward { type filter hook forward priority 0; policy drop; }; \
-        add rule inet router forward iifname eth0 accept; \
-        add rule inet router forward oifname eth0 accept; \
-        add rule inet router forward udp dport 51820 accept";
-    output(Command::new("nft").arg(rules)).unwrap();
-
+    allow_only_wireguard();
     let before = fleet.connect();
     fleet.outlasts_changes(before);
 }
@@ -300,4 +303,29 @@ fn containers_of_an_agent_without_root_reach_each_other_by_name() {
     fleet.kill(1);
     fleet.start(1);
     assert_eq!(fleet.reaches(LEFT, other), before);
+}
+
+#[test]
+fn agents_that_move_to_an_encrypted_fleet_do_not_keep_their_tunnels() {
+    let mut fleet = Fleet::new(Topology::Routed, &[]);
+    fleet.connect();
+    fleet.daemons = Default::default();
+    for old in [
+        fleet.directory(0),
+        fleet.directory(1).join("agent"),
+        fleet.directory(2).join("agent"),
+    ] {
+        fs::remove_dir_all(old).unwrap();
+    }
+
+    allow_only_wireguard();
+    fleet.flags = &["--encrypt"];
+    fleet.start(0);
+    fleet.tokens = fleet.daemons[0].as_ref().unwrap().log();
+    let apps = [App("one", 1, 8003), App("two", 2, 8004)];
+    for app in apps {
+        fleet.start(app.1);
+        fleet.create(app);
+    }
+    fleet.reaches(apps[0], apps[1]);
 }

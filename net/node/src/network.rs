@@ -130,6 +130,9 @@ impl NodeNetwork {
             add_service(runner, "address", following.run(self.inputs.env.clone()));
         }
 
+        if let Some(announcer) = &announcer {
+            announcer.set_node_addresses(addresses.clone());
+        }
         let uplink = Uplink {
             addresses: self.inputs.addresses.clone(),
             engine: self.engine.clone(),

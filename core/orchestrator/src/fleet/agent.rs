@@ -103,9 +103,17 @@ impl<W: Spec> Agent<W> {
             std::future::pending::<Infallible>().await
         };
 
+        let supervise = async {
+            #[cfg(feature = "network")]
+            if let Some(network) = &self.network {
+                network.settle(&self.machine.env).await;
+            }
+            runs.supervise().await
+        };
+
         let error = luthier_env::select! {
             never = network => match never {},
-            never = runs.supervise() => match never {},
+            never = supervise => match never {},
             error = self.send_heartbeats(&connection, &runs, &mut identity) => error,
         };
         runs.stop_all().await;
@@ -125,6 +133,10 @@ impl<W: Spec> Agent<W> {
         loop {
             let mut offer = self.offer.clone();
             offer.is_failing = runs.is_driver_failing();
+            #[cfg(feature = "network")]
+            if let Some(network) = &self.network {
+                network.limit(&mut offer);
+            }
             let heartbeat = Request::Heartbeat {
                 process: identity.process,
                 offer,

@@ -83,6 +83,8 @@ pub(super) enum Request {
     Network {
         process: Process,
         advertisement: Option<Advertisement>,
+        /// The range that the agent has used so far, which a restored store may not know.
+        held: Option<ipnet::IpNet>,
         cursor: Option<Cursor>,
     },
     /// Returns a verdict.
@@ -117,7 +119,7 @@ pub(super) struct Offer {
     cpu: i64,
     memory: i64,
     storage: i64,
-    work: i64,
+    pub(super) work: i64,
     others: BTreeMap<String, i64>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_failing: bool,

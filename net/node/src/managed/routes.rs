@@ -150,7 +150,17 @@ impl Routes {
                 None => own.annotations.remove(&key),
             };
         }
+        let is_offline = own.via.iter().all(std::net::IpAddr::is_loopback);
         self.advertised.set(own);
+
+        if is_offline && !peers.is_empty() {
+            let why = "the machine has no address in the IP family of the pod ranges";
+            return Err(Error::new(
+                ErrorKind::NotReady(why.into()),
+                "route to",
+                "the peers",
+            ));
+        }
         routed
     }
 }

@@ -8,10 +8,11 @@ pub(super) use follower::follow;
 use crate::fleet::{
     error::{Error, ErrorKind, Result},
     network::Layout,
+    protocol::Offer,
 };
 use async_trait::async_trait;
-use ipnet::IpAdd;
-use luthier_env::Env;
+use ipnet::{IpAdd, IpNet};
+use luthier_env::{Env, lock};
 use luthier_net::{
     self as net, AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, NetworkPlugin,
 };
@@ -23,12 +24,16 @@ use std::{
     io,
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
 };
 
 const DOMAIN: &str = "fleet.internal";
 /// The place of the DNS address in the network's range.
 const DNS_OFFSET: u32 = 10;
+/// The addresses of a range that no container gets: the first, the gateway and the last.
+const RESERVED_ADDRESSES: i64 = 3;
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent's part of the [fleet's network](crate::fleet::NetworkSettings): the interfaces of its
 /// containers, the routes to other agents, the firewall and DNS.
@@ -40,6 +45,10 @@ const DNS_OFFSET: u32 = 10;
 /// it runs until its last clone is dropped. Call [`luthier_net_node::run_if_asked`] first in `main`,
 /// so that names resolve while the agent is down.
 ///
+/// # Guarantees
+/// Nothing is attached, and the agent gets no new work, until a server has confirmed the network
+/// that runs. Work can be listed and stopped all the same.
+///
 /// It is a [`ManagedNetwork`], with the same guarantees and caveats.
 #[derive(Clone, Debug)]
 #[must_use]
@@ -48,11 +57,22 @@ pub struct AgentNetwork {
     address: Option<IpAddr>,
     adds_firewall_rules: bool,
     running: Arc<OnceLock<Running>>,
+    /// Whether the running network is the one that the servers describe.
+    is_confirmed: Latest<bool>,
+    deferred: Arc<Mutex<Deferred>>,
+}
+
+/// The calls of `gc` and `detach` that came before the network ran.
+#[derive(Clone, Debug, Default)]
+struct Deferred {
+    live: Option<BTreeSet<AttachKey>>,
+    detached: BTreeSet<AttachKey>,
 }
 
 #[derive(Debug)]
 struct Running {
     layout: Layout,
+    ranges: Vec<IpNet>,
     node: ManagedNetwork,
 }
 
@@ -64,6 +84,8 @@ impl AgentNetwork {
             address: None,
             adds_firewall_rules: true,
             running: Arc::default(),
+            is_confirmed: Latest::new(false),
+            deferred: Arc::default(),
         }
     }
 
@@ -109,6 +131,61 @@ impl AgentNetwork {
         }
     }
 
+    /// Gives the network some time to start, so that adopting a run does not fail at first.
+    pub(super) async fn settle(&self, env: &Env) {
+        // The health check has the reason for a timeout.
+        let _ = env
+            .timeout(START_TIMEOUT, self.is_confirmed.other_than(&false))
+            .await;
+    }
+
+    /// Offers no more work than can be attached.
+    pub(super) fn limit(&self, offer: &mut Offer) {
+        offer.is_failing |= !self.is_confirmed.get();
+        for range in self
+            .running
+            .get()
+            .iter()
+            .flat_map(|running| &running.ranges)
+        {
+            let bits = (range.max_prefix_len() - range.prefix_len()).min(32);
+            offer.work = offer.work.min((1 << bits) - RESERVED_ADDRESSES);
+        }
+    }
+
+    /// Returns the plugin, or else lets `defer` record the call.
+    fn plugin_or(&self, defer: impl FnOnce(&mut Deferred)) -> Option<Arc<dyn NetworkPlugin>> {
+        let mut deferred = lock(&self.deferred);
+        self.plugin().inspect_err(|_| defer(&mut deferred)).ok()
+    }
+
+    /// Makes the deferred calls. It must succeed before anything is attached.
+    async fn catch_up(&self) -> net::Result<()> {
+        let plugin = self.plugin()?;
+        let deferred = lock(&self.deferred).clone();
+        if let Some(live) = &deferred.live {
+            plugin.gc(live).await?;
+        }
+        for key in &deferred.detached {
+            plugin.detach(key, None, None).await?;
+        }
+        *lock(&self.deferred) = Deferred::default();
+        Ok(())
+    }
+
+    fn confirmed_plugin(&self) -> net::Result<Arc<dyn NetworkPlugin>> {
+        let plugin = self.plugin()?;
+        if !self.is_confirmed.get() {
+            let why = "no server has confirmed it; see the agent's health check `network`";
+            return Err(net::Error::new(
+                net::ErrorKind::NotReady(why.into()),
+                "use",
+                "the fleet's network",
+            ));
+        }
+        Ok(plugin)
+    }
+
     /// Returns the running network, and first starts it from `known`.
     async fn start(&self, env: &Env, known: &Saved, servers: Vec<IpAddr>) -> Result<&Running> {
         if let Some(running) = self.running.get() {
@@ -133,7 +210,11 @@ impl AgentNetwork {
 
         let node = ManagedNetwork::start(env, options, known.topology.clone()).await;
         let node = node.map_err(|error| failed("start", error))?;
-        Ok(self.running.get_or_init(|| Running { layout, node }))
+        Ok(self.running.get_or_init(|| Running {
+            layout,
+            ranges: known.topology.own.pods.clone(),
+            node,
+        }))
     }
 
     fn running(&self) -> net::Result<&Running> {
@@ -161,11 +242,11 @@ impl NetworkPlugin for AgentNetwork {
     }
 
     async fn status(&self) -> net::Result<()> {
-        self.plugin()?.status().await
+        self.confirmed_plugin()?.status().await
     }
 
     async fn attach(&self, request: &AttachRequest) -> net::Result<Attachment> {
-        self.plugin()?.attach(request).await
+        self.confirmed_plugin()?.attach(request).await
     }
 
     async fn check(&self, attachment: &Attachment) -> net::Result<()> {
@@ -178,11 +259,17 @@ impl NetworkPlugin for AgentNetwork {
         place: Option<&AttachTarget>,
         attachment: Option<&Attachment>,
     ) -> net::Result<()> {
-        self.plugin()?.detach(key, place, attachment).await
+        match self.plugin_or(|later| later.detached.extend([key.clone()])) {
+            Some(plugin) => plugin.detach(key, place, attachment).await,
+            None => Ok(()),
+        }
     }
 
     async fn gc(&self, live: &BTreeSet<AttachKey>) -> net::Result<Vec<AttachKey>> {
-        self.plugin()?.gc(live).await
+        match self.plugin_or(|later| later.live = Some(live.clone())) {
+            Some(plugin) => plugin.gc(live).await,
+            None => Ok(vec![]),
+        }
     }
 
     async fn teardown(&self) -> net::Result<()> {

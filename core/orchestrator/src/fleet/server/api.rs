@@ -104,13 +104,14 @@ impl<W: Spec> Handler for Api<W> {
                 Request::Network {
                     process,
                     advertisement,
+                    held,
                     cursor,
                 },
             ) => {
                 let permit = self.agents.permit(agent, *process).await?;
                 let changes = self
                     .network
-                    .follow(&permit, advertisement.as_ref(), *cursor);
+                    .follow(&permit, advertisement.as_ref(), *held, *cursor);
                 json(changes.await?)
             }
             (Token(role), _) => {

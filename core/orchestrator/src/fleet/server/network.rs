@@ -7,7 +7,7 @@ mod feed;
 
 use super::records::{AGENTS, BY_AGENT, Registration, decode};
 use crate::{
-    Mirror, Record, encode,
+    Mirror, Record, Workload, encode,
     fleet::{
         error::{Error, ErrorKind, Result},
         network::{Advertisement, Changes, Cursor, Layout},
@@ -33,7 +33,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 
 /// The key of the [`Layout`].
 const LAYOUT: &str = "fleet/network/layout";
@@ -85,6 +85,8 @@ pub(super) struct Network<W> {
     store: Arc<dyn Store>,
     work: Mirror<Entry<W>>,
     started: OnceCell<Arc<Shared>>,
+    /// Agents that join together would all choose the same range, and all but one try again.
+    leasing: Semaphore,
     stop: CancelOnDrop,
 }
 
@@ -108,6 +110,7 @@ impl<W: Spec> Network<W> {
             store,
             work,
             started: OnceCell::new(),
+            leasing: Semaphore::new(1),
             stop: CancelOnDrop::default(),
         }
     }
@@ -117,13 +120,15 @@ impl<W: Spec> Network<W> {
         &self,
         permit: &Permit<'_>,
         advertisement: Option<&Advertisement>,
+        held: Option<IpNet>,
         cursor: Option<Cursor>,
     ) -> Result<Option<Changes>> {
         let shared = self.started.get_or_try_init(|| self.start()).await?;
         let known = lock(&shared.feed).agent(permit.name).cloned();
         let known = known.map(Advertisement::of);
         if known.is_none_or(|known| advertisement.is_some_and(|new| *new != known)) {
-            while !self.lease(shared, permit, advertisement).await? {}
+            let _turn = self.leasing.acquire().await;
+            while !self.lease(shared, permit, advertisement, held).await? {}
         }
 
         let changes = async {
@@ -206,6 +211,7 @@ impl<W: Spec> Network<W> {
         shared: &Shared,
         permit: &Permit<'_>,
         advertisement: Option<&Advertisement>,
+        held: Option<IpNet>,
     ) -> Result<bool> {
         let name = permit.name;
         advertisement.map_or(Ok(()), |new| new.check(&shared.layout))?;
@@ -220,7 +226,7 @@ impl<W: Spec> Network<W> {
         };
         let registered = registration.created.0;
 
-        let (range, seen) = self.choose(shared, name).await?;
+        let (range, seen) = self.choose(shared, name, held).await?;
         let old = seen.as_ref().map(decode::<Lease>).transpose()?;
         let own = old.filter(|old| old.agent == name && old.registered == registered);
         if own.is_some_and(|own| advertisement.is_none_or(|new| *new == own.advertisement)) {
@@ -241,8 +247,14 @@ impl<W: Spec> Network<W> {
     }
 
     /// Returns the range for the agent `name`, with its stored lease: the one under that name, or
-    /// else an unused one. That of a removed agent comes last, because its containers may be alive.
-    async fn choose(&self, shared: &Shared, name: &str) -> Result<(IpNet, Option<KeyValue>)> {
+    /// else an unused one, preferably `held`. That of a removed agent comes last, because
+    /// its containers may be alive.
+    async fn choose(
+        &self,
+        shared: &Shared,
+        name: &str,
+        held: Option<IpNet>,
+    ) -> Result<(IpNet, Option<KeyValue>)> {
         if let Some(cached) = shared.leases.by_index(BY_AGENT, name).first() {
             let current = self
                 .store
@@ -269,10 +281,15 @@ impl<W: Spec> Network<W> {
             }
             leases.insert(lease.range, (lease.registered, kv));
         }
-        if let Some(unused) = shared
-            .layout
-            .ranges()
-            .find(|range| !leases.contains_key(range))
+        let unused = || {
+            shared
+                .layout
+                .ranges()
+                .filter(|range| !leases.contains_key(range))
+        };
+        if let Some(unused) = unused()
+            .find(|range| Some(*range) == held)
+            .or_else(|| unused().next())
         {
             return Ok((unused, None));
         }
@@ -301,17 +318,19 @@ impl Shared {
         work: &Mirror<Entry<W>>,
         events: impl IntoIterator<Item = Event>,
     ) -> bool {
-        let mut feed = lock(&self.feed);
+        let feed = &mut *lock(&self.feed);
         let before = feed.head();
         for event in events {
             match event {
-                Event::Agent(name) => feed.set_agent(&name, self.route(&name)),
+                Event::Agent(name) => {
+                    feed.set_agent(&name, self.route(&name));
+                    for entry in work.by_index(BY_AGENT, &name) {
+                        feed.set_name(entry.name(), addresses(feed, &entry));
+                    }
+                }
                 Event::Work(name) => {
-                    let entry = work.get(&name);
-                    let all = entry.iter().flat_map(|entry| entry.status.addresses());
-                    let inside =
-                        Vec::from_iter(all.copied().filter(|ip| self.layout.range.contains(ip)));
-                    feed.set_name(&name, (!inside.is_empty()).then_some(inside));
+                    let found = work.get(&name).and_then(|entry| addresses(feed, &entry));
+                    feed.set_name(&name, found);
                 }
             }
         }
@@ -325,6 +344,14 @@ impl Shared {
         let Advertisement { via, annotations } = lease.advertisement.clone();
         Some(NodeRoute::new(agent, vec![lease.range], via).with_annotations(annotations))
     }
+}
+
+/// Returns a work's addresses in the range of its agent. Any other may be another container's.
+fn addresses<W: Spec>(feed: &Feed, entry: &Record<Entry<W>>) -> Option<Vec<std::net::IpAddr>> {
+    let ranges = &feed.agent(entry.host()?)?.pods;
+    let mut inside = entry.status.addresses().to_vec();
+    inside.retain(|ip| ranges.iter().any(|range| range.contains(ip)));
+    (!inside.is_empty()).then_some(inside)
 }
 
 fn events<T: Send + Sync + 'static>(

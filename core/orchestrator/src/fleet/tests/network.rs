@@ -16,6 +16,7 @@ struct Peer {
     connection: Connection,
     process: Process,
     advertisement: Option<Advertisement>,
+    held: Option<ipnet::IpNet>,
     cursor: Option<Cursor>,
 }
 
@@ -33,6 +34,7 @@ impl Peer {
             connection,
             process: identity.process,
             advertisement: None,
+            held: None,
             cursor: None,
         }
     }
@@ -41,6 +43,7 @@ impl Peer {
         Request::Network {
             process: self.process,
             advertisement: self.advertisement.clone(),
+            held: self.held,
             cursor: self.cursor,
         }
     }
@@ -139,11 +142,70 @@ fn removed_agent_is_no_peer_even_when_its_name_joins_again() {
 }
 
 #[test]
-fn agent_is_sent_only_the_names_that_have_changed() {
+fn agent_gets_the_range_that_it_holds_only_if_that_is_free() {
     simulate(async |world| {
         let _second = enable(&world, NetworkSettings::new("10.88.0.0/16"))
             .await
             .unwrap();
+        for (name, held, expected) in [
+            ("a", "10.88.7.0/24", "10.88.7.0/24"),
+            ("b", "10.88.7.0/24", "10.88.1.0/24"),
+            ("c", "10.88.0.0/16", "10.88.2.0/24"),
+        ] {
+            let mut peer = Peer::join(&world, name, name).await;
+            peer.held = held.parse().ok();
+            assert_eq!(peer.range().await, expected);
+        }
+    });
+}
+
+#[test]
+fn agent_whose_network_cannot_start_stops_deleted_work_and_gets_no_more() {
+    simulate(async |world| {
+        let host = Host::new(&world.sim.env);
+        world.agent("a", &host).detach();
+        world.run("web", &job("web")).await;
+
+        // The fleet has no network, so this one never touches the machine.
+        let network = AgentNetwork::new("/nonexistent");
+        let machine = world.machines.boot("a");
+        let driver = Containers::new(host.runtime.clone()).with_fleet_network(&network);
+        let agent = Agent::<Job>::new(&machine, "a", Resources::new(1_000, 0), driver)
+            .with_network(&network);
+        let token = world.server.token(Role::Agent);
+        machine
+            .env()
+            .spawn("agent", async move { agent.run(FIRST, &token).await })
+            .detach();
+        world.sim.env.sleep(MINUTE).await;
+        assert_eq!(host.sandboxes().await, 1);
+
+        world.client.delete("web").await.unwrap();
+        world.client.create("db", &job("web")).await.unwrap();
+        world.sim.env.sleep(MINUTE).await;
+        assert_eq!(host.sandboxes().await, 0);
+        assert_eq!(world.get("db").await.agent, None);
+        assert!(
+            machine
+                .env()
+                .health()
+                .failure("network")
+                .unwrap()
+                .contains("`with_network`")
+        );
+    });
+}
+
+#[test]
+fn agent_is_sent_only_changed_names_with_addresses_in_their_agents_range() {
+    simulate(async |world| {
+        let settings = NetworkSettings::new("10.64.0.0/10").with_agent_prefix(12);
+        let _second = enable(&world, settings).await.unwrap();
+        // It covers the addresses of every `Host`.
+        assert_eq!(
+            Peer::join(&world, "a", "a").await.range().await,
+            "10.80.0.0/12"
+        );
         world.agent("a", &Host::new(&world.sim.env)).detach();
         let web = world.run("web", &job("web")).await;
         let mut b = Peer::join(&world, "b", "b").await;
@@ -151,6 +213,12 @@ fn agent_is_sent_only_the_names_that_have_changed() {
         assert_eq!(addresses.map(State::Running), Some(web.state));
 
         world.run("db", &job("web")).await;
+        world.agent("outsider", &Host::new(&world.sim.env)).detach();
+        let outside = Job {
+            place: Some("outsider".into()),
+            ..job("web")
+        };
+        world.run("outside", &outside).await;
         let changes = b.changes().await.unwrap();
         assert!(changes.names.keys().eq(["db"]) && changes.agents.is_empty());
 

@@ -1,6 +1,6 @@
 //! The loop that advertises an agent to the servers, and passes their changes to its network.
 
-use super::{AgentNetwork, failed, saved::Saved};
+use super::{AgentNetwork, Running, failed, saved::Saved};
 use crate::fleet::{
     connection::Connection,
     error::{Error, ErrorKind, Result},
@@ -19,6 +19,10 @@ use std::{
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time that a start waits for a server, before it uses what it has saved.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Heartbeats change their server too, so this must not happen often.
+const PASS_OVER_DELAY: Duration = Duration::from_secs(4);
 
 struct Follower<'a> {
     network: &'a AgentNetwork,
@@ -30,7 +34,7 @@ struct Follower<'a> {
     has_more: bool,
     agents: BTreeMap<String, NodeRoute>,
     have_agents_changed: bool,
-    /// The last complete description that had a range for this agent.
+    /// The last complete description, if it had a range for this agent.
     known: Option<Saved>,
     is_saved: bool,
     /// The changes of names that the network does not have yet.
@@ -62,6 +66,9 @@ pub(in crate::fleet) async fn follow(
         names: BTreeMap::new(),
         replaces_names: false,
     };
+
+    // The saved network may be that of another fleet. The loop reports a failure that lasts.
+    let _ = env.timeout(FIRST_RESPONSE_TIMEOUT, follower.fetch()).await;
     loop {
         let applied = follower.apply().await;
         match applied.and(follower.fetch().await) {
@@ -76,10 +83,19 @@ pub(in crate::fleet) async fn follow(
 
 impl Follower<'_> {
     async fn fetch(&mut self) -> Result<()> {
-        let running = self.network.running.get();
+        // `apply` reports one that the servers would refuse, and changes must still arrive.
+        let advertisement = self
+            .network
+            .running
+            .get()
+            .and_then(|running| advertisement(running).ok());
         let request = Request::Network {
             process: self.process,
-            advertisement: running.map(|running| Advertisement::of(running.node.advertised())),
+            advertisement,
+            held: self
+                .known
+                .as_ref()
+                .and_then(|known| known.topology.own.pods.first().copied()),
             cursor: self.cursor,
         };
         let changes = self.connection.call::<Option<Changes>>(&request).await;
@@ -88,6 +104,7 @@ impl Follower<'_> {
             .as_ref()
             .is_err_and(|error| *error.kind() == ErrorKind::Invalid)
         {
+            self.connection.machine.env.sleep(PASS_OVER_DELAY).await;
             self.connection.pass_over();
         }
         if let Some(changes) = changes? {
@@ -101,6 +118,7 @@ impl Follower<'_> {
         self.has_more = changes.has_more;
         if changes.is_first {
             self.agents.clear();
+            self.have_agents_changed = true;
             self.names.clear();
             self.replaces_names = true;
         }
@@ -122,12 +140,11 @@ impl Follower<'_> {
         // A part of the list would cut off the peers that it lacks.
         if !self.is_listing() && mem::take(&mut self.have_agents_changed) {
             let mut peers = self.agents.clone();
-            if let Some(own) = peers.remove(self.name) {
-                let topology = Topology::new(own, peers.into_values().collect());
-                let known = Some(Saved::new(changes.layout, topology));
-                self.is_saved &= known == self.known;
-                self.known = known;
-            }
+            let own = peers.remove(self.name);
+            let topology = own.map(|own| Topology::new(own, peers.into_values().collect()));
+            let known = topology.map(|topology| Saved::new(changes.layout, topology));
+            self.is_saved &= known == self.known;
+            self.known = known;
         }
     }
 
@@ -157,13 +174,22 @@ impl Follower<'_> {
             result = known.write(env, &self.network.directory).await;
             self.is_saved = result.is_ok();
         }
-        if running.layout != known.layout {
-            let why = format!("the servers now have {}; restart the agent", known.layout);
-            result = Err(Error::new(ErrorKind::Failed, "follow", "the network", why));
-        }
         if self.is_listing() {
             return result;
         }
+
+        let mut usable = check(running, known);
+        if usable.is_ok() {
+            usable = self
+                .network
+                .catch_up()
+                .await
+                .map_err(|error| failed("clean up", error));
+        }
+        self.network
+            .is_confirmed
+            .set(usable.is_ok() && self.cursor.is_some());
+        let result = usable.and(result);
 
         let mut names = mem::take(&mut self.names).into_iter();
         let named = if mem::take(&mut self.replaces_names) {
@@ -176,4 +202,24 @@ impl Follower<'_> {
         };
         result.and(named.map_err(|error| failed("update", error)))
     }
+}
+
+/// Fails unless new containers may join `running`, given that the servers describe `known`.
+fn check(running: &Running, known: &Saved) -> Result<()> {
+    let ranges = &known.topology.own.pods;
+    if running.layout == known.layout && running.ranges == *ranges {
+        return advertisement(running).map(drop);
+    }
+    // A restart attaches each container again.
+    let why = format!(
+        "the servers now give it {ranges:?} of {}; restart the agent",
+        known.layout
+    );
+    Err(Error::new(ErrorKind::Failed, "follow", "the network", why))
+}
+
+fn advertisement(running: &Running) -> Result<Advertisement> {
+    let advertisement = Advertisement::of(running.node.advertised());
+    advertisement.check(&running.layout)?;
+    Ok(advertisement)
 }
