@@ -126,14 +126,12 @@ impl ContainerSpec for Script {
     }
 
     fn probe(&self, probe_type: ProbeType) -> Option<Probe> {
-        let timing = Timing::default()
-            .with_period(Duration::from_secs(1))
-            .with_timeout(PATIENCE)
-            .with_failure_threshold(if probe_type == ProbeType::Startup {
-                180
-            } else {
-                2
-            });
+        // A slow machine must fail no probe. A long timeout of the startup probe would delay liveness.
+        let timing = Timing::default().with_period(Duration::from_secs(1));
+        let timing = match probe_type {
+            ProbeType::Startup => timing.with_failure_threshold(180),
+            _ => timing.with_timeout(PATIENCE),
+        };
         self.is_probed
             .then(|| Probe::new(Check::http(8080, "/up")).with_timing(timing))
     }

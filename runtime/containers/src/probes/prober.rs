@@ -24,6 +24,8 @@ const RUNTIME_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Guarantees
 /// - A container that waits to be started or ready gets extra tries between its regular runs, so it
 ///   passes soon after it can. Only the failures of regular runs count.
+/// - A liveness probe gains nothing from that: it begins as late as if the startup probe had taken
+///   another period, or another timeout if that is longer.
 /// - A failure does not count while the runtime is unready or unresponsive.
 pub struct Prober<'a> {
     env: Env,
