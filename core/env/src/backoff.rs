@@ -15,7 +15,7 @@ use std::time::Duration;
 /// backoff.reset(); // after a success
 /// assert_eq!(backoff.next_delay().as_secs(), 1);
 /// ```
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
     max: Duration,

@@ -12,7 +12,7 @@ use kube::{
     core::{Status, watch::Bookmark},
 };
 use luthier_core::error_chain;
-use luthier_env::{Check, Env, Task};
+use luthier_env::{Backoff, Check, Env, Task};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::{
@@ -28,6 +28,7 @@ use std::{
 
 /// API servers send a bookmark every 60 s, and end other requests after 60 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// Timeout for the response headers of a watch, and for each chunk of its initial events.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The `timeoutSeconds` of the watch that follows an idle one. Bookmarks are optional, so the
@@ -139,7 +140,7 @@ impl Reflector {
             } else {
                 self.check.failed(describe(&error));
             }
-            let longest = Duration::from_millis(250 << progress.failures.min(6));
+            let longest = BACKOFF.nth(progress.failures);
             let wait = longest.mul_f64(0.5 + rng.unit() / 2.0);
             self.env.sleep(wait).await;
         }

@@ -4,9 +4,10 @@
 
 use crate::time::add_seconds;
 use jiff::Timestamp;
+use std::time::Duration;
 
-const FIRST_DELAY_SECONDS: i64 = 10;
-const MAX_DELAY_SECONDS: i64 = 600;
+const DELAYS: luthier_env::Backoff =
+    luthier_env::Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// The number of failures at which the delay has reached its maximum.
 const MAX_FAILURES: usize = 7;
 
@@ -43,8 +44,5 @@ impl Backoff {
 /// Returns when the delay ends after `failures` in a row, the last of them at `last`.
 pub(crate) fn delay_end(last: Timestamp, failures: usize) -> Timestamp {
     let doublings = failures.clamp(1, MAX_FAILURES) - 1;
-    add_seconds(
-        last,
-        (FIRST_DELAY_SECONDS << doublings).min(MAX_DELAY_SECONDS),
-    )
+    add_seconds(last, DELAYS.nth(doublings as u32).as_secs() as i64)
 }
