@@ -8,10 +8,7 @@
 pub(crate) use luthier_net_node::MESH_PORT;
 pub use luthier_net_node::OverlayKind;
 
-use crate::{
-    Error, ErrorKind,
-    published::OVERLAY,
-};
+use crate::{Error, ErrorKind, published::OVERLAY};
 use ipnet::IpNet;
 use luthier_net_kube::AddressPool;
 use std::{

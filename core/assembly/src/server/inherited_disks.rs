@@ -4,7 +4,10 @@
 //! starts, so that no driver comes first and no webhook can object.
 
 use super::store::failed;
-use crate::{DataDir, Defaults, Error, ErrorKind, data_dir::Rival};
+use crate::{
+    DataDir, Defaults, Error, ErrorKind,
+    data_dir::{Rival, node_name},
+};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use luthier_apimachinery::{
@@ -13,8 +16,10 @@ use luthier_apimachinery::{
 };
 use luthier_object::tree::Tree;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
+const NAMESPACES: (&str, &str) = ("core", "namespaces");
+const NODES: (&str, &str) = ("core", "nodes");
 const VOLUMES: (&str, &str) = ("core", "persistentvolumes");
 const CLAIMS: (&str, &str) = ("core", "persistentvolumeclaims");
 const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
@@ -32,11 +37,12 @@ impl StoredObject {
         self.tree.text(self.tree.root(), path).into_owned()
     }
 
-    fn is_newer_than(&self, since_epoch: Duration) -> bool {
+    /// Returns the second of its creation since the Unix epoch.
+    fn created(&self) -> u64 {
         let created = self
             .text(&["metadata", "creationTimestamp"])
             .parse::<Timestamp>();
-        created.is_ok_and(|time| time.as_duration().unsigned_abs() > since_epoch)
+        created.map_or(0, |time| time.as_second().unsigned_abs())
     }
 
     fn hold(&self) -> Option<Hold> {
@@ -58,6 +64,7 @@ pub(crate) async fn protect(
         return Ok(());
     }
 
+    let mut is_inherited = false;
     if !is_shared {
         let hold = match rival {
             None | Some(Rival::Unlikely) => Hold::Deletion,
@@ -69,16 +76,37 @@ pub(crate) async fn protect(
         };
         let mut inherited = list(store).await?;
         if let (None, Some(birth)) = (rival, birth) {
-            // A volume that is older than its directory was created in another.
-            inherited.retain(|object| !object.is_newer_than(birth));
+            is_inherited = has_run_on_another_machine(store, data).await?;
+            if !is_inherited {
+                // An object that is older than its directory was created in another.
+                let namespaces = read(store, NAMESPACES).await?;
+                is_inherited = namespaces.iter().any(|it| it.created() < birth.as_secs());
+                inherited.retain(|object| is_inherited && object.created() <= birth.as_secs());
+            }
         }
         hold_all(store, inherited, hold).await?;
     }
 
-    if let Err(error) = data.forget_rival() {
+    if let Err(error) = data.forget_rival(is_inherited) {
         warn!("the next start will take all CSI volumes for inherited ones: {error}");
     }
     Ok(())
+}
+
+/// Returns whether the directory's own Node describes another machine than this one.
+async fn has_run_on_another_machine(store: &dyn Store, data: &DataDir) -> Result<bool, Error> {
+    let name = node_name::name_in(data.path());
+    let nodes = read(store, NODES).await?;
+    let Some(own) = nodes
+        .iter()
+        .find(|node| node.text(&["metadata", "name"]) == name)
+    else {
+        return Ok(false);
+    };
+
+    let id = own.text(&["status", "nodeInfo", "machineID"]);
+    let uuid = own.text(&["status", "nodeInfo", "systemUUID"]);
+    Ok(DataDir::is_other_machine(&id, &uuid))
 }
 
 async fn hold_all(

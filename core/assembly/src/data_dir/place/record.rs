@@ -103,6 +103,8 @@ impl Inode {
 impl Record {
     /// Returns the record for a directory that has none.
     pub(super) fn assumed(dir: &Path, id: &str) -> Result<Self, Error> {
+        // Either file may have been repaired from the other.
+        let births = ["id", "id-copy"].map(|name| birth(&dir.join(name)));
         Ok(Self {
             version: VERSION,
             path: users::path_known_to_pods(dir, id).unwrap_or_else(|| dir.to_owned()),
@@ -120,7 +122,11 @@ impl Record {
             heartbeats: None,
             rival: None,
             strongest_rival: None,
-            unverified_birth: birth(&dir.join("id")).filter(|_| dir.join("store").exists()),
+            unverified_birth: births
+                .into_iter()
+                .flatten()
+                .min()
+                .filter(|_| dir.join("store").exists()),
         })
     }
 
@@ -181,10 +187,11 @@ impl Record {
         let is_same_boot = self.is_of_this_boot();
         // After a reboot, a clone at another mount point looks like a rename.
         let is_elsewhere = !is_same_boot && !is_same_file(&self.path, dir);
+        let is_attached = is_same_boot && self.file_system.has_device();
         is_elsewhere
             || self
                 .file_system
-                .differs_from(&FileSystem::of(dir), is_same_boot)
+                .differs_from(&FileSystem::of(dir), is_attached)
     }
 
     pub(super) fn suspect(&mut self, rival: Rival) {

@@ -1,6 +1,6 @@
 //! The signs that the cluster from which a store was copied or restored lives on.
 
-use super::{is_same_file, record::boot_id};
+use super::{file_system::FileSystem, record::boot_id};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fs, path::Path};
 #[cfg(any(feature = "server", feature = "etcd"))]
@@ -9,8 +9,8 @@ use {
     crate::{DataDir, Error},
 };
 
+const UUID_FILE: &str = "/sys/class/dmi/id/product_uuid";
 const ID_FILE: &str = "/etc/machine-id";
-const TRANSIENT_ID_FILE: &str = "/run/machine-id";
 /// The kernel's `NET_ADDR_PERM`. Other addresses may be random, and new after each boot.
 const PERMANENT_ADDRESS: &str = "0";
 
@@ -31,9 +31,9 @@ pub(crate) enum Rival {
 pub(super) struct Machine {
     /// That of the installed system, or else of this boot and host name, as in a container.
     id: String,
-    /// Whether the next boot draws another ID, as systemd does with a read-only `/etc`.
+    /// Whether the ID is on a disk. Otherwise the next boot, or the next container, may draw another.
     #[serde(default)]
-    has_transient_id: bool,
+    has_lasting_id: bool,
     hardware: Option<Hardware>,
 }
 
@@ -49,7 +49,7 @@ struct Hardware {
 
 impl Hardware {
     fn this() -> Self {
-        let uuid = read("/sys/class/dmi/id/product_uuid");
+        let uuid = read(UUID_FILE);
         let interfaces = luthier_fstree::readable_entries(Path::new("/sys/class/net"));
         let cards = interfaces.filter(|interface| interface.join("device").exists());
         let cards = cards.filter(|card| {
@@ -80,13 +80,13 @@ impl Machine {
         match read(ID_FILE) {
             Some(id) => Self {
                 id,
-                has_transient_id: is_same_file(ID_FILE.as_ref(), TRANSIENT_ID_FILE.as_ref()),
+                has_lasting_id: FileSystem::of(ID_FILE.as_ref()).is_on_a_disk(),
                 hardware: Some(Hardware::this()),
             },
             // A container sees the hardware of whichever host runs it.
             None => Self {
                 id: boot_id() + &read("/proc/sys/kernel/hostname").unwrap_or_default(),
-                has_transient_id: true,
+                has_lasting_id: false,
                 hardware: None,
             },
         }
@@ -99,11 +99,9 @@ impl Machine {
             return Some(Rival::Possible);
         }
 
-        let hardware = self
-            .hardware
-            .as_ref()?
-            .sign_of_clone(now.hardware.as_ref()?);
-        let is_other_system = self.id != now.id && !self.has_transient_id;
+        let hardware = self.hardware.as_ref().zip(now.hardware.as_ref());
+        let hardware = hardware.and_then(|(before, now)| before.sign_of_clone(now));
+        let is_other_system = self.id != now.id && self.has_lasting_id;
         hardware.or(is_other_system.then_some(Rival::Unlikely))
     }
 }
@@ -128,9 +126,21 @@ impl DataDir {
         Ok(Record::of(self)?.unverified_birth)
     }
 
-    /// Records that a server has acted on the evidence.
-    pub(crate) fn forget_rival(&self) -> Result<(), Error> {
+    /// Returns whether a machine ID or a firmware UUID, unless it is empty, is not this machine's.
+    pub(crate) fn is_other_machine(id: &str, uuid: &str) -> bool {
+        let differs =
+            |given: &str, file| !given.is_empty() && read(file).is_some_and(|own| own != given);
+        differs(uuid, UUID_FILE) || (differs(id, ID_FILE) && Machine::this().has_lasting_id)
+    }
+
+    /// Records that a server has acted on the evidence, and whether it has found more in the store.
+    pub(crate) fn forget_rival(&self, is_store_inherited: bool) -> Result<(), Error> {
         let mut record = Record::of(self)?;
+        if is_store_inherited {
+            record.suspect(Rival::Unlikely);
+            record.heartbeats = Some(super::record::Inherited::All);
+        }
+
         record.make_home(&self.path)?;
         record.rival = None;
         record.unverified_birth = None;
@@ -163,7 +173,7 @@ mod tests {
         let [uuid, card] = [uuid, card].map(|text| (!text.is_empty()).then(|| text.to_owned()));
         Machine {
             id: id.to_owned(),
-            has_transient_id: false,
+            has_lasting_id: true,
             hardware: Some(Hardware {
                 uuid,
                 addresses: card.into_iter().collect(),
@@ -174,7 +184,7 @@ mod tests {
     #[test]
     fn change_of_a_transient_id_is_no_sign_of_a_rival() {
         let mut before = machine("a", "x", "1");
-        before.has_transient_id = true;
+        before.has_lasting_id = false;
 
         assert_eq!(before.sign_of_rival(&machine("b", "x", "1"), true), None);
     }

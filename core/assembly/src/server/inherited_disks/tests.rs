@@ -1,6 +1,6 @@
 use super::LABEL;
 use crate::{ControlPlane, DataDir, Defaults};
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{
     Api, ResourceExt,
     api::{ListParams, Patch},
@@ -109,18 +109,40 @@ async fn copy_at_the_path_of_its_original_deletes_no_volume() {
 
 #[tokio::test]
 async fn directory_without_a_record_holds_the_volumes_that_are_older_than_itself() {
-    let temp = tempfile::tempdir().unwrap();
-    let [original, copy] = ["a", "b"].map(|name| temp.path().join(name));
-    DataDir::open(&original).unwrap();
+    let (_temp, original, copy) = original(Defaults::V0_1_1).await;
     // The times of objects have whole seconds.
     Env::real().sleep(Duration::from_secs(1)).await;
-    run(&original, "old").await;
     fs::remove_file(original.join("place.json")).unwrap();
     luthier_fstree::copy(&original, &copy).unwrap();
 
     assert_eq!(run(&copy, "own").await, ["old=usable"]);
     assert_eq!(run(&copy, "later").await, ["old=usable"]);
+    assert!(DataDir::open(&copy).unwrap().has_inherited_store().unwrap());
     assert!(run(&original, "later").await.is_empty());
+}
+
+#[tokio::test]
+async fn directory_without_a_record_holds_its_volumes_if_its_node_is_another_machine() {
+    let (_temp, dir, _) = original(Defaults::V0_1_1).await;
+    let builder = ControlPlane::builder(Env::real()).data_dir(&dir);
+    let cluster = builder.listen("127.0.0.1:0").start().await.unwrap();
+    let mut node = Node::default();
+    node.metadata.name = Some(crate::machine::name_in(&dir));
+    let info = node
+        .status
+        .get_or_insert_default()
+        .node_info
+        .get_or_insert_default();
+    info.machine_id = "other".into();
+    info.system_uuid = "other".into();
+    let nodes = Api::all(cluster.api().client(Identity::admin()));
+    nodes.create(&Default::default(), &node).await.unwrap();
+    cluster.stop().await;
+    fs::remove_file(dir.join("place.json")).unwrap();
+
+    // A container may have neither ID, and then cannot compare them.
+    let expected = DataDir::is_other_machine("other", "other").then_some("old=usable");
+    assert_eq!(run(&dir, "own").await, expected.as_slice());
 }
 
 #[tokio::test]
