@@ -17,6 +17,8 @@ mod features;
 mod fuzz;
 mod golden;
 mod kinds;
+#[cfg(test)]
+mod layers_tests;
 mod lowest_versions;
 mod manual;
 #[cfg(test)]
