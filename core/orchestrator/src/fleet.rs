@@ -44,7 +44,7 @@
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `accept` | a server cannot accept connections | advisory |
 //! | `snapshots` | a server cannot save its scheduled backup | advisory |
-//! | `certificates` | an agent cannot renew its key | advisory |
+//! | `certificates` | an agent cannot renew its key, or join again | advisory |
 //! | `cluster-position` | a server or an agent cannot save the newest revision that it has seen | advisory |
 //!
 //! # Bounds

@@ -40,8 +40,19 @@ pub struct Session(Credential);
 
 #[derive(Debug)]
 enum Credential {
-    Token(Shown),
+    Token(Shown, Role),
     Certificate(AgentId),
+}
+
+impl Session {
+    /// Returns the role of its token, by which a request can be refused without a quorum. Only
+    /// [`Authority::authenticate`] shows that the token is still valid.
+    pub fn role(&self) -> Option<Role> {
+        match self.0 {
+            Credential::Token(_, role) => Some(role),
+            Credential::Certificate(_) => None,
+        }
+    }
 }
 
 /// An authenticated caller.
@@ -115,9 +126,13 @@ impl Authority {
         certificate: Option<&CertificateDer<'_>>,
         seen: Option<&str>,
     ) -> Result<Session> {
-        let session = Session(
+        let mut session = Session(
             match (bearer, certificate.and_then(AgentId::of_certificate)) {
-                (Some(bearer), _) => Credential::Token(Shown::new(bearer)),
+                (Some(bearer), _) => {
+                    let shown = Shown::new(bearer);
+                    let role = self.tokens.identify(&shown).await?;
+                    Credential::Token(shown, role)
+                }
                 (None, Some(agent)) => Credential::Certificate(agent),
                 (None, None) => {
                     let why = "there is no token and no certificate of an agent";
@@ -130,15 +145,11 @@ impl Authority {
                 }
             },
         );
-        let caller = self.authenticate(&session).await?;
 
         if let Some(seen) = seen.and_then(Position::parse) {
             let is_included = self.check_position(&seen).await?;
-            // An agent gets positions only while it is registered.
-            if let Caller::Agent(agent) = caller
-                && is_included
-            {
-                agent.mark_registered();
+            if let Credential::Certificate(agent) = &mut session.0 {
+                agent.note_position(is_included);
             }
         }
         Ok(session)
@@ -151,7 +162,9 @@ impl Authority {
     /// [`Unavailable`](ErrorKind::Unavailable) if the connection has outlasted its certificate.
     pub async fn authenticate<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
         match &session.0 {
-            Credential::Token(shown) => self.tokens.check(shown).await.map(Caller::Token),
+            Credential::Token(shown, role) => {
+                self.tokens.confirm(shown, *role).await.map(Caller::Token)
+            }
             Credential::Certificate(agent) => {
                 if let Some(Err(why)) = agent
                     .validity
@@ -216,7 +229,7 @@ impl Authority {
         ))
     }
 
-    async fn local_history(&self) -> Result<(Arc<History>, Revision)> {
+    pub(crate) async fn local_history(&self) -> Result<(Arc<History>, Revision)> {
         let request = RangeRequest::new(KeyRange::one(self.history_key.clone())).with_stale();
         let found = self.store.range(request).await.map_err(Error::store)?;
 

@@ -1,9 +1,8 @@
 //! Backups of a cluster: snapshot files whose first chunk is a [`Header`] with the keys.
 
 use crate::{
-    Error, ErrorKind, Folder, Keys, Result, Series,
+    Authority, Error, ErrorKind, Folder, Keys, Result, Series,
     identity::{Identity, Stage, seen_revision},
-    keys::Signer,
     reader::Reader,
 };
 use futures::{StreamExt, lock::Mutex, stream};
@@ -12,7 +11,7 @@ use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
 use luthier_store::{State, Store};
 use luthier_store_raft::RaftStore;
-use luthier_store_recovery::snapshot;
+use luthier_store_recovery::{Position, snapshot};
 use serde::{Deserialize, Serialize};
 use std::{
     fmt,
@@ -48,6 +47,17 @@ struct Header {
     system: String,
     version: u32,
     keys: Keys,
+    /// A position that is not before the saved state.
+    position: Option<String>,
+}
+
+impl Header {
+    /// Reads only the start of a backup, so it verifies nothing.
+    fn read(disk: &dyn Disk, name: &str) -> Result<Self, Cause> {
+        let mut chunks = snapshot::read(BufReader::new(Reader::open(disk, name)?));
+        let first = chunks.next().transpose()?.unwrap_or_default();
+        Ok(serde_json::from_slice(&first)?)
+    }
 }
 
 impl Backups {
@@ -68,7 +78,8 @@ impl Backups {
     }
 
     /// Sets the number of its own backups that each server keeps. 0 keeps all. A server that was
-    /// restored or has joined anew leaves its earlier ones alone.
+    /// restored or has joined anew leaves its earlier ones alone, and one that went back in time
+    /// leaves those with the data that it lacks.
     pub fn with_retention(mut self, retention: usize) -> Self {
         self.retention = retention;
         self
@@ -124,7 +135,7 @@ impl Backup {
     #[compiled_once]
     pub async fn restore(self, folder: &Folder, store: Arc<dyn Disk>) -> Result<()> {
         self.check_folder(folder)?;
-        let identity = Identity::new(self.header.keys, Stage::Restored);
+        let identity = Identity::new(self.header.keys, Stage::Serving);
         install(folder, &identity, store, self.state).await
     }
 
@@ -200,7 +211,7 @@ pub(crate) async fn install(
 pub(crate) struct Saver {
     pub(crate) env: Env,
     pub(crate) store: Arc<RaftStore>,
-    pub(crate) signer: Arc<Signer>,
+    pub(crate) authority: Arc<Authority>,
     pub(crate) system: &'static str,
     /// One save at a time, because pruning takes another's partial file for an interrupted one.
     pub(crate) turn: Mutex<()>,
@@ -221,13 +232,29 @@ impl Saver {
         // A failure to tidy up is not one of the backup: retries would fill the directory.
         let disk = backups.disk.clone();
         let newest = name.clone();
-        let series = written.is_ok().then_some(series);
-        let tidied = self.env.blocking(move || match series {
-            Some(series) => series
-                .obsolete(&*disk, &newest)?
-                .iter()
-                .try_for_each(|old| disk.remove(old)),
-            None => disk.remove(&partial_name(&newest)),
+        let history = self
+            .authority
+            .local_history()
+            .await
+            .ok()
+            .filter(|_| written.is_ok());
+        let tidied = self.env.blocking(move || {
+            let Some((history, revision)) = history else {
+                return disk.remove(&partial_name(&newest));
+            };
+            for old in series.obsolete(&*disk, &newest)? {
+                let saved = Header::read(&*disk, &old)
+                    .ok()
+                    .and_then(|header| header.position);
+                let saved = saved.as_deref().and_then(Position::parse);
+                // After a rollback, a complete backup may be the only copy of the lost writes.
+                if time_of(&old).is_none()
+                    || saved.is_none_or(|saved| history.includes(&saved, revision.0))
+                {
+                    disk.remove(&old)?;
+                }
+            }
+            Ok(())
         });
         if let Ok(Err(error)) = tidied.await
             && error.kind() != io::ErrorKind::NotFound
@@ -241,16 +268,18 @@ impl Saver {
     }
 
     async fn write(&self, disk: Arc<dyn Disk>, name: String) -> Result<(), Cause> {
-        let header = serde_json::to_vec(&Header {
-            system: self.system.to_owned(),
-            version: VERSION,
-            keys: self.signer.keys.clone(),
-        })?;
         let source = self
             .store
             .backup()
             .expect("the Raft store should have backups");
         let chunks = source.save().await?;
+        let position = self.authority.position().await;
+        let header = serde_json::to_vec(&Header {
+            system: self.system.to_owned(),
+            version: VERSION,
+            keys: self.authority.keys().clone(),
+            position,
+        })?;
         let mut parts =
             snapshot::write(&self.env, stream::iter([Ok(header.into())]).chain(chunks)).boxed();
 

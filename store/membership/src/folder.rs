@@ -33,7 +33,7 @@ pub struct Folder {
     pub(crate) env: Env,
     pub(crate) system: &'static str,
     name: String,
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     lock: Arc<DiskLock>,
 }
 

@@ -33,10 +33,10 @@ impl Identity {
 pub(crate) enum Stage {
     /// The first start of a new cluster has not ended, so there may be no store yet.
     Founding,
-    /// The store was replaced on purpose, and its history does not record that yet.
-    Restored,
-    #[default]
     Serving,
+    /// An earlier release wrote the file, at some point before it created the store.
+    #[default]
+    Unknown,
 }
 
 /// Returns the newest revision that an earlier server in `folder` has recorded, or 0.

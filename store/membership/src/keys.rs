@@ -12,7 +12,9 @@ const SERVER_NAME: &str = "server.fleet.invalid";
 const SERVERS_GROUP: &str = "servers";
 /// The lifetime of a certificate that is not renewed. A server gets a new key at each start, and
 /// expiry would add nothing, because it also holds the CA's.
-pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
+///
+/// It must stay well below 100 years, by which the certificates of earlier releases are recognized.
+pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(98 * 365 * 86_400);
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
 /// The right that a token grants.

@@ -48,8 +48,7 @@
 //!
 //! # Caveats
 //! Each server and each backup has the CA's key, which is never replaced. A restore, or an
-//! accepted loss of data, undoes the revocations that it lacks. A member of several that is given
-//! another cluster's keys waits for its peers, and cannot report that [`Loss`].
+//! accepted loss of data, undoes the revocations that it lacks.
 //!
 //! # Bounds
 //!
@@ -67,6 +66,7 @@ mod error;
 mod folder;
 mod identity;
 mod keys;
+mod marks;
 mod member;
 mod reader;
 mod roster;

@@ -4,8 +4,8 @@ mod start;
 
 pub use start::{MemberBuilder, PreparedMember};
 
-use crate::{Authority, Backups, Folder, Result, Roster, backup::Saver};
-use luthier_env::{Disk, Env, Task};
+use crate::{Authority, Backups, Folder, Result, Roster, backup::Saver, marks};
+use luthier_env::{Disk, Env, Task, error_chain};
 use luthier_macros::compiled_once;
 use luthier_store_raft::RaftStore;
 use luthier_store_recovery::Witness;
@@ -66,7 +66,8 @@ impl Member {
     #[compiled_once]
     pub async fn stop(self) {
         self.tasks.iter().for_each(Task::abort);
-        save_position(&self.folder.env, &self.authority, &self.witness).await;
+        let Folder { env, disk, .. } = &self.folder;
+        remember(env, disk, &self.store, &self.authority, &self.witness).await;
         self.store.close().await;
     }
 }
@@ -83,14 +84,34 @@ impl fmt::Debug for Member {
     }
 }
 
-async fn keep_position_saved(env: Env, authority: Arc<Authority>, witness: Witness) {
+async fn keep_remembering(
+    env: Env,
+    folder: Arc<dyn Disk>,
+    store: Arc<RaftStore>,
+    authority: Arc<Authority>,
+    witness: Witness,
+) {
     loop {
         env.sleep(POSITION_INTERVAL).await;
-        save_position(&env, &authority, &witness).await;
+        remember(&env, &folder, &store, &authority, &witness).await;
     }
 }
 
-async fn save_position(env: &Env, authority: &Authority, witness: &Witness) {
+/// Saves what a later start must know if the store is lost: its position, and whether it has peers.
+async fn remember(
+    env: &Env,
+    folder: &Arc<dyn Disk>,
+    store: &RaftStore,
+    authority: &Authority,
+    witness: &Witness,
+) {
+    let peers = (!store.is_alone()).then_some("");
+    if let Err(error) = marks::set(env, folder, marks::PEERS, peers).await {
+        tracing::warn!(
+            error = error_chain(&error),
+            "cannot record whether there are other servers"
+        );
+    }
     if let Some(position) = authority.position().await
         && witness.advance(&position, false).is_ok()
     {

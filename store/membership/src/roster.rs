@@ -4,15 +4,17 @@ use crate::{
     Error, ErrorKind, Result,
     keys::{LONG_LIFETIME, Signer, random_text},
 };
-use luthier_env::{Env, hex};
+use luthier_env::Env;
 use luthier_macros::compiled_once;
 use luthier_pki::{CertificateTemplate, Credentials, SigningRequest, Subject, Validity};
 use luthier_store::{
     Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt, Txn,
 };
 use luthier_store_recovery::Timelines;
-use ring::digest::{SHA256, digest};
-use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
+use rustls::{
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{
@@ -61,8 +63,8 @@ pub struct AgentId {
     key_id: String,
     /// Whether the store's current history is known to have had this agent.
     was_registered: AtomicBool,
-    /// The digest of the public key in the certificate or the request.
-    public_key: String,
+    /// Whether it may be of a release that neither renews its certificate nor joins again.
+    is_lasting: bool,
     /// The period of the certificate, if it has shown one.
     pub(crate) validity: Option<Validity>,
 }
@@ -110,7 +112,9 @@ struct Registration {
 impl Roster {
     /// Reserves the name in a certificate request, and signs it. It can be repeated. The caller
     /// must have the role [`Agent`](crate::Role::Agent). The certificate lasts for a year if the
-    /// agent `renews` it, and otherwise for a century.
+    /// agent `renews` it, and otherwise for 98 years.
+    ///
+    /// An agent that has replaced its first key adds its `former` certificate, even an expired one.
     ///
     /// # Errors
     /// - [`Invalid`](ErrorKind::Invalid) if the name is not a label of RFC 1123, or at a bound.
@@ -118,13 +122,23 @@ impl Roster {
     /// - [`Exists`](ErrorKind::Exists) if another agent has the name.
     /// - [`Revoked`](ErrorKind::Revoked) if this agent was removed.
     #[compiled_once]
-    pub async fn admit(&self, request: &str, renews: bool) -> Result<Admission> {
+    pub async fn admit(
+        &self,
+        request: &str,
+        former: Option<&str>,
+        renews: bool,
+    ) -> Result<Admission> {
         let (agent, parsed) = parse(request)?;
-        self.register(&agent, request).await?;
+        let holder = former.and_then(|former| self.holder(former, &parsed));
+        let was_certified =
+            holder.is_some_and(|own| own.name == agent.name && own.key_id == agent.key_id);
+        self.register(&agent, request, was_certified).await?;
         self.sign(&parsed, if renews { LIFETIME } else { LONG_LIFETIME })
+            .await
     }
 
-    /// Signs an agent's request for a new key. Its former certificate stays valid until it expires.
+    /// Signs an agent's request for a new key. Its former certificates get no permit once it has
+    /// shown the new one.
     ///
     /// # Errors
     /// [`Denied`](ErrorKind::Denied) if the request is for another subject than the permit.
@@ -134,17 +148,7 @@ impl Roster {
             let why = "the request is for another agent";
             return Err(Error::new(ErrorKind::Denied, "renew", permit.name, why));
         }
-
-        // The response may be lost, so the agent may later ask to be admitted with either key.
-        let both = json!([permit.agent.public_key, agent.public_key]).to_string();
-        let txn = permit
-            .txn()
-            .then(Put::new(self.renewal_key(permit.name), both));
-        if !self.store.txn(txn).await.map_err(Error::store)?.succeeded {
-            let why = "the agent was removed or has started again";
-            return Err(Error::new(ErrorKind::Revoked, "renew", permit.name, why));
-        }
-        self.sign(&parsed, LIFETIME)
+        self.sign(&parsed, LIFETIME).await
     }
 
     /// Checks that the agent is registered, and that `process` is its latest start.
@@ -153,6 +157,7 @@ impl Roster {
     /// - [`Revoked`](ErrorKind::Revoked) if it was removed or replaced. It should stop its work.
     /// - [`NotFound`](ErrorKind::NotFound) if a restore has lost its record. It should keep its
     ///   work, and ask to be admitted again.
+    /// - [`Denied`](ErrorKind::Denied) if it has shown a newer certificate. It should do the same.
     /// - [`Unavailable`](ErrorKind::Unavailable) if the record is missing for an unknown reason.
     pub async fn permit<'a>(&self, agent: &'a AgentId, process: Process) -> Result<Permit<'a>> {
         let name = agent.name.as_str();
@@ -164,18 +169,20 @@ impl Roster {
             else {
                 return Err(self.explain_absence(agent).await?);
             };
-            agent.mark_registered();
-            if registration.process == process {
+            agent.was_registered.store(true, Ordering::Relaxed);
+            let is_current = registration.process == process;
+            if !is_current && registration.process.starts >= process.starts {
+                let why = "another process has started with this identity";
+                return Err(Error::new(ErrorKind::Revoked, "admit", name, why));
+            }
+            self.check_certificate(agent).await?;
+            if is_current {
                 return Ok(Permit {
                     name,
                     epoch,
                     agent,
                     key,
                 });
-            }
-            if registration.process.starts >= process.starts {
-                let why = "another process has started with this identity";
-                return Err(Error::new(ErrorKind::Revoked, "admit", name, why));
             }
 
             registration.process = process;
@@ -227,7 +234,7 @@ impl Roster {
         Ok(())
     }
 
-    async fn register(&self, agent: &AgentId, request: &str) -> Result<()> {
+    async fn register(&self, agent: &AgentId, request: &str, was_certified: bool) -> Result<()> {
         let refused = |kind, why: &str| Err(Error::new(kind, "register", &agent.name, why));
         loop {
             let found = self.read(&agent.name).await?;
@@ -236,7 +243,7 @@ impl Roster {
             }
             if let Some((registration, _)) = found {
                 if registration.key_id == agent.key_id
-                    && (registration.request == request || self.is_renewed_key(agent).await?)
+                    && (registration.request == request || was_certified)
                 {
                     return Ok(());
                 }
@@ -279,6 +286,10 @@ impl Roster {
             .await
             .map_err(Error::store)?;
         if history.restored_at() > 0 {
+            // A restored cluster does not wait for its work, and this is the only way to end that.
+            if agent.is_lasting {
+                return Ok(agent.removed());
+            }
             let why = "the store was restored without this agent, so it must join again";
             return Ok(Error::new(ErrorKind::NotFound, "admit", &agent.name, why));
         }
@@ -292,7 +303,7 @@ impl Roster {
         ))
     }
 
-    fn sign(&self, request: &SigningRequest, lifetime: Duration) -> Result<Admission> {
+    async fn sign(&self, request: &SigningRequest, lifetime: Duration) -> Result<Admission> {
         let ca = &self.signer.ca;
         let signed = ca.sign(
             &self.env,
@@ -300,9 +311,18 @@ impl Roster {
             &["client auth", "digital signature"],
             lifetime,
         );
+        let failed = |e| Error::new(ErrorKind::Failed, "sign", "a certificate request", e);
+        let certificate = signed.map_err(failed)?;
+
+        // A clock that was ahead must not make this certificate count as replaced.
+        let name = &request.subject.user;
+        let from = Validity::of_pem(&certificate).map_err(failed)?.from.0;
+        let (newest, seen) = self.newest_certificate(name).await?;
+        if from < newest {
+            self.set_newest_certificate(name, seen, from).await?;
+        }
         Ok(Admission {
-            certificate: signed
-                .map_err(|e| Error::new(ErrorKind::Failed, "sign", "a certificate request", e))?,
+            certificate,
             authority: ca.certificate_pem().to_owned(),
         })
     }
@@ -317,14 +337,54 @@ impl Roster {
         Ok(Some((decoded, kv.modified)))
     }
 
-    async fn is_renewed_key(&self, agent: &AgentId) -> Result<bool> {
-        let stored = self
+    /// Returns the agent that this CA has once certified with `pem`, for the key of `request`.
+    fn holder(&self, pem: &str, request: &SigningRequest) -> Option<AgentId> {
+        let leaf = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let agent = AgentId::of_certificate(&leaf)?;
+        let then = UnixTime::since_unix_epoch(Duration::from_nanos(agent.validity?.from.0));
+        let verifier = luthier_pki::client_verifier(self.signer.ca.certificate_pem()).ok()?;
+        verifier.verify_client_cert(&leaf, &[], then).ok()?;
+        let key = ParsedCertificate::try_from(&leaf)
+            .ok()?
+            .subject_public_key_info();
+        (key[..] == request.public_key()[..]).then_some(agent)
+    }
+
+    /// Rejects a certificate that is older than one which the agent has shown. It compares times
+    /// and not keys, because a restored store does not know the newest key.
+    async fn check_certificate(&self, agent: &AgentId) -> Result<()> {
+        let from = agent.validity.map_or(0, |period| period.from.0);
+        let (newest, seen) = self.newest_certificate(&agent.name).await?;
+        if from < newest {
+            let why = "the agent has replaced this certificate";
+            return Err(Error::new(ErrorKind::Denied, "admit", &agent.name, why));
+        }
+        if from > newest && !agent.is_lasting {
+            self.set_newest_certificate(&agent.name, seen, from).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the start of that certificate's period. The read of the registration precedes this
+    /// one, so it needs no second round among the servers.
+    async fn newest_certificate(&self, name: &str) -> Result<(u64, Revision)> {
+        let request = RangeRequest::new(KeyRange::one(self.renewal_key(name))).with_stale();
+        let found = self.store.range(request).await.map_err(Error::store)?;
+        Ok(found.kvs.first().map_or((0, Revision(0)), |kv| {
+            (serde_json::from_slice(&kv.value).unwrap_or(0), kv.modified)
+        }))
+    }
+
+    /// After a conflict, or in a full store, it is left to the agent's next request.
+    async fn set_newest_certificate(&self, name: &str, seen: Revision, from: u64) -> Result<()> {
+        match self
             .store
-            .get(self.renewal_key(&agent.name))
+            .update(self.renewal_key(name), seen, from.to_string())
             .await
-            .map_err(Error::store)?;
-        let keys = stored.and_then(|kv| serde_json::from_slice::<Vec<String>>(&kv.value).ok());
-        Ok(keys.is_some_and(|keys| keys.contains(&agent.public_key)))
+        {
+            Err(e) if *e.kind() != luthier_store::ErrorKind::NoSpace => Err(Error::store(e)),
+            _ => Ok(()),
+        }
     }
 
     async fn is_removed(&self, agent: &AgentId) -> Result<bool> {
@@ -357,7 +417,7 @@ impl AgentId {
             name: name.to_owned(),
             key_id: random_text(env, "key ID", KEY_ID_CHARS),
             was_registered: AtomicBool::new(false),
-            public_key: String::new(),
+            is_lasting: false,
             validity: None,
         }
     }
@@ -382,15 +442,11 @@ impl AgentId {
 
     pub(crate) fn of_certificate(leaf: &CertificateDer<'_>) -> Option<Self> {
         let (subject, validity) = Subject::with_validity(leaf).ok()?;
-        let key = ParsedCertificate::try_from(leaf)
-            .ok()?
-            .subject_public_key_info();
-        // Servers that issued only lasting certificates left no record of a removal, and agents
-        // that get them cannot join again. For those, a missing registration is a removal.
         let lifetime = Duration::from_nanos(validity.until.0.saturating_sub(validity.from.0));
         Some(Self {
-            was_registered: AtomicBool::new(lifetime > 2 * LIFETIME),
-            public_key: hex(digest(&SHA256, &key)),
+            // Only earlier releases issued longer ones, and they left no record of a removal.
+            was_registered: AtomicBool::new(lifetime > LONG_LIFETIME + LIFETIME),
+            is_lasting: lifetime > 2 * LIFETIME,
             validity: Some(validity),
             ..Self::of(&subject)?
         })
@@ -405,13 +461,16 @@ impl AgentId {
             name: subject.user.clone(),
             key_id: key_id.to_owned(),
             was_registered: AtomicBool::new(false),
-            public_key: String::new(),
+            is_lasting: false,
             validity: None,
         })
     }
 
-    pub(crate) fn mark_registered(&self) {
-        self.was_registered.store(true, Ordering::Relaxed);
+    /// An agent gets positions only while it is registered, and only if it can also join again. So
+    /// one says more than the lifetime of its certificate.
+    pub(crate) fn note_position(&mut self, is_included: bool) {
+        *self.was_registered.get_mut() = is_included;
+        self.is_lasting = false;
     }
 
     fn removed(&self) -> Error {
@@ -463,7 +522,7 @@ fn parse(request: &str) -> Result<(AgentId, SigningRequest)> {
         .map_err(|e| Error::new(ErrorKind::Invalid, "read", subject, e))?;
 
     let has_no_names = request.names.is_empty() && request.other_names.is_empty();
-    let Some(mut agent) = AgentId::of(&request.subject).filter(|_| has_no_names) else {
+    let Some(agent) = AgentId::of(&request.subject).filter(|_| has_no_names) else {
         return refused(
             ErrorKind::Denied,
             "the request asks for more than the identity of an agent",
@@ -475,6 +534,5 @@ fn parse(request: &str) -> Result<(AgentId, SigningRequest)> {
             "a name has 1 to 63 lowercase letters, digits and inner hyphens",
         );
     }
-    agent.public_key = hex(digest(&SHA256, &request.public_key()));
     Ok((agent, request))
 }

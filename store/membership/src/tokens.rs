@@ -118,19 +118,28 @@ impl Tokens {
         ))
     }
 
-    /// Returns the role of a token that is valid now.
-    pub(crate) async fn check(&self, shown: &Shown) -> Result<Role> {
+    /// Returns the role of a token. It needs no quorum to accept one, so it may miss a revocation.
+    pub(crate) async fn identify(&self, shown: &Shown) -> Result<Role> {
         let request = RangeRequest::new(KeyRange::one(self.key(&shown.id)));
-        let local = self.check_with(shown, request.clone().with_stale()).await;
+        match self.check_with(shown, request.clone().with_stale()).await {
+            // It may have just been issued on another server.
+            Err(_) => self.check_with(shown, request).await,
+            role => role,
+        }
+    }
+
+    /// Checks that a token which was identified as `role` is valid now.
+    pub(crate) async fn confirm(&self, shown: &Shown, role: Role) -> Result<Role> {
+        let request = RangeRequest::new(KeyRange::one(self.key(&shown.id)));
         let current = self.check_with(shown, request);
-        if !matches!(local, Ok(Role::Server)) {
+        if role != Role::Server {
             return current.await;
         }
 
         // The quorum may need the very server that asks for its lost keys.
         match self.env.timeout(QUORUM_TIMEOUT, current).await {
             Ok(Err(error)) if error.kind() == ErrorKind::Denied => Err(error),
-            _ => local,
+            _ => self.identify(shown).await,
         }
     }
 

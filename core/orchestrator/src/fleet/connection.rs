@@ -11,7 +11,7 @@ use luthier_membership::{
     recovery::{KnownServers, Mismatch, Witness},
     server_name,
 };
-use luthier_pki::{JoinToken, ServerIdentity, explain_tls_error};
+use luthier_pki::{JoinToken, ServerIdentity, Validity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
@@ -36,9 +36,13 @@ pub(super) struct Connection {
     bearer: Option<String>,
     servers: Arc<Mutex<Servers>>,
     witness: Witness,
-    idle: Mutex<Vec<(SocketAddr, TlsStream<Socket>)>>,
+    shown: Option<ServerIdentity>,
+    idle: Mutex<Vec<(Ends, TlsStream<Socket>)>>,
     in_flight: Semaphore,
 }
+
+/// The server of a stream, and the period of the certificate that was shown to it.
+type Ends = (SocketAddr, Option<Validity>);
 
 struct Servers {
     known: KnownServers<SocketAddr>,
@@ -76,6 +80,7 @@ impl Connection {
             bearer: Some(token.bearer()),
             servers: Arc::new(Mutex::new(servers)),
             witness: Witness::default(),
+            shown: None,
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
         })
@@ -93,6 +98,7 @@ impl Connection {
             bearer: self.bearer.clone(),
             servers: self.servers.clone(),
             witness: self.witness.clone(),
+            shown: self.shown.clone(),
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
         }
@@ -103,6 +109,7 @@ impl Connection {
         Ok(Self {
             tls: connector(&self.machine, token, Some(identity))?,
             bearer: None,
+            shown: Some(identity.clone()),
             ..self.sibling()
         })
     }
@@ -181,7 +188,11 @@ impl Connection {
         address: SocketAddr,
         request: &Request,
     ) -> io::Result<Result<Value, (ErrorKind, String)>> {
-        let mut stream = match self.take_idle(address) {
+        let ends = (
+            address,
+            self.shown.as_ref().and_then(ServerIdentity::validity),
+        );
+        let mut stream = match self.take_idle(ends) {
             Some(stream) => stream,
             None => {
                 let (stream, welcome) = self.within(CONNECT_TIMEOUT, self.greet(address)).await?;
@@ -205,16 +216,16 @@ impl Connection {
             }));
         }
         self.learn(&response.servers);
-        // The certificate of this connection may have expired, and the next one shows its successor.
+        // Its certificate may have expired by the server's clock, which a new handshake reveals.
         if !matches!(response.result, Err((ErrorKind::Unavailable, _))) {
-            lock(&self.idle).push((address, stream));
+            lock(&self.idle).push((ends, stream));
         }
         Ok(response.result)
     }
 
-    fn take_idle(&self, address: SocketAddr) -> Option<TlsStream<Socket>> {
+    fn take_idle(&self, ends: Ends) -> Option<TlsStream<Socket>> {
         let mut idle = lock(&self.idle);
-        idle.retain(|(server, _)| *server == address);
+        idle.retain(|(own, _)| *own == ends);
         idle.pop().map(|(_, stream)| stream)
     }
 

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::Host;
 pub(super) use luthier_membership::Process;
+use luthier_membership::Role;
 use luthier_sched::{NodeInfo, Resources};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -67,6 +68,8 @@ pub(super) enum Request {
         /// Whether the agent renews its certificate, which may then expire.
         #[serde(default)]
         renews: bool,
+        /// The last certificate for the key of the request.
+        former: Option<String>,
     },
     /// Returns an admission for an agent's new key.
     Renew {
@@ -126,6 +129,19 @@ pub(super) struct Offer {
 }
 
 impl Request {
+    /// Returns the role whose token allows it. The others need the certificate of an agent.
+    pub(super) fn role(&self) -> Option<Role> {
+        match self {
+            Self::JoinServer => Some(Role::Server),
+            Self::JoinAgent { .. } => Some(Role::Agent),
+            Self::Renew { .. }
+            | Self::Heartbeat { .. }
+            | Self::Network { .. }
+            | Self::Report { .. } => None,
+            _ => Some(Role::Client),
+        }
+    }
+
     /// Returns the operation and its object, for an error.
     pub(super) fn describe(&self) -> (&'static str, &str) {
         match self {

@@ -187,7 +187,7 @@ impl<W: Spec> ServerBuilder<W> {
 
     /// Gives up what the server has lost, instead of refusing to start. Use it for one start of the
     /// only server. Agents then stop the work that it lacks. Left in place, it has no effect on
-    /// later starts.
+    /// later starts. A server that remembers others does not give up its store.
     pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
         self.membership.accepted.push(loss);
         self

@@ -6,7 +6,9 @@ mod damage;
 mod lifecycle;
 mod network;
 mod recovery;
+mod renewal;
 mod site;
+mod upgrade;
 
 use super::*;
 use luthier_env::Env;

@@ -1,11 +1,12 @@
 //! The start of a server, and the checks that its folder and its store belong together.
 
-use super::{Member, keep_position_saved, save_position};
+use super::{Member, keep_remembering, remember};
 use crate::{
     Authority, Backups, Error, ErrorKind, Folder, Keys, Loss, Result, Roster, Schedule,
     backup::{Saver, install},
     identity::{Identity, Stage},
     keys::Signer,
+    marks,
 };
 use luthier_env::{Disk, error_chain};
 use luthier_macros::compiled_once;
@@ -15,6 +16,8 @@ use luthier_store_recovery::{Position, Timelines};
 use std::{sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time in which a store must open under new keys. One that needs its peers never does.
+const NEW_KEYS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a [`Member`].
 #[derive(Debug)]
@@ -38,6 +41,9 @@ pub struct PreparedMember {
     tls: Tls,
     schedule: Option<Schedule>,
     has_store: bool,
+    /// The cluster that the store is marked with.
+    owner: Option<String>,
+    is_restored: bool,
 }
 
 impl MemberBuilder {
@@ -83,7 +89,8 @@ impl MemberBuilder {
     /// only server. Calls add up.
     ///
     /// The folder records it, and it has no effect again until after an attempt without it. A server
-    /// with [seeds](PreparedMember::seeds) gets a lost store from them instead.
+    /// with [seeds](PreparedMember::seeds) gets a lost store from them instead, and any other
+    /// that remembers peers does not give up its store.
     pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
         self.accepted.push(loss);
         self
@@ -104,8 +111,14 @@ impl MemberBuilder {
             .map(|backups| Schedule::parse(env, &backups.cron))
             .transpose()?;
         let has_store = RaftStore::exists_on(&*self.disk).map_err(Error::opening)?;
+        let mark = |name| marks::get(&*self.disk, name);
+        let owner = mark(marks::CLUSTER)?.filter(|_| has_store);
+        // Only a restore leaves a store that was never opened. A copy of an older one has a log.
+        let is_unopened = owner.is_none() && mark(marks::LOG)?.is_none();
+        let is_restored = has_store && (is_unopened || mark(marks::RESTORED)?.is_some());
 
-        let identity = self.identity(has_store)?;
+        // A snapshot that is restored without keys founds a cluster.
+        let identity = self.identity(has_store, is_restored && owner.is_none())?;
         let signer = Arc::new(Signer::new(identity.keys.clone())?);
         let tls = signer.server_tls(env);
         let tls = tls.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a certificate", e))?;
@@ -116,10 +129,12 @@ impl MemberBuilder {
             tls,
             schedule,
             has_store,
+            owner,
+            is_restored,
         })
     }
 
-    fn identity(&self, has_store: bool) -> Result<Identity> {
+    fn identity(&self, has_store: bool, is_snapshot: bool) -> Result<Identity> {
         match (self.folder.load::<Identity>()?, self.join.clone()) {
             (Some(stored), None) => Ok(stored),
             (Some(stored), Some((keys, _))) if stored.keys != keys => {
@@ -133,10 +148,12 @@ impl MemberBuilder {
                     ..kept.unwrap_or_else(|| Identity::new(keys, Stage::Serving))
                 })
             }
-            (None, None) if has_store && !self.accepted.contains(&Loss::Keys) => Err(Error::lost(
-                Loss::Keys,
-                "it has a store, but its keys are missing",
-            )),
+            (None, None) if has_store && !is_snapshot && !self.accepted.contains(&Loss::Keys) => {
+                Err(Error::lost(
+                    Loss::Keys,
+                    "it has a store, but its keys are missing",
+                ))
+            }
             (None, None) => Ok(Identity::new(
                 Keys::generate(&self.folder.env, self.folder.system)?,
                 Stage::Founding,
@@ -177,7 +194,15 @@ impl PreparedMember {
             options,
             ..
         } = &self.settings;
-        let store = RaftStore::open_member(&folder.env, disk.clone(), *options, network).await;
+        let store = RaftStore::open_member(&folder.env, disk.clone(), *options, network);
+        let store = if self.accepts(Loss::Keys) && self.owner.as_ref() != Some(&self.signer.cluster)
+        {
+            let why = "its store needs other servers, which accept only the former keys";
+            let opened = folder.env.timeout(NEW_KEYS_TIMEOUT, store).await;
+            opened.map_err(|_| Error::lost(Loss::Keys, why))?
+        } else {
+            store.await
+        };
         let store = Arc::new(store.map_err(Error::opening)?);
         let authority = Authority::new(
             &folder.env,
@@ -220,28 +245,66 @@ impl PreparedMember {
             );
         }
 
+        if self
+            .owner
+            .as_ref()
+            .is_some_and(|id| *id != self.signer.cluster)
+        {
+            self.check_other_keys()?;
+        }
         let is_missing = !self.has_store && self.identity.stage != Stage::Founding;
+        let skips = self.has_store && self.accepts(Loss::History);
 
         if is_missing && network.join.iter().all(|peer| *peer == network.address) {
-            if !self.accepts(Loss::Store) {
-                let why = "its store is missing or incomplete, but it remembers a cluster";
-                return Err(Error::lost(Loss::Store, why));
-            }
-            self.identity.stage = Stage::Restored;
-            return install(folder, &self.identity, disk.clone(), State::new()).await;
-        }
-        if !self.has_store {
+            self.check_empty_start()?;
+            install(folder, &self.identity, disk.clone(), State::new()).await?;
+            self.is_restored = true;
+        } else if !self.has_store {
             // Keys for an existing store are saved only once they have proved to be its own.
-            return folder.save(&self.identity).await;
+            folder.save(&self.identity).await?;
         }
 
-        if self.accepts(Loss::History) {
-            self.identity.stage = Stage::Restored;
-            folder.save(&self.identity).await?;
+        self.is_restored |= skips;
+        marks::set(
+            &folder.env,
+            disk,
+            marks::RESTORED,
+            self.is_restored.then_some(""),
+        )
+        .await?;
+        if skips {
             let skipped = RaftStore::skip_lost_revisions(&folder.env, disk.clone()).await;
             skipped.map_err(Error::opening)?;
         }
         Ok(())
+    }
+
+    /// Fails unless an empty store may take the place of a missing one.
+    fn check_empty_start(&self) -> Result<()> {
+        let why = if marks::get(&*self.settings.folder.disk, marks::PEERS)?.is_some() {
+            "its store is missing or incomplete, which cannot be accepted while other servers may \
+             have the data. If no server or backup has it, found a new cluster in an empty directory"
+        } else if self.accepts(Loss::Store) {
+            return Ok(());
+        } else if self.identity.stage == Stage::Unknown {
+            "it has keys, but no store. If it has never completed a start, nothing is lost: move \
+             the folder with its keys away, and start again. Otherwise it has lost its store"
+        } else {
+            "its store is missing or incomplete, but it remembers a cluster"
+        };
+        Err(Error::lost(Loss::Store, why))
+    }
+
+    /// Fails unless the store may pass to other keys than it had.
+    fn check_other_keys(&self) -> Result<()> {
+        let is_snapshot = self.is_restored && self.owner.is_none();
+        if self.accepts(Loss::Keys) || (is_snapshot && self.identity.stage == Stage::Founding) {
+            return Ok(());
+        }
+        Err(Error::lost(
+            Loss::Keys,
+            "its store and its keys belong to different clusters",
+        ))
     }
 
     /// Waits until this member votes, checks the store, and records this start in it.
@@ -265,23 +328,20 @@ impl PreparedMember {
     }
 
     async fn begin_timeline(&mut self, store: &RaftStore, timelines: &Timelines) -> Result<()> {
-        let folder = &self.settings.folder;
+        let MemberBuilder { folder, disk, .. } = &self.settings;
         let key = format!("{}/cluster", folder.system);
         let own = format!("\"{}\"", self.signer.cluster);
         let recorded = store.get(key.clone()).await.map_err(Error::store)?;
         let has_other_keys = recorded.is_some_and(|kv| kv.value != own);
-        if has_other_keys && !self.accepts(Loss::Keys) {
-            return Err(Error::lost(
-                Loss::Keys,
-                "its store and its keys belong to different clusters",
-            ));
+        if has_other_keys {
+            self.check_other_keys()?;
         }
         self.check_history(store, timelines).await?;
         folder.save(&self.identity).await?;
 
         let begun = async {
             // This comes first, or another write could reuse a lost revision of the old timeline.
-            if self.identity.stage == Stage::Restored {
+            if self.is_restored {
                 timelines.begin_after_restore(&folder.env, store).await?;
             } else {
                 timelines.begin(&folder.env, store).await?;
@@ -296,7 +356,20 @@ impl PreparedMember {
             store.txn(txn).await.map(drop)
         };
         match begun.await {
-            Ok(()) => self.identity.stage = Stage::Serving,
+            Ok(()) => {
+                self.identity.stage = Stage::Serving;
+                marks::set(
+                    &folder.env,
+                    disk,
+                    marks::CLUSTER,
+                    Some(&self.signer.cluster),
+                )
+                .await?;
+                if self.is_restored {
+                    folder.forget_position()?;
+                    marks::set(&folder.env, disk, marks::RESTORED, None).await?;
+                }
+            }
             // Not fatal: only a running server can free space.
             Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => tracing::warn!(
                 "cannot record this start in the store: {error}. After a restore, free some space \
@@ -313,20 +386,21 @@ impl PreparedMember {
         let folder = &self.settings.folder;
         let saved = folder.witness().position().unwrap_or_default();
         let seen = Position::parse(&saved).filter(|seen| seen.cluster == self.signer.cluster);
-        let Some(seen) = seen.filter(|_| self.identity.stage == Stage::Serving) else {
+        let Some(seen) = seen else {
             return folder.forget_position();
         };
 
-        if timelines
-            .verify(&folder.env, store, &seen)
-            .await
-            .map_err(Error::store)?
+        if self.is_restored
+            || timelines
+                .verify(&folder.env, store, &seen)
+                .await
+                .map_err(Error::store)?
         {
             return Ok(());
         }
         Err(Error::lost(
             Loss::History,
-            "its store went back in time without a restore",
+            "its store went back in time without a restore, or was opened by another program after one",
         ))
     }
 
@@ -338,21 +412,27 @@ impl PreparedMember {
         let roster = Roster {
             env: env.clone(),
             store: store.clone(),
-            signer: self.signer.clone(),
+            signer: self.signer,
             timelines: authority.timelines(),
             system: folder.system,
         };
         let saver = Arc::new(Saver {
             env: env.clone(),
             store: store.clone(),
-            signer: self.signer,
+            authority: authority.clone(),
             system: folder.system,
             turn: Default::default(),
         });
 
         let witness = folder.witness();
-        save_position(env, &authority, &witness).await;
-        let saving = keep_position_saved(env.clone(), authority.clone(), witness.clone());
+        remember(env, &folder.disk, &store, &authority, &witness).await;
+        let saving = keep_remembering(
+            env.clone(),
+            folder.disk.clone(),
+            store.clone(),
+            authority.clone(),
+            witness.clone(),
+        );
         let mut tasks = vec![env.spawn("server position", saving)];
         if let Some((schedule, backups)) = self.schedule.zip(backups) {
             let saver = saver.clone();

@@ -6,15 +6,17 @@ use crate::fleet::{
     machine::Machine,
     protocol::{Process, Request},
 };
-use luthier_env::{Check, Env, Impact, MonotonicTime, error_chain};
+use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Rng, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Admission, AgentId, Folder};
 use luthier_pki::{Credentials, JoinToken, ServerIdentity};
 use serde::{Deserialize, Serialize};
 use std::{net::SocketAddr, ops::ControlFlow, time::Duration};
 
-/// The interval at which the age of the certificate is checked, and a failed renewal is repeated.
+/// The interval at which the age of the certificate is checked.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_BACKOFF: Backoff = Backoff::new(RENEWAL_INTERVAL, Duration::from_secs(3600));
+const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The identity of a running agent, with the lock on its folder.
 pub(in crate::fleet) struct Identity {
@@ -27,7 +29,11 @@ pub(in crate::fleet) struct Identity {
     /// The connection under the token.
     joining: Connection,
     next_renewal: MonotonicTime,
-    renewal: Check,
+    renewal_backoff: Backoff,
+    next_join: MonotonicTime,
+    join_backoff: Backoff,
+    rng: Rng,
+    check: Check,
 }
 
 /// The content of an agent's file.
@@ -73,7 +79,11 @@ impl Identity {
             shown,
             joining,
             next_renewal: env.now(),
-            renewal: env.check("certificates", "the agent's key", Impact::Advisory),
+            renewal_backoff: RENEWAL_BACKOFF,
+            next_join: env.now(),
+            join_backoff: JOIN_BACKOFF,
+            rng: env.rng("agent back-off"),
+            check: env.check("certificates", "the agent's key", Impact::Advisory),
         };
         identity.adopt(stored, admission).await?;
         Ok((identity, connection))
@@ -82,7 +92,8 @@ impl Identity {
     /// Stores the addresses of the servers, and renews the key when that is due. The agent can go
     /// on without either.
     #[compiled_once]
-    pub(super) async fn maintain(&mut self, connection: &Connection) {
+    pub(in crate::fleet) async fn maintain(&mut self, connection: &Connection) {
+        self.join_backoff.reset();
         let servers = connection.servers();
         if self.stored.servers != servers {
             self.stored.servers = servers;
@@ -93,41 +104,56 @@ impl Identity {
         }
 
         if self.env.now() >= self.next_renewal {
-            self.next_renewal = self.env.now() + RENEWAL_INTERVAL;
-            match self.renew_if_due(connection).await {
-                Ok(()) => self.renewal.passed(),
-                Err(error) => self.renewal.failed(error_chain(&error)),
-            }
+            let delay = match self.renew_if_due(connection).await {
+                Ok(()) => {
+                    self.check.passed();
+                    self.renewal_backoff.reset();
+                    RENEWAL_INTERVAL
+                }
+                Err(error) => {
+                    self.check.failed(error_chain(&error));
+                    self.renewal_backoff.next_with_jitter(&mut self.rng)
+                }
+            };
+            self.next_renewal = self.env.now() + delay;
         }
     }
 
     /// Joins again if a request has failed with `error` because a restore has lost this agent, or
-    /// its certificate has expired. Breaks if the agent has no way back into the fleet.
+    /// its certificate is refused. Breaks if the agent has no way back into the fleet.
     #[compiled_once]
-    pub(super) async fn recover(&mut self, error: Error) -> ControlFlow<Error, Error> {
+    pub(in crate::fleet) async fn recover(&mut self, error: Error) -> ControlFlow<Error, Error> {
         let is_valid = self
             .stored
             .admission
             .as_ref()
             .is_some_and(|own| own.is_valid(&self.env));
         match error.kind() {
-            ErrorKind::NotFound => {}
-            ErrorKind::Denied | ErrorKind::Unavailable if !is_valid => {}
+            ErrorKind::NotFound | ErrorKind::Denied => {}
+            ErrorKind::Unavailable if !is_valid => {}
             ErrorKind::Revoked => return ControlFlow::Break(error),
             _ => return ControlFlow::Continue(error),
         }
+        // It does not sleep, because the next heartbeat may succeed without a join.
+        if self.env.now() < self.next_join {
+            return ControlFlow::Continue(error);
+        }
+        self.next_join = self.env.now() + self.join_backoff.next_with_jitter(&mut self.rng);
+
         let joined = async {
             let admission = self.joining.sibling().call(&self.stored.join()).await?;
             self.adopt(self.stored.clone(), admission).await
         };
         let Err(refusal) = joined.await else {
+            self.check.passed();
             return ControlFlow::Continue(error);
         };
+        self.check.failed(error_chain(&refusal));
         match (error.kind(), refusal.kind()) {
             // A restored fleet does not wait for this agent's runs, so they must not go on.
             (ErrorKind::NotFound, ErrorKind::Denied | ErrorKind::Exists)
             | (_, ErrorKind::Revoked) => ControlFlow::Break(refusal),
-            _ => ControlFlow::Continue(refusal),
+            _ => ControlFlow::Continue(error),
         }
     }
 
@@ -212,6 +238,7 @@ impl Stored {
         Request::JoinAgent {
             request: self.request.clone(),
             renews: true,
+            former: self.admission.as_ref().map(|own| own.certificate.clone()),
         }
     }
 }

@@ -63,8 +63,19 @@ impl<W: Spec> Handler for Api<W> {
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
             }
             (Token(Role::Server), Request::JoinServer) => json(self.authority.keys()),
-            (Token(Role::Agent), Request::JoinAgent { request, renews }) => {
-                let admitted = self.agents.roster.admit(request, *renews).await;
+            (
+                Token(Role::Agent),
+                Request::JoinAgent {
+                    request,
+                    renews,
+                    former,
+                },
+            ) => {
+                let admitted = self
+                    .agents
+                    .roster
+                    .admit(request, former.as_deref(), *renews)
+                    .await;
                 json(admitted.map_err(Error::membership)?)
             }
             (Agent(agent), Request::Renew { process, request }) => {
@@ -114,10 +125,7 @@ impl<W: Spec> Handler for Api<W> {
                     .follow(&permit, advertisement.as_ref(), *held, *cursor);
                 json(changes.await?)
             }
-            (Token(role), _) => {
-                let why = format!("the token for the role {role:?} does not allow this");
-                Err(request.error(ErrorKind::Denied, why))
-            }
+            // The listener has refused the tokens of other roles.
             _ => {
                 let why = "an agent may only send heartbeats and report on its own work";
                 Err(request.error(ErrorKind::Denied, why))

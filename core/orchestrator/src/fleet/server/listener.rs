@@ -158,13 +158,24 @@ impl Gate {
         Ok((session, seat))
     }
 
+    async fn handle(&self, session: &Session, request: &Request) -> Result<Value> {
+        // This comes first, because it needs no quorum.
+        if let Some(role) = session.role().filter(|role| request.role() != Some(*role)) {
+            let why = format!("the token for the role {role:?} does not allow this");
+            return Err(request.error(ErrorKind::Denied, why));
+        }
+        let caller = self
+            .authority
+            .authenticate(session)
+            .await
+            .map_err(Error::membership)?;
+        self.handler.handle(&caller, request).await
+    }
+
     async fn exchange(&self, stream: &mut TlsStream<Socket>, session: &Session) -> io::Result<()> {
         let json = receive(stream, MAX_REQUEST_BYTES).await?;
         let result = match serde_json::from_slice::<Request>(&json) {
-            Ok(request) => match self.authority.authenticate(session).await {
-                Ok(caller) => self.handler.handle(&caller, &request).await,
-                Err(error) => Err(Error::membership(error)),
-            },
+            Ok(request) => self.handle(session, &request).await,
             Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
         };
 

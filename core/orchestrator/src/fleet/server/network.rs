@@ -247,7 +247,7 @@ impl<W: Spec> Network<W> {
     }
 
     /// Returns the range for the agent `name`, with its stored lease: the one under that name, or
-    /// else an unused one, preferably `held`. That of a removed agent comes last, because
+    /// else `held` if it is free, or else an unused one. That of a removed agent comes last, because
     /// its containers may be alive.
     async fn choose(
         &self,
@@ -281,26 +281,20 @@ impl<W: Spec> Network<W> {
             }
             leases.insert(lease.range, (lease.registered, kv));
         }
-        let unused = || {
-            shared
-                .layout
-                .ranges()
-                .filter(|range| !leases.contains_key(range))
-        };
-        if let Some(unused) = unused()
-            .find(|range| Some(*range) == held)
-            .or_else(|| unused().next())
-        {
-            return Ok((unused, None));
-        }
 
         let request = RangeRequest::new(KeyRange::prefix(AGENTS)).with_keys_only();
         let agents = self.store.range(request).await.map_err(Error::store)?;
         let live = BTreeSet::from_iter(agents.kvs.iter().map(|kv| kv.created.0));
-        let free = leases
-            .into_iter()
-            .find(|(_, (registered, _))| !live.contains(registered));
-        free.map(|(range, (_, kv))| (range, Some(kv)))
+        let is_free = |range: &IpNet| {
+            leases
+                .get(range)
+                .is_none_or(|(registered, _)| !live.contains(registered))
+        };
+        let ranges = || shared.layout.ranges();
+        held.filter(|held| is_free(held) && ranges().any(|range| range == *held))
+            .or_else(|| ranges().find(|range| !leases.contains_key(range)))
+            .or_else(|| leases.keys().copied().find(is_free))
+            .map(|range| (range, leases.get(&range).map(|(_, kv)| kv.clone())))
             .ok_or_else(|| {
                 let why = format!(
                     "all of {} is given out; remove an agent",

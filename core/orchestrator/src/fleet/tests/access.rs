@@ -49,6 +49,7 @@ fn token_allows_only_its_role_in_its_fleet() {
         let join = Request::JoinAgent {
             request,
             renews: true,
+            former: None,
         };
         let signed = connection(&world, Role::Agent).call::<()>(&join).await;
         assert_fails(signed, Denied, "more than the identity of an agent");
@@ -101,17 +102,25 @@ fn repeated_join_needs_the_same_key() {
     simulate(async |world| {
         let fleet = connection(&world, Role::Agent);
         let agent = luthier_membership::AgentId::new(&world.sim.env, "a");
-        let [first, other] = [(); 2].map(|()| Request::JoinAgent {
-            request: agent.request().unwrap().0,
-            renews: true,
-        });
-        for _ in 0..2 {
-            fleet
-                .call::<luthier_membership::Admission>(&first)
-                .await
-                .unwrap();
+        let [first, other] = [(); 2].map(|()| agent.request().unwrap().0);
+        let join = async |request: &String, former| {
+            let join = Request::JoinAgent {
+                request: request.clone(),
+                renews: true,
+                former,
+            };
+            fleet.call::<luthier_membership::Admission>(&join).await
+        };
+        join(&first, None).await.unwrap();
+        let of_first = join(&first, None).await.unwrap().certificate;
+
+        let env = &world.sim.env;
+        let ca = luthier_pki::CertificateAuthority::create(env, "other").unwrap();
+        let request = luthier_pki::SigningRequest::parse(&other).unwrap();
+        let foreign = ca.sign(env, &request, &["client auth"], MINUTE).unwrap();
+        for former in [None, Some(of_first), Some(foreign), Some("text".to_owned())] {
+            assert_fails(join(&other, former).await, Exists, "another agent");
         }
-        assert_fails(fleet.call::<()>(&other).await, Exists, "another agent");
     });
 }
 

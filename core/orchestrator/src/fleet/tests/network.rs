@@ -262,3 +262,47 @@ fn malformed_or_changed_network_is_refused() {
         enable(&world, encrypted).await.unwrap();
     });
 }
+
+#[test]
+fn agent_that_a_backup_lacks_gets_its_range_back() {
+    site::on_site(async |site| {
+        let join = async |name| {
+            let (identity, connection) = site.identity(name, name).await;
+            let peer = Peer {
+                env: site.sim.env.clone(),
+                name,
+                connection,
+                process: identity.process,
+                advertisement: None,
+                held: None,
+                cursor: None,
+            };
+            (identity, peer)
+        };
+        site.found().await.stop().await;
+        let network = NetworkSettings::new("10.88.0.0/22");
+        let server = site.server(1).with_network(network).start().await.unwrap();
+        join("gone").await.1.range().await;
+        site.client().remove_agent("gone").await.unwrap();
+        server.back_up(&site.backups).await.unwrap();
+
+        // The last one gets the range that the backup has for the removed agent.
+        let mut agents = vec![];
+        for name in ["a", "b", "c"] {
+            let (identity, mut peer) = join(name).await;
+            peer.held = peer.range().await.parse().ok();
+            agents.push((identity, peer));
+        }
+        server.stop().await;
+        site.remove("s1");
+        site.restore().await.unwrap();
+        let _server = site.server(1).start().await.unwrap();
+
+        for (mut identity, mut peer) in agents.into_iter().rev() {
+            peer.connection = peer.connection.sibling();
+            let error = peer.changes().await.err().unwrap();
+            assert!(identity.recover(error).await.is_continue());
+            assert_eq!(peer.range().await, peer.held.unwrap().to_string());
+        }
+    });
+}

@@ -1,11 +1,8 @@
-//! Backups, lost or older state, and the renewal of keys.
+//! Backups, and lost or older state.
 
 use super::{site::*, *};
 use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked, Unavailable};
-use luthier_store::StoreExt;
-use serde_json::Value;
-
-const DAY_NANOS: i64 = 86_400 * 1_000_000_000;
+use luthier_store::{Membership, StoreExt};
 
 #[test]
 fn lost_servers_are_restored_from_a_scheduled_backup() {
@@ -141,7 +138,15 @@ fn acceptance_that_was_left_in_place_empties_no_fleet() {
         );
 
         site.server(1).start().await.unwrap_err();
-        careless(1).start().await.unwrap();
+        assert_fails(careless(1).start().await, Failed, "other servers may have");
+        let first = site.joining(1, 2).start().await.unwrap();
+        assert!(first.store().get("own").await.unwrap().is_some());
+
+        careless(4).start().await.unwrap().stop().await;
+        site.remove("s4/store");
+        assert_fails(careless(4).start().await, Failed, "remembers a cluster");
+        site.server(4).start().await.unwrap_err();
+        careless(4).start().await.unwrap();
     });
 }
 
@@ -237,44 +242,125 @@ fn removed_agent_stops_its_work_if_either_its_position_or_the_record_shows_the_r
 }
 
 #[test]
-fn agent_renews_its_key_and_needs_a_token_only_after_its_certificate_has_expired() {
+fn removed_server_is_forgotten_by_callers_and_by_its_peer() {
     on_site(async |site| {
-        let key = || {
-            let file = std::fs::read(site.path("a/agent/identity.json")).unwrap();
-            serde_json::from_slice::<Value>(&file).unwrap()["content"]["key"].take()
-        };
+        let first = site.found().await;
+        let second = site.joining(2, 1).start().await.unwrap();
+        let (identity, connection) = site.identity("a", "a").await;
+        site.sleep(10 * SECOND).await;
+        assert_eq!(connection.servers().len(), 2);
+        assert!(site.path("s1/server/peers").exists());
+
+        first
+            .store()
+            .remove_member(second.store().member())
+            .await
+            .unwrap();
+        heartbeat(&connection, identity.process).await.unwrap();
+        assert_eq!(connection.servers().len(), 1);
+        first.stop().await;
+        site.remove("s1/store");
+        site.server(1)
+            .with_accepted_loss(Loss::Store)
+            .start()
+            .await
+            .unwrap();
+    });
+}
+
+#[test]
+fn new_keys_end_issued_tokens_and_revocations() {
+    on_site(async |site| {
         let server = site.found().await;
-        let host = Host::new(&site.sim.env);
-        let agent = site.agent("a", &host);
-        site.run("db", "a").await;
-        let before = runs(&host).await;
-        server.revoke_token("agents").await.unwrap();
+        let issued = server
+            .issue_token(Role::Client, Duration::MAX)
+            .await
+            .unwrap();
+        server.revoke_token("client").await.unwrap();
+        server.stop().await;
+        site.remove("s1/server");
 
-        let first = key();
-        site.clock.jump(200 * DAY_NANOS);
-        site.sleep(MINUTE + 5 * SECOND).await;
-        assert_ne!(key(), first);
-        site.stop(agent).await;
-        site.clock.jump(200 * DAY_NANOS);
-        let agent = site.agent("a", &host);
-        site.run("web", "a").await;
-        site.stop(agent).await;
-
-        site.clock.jump(400 * DAY_NANOS);
-        let agent = site.agent("a", &host);
-        assert!(
-            site.sim
-                .env
-                .timeout(10 * SECOND, site.run("late", "a"))
+        let server = site
+            .server(1)
+            .with_accepted_loss(Loss::Keys)
+            .start()
+            .await
+            .unwrap();
+        let list = async |token: &str| {
+            Client::<Job>::new(&site.machine("laptop"), FIRST, token)?
+                .list()
                 .await
-                .is_err()
-        );
-        site.stop(agent).await;
-        let token = server.issue_token(Role::Agent, MINUTE).await.unwrap();
-        luthier_env::select! {
-            ended = host.agent(&site.machine("a"), "a").run(FIRST, &token) => panic!("{ended:?}"),
-            () = site.run("late", "a") => {}
+        };
+        let first = server.token(Role::Client);
+        list(&first).await.unwrap();
+        let bearer = |token: &str| connection::parse_token(token).unwrap().bearer();
+        let pinned_anew = first.replace(&bearer(&first), &bearer(&issued));
+        assert_fails(list(&pinned_anew).await, Denied, "revoked");
+    });
+}
+
+#[test]
+fn server_that_went_back_in_time_keeps_the_backups_with_its_lost_data() {
+    on_site(async |site| {
+        let backups = site.backups.clone().with_retention(1);
+        site.found().await.stop().await;
+        site.copy("s1", "older");
+        let mut kept = vec![];
+        for _ in 0..2 {
+            site.copy("older", "s1");
+            let server = site.server(1).start().await.unwrap();
+            site.sleep(SECOND).await;
+            server.back_up(&backups).await.unwrap();
+            site.sleep(SECOND).await;
+            kept.push(server.back_up(&backups).await.unwrap());
+            server.stop().await;
         }
-        assert!(runs(&host).await.contains(&before[0]));
+        assert_eq!(backups.list().unwrap(), kept);
+    });
+}
+
+#[test]
+fn interrupted_restore_excuses_no_older_store() {
+    on_site(async |site| {
+        site.found().await.stop().await;
+        site.copy("s1/store", "older");
+        let server = site.server(1).start().await.unwrap();
+        server.back_up(&site.backups).await.unwrap();
+        server.stop().await;
+
+        site.remove("s1/store");
+        site.restore().await.unwrap();
+        // It is the last file that a restore writes.
+        site.remove("s1/store/identity");
+        assert_eq!(
+            site.server(1).start().await.unwrap_err().loss(),
+            Some(Loss::Store)
+        );
+        site.copy("older", "s1/store");
+        assert_eq!(
+            site.server(1).start().await.unwrap_err().loss(),
+            Some(Loss::History)
+        );
+    });
+}
+
+#[test]
+fn member_with_other_keys_refuses_to_start_without_its_peers() {
+    on_site(async |site| {
+        site.server(3).start().await.unwrap().stop().await;
+        let first = site.found().await;
+        site.joining(2, 1).start().await.unwrap().stop().await;
+        first.stop().await;
+        site.copy("s1/server", "own");
+
+        site.copy("s3/server", "s1/server");
+        assert_fails(site.server(1).start().await, Failed, "different clusters");
+        site.remove("s1/server");
+        let accepting = site.server(1).with_accepted_loss(Loss::Keys);
+        assert_fails(accepting.start().await, Failed, "only the former keys");
+
+        site.sleep(SECOND).await;
+        site.copy("own", "s1/server");
+        futures::try_join!(site.server(1).start(), site.server(2).start()).unwrap();
     });
 }

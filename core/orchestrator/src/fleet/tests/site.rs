@@ -1,18 +1,34 @@
 //! Simulated machines with real directories, which a test can copy and damage.
 
 use super::*;
-use crate::fleet::machine::{Listener, PeerPort, Platform, Socket};
+use crate::fleet::{
+    agent::Identity,
+    connection::{Connection, parse_addresses, parse_token},
+    machine::{Listener, PeerPort, Platform, Socket},
+    protocol::{Offer, Process, Request},
+};
 use luthier_env::{Disk, MemoryDisk, RealDisk, SkewedClock, Task, VirtualClock};
 use luthier_store_raft::Tls;
-use std::{io, net::SocketAddr, path::PathBuf, sync::OnceLock};
+use serde_json::Value;
+use std::{
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const DAY_NANOS: i64 = 86_400 * 1_000_000_000;
 
 pub(super) struct Site {
     pub(super) sim: Sim,
     pub(super) clock: Arc<SkewedClock>,
     pub(super) remote: MemoryDisk,
     pub(super) backups: Backups,
+    connects: Arc<AtomicUsize>,
     machines: SimulatedMachines,
     root: tempfile::TempDir,
     tokens: OnceLock<[String; 3]>,
@@ -30,6 +46,7 @@ pub(super) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
                 )),
                 backups: Backups::on(Arc::new(remote.clone())),
                 remote,
+                connects: Arc::default(),
                 machines: SimulatedMachines::new(&sim),
                 sim,
                 root: tempfile::tempdir().unwrap(),
@@ -46,6 +63,7 @@ impl Site {
         machine.platform = Arc::new(OnDisk {
             directory: self.path(name),
             sockets: machine.platform,
+            connects: self.connects.clone(),
         });
         machine
     }
@@ -88,6 +106,31 @@ impl Site {
         self.sim
             .env
             .spawn("agent", async move { agent.run(FIRST, &token).await })
+    }
+
+    /// Opens the identity of the agent `name`, without running it.
+    pub(super) async fn identity(&self, machine: &str, name: &str) -> (Identity, Connection) {
+        let token = parse_token(&self.tokens.get().unwrap()[1]).unwrap();
+        let seeds = parse_addresses(FIRST).unwrap();
+        Identity::connect(&self.machine(machine), name, seeds, &token)
+            .await
+            .unwrap()
+    }
+
+    pub(super) fn connection(&self, token: &str) -> Connection {
+        let seeds = parse_addresses(FIRST).unwrap();
+        Connection::new(&self.machine("caller"), seeds, &parse_token(token).unwrap()).unwrap()
+    }
+
+    /// Returns the content of the identity in `folder`.
+    pub(super) fn stored(&self, folder: &str) -> Value {
+        let file = std::fs::read(self.path(folder).join("identity.json")).unwrap();
+        serde_json::from_slice::<Value>(&file).unwrap()["content"].take()
+    }
+
+    /// Returns the number of attempts to connect since the last call.
+    pub(super) fn take_connects(&self) -> usize {
+        self.connects.swap(0, Ordering::Relaxed)
     }
 
     /// Stops an agent once it has saved its position, and checks that it had not ended.
@@ -134,6 +177,15 @@ impl Site {
     }
 }
 
+pub(super) async fn heartbeat(connection: &Connection, process: Process) -> Result<Value> {
+    let request = Request::Heartbeat {
+        process,
+        offer: Offer::default(),
+        known: vec![],
+    };
+    connection.call(&request).await
+}
+
 /// Returns the IDs of the runs on `host`, sorted.
 pub(super) async fn runs(host: &Host) -> Vec<String> {
     let views = host.runtime.views().await.unwrap();
@@ -146,6 +198,7 @@ pub(super) async fn runs(host: &Host) -> Vec<String> {
 struct OnDisk {
     directory: PathBuf,
     sockets: Arc<dyn Platform>,
+    connects: Arc<AtomicUsize>,
 }
 
 #[async_trait::async_trait]
@@ -159,6 +212,7 @@ impl Platform for OnDisk {
     }
 
     async fn connect(&self, address: SocketAddr) -> io::Result<Socket> {
+        self.connects.fetch_add(1, Ordering::Relaxed);
         self.sockets.connect(address).await
     }
 
