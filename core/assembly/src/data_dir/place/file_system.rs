@@ -1,10 +1,6 @@
 //! The identity of a file system, whose clone has the same inodes.
 
-use nix::sys::{
-    stat::{major, minor},
-    statfs::statfs,
-    statvfs::statvfs,
-};
+use nix::sys::{stat::major, statfs::statfs, statvfs::statvfs};
 use serde::{Deserialize, Serialize};
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -37,17 +33,9 @@ impl FileSystem {
         self.id.is_some() || self.device.is_some()
     }
 
-    /// Returns whether a disk has its device number. One that is attached again may get another.
-    pub(super) fn has_device(&self) -> bool {
-        self.device.is_some_and(|device| {
-            let size = format!("/sys/dev/block/{}:{}/size", major(device), minor(device));
-            fs::read_to_string(size).is_ok_and(|sectors| sectors.trim() != "0")
-        })
-    }
-
-    /// `is_attached` is whether the device of `self` is still there, in the same boot.
-    pub(super) fn differs_from(&self, now: &Self, is_attached: bool) -> bool {
-        has_changed(self.id, now.id) || (is_attached && has_changed(self.device, now.device))
+    /// A disk that is attached again under another number cannot be told from its clone.
+    pub(super) fn differs_from(&self, now: &Self, is_same_boot: bool) -> bool {
+        has_changed(self.id, now.id) || (is_same_boot && has_changed(self.device, now.device))
     }
 }
 
@@ -66,7 +54,7 @@ mod tests {
             device: Some(1),
         };
 
-        for (case, id, device, is_attached, expected) in [
+        for (case, id, device, is_same_boot, expected) in [
             ("restart", Some(1), Some(1), true, false),
             ("reboot", Some(1), Some(2), false, false),
             ("unknown", None, None, true, false),
@@ -74,7 +62,7 @@ mod tests {
             ("snapshot of Btrfs", Some(2), None, false, true),
         ] {
             let now = FileSystem { id, device };
-            assert_eq!(before.differs_from(&now, is_attached), expected, "{case}");
+            assert_eq!(before.differs_from(&now, is_same_boot), expected, "{case}");
         }
     }
 }

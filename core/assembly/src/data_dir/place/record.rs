@@ -187,11 +187,10 @@ impl Record {
         let is_same_boot = self.is_of_this_boot();
         // After a reboot, a clone at another mount point looks like a rename.
         let is_elsewhere = !is_same_boot && !is_same_file(&self.path, dir);
-        let is_attached = is_same_boot && self.file_system.has_device();
         is_elsewhere
             || self
                 .file_system
-                .differs_from(&FileSystem::of(dir), is_attached)
+                .differs_from(&FileSystem::of(dir), is_same_boot)
     }
 
     pub(super) fn suspect(&mut self, rival: Rival) {
