@@ -160,7 +160,7 @@ impl Backup {
         }
         match folder.load::<Identity>()? {
             Some(own) if own.keys != self.header.keys => {
-                denied("the server's folder has the keys of another cluster: move it away")
+                denied("the folder with the server's keys is another cluster's: move it away")
             }
             own => Ok(own.is_some()),
         }
@@ -195,7 +195,8 @@ pub(crate) async fn install(
     let files = store.list();
     let files = files.map_err(|e| Error::new(ErrorKind::Failed, "list", "the store", e))?;
     if !files.is_empty() {
-        let why = "its folder has files: move it away";
+        let why = "the store's folder has files: move it away, or use `restore_keys` if only the \
+                   keys are lost";
         return Err(Error::new(ErrorKind::Exists, "restore", "the store", why));
     }
 

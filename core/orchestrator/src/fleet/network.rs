@@ -50,7 +50,8 @@ impl NetworkSettings {
         self
     }
 
-    pub(super) fn layout(&self) -> Result<Layout> {
+    /// Checks the settings of a server with the address `own`.
+    pub(super) fn layout(&self, own: IpAddr) -> Result<Layout> {
         let invalid = |why: String| {
             let subject = format!("the network {:?}", self.range);
             Error::new(ErrorKind::Invalid, "use", subject, why)
@@ -58,13 +59,24 @@ impl NetworkSettings {
         let is_usable = |range: &IpNet| {
             let first = range.addr();
             let is_special = first.is_unspecified() || first.is_loopback() || first.is_multicast();
-            *range == range.trunc() && range.prefix_len() >= MIN_PREFIX_BITS && !is_special
+            range.prefix_len() >= MIN_PREFIX_BITS && !is_special
         };
         let Some(range) = self.range.parse().ok().filter(is_usable) else {
             return Err(invalid(
-                "expected a unicast range of /8 or less, such as 10.88.0.0/16".into(),
+                "expected a unicast range that is no wider than /8, such as 10.88.0.0/16".into(),
             ));
         };
+        if range != range.trunc() {
+            return Err(invalid(format!(
+                "it has host bits: expected {}",
+                range.trunc()
+            )));
+        }
+        if range.contains(&own) {
+            return Err(invalid(format!(
+                "it has the server's address {own}: choose a range that no machine uses"
+            )));
+        }
 
         let default = if range.addr().is_ipv4() { 24 } else { 64 };
         let agent_prefix = self.agent_prefix.unwrap_or(default);

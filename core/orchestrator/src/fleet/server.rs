@@ -229,7 +229,7 @@ impl<W: Spec> ServerBuilder<W> {
     pub async fn start(self) -> Result<Server> {
         let env = &self.machine.env;
         let address = parse_address(&self.address)?;
-        let layout = self.network.as_ref().map(NetworkSettings::layout);
+        let layout = self.network.as_ref().map(|it| it.layout(address.ip()));
         let layout = layout.transpose()?;
         if !AGENT_TIMEOUT_SECONDS.contains(&self.agent_timeout.as_secs()) {
             let why = format!("{:?} is not from 10 s to a day", self.agent_timeout);

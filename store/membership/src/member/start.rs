@@ -90,7 +90,7 @@ impl MemberBuilder {
     ///
     /// The folder records it, and it has no effect again until after an attempt without it. A server
     /// with [seeds](PreparedMember::seeds) gets a lost store from them instead, and any other
-    /// that remembers peers does not give up its store.
+    /// that remembers peers gives up neither its store nor its history.
     pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
         self.accepted.push(loss);
         self
@@ -119,6 +119,17 @@ impl MemberBuilder {
 
         // A snapshot that is restored without keys founds a cluster.
         let identity = self.identity(has_store, is_restored && owner.is_none())?;
+        if !has_store
+            && identity.stage == Stage::Founding
+            && let Some(backups) = &self.backups
+            && backups.list().is_ok_and(|names| !names.is_empty())
+        {
+            tracing::warn!(
+                "founding a new, empty cluster beside the backups of another. If this server has \
+                 lost its disk, stop it, move its new folders away and restore one of those"
+            );
+        }
+
         let signer = Arc::new(Signer::new(identity.keys.clone())?);
         let tls = signer.server_tls(env);
         let tls = tls.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a certificate", e))?;
@@ -254,6 +265,10 @@ impl PreparedMember {
         }
         let is_missing = !self.has_store && self.identity.stage != Stage::Founding;
         let skips = self.has_store && self.accepts(Loss::History);
+        if skips && marks::get(&*folder.disk, marks::PEERS)?.is_some() {
+            let why = "an older store cannot be accepted while other servers may have a newer one";
+            return Err(Error::lost(Loss::History, why));
+        }
 
         if is_missing && network.join.iter().all(|peer| *peer == network.address) {
             self.check_empty_start()?;

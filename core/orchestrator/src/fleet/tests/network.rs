@@ -306,3 +306,14 @@ fn agent_that_a_backup_lacks_gets_its_range_back() {
         }
     });
 }
+
+#[test]
+fn range_with_host_bits_or_the_address_of_the_server_is_refused_and_not_stored() {
+    simulate(async |world| {
+        let start = |range| enable(&world, NetworkSettings::new(range));
+
+        assert_fails(start("10.88.3.4/16").await, Invalid, "host bits");
+        assert_fails(start("10.0.0.0/16").await, Invalid, "server's address");
+        start("10.88.0.0/16").await.unwrap();
+    });
+}

@@ -364,3 +364,20 @@ fn member_with_other_keys_refuses_to_start_without_its_peers() {
         futures::try_join!(site.server(1).start(), site.server(2).start()).unwrap();
     });
 }
+
+#[test]
+fn server_with_peers_does_not_accept_a_store_from_before_they_joined() {
+    on_site(async |site| {
+        site.found().await.stop().await;
+        site.copy("s1/store", "alone");
+        let first = site.server(1).start().await.unwrap();
+        let _second = site.joining(2, 1).start().await.unwrap();
+        site.sleep(10 * SECOND).await;
+        first.stop().await;
+        site.copy("alone", "s1/store");
+
+        let accepting = site.server(1).with_accepted_loss(Loss::History);
+
+        assert_fails(accepting.start().await, Failed, "may have a newer one");
+    });
+}

@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn reader_that_missed_forgotten_removals_starts_again_once_and_gets_all_names() {
-        let layout = NetworkSettings::new("10.88.0.0/16").layout().unwrap();
+        let settings = NetworkSettings::new("10.88.0.0/16");
+        let layout = settings.layout([192, 0, 2, 1].into()).unwrap();
         let mut feed = Feed::new(1);
         for number in 0..2 * MAX_REMOVALS {
             feed.set_name(&number.to_string(), Some(vec![]));
