@@ -19,6 +19,7 @@
 //!
 //! Each node also has a [`Health`] registry. Components report persistent failures to a [`Check`],
 //! which logs them and fails the node's health endpoints. A [`Backoff`] spaces their retries.
+//! A [`Message`] names settings by [`Term`]s, which a program can display as its own flags.
 //!
 //! # Invariants
 //! - Random streams are never shared, so an added draw affects no other stream. A simulation forks
@@ -48,6 +49,7 @@ mod health;
 mod linux;
 mod os;
 mod panics;
+mod remedy;
 mod rng;
 mod search_path;
 mod sync;
@@ -68,6 +70,7 @@ pub use error::error_chain;
 pub use hash::{HashMap, HashSet};
 pub use health::{Check, CheckMetrics, Health, Impact};
 pub use panics::{first_panic, observe_panics};
+pub use remedy::{Message, Remedy, Term, set_term_texts};
 pub use rng::Rng;
 pub use tasks::{Elapsed, Env, Task, TaskError};
 pub use text::decode_text;
