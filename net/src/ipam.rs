@@ -6,9 +6,11 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Mutex};
 
 mod disk;
+mod leasing;
 mod pool;
 
 pub use disk::DiskIpam;
+pub use leasing::Leasing;
 use pool::Pools;
 
 /// An IP address manager (IPAM), which leases addresses to attachments.

@@ -70,7 +70,7 @@ pub use attach::{
 #[allow(deprecated)]
 pub use compat::{Allow, Place};
 pub use error::{Error, ErrorKind, Result, TakenRange};
-pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, MemoryIpam};
+pub use ipam::{AddressRequest, DiskIpam, Ipam, Lease, Leasing, MemoryIpam};
 pub use node_addresses::NodeAddresses;
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};
 pub use policy::{AllowRule, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};

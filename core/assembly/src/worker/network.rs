@@ -12,7 +12,6 @@ mod dns;
 mod encryption;
 #[cfg(feature = "net-linux")]
 mod faults;
-mod ipam;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
 mod own;

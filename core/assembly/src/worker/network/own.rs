@@ -1,11 +1,11 @@
 //! The embedder's parts of a pod network: their checks, their loops and their removal.
 
-use super::{Context, NetworkKind, PodNetwork, Settings, invalid, ipam::Leasing};
+use super::{Context, NetworkKind, PodNetwork, Settings, invalid};
 use crate::Error;
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_net::{
-    Announcer, NetworkPlugin, Overlay, PolicyDataplane, Result, ServiceDataplane, Wrapped,
+    Announcer, Leasing, NetworkPlugin, Overlay, PolicyDataplane, Result, ServiceDataplane, Wrapped,
 };
 use luthier_net_kube::{Policies, Ranges, Routes};
 use std::{collections::BTreeSet, sync::Arc};
@@ -66,8 +66,9 @@ pub(super) fn wrap(
     ranges: &[IpNet],
 ) -> Result<Arc<dyn NetworkPlugin>> {
     let parts = &cx.settings.parts;
-    if let Some(open) = &parts.ipam {
-        plugin = Arc::new(Wrapped(Leasing::new(plugin, open.clone(), ranges)?));
+    if let Some(open) = parts.ipam.clone() {
+        let leasing = Leasing::new(plugin, move |ranges| open(ranges), ranges)?;
+        plugin = Arc::new(Wrapped(leasing));
     }
     let wrappers = parts.network_wrappers.iter();
     Ok(wrappers.fold(plugin, |inner, wrap| wrap(inner)))

@@ -1,23 +1,24 @@
-//! A plugin whose addresses come from the embedder's [`Ipam`].
+//! A plugin whose addresses come from a separate [`Ipam`].
 
-use crate::worker::parts::OpenIpam;
-use ipnet::IpNet;
-use luthier_env::lock;
-use luthier_net::{
+use crate::{
     AddressRequest, AttachKey, AttachRequest, AttachTarget, Attachment, Error, ErrorKind, Ipam,
     NetworkPlugin, NetworkWrapper, NodeRanges, Result,
 };
+use ipnet::IpNet;
+use luthier_env::lock;
 use std::{
     collections::BTreeSet,
     fmt,
     sync::{Arc, Mutex, MutexGuard},
 };
 
+type OpenIpam = Box<dyn Fn(&[IpNet]) -> Result<Arc<dyn Ipam>> + Send + Sync>;
+
 /// A wrapper that leases each attachment's addresses, and asks the plugin for exactly those.
 ///
 /// A lease is taken before its interface exists and released after it is gone, so `gc` finds
-/// whatever a crash or a failed `attach` leaves.
-pub(super) struct Leasing {
+/// whatever a crash or a failed `attach` leaves. [`Wrapped`](crate::Wrapped) makes a plugin of it.
+pub struct Leasing {
     plugin: Arc<dyn NetworkPlugin>,
     open: OpenIpam,
     opened: Mutex<Option<Opened>>,
@@ -35,16 +36,19 @@ impl fmt::Debug for Leasing {
 }
 
 impl Leasing {
-    /// Creates the wrapper. `ranges` are those of an earlier run, with which a node that cannot
-    /// reach its server still attaches pods.
-    pub(super) fn new(
+    /// Creates the wrapper, which calls `open` whenever the node's pod ranges change. `ranges` are
+    /// those of an earlier run, with which a node that cannot reach its server still attaches pods.
+    ///
+    /// # Errors
+    /// That of `open`, which is called at once unless `ranges` is empty.
+    pub fn new(
         plugin: Arc<dyn NetworkPlugin>,
-        open: OpenIpam,
+        open: impl Fn(&[IpNet]) -> Result<Arc<dyn Ipam>> + Send + Sync + 'static,
         ranges: &[IpNet],
     ) -> Result<Self> {
         let leasing = Self {
             plugin,
-            open,
+            open: Box::new(open),
             opened: Mutex::default(),
         };
         leasing.follow(ranges)?;
