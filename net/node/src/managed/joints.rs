@@ -6,7 +6,7 @@ use crate::{
     namespace::Machine,
     network::add_service,
     options::NetworkOptions,
-    rootless::{Egress, Forwards, IntoNode, Relays},
+    rootless::{Egress, Forwards, IntoNode, Relays, host_port_forwards},
 };
 use luthier_core::Runner;
 use luthier_env::{Env, Impact};
@@ -14,7 +14,7 @@ use luthier_net::Result;
 use luthier_rootless::Namespaces;
 use std::{
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -91,14 +91,7 @@ fn host_ports(directory: &Path, own: &[IpAddr]) -> io::Result<Forwards> {
 
         for port in &record.host_ports {
             for pod in &record.addresses {
-                let outer = match port.address.filter(|ip| !ip.is_unspecified()) {
-                    Some(given) => Some(given).filter(|ip| ip.is_ipv4() == pod.is_ipv4()),
-                    None if pod.is_ipv4() => Some(Ipv4Addr::UNSPECIFIED.into()),
-                    // The wildcard of IPv6 would take the port of IPv4 too.
-                    None => own.iter().copied().find(IpAddr::is_ipv6),
-                };
-                let from = outer.map(|ip| (port.protocol, SocketAddr::new(ip, port.host)));
-                forwards.extend(from.map(|from| (from, SocketAddr::new(*pod, port.workload))));
+                forwards.extend(host_port_forwards(port, *pod, own));
             }
         }
     }

@@ -2,13 +2,13 @@
 
 use super::super::traffic::{host_endpoints::target_ports, port};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service};
-use luthier_net::Protocol;
+use luthier_net::{HostPort, Protocol};
 use luthier_net_kube::PROXY_HEALTH_PORT;
-use luthier_net_node::rootless::Forwards;
+use luthier_net_node::rootless::{Forwards, host_port_forwards};
 use luthier_runtime::ImageReference;
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -119,23 +119,9 @@ impl State {
             return Forwards::new();
         };
 
-        let given = declared
-            .host_ip
-            .as_ref()
-            .and_then(|ip| ip.parse::<IpAddr>().ok());
-        let addresses = match given.filter(|ip| !ip.is_unspecified()) {
-            Some(given) => vec![given],
-            None if pod_ip.is_ipv4() => vec![Ipv4Addr::UNSPECIFIED.into()],
-            // The wildcard of IPv6 would take the port of IPv4 too.
-            None => self.addresses.clone(),
-        };
-        let of_family = addresses
-            .into_iter()
-            .filter(|ip| ip.is_ipv4() == pod_ip.is_ipv4());
-        let target = SocketAddr::new(pod_ip, inner);
-        of_family
-            .map(|ip| ((protocol, SocketAddr::new(ip, outer)), target))
-            .collect()
+        let mut host_port = HostPort::new(protocol, outer, inner);
+        host_port.address = declared.host_ip.as_ref().and_then(|ip| ip.parse().ok());
+        host_port_forwards(&host_port, pod_ip, &self.addresses)
     }
 
     fn live_pods(&self) -> impl Iterator<Item = &Pod> {
