@@ -16,6 +16,8 @@ pub struct Leadership {
     pub holder: String,
     /// The number of leader changes so far. Distinguishes two terms of the same holder.
     pub transitions: u64,
+    /// Whether `transitions` is a store's revision, which grows with each term but counts nothing.
+    pub is_revision: bool,
     /// Cancelled when the term ends, through loss of the lease or shutdown.
     pub lost: Cancel,
 }
@@ -27,6 +29,7 @@ impl Leadership {
             lease: lease.into(),
             holder: holder.into(),
             transitions,
+            is_revision: false,
             lost: Cancel::new(),
         }
     }
@@ -79,7 +82,8 @@ pub async fn lead(
         tracing::info!(
             lease = term.lease,
             holder = term.holder,
-            transitions = term.transitions,
+            transitions = (!term.is_revision).then_some(term.transitions),
+            revision = term.is_revision.then_some(term.transitions),
             "leading"
         );
         let _ends_term = CancelOnDrop(term.lost.clone());

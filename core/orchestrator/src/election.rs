@@ -169,6 +169,7 @@ impl Elector for StoreElector {
         };
         check.passed();
         let mut term = Leadership::new(&*session.key, &*self.identity, created.0);
+        term.is_revision = true;
         term.lost = self.alive.0.child();
         let end = CancelOnDrop(term.lost.clone());
         let renewal = renew(session, is_current(&term), end, check);

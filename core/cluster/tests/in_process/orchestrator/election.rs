@@ -16,6 +16,14 @@ fn candidate(w: &World, name: &str) -> (Env, StoreElector) {
 }
 
 #[test]
+fn term_is_marked_as_a_revision_for_the_log() {
+    run(1, async |w| {
+        let (_, elector) = candidate(&w, "a");
+        assert!(elector.elected().await.is_revision);
+    });
+}
+
+#[test]
 fn leader_keeps_its_term_until_it_resigns() {
     run(1, async |w| {
         let ((_, a), (_, b)) = (candidate(&w, "a"), candidate(&w, "b"));
