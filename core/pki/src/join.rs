@@ -106,6 +106,12 @@ impl JoinToken {
         format!("{}.{}", self.id, self.secret)
     }
 
+    /// Returns the id and the secret of `text`, if it has the form of a [`bearer`](Self::bearer).
+    pub fn split_bearer(text: &str) -> Option<(&str, &str)> {
+        text.split_once('.')
+            .filter(|(id, secret)| is_bearer(id, secret))
+    }
+
     /// Returns a TLS configuration that trusts only the pinned CA, and a handle that holds the CA
     /// certificate after the first handshake.
     ///
@@ -132,10 +138,6 @@ impl JoinToken {
 impl FromStr for JoinToken {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let is_token_part = |s: &str, len: usize| {
-            let ok = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();
-            s.len() == len && s.bytes().all(ok)
-        };
         let parts: Vec<&str> = text.trim().split('.').collect();
         let key = |text: &&str| {
             let digits = text.as_bytes().as_chunks::<2>().0;
@@ -146,8 +148,7 @@ impl FromStr for JoinToken {
         match parts[..] {
             [VERSION, authority, id, secret, ref rest @ ..]
                 if is_token_part(authority, 64)
-                    && is_token_part(id, 6)
-                    && is_token_part(secret, 16)
+                    && is_bearer(id, secret)
                     && (rest.is_empty() || rest.len() == 1 && key(&rest[0]).is_some()) =>
             {
                 Ok(Self {
@@ -165,6 +166,15 @@ impl FromStr for JoinToken {
             )),
         }
     }
+}
+
+fn is_bearer(id: &str, secret: &str) -> bool {
+    is_token_part(id, 6) && is_token_part(secret, 16)
+}
+
+fn is_token_part(text: &str, length: usize) -> bool {
+    let is_allowed = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();
+    text.len() == length && text.bytes().all(is_allowed)
 }
 
 impl fmt::Display for JoinToken {

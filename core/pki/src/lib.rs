@@ -8,6 +8,7 @@
 //! - [`server_config`] and [`client_config`] build rustls configurations. They verify peers with
 //!   [`Roots`], by the rules of Go, and [`explain_tls_error`] words their failures.
 //! - [`JoinToken`] lets a new machine verify that it has reached the right cluster.
+//! - [`RenewalTimer`] paces that machine's requests for new certificates.
 //! - [`TokenKey`] signs service account tokens.
 //! - [`kubeconfig`] renders a kubeconfig file.
 //!
@@ -58,6 +59,7 @@ mod join;
 mod kubeconfig;
 mod provider;
 mod rejection;
+mod renewal;
 mod request;
 mod revocation;
 mod signature;
@@ -83,6 +85,7 @@ pub use kubeconfig::{
 };
 pub use provider::provider;
 pub use rejection::{CertificateError, explain_tls_error};
+pub use renewal::RenewalTimer;
 pub use request::SigningRequest;
 pub use revocation::{Generation, Revocation};
 pub use template::{CertificateTemplate, Subject};

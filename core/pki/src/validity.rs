@@ -85,6 +85,16 @@ impl Validity {
         WallTime(self.from.0 + life / 5 * 4)
     }
 
+    /// Returns the time at which an agent renews its client certificate: after a quarter of the
+    /// period, because an agent that is off until the certificate expires cannot get another.
+    pub fn renew_early_at(&self) -> WallTime {
+        /// Certificates are backdated, so a short-lived one would be due as soon as it is issued.
+        const MIN_AGE_NANOS: u64 = 3600 * 1_000_000_000;
+        let age = self.until.0.saturating_sub(self.from.0) / 4;
+        let early = self.from.0.saturating_add(age.max(MIN_AGE_NANOS));
+        self.renew_at().min(WallTime(early))
+    }
+
     /// Returns the time from `now` until [`renew_at`](Self::renew_at), or zero if it has passed.
     pub fn renew_in(&self, now: WallTime) -> Duration {
         Duration::from_nanos(self.renew_at().0.saturating_sub(now.0))

@@ -6,6 +6,7 @@
 use crate::{request::Identity, storage::View};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_env::WallTime;
+use luthier_pki::JoinToken;
 
 /// Authenticates a bootstrap token. Returns `None` if `token` does not have that format, and the
 /// reason if it is invalid.
@@ -14,13 +15,8 @@ pub(super) fn identify(
     now: WallTime,
     token: &str,
 ) -> Option<Result<Identity, String>> {
-    let (id, secret) = token.split_once('.')?;
-    let plain = |s: &str, len: usize| {
-        s.len() == len
-            && s.bytes()
-                .all(|b| b.is_ascii_digit() || b.is_ascii_lowercase())
-    };
-    (plain(id, 6) && plain(secret, 16)).then(|| check(view, now, id, secret))
+    let (id, secret) = JoinToken::split_bearer(token)?;
+    Some(check(view, now, id, secret))
 }
 
 fn check(view: &View, now: WallTime, id: &str, secret: &str) -> Result<Identity, String> {
