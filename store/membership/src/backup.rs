@@ -2,7 +2,7 @@
 
 use crate::{
     Authority, Error, ErrorKind, Folder, Keys, Result, Series,
-    identity::{Identity, Stage, seen_revision},
+    identity::{Identity, Stage},
     reader::Reader,
 };
 use futures::{StreamExt, lock::Mutex, stream};
@@ -202,7 +202,7 @@ pub(crate) async fn install(
 
     // The store comes last, so a server does not start after a restore that was interrupted.
     folder.save(identity).await?;
-    state.skip_to_unused_revision(&folder.env, seen_revision(folder));
+    state.skip_to_unused_revision(&folder.env, folder.witness().revision());
     let restored = RaftStore::restore_on(&folder.env, store, state).await;
     restored.map_err(|e| Error::new(ErrorKind::Failed, "restore", "the store", e))
 }

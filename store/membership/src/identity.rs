@@ -1,8 +1,6 @@
 //! The content of a server's folder.
 
-use crate::{Folder, Keys, Loss};
-use luthier_store::Revision;
-use luthier_store_recovery::Position;
+use crate::{Keys, Loss};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,10 +35,4 @@ pub(crate) enum Stage {
     /// An earlier release wrote the file, at some point before it created the store.
     #[default]
     Unknown,
-}
-
-/// Returns the newest revision that an earlier server in `folder` has recorded, or 0.
-pub(crate) fn seen_revision(folder: &Folder) -> Revision {
-    let text = folder.witness().position().unwrap_or_default();
-    Revision(Position::parse(&text).map_or(0, |seen| seen.revision))
 }

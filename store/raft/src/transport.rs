@@ -124,6 +124,11 @@ impl Network {
         self
     }
 
+    /// Returns whether it joins another member, from which a lost store can be fetched again.
+    pub fn joins_others(&self) -> bool {
+        self.join.iter().any(|peer| *peer != self.address)
+    }
+
     /// Bootstraps a cluster with the members at `addresses`, or joins their existing cluster. All
     /// members must get the same list.
     ///

@@ -7,7 +7,7 @@
 //!
 //! | Part | Job |
 //! |---|---|
-//! | [`Timelines`] | records each start and each restore in the store |
+//! | [`Timelines`] | checks the store of a starting server, and records each start and restore in it |
 //! | [`Position`] | names a point in that history, and travels with requests and responses |
 //! | [`Witness`] | keeps the newest position that a client has received |
 //! | [`KnownServers`] | lists the servers to which a client can fail over |
@@ -16,7 +16,7 @@
 //! ```
 //! use luthier_env::Env;
 //! use luthier_store::MemoryStore;
-//! use luthier_store_recovery::Timelines;
+//! use luthier_store_recovery::{Mismatch, Start, Timelines};
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_time().build()?.block_on(async {
 //! let env = Env::real();
@@ -24,14 +24,14 @@
 //! let store = MemoryStore::new(&env);
 //! timelines.begin(&env, &store).await?;
 //! let (history, revision) = timelines.read(&store).await?;
-//! let seen = history.position("prod", revision.0).expect("a timeline has begun");
+//! let seen = history.position("prod", revision.0).expect("a timeline has begun").to_string();
 //!
 //! // Another store reaches the same revision, and is accepted only after a restore.
 //! let other = MemoryStore::new(&env);
 //! timelines.begin(&env, &other).await?;
-//! assert!(!timelines.verify(&env, &other, &seen).await?);
-//! timelines.begin_after_restore(&env, &other).await?;
-//! assert!(timelines.verify(&env, &other, &seen).await?);
+//! let start = |is_restored| timelines.start(&env, &other, "prod", &seen, is_restored);
+//! assert_eq!(start(false).await?, Start::Refused(Mismatch::WentBack));
+//! assert_eq!(start(true).await?, Start::Recorded);
 //! # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -52,5 +52,5 @@ mod witness;
 
 pub use known_servers::KnownServers;
 pub use position::{Mismatch, Position};
-pub use timelines::{History, Timelines};
+pub use timelines::{History, Start, Timelines};
 pub use witness::Witness;

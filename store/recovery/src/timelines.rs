@@ -1,6 +1,6 @@
 //! The record by which a server recognizes that its store lacks what a client has seen.
 
-use crate::Position;
+use crate::{Mismatch, Position};
 use bytes::Bytes;
 use luthier_env::Env;
 use luthier_store::{ErrorKind, KeyRange, RangeRequest, Result, Revision, Store, StoreExt};
@@ -28,6 +28,18 @@ pub struct Timelines {
     fields: Map<String, Value>,
 }
 
+/// The outcome of [`Timelines::start`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Start {
+    /// The timeline has begun, so the server can forget that its store was restored.
+    Recorded,
+    /// The store is full, which is logged. The server should run, since only then can it free space.
+    Unrecorded,
+    /// The server must not serve this store.
+    Refused(Mismatch),
+}
+
 impl Timelines {
     /// Refers to the JSON object at `key`, whose field `record` has the history.
     pub fn at(key: impl Into<Bytes>) -> Self {
@@ -42,6 +54,35 @@ impl Timelines {
     pub fn with_field(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields.insert(name.to_owned(), value.into());
         self
+    }
+
+    /// [Verifies](Self::verify) the store of a starting server, and begins its timeline. A store that
+    /// `is_restored`, or whose loss the operator accepts, may lack what the server had `seen`.
+    pub async fn start(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        cluster: &str,
+        seen: &str,
+        is_restored: bool,
+    ) -> Result<Start> {
+        let begun = match self.verify(env, store, cluster, seen).await? {
+            None | Some(Mismatch::WentBack) if is_restored => {
+                self.begin_after_restore(env, store).await
+            }
+            None => self.begin(env, store).await,
+            Some(mismatch) => return Ok(Start::Refused(mismatch)),
+        };
+        match begun {
+            Err(error) if *error.kind() == ErrorKind::NoSpace => {
+                tracing::warn!(
+                    "cannot record this start in the store: {error}. After a restore, free some \
+                     space and restart, or agents do not accept this server"
+                );
+                Ok(Start::Unrecorded)
+            }
+            begun => begun.map(|()| Start::Recorded),
+        }
     }
 
     /// Begins a timeline that continues the history in `store`.
@@ -72,15 +113,27 @@ impl Timelines {
         Ok((history.unwrap_or_default(), found.revision))
     }
 
-    /// Returns whether `store` has all that a server had `seen` when it last ran. The caller
-    /// compares the cluster's ID.
+    /// Checks that `store`, which holds `cluster`, has all up to the [`Position`] that a server had
+    /// `seen` when it last ran. An empty or malformed position passes.
     ///
     /// Call it before [`begin`](Self::begin). Otherwise starts that are refused again and again
     /// would push the evidence out of the record.
-    pub async fn verify(&self, env: &Env, store: &dyn Store, seen: &Position<'_>) -> Result<bool> {
+    pub async fn verify(
+        &self,
+        env: &Env,
+        store: &dyn Store,
+        cluster: &str,
+        seen: &str,
+    ) -> Result<Option<Mismatch>> {
+        let Some(seen) = Position::parse(seen) else {
+            return Ok(None);
+        };
+        if seen.cluster != cluster {
+            return Ok(Some(Mismatch::OtherCluster));
+        }
         let (history, revision) = self.read(store).await?;
-        if history.continues(seen, revision.0) {
-            return Ok(true);
+        if history.continues(&seen, revision.0) {
+            return Ok(None);
         }
 
         // Leases that expire would take the store past the lost revisions within the same timeline.
@@ -89,7 +142,7 @@ impl Timelines {
         {
             tracing::warn!("cannot record that the store went back: {error}");
         }
-        Ok(false)
+        Ok(Some(Mismatch::WentBack))
     }
 
     async fn append(

@@ -2,6 +2,7 @@
 
 use crate::{Mismatch, Position};
 use luthier_env::{Check, Env, Impact, lock};
+use luthier_store::Revision;
 use std::{
     fmt, io,
     sync::{Arc, Mutex},
@@ -83,6 +84,12 @@ impl Witness {
     /// Returns the text of the newest position.
     pub fn position(&self) -> Option<String> {
         lock(&self.0.state).seen.clone()
+    }
+
+    /// Returns the revision of the newest position, or 0. A restored store must continue above it.
+    pub fn revision(&self) -> Revision {
+        let text = self.position().unwrap_or_default();
+        Revision(Position::parse(&text).map_or(0, |seen| seen.revision))
     }
 
     /// Takes note of the position `text`, unless it is malformed. The file is written in the

@@ -23,8 +23,8 @@ use luthier_store::{Result, Store, StoreExt};
 use luthier_store_recovery::{History, Timelines};
 use serde_json::json;
 
-pub use luthier_store_recovery::Mismatch;
 pub(crate) use luthier_store_recovery::Position;
+pub use luthier_store_recovery::{Mismatch, Start};
 
 /// The record is stored as an object, so that each view has the one of its revision. No route
 /// serves this resource, and a custom resource's group must have a dot.
@@ -59,19 +59,31 @@ pub async fn begin_after_restore(env: &Env, store: &dyn Store) -> Result<()> {
 /// # Errors
 /// Returns the store's error.
 pub async fn verify(env: &Env, store: &dyn Store, position: &str) -> Result<Option<Mismatch>> {
-    let Some(seen) = Position::parse(position) else {
-        return Ok(None);
-    };
+    let cluster = stored_cluster_id(store).await?;
+    timelines().verify(env, store, &cluster, position).await
+}
 
+/// Calls [`verify`] and then [`begin`], or [`begin_after_restore`] if the store `is_restored`.
+///
+/// # Errors
+/// Returns the store's error.
+pub async fn start(
+    env: &Env,
+    store: &dyn Store,
+    position: &str,
+    is_restored: bool,
+) -> Result<Start> {
+    let cluster = stored_cluster_id(store).await?;
+    timelines()
+        .start(env, store, &cluster, position, is_restored)
+        .await
+}
+
+async fn stored_cluster_id(store: &dyn Store) -> Result<String> {
     let stored = store.get(store_key(NAMESPACES, "default")).await?;
     let namespace = stored
         .and_then(|kv| Object::new(NAMESPACES, "default", kv.value.clone(), kv.modified.0).ok());
-    if namespace.is_none_or(|namespace| namespace.uid() != seen.cluster) {
-        return Ok(Some(Mismatch::OtherCluster));
-    }
-
-    let is_whole = timelines().verify(env, store, &seen).await?;
-    Ok((!is_whole).then_some(Mismatch::WentBack))
+    Ok(namespace.map_or_else(String::new, |namespace| namespace.uid().to_owned()))
 }
 
 fn timelines() -> Timelines {

@@ -12,7 +12,7 @@ use luthier_env::{Disk, error_chain};
 use luthier_macros::compiled_once;
 use luthier_store::{Delete, KeyRange, Put, State, Store, StoreExt, Txn};
 use luthier_store_raft::{Network, Options, RaftStore, Tls};
-use luthier_store_recovery::{Position, Timelines};
+use luthier_store_recovery::{Position, Start, Timelines};
 use std::{sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -270,7 +270,7 @@ impl PreparedMember {
             return Err(Error::lost(Loss::History, why));
         }
 
-        if is_missing && network.join.iter().all(|peer| *peer == network.address) {
+        if is_missing && !network.joins_others() {
             self.check_empty_start()?;
             install(folder, &self.identity, disk.clone(), State::new()).await?;
             self.is_restored = true;
@@ -351,72 +351,40 @@ impl PreparedMember {
         if has_other_keys {
             self.check_other_keys()?;
         }
-        self.check_history(store, timelines).await?;
+
+        // The keys have proved to be the store's, so a position under other keys means nothing.
+        let cluster = &self.signer.cluster;
+        let mut seen = folder.witness().position().unwrap_or_default();
+        if Position::parse(&seen).is_none_or(|seen| seen.cluster != cluster) {
+            seen.clear();
+            folder.forget_position()?;
+        }
+
+        // This comes first, or another write could reuse a lost revision of the old timeline.
+        let start = timelines.start(&folder.env, store, cluster, &seen, self.is_restored);
+        let start = start.await.map_err(Error::store)?;
+        if let Start::Refused(_) = start {
+            let why = "its store went back in time without a restore, or was opened by another \
+                       program after one";
+            return Err(Error::lost(Loss::History, why));
+        }
         folder.save(&self.identity).await?;
 
-        let begun = async {
-            // This comes first, or another write could reuse a lost revision of the old timeline.
+        let mut claim = Txn::new().then(Put::new(key, own));
+        if has_other_keys {
+            let tokens = KeyRange::prefix(format!("{}/tokens/", folder.system));
+            claim = claim.then(Delete::new(tokens));
+        }
+        if start == Start::Recorded && write_unless_full(store, claim).await? {
+            self.identity.stage = Stage::Serving;
+            marks::set(&folder.env, disk, marks::CLUSTER, Some(cluster)).await?;
             if self.is_restored {
-                timelines.begin_after_restore(&folder.env, store).await?;
-            } else {
-                timelines.begin(&folder.env, store).await?;
+                folder.forget_position()?;
+                marks::set(&folder.env, disk, marks::RESTORED, None).await?;
             }
-            let mut txn = Txn::new().then(Put::new(key, own));
-            if has_other_keys {
-                txn = txn.then(Delete::new(KeyRange::prefix(format!(
-                    "{}/tokens/",
-                    folder.system
-                ))));
-            }
-            store.txn(txn).await.map(drop)
-        };
-        match begun.await {
-            Ok(()) => {
-                self.identity.stage = Stage::Serving;
-                marks::set(
-                    &folder.env,
-                    disk,
-                    marks::CLUSTER,
-                    Some(&self.signer.cluster),
-                )
-                .await?;
-                if self.is_restored {
-                    folder.forget_position()?;
-                    marks::set(&folder.env, disk, marks::RESTORED, None).await?;
-                }
-            }
-            // Not fatal: only a running server can free space.
-            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => tracing::warn!(
-                "cannot record this start in the store: {error}. After a restore, free some space \
-                 and restart, or agents do not accept this server"
-            ),
-            Err(error) => return Err(Error::store(error)),
         }
         self.identity.accepted.clone_from(&self.settings.accepted);
         folder.save(&self.identity).await
-    }
-
-    /// Rejects a store that lacks what this server has seen, before anything acts on it.
-    async fn check_history(&self, store: &RaftStore, timelines: &Timelines) -> Result<()> {
-        let folder = &self.settings.folder;
-        let saved = folder.witness().position().unwrap_or_default();
-        let seen = Position::parse(&saved).filter(|seen| seen.cluster == self.signer.cluster);
-        let Some(seen) = seen else {
-            return folder.forget_position();
-        };
-
-        if self.is_restored
-            || timelines
-                .verify(&folder.env, store, &seen)
-                .await
-                .map_err(Error::store)?
-        {
-            return Ok(());
-        }
-        Err(Error::lost(
-            Loss::History,
-            "its store went back in time without a restore, or was opened by another program after one",
-        ))
     }
 
     async fn run(self, store: Arc<RaftStore>, authority: Arc<Authority>) -> Member {
@@ -464,5 +432,13 @@ impl PreparedMember {
             tasks,
             folder,
         }
+    }
+}
+
+/// Returns whether there was room. If not, the next start repeats the write.
+async fn write_unless_full(store: &RaftStore, txn: Txn) -> Result<bool> {
+    match store.txn(txn).await {
+        Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => Ok(false),
+        written => written.map(|_| true).map_err(Error::store),
     }
 }
