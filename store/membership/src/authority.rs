@@ -3,7 +3,7 @@
 use crate::{
     AgentId, Error, ErrorKind, Keys, Result, Role,
     keys::Signer,
-    tokens::{Shown, Tokens},
+    tokens::{Shown, Tokens, denied},
 };
 use luthier_env::{Env, lock};
 use luthier_macros::compiled_once;
@@ -129,19 +129,12 @@ impl Authority {
         let mut session = Session(
             match (bearer, certificate.and_then(AgentId::of_certificate)) {
                 (Some(bearer), _) => {
-                    let shown = Shown::new(bearer);
-                    let role = self.tokens.identify(&shown).await?;
+                    let (shown, role) = self.tokens.identify(bearer).await?;
                     Credential::Token(shown, role)
                 }
                 (None, Some(agent)) => Credential::Certificate(agent),
                 (None, None) => {
-                    let why = "there is no token and no certificate of an agent";
-                    return Err(Error::new(
-                        ErrorKind::Denied,
-                        "authenticate",
-                        "the caller",
-                        why,
-                    ));
+                    return Err(denied("there is no token and no certificate of an agent"));
                 }
             },
         );
@@ -162,9 +155,7 @@ impl Authority {
     /// [`Unavailable`](ErrorKind::Unavailable) if the connection has outlasted its certificate.
     pub async fn authenticate<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
         match &session.0 {
-            Credential::Token(shown, role) => {
-                self.tokens.confirm(shown, *role).await.map(Caller::Token)
-            }
+            Credential::Token(shown, _) => self.tokens.confirm(shown).await.map(Caller::Token),
             Credential::Certificate(agent) => {
                 if let Some(Err(why)) = agent
                     .validity

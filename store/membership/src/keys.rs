@@ -4,6 +4,7 @@ use crate::{Error, ErrorKind, Result};
 use luthier_env::Env;
 use luthier_pki::{CertificateAuthority, CertificateTemplate, JoinToken, ServerIdentity, Subject};
 use luthier_store_raft::Tls;
+use ring::hmac;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc, time::Duration};
@@ -113,6 +114,13 @@ impl Signer {
         roles.find(|role| self.token(*role).id() == id)
     }
 
+    /// Returns the ID of the issued token with `secret`. It is a MAC, so that a server can deny an
+    /// unknown or mistyped token without its store.
+    pub(crate) fn token_id(&self, secret: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.keys.server.as_bytes());
+        letters(&hmac::sign(&key, secret.as_bytes()).as_ref()[..6])
+    }
+
     /// Issues a server's certificate, and returns its settings for both of its ports.
     pub(crate) fn server_tls(&self, env: &Env) -> luthier_pki::Result<Tls> {
         let mut template = CertificateTemplate::server("server", [SERVER_NAME])
@@ -161,6 +169,10 @@ pub(crate) fn random_text(env: &Env, purpose: &str, chars: usize) -> String {
     let stream = env.fresh_rng(purpose).uuid();
     let mut bytes = vec![0; chars];
     env.secret(&stream, &mut bytes);
-    let letter = |byte: u8| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()]);
-    bytes.into_iter().map(letter).collect()
+    letters(&bytes)
+}
+
+fn letters(bytes: &[u8]) -> String {
+    let letter = |byte: &u8| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()]);
+    bytes.iter().map(letter).collect()
 }

@@ -6,13 +6,15 @@ use crate::{
 };
 use luthier_env::{Env, hex};
 use luthier_pki::JoinToken;
-use luthier_store::{KeyRange, RangeRequest, Store, StoreExt};
+use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 
 const MAX_TOKENS: usize = 1024;
+/// One text for both, because the record of an expired token is removed at some later time.
+const ENDED: &str = "the token has expired or was revoked";
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Draws a token that pins the CA `authority_pem`, for a program that records tokens itself.
@@ -43,21 +45,11 @@ struct Record {
     expires: u64,
 }
 
-/// A token as a caller has shown it, without its secret.
+/// A token that this cluster has made, without its secret. It may have ended since.
 #[derive(Debug)]
 pub(crate) struct Shown {
     id: String,
-    /// The time of a comparison of digests discloses nothing about the secret.
     digest: String,
-}
-
-impl Shown {
-    pub(crate) fn new(bearer: &str) -> Self {
-        Self {
-            id: bearer.split_once('.').unwrap_or_default().0.to_owned(),
-            digest: hex(digest(&SHA256, bearer.as_bytes())),
-        }
-    }
 }
 
 impl Tokens {
@@ -72,14 +64,15 @@ impl Tokens {
 
         let nanos = u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX);
         loop {
-            let token = generate_token(&self.env, self.signer.ca.certificate_pem());
+            let secret = random_text(&self.env, "join token", 16);
+            let token = JoinToken::new(&self.signer.ca, &self.signer.token_id(&secret), &secret);
             let token = token.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a token", e))?;
             if self.signer.role_of(token.id()).is_some() {
                 continue;
             }
             let record = Record {
                 role,
-                digest: Shown::new(&token.bearer()).digest,
+                digest: digest_of(&token.bearer()),
                 expires: self.env.wall().0.saturating_add(nanos),
             };
             let created = self
@@ -118,67 +111,70 @@ impl Tokens {
         ))
     }
 
-    /// Returns the role of a token. It needs no quorum to accept one, so it may miss a revocation.
-    pub(crate) async fn identify(&self, shown: &Shown) -> Result<Role> {
-        let request = RangeRequest::new(KeyRange::one(self.key(&shown.id)));
-        match self.check_with(shown, request.clone().with_stale()).await {
+    /// Returns a token with its role. It needs a quorum only for an issued token of which this
+    /// server has no record, so it may miss a revocation.
+    pub(crate) async fn identify(&self, bearer: &str) -> Result<(Shown, Role)> {
+        let shown = self.recognize(bearer);
+        let shown = shown.ok_or_else(|| denied("the token's secret is wrong"))?;
+
+        let mut stored = self.read(self.request(&shown).with_stale()).await?;
+        if stored.is_none() && self.signer.role_of(&shown.id).is_none() {
             // It may have just been issued on another server.
-            Err(_) => self.check_with(shown, request).await,
-            role => role,
+            stored = self.read(self.request(&shown)).await?;
         }
+        let role = self.check(&shown, stored)?;
+        Ok((shown, role))
     }
 
-    /// Checks that a token which was identified as `role` is valid now.
-    pub(crate) async fn confirm(&self, shown: &Shown, role: Role) -> Result<Role> {
-        let request = RangeRequest::new(KeyRange::one(self.key(&shown.id)));
-        let current = self.check_with(shown, request);
-        if role != Role::Server {
-            return current.await;
-        }
+    /// Checks that a token which this server has identified is valid now.
+    pub(crate) async fn confirm(&self, shown: &Shown) -> Result<Role> {
+        // The end of a token is final, so a refusal needs no quorum.
+        let local = self.read(self.request(shown).with_stale()).await?;
+        let role = self.check(shown, local)?;
 
+        let current = self.read(self.request(shown));
+        if role != Role::Server {
+            return self.check(shown, current.await?);
+        }
         // The quorum may need the very server that asks for its lost keys.
         match self.env.timeout(QUORUM_TIMEOUT, current).await {
-            Ok(Err(error)) if error.kind() == ErrorKind::Denied => Err(error),
-            _ => self.identify(shown).await,
+            Ok(Ok(stored)) => self.check(shown, stored),
+            _ => Ok(role),
         }
     }
 
-    async fn check_with(&self, shown: &Shown, request: RangeRequest) -> Result<Role> {
-        let denied = |why| {
-            Err(Error::new(
-                ErrorKind::Denied,
-                "authenticate",
-                "the caller",
-                why,
-            ))
+    /// Returns `None` unless the token was made with this cluster's keys.
+    fn recognize(&self, bearer: &str) -> Option<Shown> {
+        let (id, secret) = JoinToken::split_bearer(bearer)?;
+        let expected = match self.signer.role_of(id) {
+            Some(role) => self.signer.token(role).bearer(),
+            None => format!("{}.{secret}", self.signer.token_id(secret)),
         };
-        let first = self.signer.role_of(&shown.id);
-        if first.is_some_and(|role| {
-            Shown::new(&self.signer.token(role).bearer()).digest != shown.digest
-        }) {
-            return denied("the token's secret is wrong");
-        }
+        let digest = digest_of(bearer);
+        (digest == digest_of(&expected)).then(|| Shown {
+            id: id.to_owned(),
+            digest,
+        })
+    }
 
-        let stored = self
-            .store
-            .range(request)
-            .await
-            .map_err(Error::store)?
-            .kvs
-            .pop();
-        if let Some(role) = first {
-            return if stored.is_none() {
-                Ok(role)
-            } else {
-                denied("the token was revoked")
-            };
+    fn check(&self, shown: &Shown, stored: Option<KeyValue>) -> Result<Role> {
+        if let Some(role) = self.signer.role_of(&shown.id) {
+            return stored.map_or(Ok(role), |_| Err(denied("the token was revoked")));
         }
-        let record = stored.and_then(|kv| serde_json::from_slice::<Record>(&kv.value).ok());
-        match record.filter(|record| record.digest == shown.digest) {
-            Some(record) if self.env.wall().0 < record.expires => Ok(record.role),
-            Some(_) => denied("the token has expired"),
-            None => denied("the token was revoked, has expired, or its secret is wrong"),
-        }
+        stored
+            .and_then(|kv| serde_json::from_slice::<Record>(&kv.value).ok())
+            .filter(|record| record.digest == shown.digest && self.env.wall().0 < record.expires)
+            .map(|record| record.role)
+            .ok_or_else(|| denied(ENDED))
+    }
+
+    fn request(&self, shown: &Shown) -> RangeRequest {
+        RangeRequest::new(KeyRange::one(self.key(&shown.id)))
+    }
+
+    async fn read(&self, request: RangeRequest) -> Result<Option<KeyValue>> {
+        let mut found = self.store.range(request).await.map_err(Error::store)?;
+        Ok(found.kvs.pop())
     }
 
     /// Returns the number of issued tokens that remain.
@@ -200,4 +196,13 @@ impl Tokens {
     fn key(&self, id: &str) -> String {
         format!("{}{id}", self.prefix)
     }
+}
+
+pub(crate) fn denied(why: &str) -> Error {
+    Error::new(ErrorKind::Denied, "authenticate", "the caller", why)
+}
+
+/// The time of a comparison of digests discloses nothing about the secret.
+fn digest_of(bearer: &str) -> String {
+    hex(digest(&SHA256, bearer.as_bytes()))
 }

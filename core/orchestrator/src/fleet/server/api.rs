@@ -19,7 +19,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_core::Cache;
 use luthier_env::Env;
-use luthier_membership::{Authority, Caller, Permit, Role};
+use luthier_membership::{AgentId, Authority, Caller, Permit, Role};
 use luthier_store::{Compare, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt, Txn};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
@@ -40,6 +40,22 @@ pub(super) struct Api<W> {
 
 #[async_trait]
 impl<W: Spec> Handler for Api<W> {
+    fn validate(&self, request: &Request) -> Result<()> {
+        match request {
+            Request::Create { name, spec } => {
+                check_spec(name, &json(decode_spec::<W>(name, spec)?)?)?;
+                check_name(name)
+            }
+            Request::Get { name }
+            | Request::Delete { name, .. }
+            | Request::RemoveAgent { name } => check_name(name),
+            Request::JoinAgent { request, .. } => AgentId::from_request(request)
+                .map(drop)
+                .map_err(Error::membership),
+            _ => Ok(()),
+        }
+    }
+
     async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value> {
         use Caller::{Agent, Token};
         match (caller, request) {
@@ -136,13 +152,11 @@ impl<W: Spec> Handler for Api<W> {
 
 impl<W: Spec> Api<W> {
     async fn create(&self, name: &str, spec: &Value) -> Result<()> {
-        let decoded = W::deserialize(spec);
         let entry = Entry {
-            spec: decoded.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?,
+            spec: decode_spec::<W>(name, spec)?,
             status: Status::default(),
         };
         let spec = json(&entry.spec)?;
-        check_spec(name, &spec)?;
 
         let existing: Entry<W> = loop {
             if let Some(kv) = self.read(name).await? {
@@ -244,7 +258,6 @@ impl<W: Spec> Api<W> {
     }
 
     async fn read(&self, name: &str) -> Result<Option<KeyValue>> {
-        check_name(name)?;
         let key = format!("{WORK}{name}");
         self.store.get(key).await.map_err(Error::store)
     }
@@ -256,6 +269,10 @@ impl<W: Spec> Api<W> {
         let response = self.store.txn(txn.when(unchanged).then(write)).await;
         Ok(response.map_err(Error::store)?.succeeded)
     }
+}
+
+fn decode_spec<W: Spec>(name: &str, spec: &Value) -> Result<W> {
+    W::deserialize(spec).map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))
 }
 
 fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<W>> {

@@ -29,6 +29,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[async_trait]
 pub(super) trait Handler: Send + Sync {
+    /// Rejects a token holder's request that is malformed whatever the store has.
+    fn validate(&self, request: &Request) -> Result<()>;
+
     async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value>;
 }
 
@@ -160,9 +163,12 @@ impl Gate {
 
     async fn handle(&self, session: &Session, request: &Request) -> Result<Value> {
         // This comes first, because it needs no quorum.
-        if let Some(role) = session.role().filter(|role| request.role() != Some(*role)) {
-            let why = format!("the token for the role {role:?} does not allow this");
-            return Err(request.error(ErrorKind::Denied, why));
+        if let Some(role) = session.role() {
+            if request.role() != Some(role) {
+                let why = format!("the token for the role {role:?} does not allow this");
+                return Err(request.error(ErrorKind::Denied, why));
+            }
+            self.handler.validate(request)?;
         }
         let caller = self
             .authority

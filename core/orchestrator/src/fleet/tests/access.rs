@@ -98,6 +98,22 @@ fn expired_or_revoked_token_is_denied_on_open_connections_and_its_agent_stays() 
 }
 
 #[test]
+fn expired_token_gets_the_same_refusal_after_its_record_is_removed() {
+    simulate(async |world| {
+        let issue = || world.server.issue_token(Role::Client, MINUTE);
+        let client = Client::<Job>::new(&world.laptop, FIRST, &issue().await.unwrap()).unwrap();
+        world.sim.env.sleep(MINUTE).await;
+        let before = client.list().await.map(drop).unwrap_err();
+
+        issue().await.unwrap();
+
+        let after = client.list().await.map(drop).unwrap_err();
+        assert_eq!(*after.kind(), Denied);
+        assert_eq!(after.cause(), before.cause());
+    });
+}
+
+#[test]
 fn repeated_join_needs_the_same_key() {
     simulate(async |world| {
         let fleet = connection(&world, Role::Agent);

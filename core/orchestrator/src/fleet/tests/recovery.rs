@@ -295,7 +295,7 @@ fn new_keys_end_issued_tokens_and_revocations() {
         list(&first).await.unwrap();
         let bearer = |token: &str| connection::parse_token(token).unwrap().bearer();
         let pinned_anew = first.replace(&bearer(&first), &bearer(&issued));
-        assert_fails(list(&pinned_anew).await, Denied, "revoked");
+        assert_fails(list(&pinned_anew).await, Denied, "secret is wrong");
     });
 }
 

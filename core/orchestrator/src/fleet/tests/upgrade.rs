@@ -5,7 +5,7 @@ use crate::fleet::{
     connection::parse_token,
     protocol::{Process, Request},
 };
-use ErrorKind::{Denied, Failed, NotFound, Revoked, Unavailable};
+use ErrorKind::{Denied, Failed, Invalid, NotFound, Revoked, Unavailable};
 use futures::StreamExt;
 use luthier_membership::{Admission, AgentId};
 use luthier_pki::{CertificateAuthority, Credentials, ServerIdentity, SigningRequest};
@@ -192,5 +192,66 @@ fn server_without_a_quorum_denies_wrong_tokens_and_names_its_peers() {
             Denied,
             "secret is wrong",
         );
+    });
+}
+
+#[test]
+fn server_without_a_quorum_gives_each_refusal_that_is_certain() {
+    on_site(async |site| {
+        let first = site.found().await;
+        let expired = first.issue_token(Role::Client, SECOND).await.unwrap();
+        let valid = first
+            .issue_token(Role::Client, Duration::MAX)
+            .await
+            .unwrap();
+        first.revoke_token("agents").await.unwrap();
+        site.joining(2, 1).start().await.unwrap().stop().await;
+        site.sleep(10 * SECOND).await;
+
+        let create = Request::Create {
+            name: "web".to_owned(),
+            spec: 7.into(),
+        };
+        let unknown = first.token(Role::Client).replace(".client.", ".abcdef.");
+        for (token, kind, text) in [
+            (unknown, Denied, "secret is wrong"),
+            (expired, Denied, "has expired"),
+            (first.token(Role::Agent), Denied, "revoked"),
+            (first.token(Role::Client), Invalid, "expected struct Job"),
+            (valid.clone(), Invalid, "expected struct Job"),
+        ] {
+            assert_fails(
+                site.connection(&token).call::<()>(&create).await,
+                kind,
+                text,
+            );
+        }
+        let listed = site.connection(&valid).call::<()>(&Request::Agents).await;
+        assert_fails(listed, Unavailable, FIRST);
+    });
+}
+
+#[test]
+fn earlier_folder_without_a_store_joins_its_seeds_or_keeps_its_keys_on_request() {
+    on_site(async |site| {
+        let first = site.found().await;
+        let secrets = site.stored("s1/server")["secrets"].take();
+        for (name, seeds) in [("s2", vec![FIRST]), ("s3", vec![])] {
+            let folder = site.machine(name).folder("server").unwrap();
+            folder
+                .save(&json!({"secrets": secrets, "seeds": seeds}))
+                .await
+                .unwrap();
+        }
+
+        let joined = site.server(2).start().await.unwrap();
+        assert_eq!(joined.store().cluster(), first.store().cluster());
+
+        // A founder that had served and then lost its store would have left the same file.
+        let refusal = site.server(3).start().await.unwrap_err();
+        assert_eq!(refusal.loss(), Some(Loss::Store));
+        let accepting = site.server(3).with_accepted_loss(Loss::Store);
+        let founder = accepting.start().await.unwrap();
+        assert_eq!(founder.token(Role::Agent), first.token(Role::Agent));
     });
 }
