@@ -4,7 +4,7 @@ use crate::{
     Error, ErrorKind, Result,
     keys::{LONG_LIFETIME, Signer, random_text},
 };
-use luthier_env::Env;
+use luthier_env::{Env, WallTime};
 use luthier_macros::compiled_once;
 use luthier_pki::{CertificateTemplate, Credentials, SigningRequest, Subject, Validity};
 use luthier_store::{
@@ -18,6 +18,7 @@ use rustls::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -32,16 +33,14 @@ const MAX_AGENTS: usize = 4096;
 const MAX_REMOVED_AGENTS: usize = 4096;
 const MAX_REQUEST_BYTES: usize = 4096;
 const LIFETIME: Duration = Duration::from_secs(365 * 86_400);
-/// It is early, because an agent that is off until its certificate expires needs a token again.
-const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 
 /// The agents of a cluster. Each has the key `SYSTEM/agents/NAME` in the store until it is removed.
 ///
 /// # Expected flow
 /// An agent makes a key with [`AgentId::request`], and shows a token to be
 /// [admitted](Self::admit). From then on it shows its certificate, and each of its requests needs a
-/// [permit](Self::permit). When [renewal is due](Admission::is_due), it makes another key and has
-/// that [certified](Self::renew).
+/// [permit](Self::permit). When its certificate is no longer [fresh](Admission::fresh), it makes
+/// another key and has that [certified](Self::renew).
 ///
 /// # Guarantees
 /// An agent that renews its certificate gets [`Revoked`](ErrorKind::Revoked) only if it was removed
@@ -485,10 +484,15 @@ impl Admission {
         Validity::of_pem(&self.certificate).is_ok_and(|period| period.contains(env.wall()))
     }
 
-    /// Returns whether the certificate is 30 days old, and should be renewed.
-    pub fn is_due(&self, env: &Env) -> bool {
-        let from = Validity::of_pem(&self.certificate).map_or(0, |period| period.from.0);
-        Duration::from_nanos(env.wall().0.saturating_sub(from)) >= RENEWAL_AGE
+    /// Returns the times at which the certificate needs no renewal, for a
+    /// [`RenewalTimer`](luthier_pki::RenewalTimer). A lasting one counts as one for a year.
+    pub fn fresh(&self) -> Range<WallTime> {
+        let Ok(mut period) = Validity::of_pem(&self.certificate) else {
+            return WallTime(0)..WallTime(0);
+        };
+        let year_end = period.from.0.saturating_add(LIFETIME.as_nanos() as u64);
+        period.until = period.until.min(WallTime(year_end));
+        period.from..period.renew_early_at()
     }
 }
 

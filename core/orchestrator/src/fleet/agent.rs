@@ -28,7 +28,7 @@ use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc};
 /// # Expected flow
 /// At its first start the agent makes a key, and trades the token for a certificate. Later starts
 /// use that identity, adopt the runs that the driver lists, and also try the servers that the agent
-/// has learned of. It replaces its key each month. The token must be valid again only if the agent
+/// has learned of. It replaces its key quarterly. The token must be valid again only if the agent
 /// was off until its certificate of one year expired, or a restore has lost its record.
 ///
 /// # Assumptions

@@ -6,16 +6,18 @@ use crate::fleet::{
     machine::Machine,
     protocol::{Process, Request},
 };
-use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Rng, error_chain};
+use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Rng, WallTime, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Admission, AgentId, Folder};
-use luthier_pki::{Credentials, JoinToken, ServerIdentity};
+use luthier_pki::{Credentials, JoinToken, RenewalTimer, ServerIdentity};
 use serde::{Deserialize, Serialize};
-use std::{net::SocketAddr, ops::ControlFlow, time::Duration};
+use std::{
+    net::SocketAddr,
+    ops::{ControlFlow, Range},
+    time::Duration,
+};
 
-/// The interval at which the age of the certificate is checked.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-const RENEWAL_BACKOFF: Backoff = Backoff::new(RENEWAL_INTERVAL, Duration::from_secs(3600));
+const RENEWAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The identity of a running agent, with the lock on its folder.
@@ -28,8 +30,7 @@ pub(in crate::fleet) struct Identity {
     shown: ServerIdentity,
     /// The connection under the token.
     joining: Connection,
-    next_renewal: MonotonicTime,
-    renewal_backoff: Backoff,
+    renewal: RenewalTimer,
     next_join: MonotonicTime,
     join_backoff: Backoff,
     rng: Rng,
@@ -78,8 +79,7 @@ impl Identity {
             stored: stored.clone(),
             shown,
             joining,
-            next_renewal: env.now(),
-            renewal_backoff: RENEWAL_BACKOFF,
+            renewal: RenewalTimer::new(env).with_retries(RENEWAL_BACKOFF),
             next_join: env.now(),
             join_backoff: JOIN_BACKOFF,
             rng: env.rng("agent back-off"),
@@ -103,19 +103,17 @@ impl Identity {
             }
         }
 
-        if self.env.now() >= self.next_renewal {
-            let delay = match self.renew_if_due(connection).await {
-                Ok(()) => {
+        if self.renewal.is_due() {
+            match self.renew_if_due(connection).await {
+                Ok(fresh) => {
                     self.check.passed();
-                    self.renewal_backoff.reset();
-                    RENEWAL_INTERVAL
+                    self.renewal.succeeded(fresh);
                 }
                 Err(error) => {
                     self.check.failed(error_chain(&error));
-                    self.renewal_backoff.next_with_jitter(&mut self.rng)
+                    self.renewal.failed();
                 }
-            };
-            self.next_renewal = self.env.now() + delay;
+            }
         }
     }
 
@@ -157,14 +155,12 @@ impl Identity {
         }
     }
 
-    async fn renew_if_due(&mut self, connection: &Connection) -> Result<()> {
-        if !self
-            .stored
-            .admission
-            .as_ref()
-            .is_some_and(|own| own.is_due(&self.env))
+    /// Returns the times at which the certificate in use is fresh.
+    async fn renew_if_due(&mut self, connection: &Connection) -> Result<Range<WallTime>> {
+        if let Some(fresh) = self.stored.admission.as_ref().map(Admission::fresh)
+            && self.env.wall() < fresh.end
         {
-            return Ok(());
+            return Ok(fresh);
         }
         let made = AgentId::from_request(&self.stored.request).and_then(|id| id.request());
         let (request, key) = made.map_err(Error::membership)?;
@@ -172,16 +168,15 @@ impl Identity {
             process: self.process,
             request: request.clone(),
         };
-        let admission = connection.call(&renew).await?;
-        self.adopt(
-            Stored {
-                key,
-                request,
-                ..self.stored.clone()
-            },
-            admission,
-        )
-        .await
+        let admission: Admission = connection.call(&renew).await?;
+        let fresh = admission.fresh();
+        let stored = Stored {
+            key,
+            request,
+            ..self.stored.clone()
+        };
+        self.adopt(stored, admission).await?;
+        Ok(fresh)
     }
 
     /// Saves a key together with its certificate, and then shows them.

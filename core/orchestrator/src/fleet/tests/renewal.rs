@@ -52,7 +52,7 @@ fn replaced_key_is_refused_once_its_successor_was_shown_and_returns_only_with_a_
         site.copy("a", "older");
         let (mut older, former) = site.identity("older", "a").await;
 
-        site.clock.jump(31 * DAY_NANOS);
+        site.clock.jump(92 * DAY_NANOS);
         identity.maintain(&connection).await;
         heartbeat(&former, identity.process).await.unwrap();
         heartbeat(&connection, identity.process).await.unwrap();
@@ -79,7 +79,7 @@ fn agent_that_was_off_for_years_returns_to_a_store_that_never_saw_its_key() {
         heartbeat(&connection, identity.process).await.unwrap();
         server.back_up(&site.backups).await.unwrap();
         let first = site.stored("a/agent")["key"].take();
-        site.clock.jump(31 * DAY_NANOS);
+        site.clock.jump(92 * DAY_NANOS);
         identity.maintain(&connection).await;
         assert_ne!(site.stored("a/agent")["key"], first);
         drop(identity);
