@@ -279,6 +279,10 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
         Ok(states.collect())
     }
+
+    fn exit_message(&self, id: &str) -> Option<String> {
+        self.probes.as_ref()?.verdicts.cause_of_failure(id)
+    }
 }
 
 fn is_own(pod: &PodStatus) -> bool {

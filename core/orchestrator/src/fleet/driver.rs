@@ -34,4 +34,11 @@ pub trait Driver<W>: Send + Sync + 'static {
     /// Returns the state of each run by ID, from its start until it is stopped. That includes the
     /// runs of an earlier agent process that are still alive.
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError>;
+
+    /// Returns the reason why the run `id`, which is listed as exited, has ended. It becomes the
+    /// work's message. By default there is none.
+    fn exit_message(&self, id: &str) -> Option<String> {
+        let _ = id;
+        None
+    }
 }

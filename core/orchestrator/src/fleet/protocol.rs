@@ -96,6 +96,8 @@ pub(super) enum Request {
         sequence: u64,
         run: String,
         observation: Observation,
+        /// It is no part of the observation, so that a server of an earlier release ignores it.
+        exit_message: Option<String>,
     },
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, net::IpAddr};
 
 const MAX_ADDRESSES: usize = 16;
-const MAX_MESSAGE_BYTES: usize = 1024;
+pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// A work as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -97,11 +97,16 @@ impl Observation {
     pub(super) fn bounded(mut self) -> Self {
         match &mut self {
             Self::Listed(State::Running(addresses)) => addresses.truncate(MAX_ADDRESSES),
-            Self::StartFailed(text) => text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES)),
+            Self::StartFailed(text) => *text = bounded_message(text),
             _ => {}
         }
         self
     }
+}
+
+/// Returns as much of `text` as a work's message holds.
+pub(super) fn bounded_message(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
 }
 
 impl<W> Work<W> {
@@ -228,6 +233,13 @@ impl Status {
         }
     }
 
+    /// Keeps the message of a report if that has ended the run, whose status was `before`.
+    pub(super) fn explain_exit(&mut self, before: &Self, message: &str) {
+        if self.has_exited() && !before.has_exited() {
+            self.message = bounded_message(message);
+        }
+    }
+
     /// Stops waiting for an agent that was removed.
     pub(super) fn forget(&mut self, agent: &str) {
         self.strays.retain(|stray| stray.agent != agent);
@@ -286,8 +298,7 @@ impl<W: Spec> Workload for Entry<W> {
     }
 
     fn set_unschedulable(&mut self, reason: &str) {
-        reason[..reason.floor_char_boundary(MAX_MESSAGE_BYTES)]
-            .clone_into(&mut self.status.message);
+        self.status.message = bounded_message(reason);
     }
 }
 

@@ -49,7 +49,7 @@ pub struct Work<W> {
     pub agent: Option<String>,
     /// The last reported state of its run on that agent.
     pub state: State,
-    /// The reason why it does not run yet, or an empty string.
+    /// The reason why it does not run yet or why its driver has ended it, or an empty string.
     pub message: String,
     /// The number of runs that agents were allowed to start.
     pub runs: u64,

@@ -5,7 +5,7 @@ use crate::fleet::{
     driver::{Driver, DriverError},
     error::{Error, ErrorKind, Result},
     protocol::{Process, Request},
-    status::{Observation, Verdict},
+    status::{Observation, Verdict, bounded_message},
     work::{Spec, State},
 };
 use futures::{FutureExt, future::join_all};
@@ -30,8 +30,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// The time after which a run is reported although nothing about it has changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_STARTS_IN_FLIGHT: usize = 8;
-/// It keeps a report below the bound on a request.
-const MAX_FAILURE_CHARS: usize = 1024;
 
 pub(super) struct Runs<W> {
     env: Env,
@@ -169,7 +167,7 @@ impl<W: Spec> Runs<W> {
             Verdict::Keep => return Ok(Progress::Settled),
             Verdict::Start(spec) => {
                 if let Err(error) = self.start(id, &spec).await {
-                    let cause = error.cause().chars().take(MAX_FAILURE_CHARS).collect();
+                    let cause = error.cause();
                     self.report(id, Observation::StartFailed(cause)).await?;
                     return Err(error);
                 }
@@ -183,11 +181,16 @@ impl<W: Spec> Runs<W> {
     }
 
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<W>> {
+        let exit_message = match observation {
+            Observation::Listed(State::Exited(_)) => self.driver.exit_message(id),
+            _ => None,
+        };
         let report = Request::Report {
             process: self.process,
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
             run: id.to_owned(),
             observation: observation.bounded(),
+            exit_message: exit_message.as_deref().map(bounded_message),
         };
         self.connection.call(&report).await
     }

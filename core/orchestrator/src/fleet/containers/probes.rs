@@ -59,8 +59,8 @@ enum Health {
 impl Containers {
     /// Runs the [probes](ContainerSpec::probe) of work, on the agent's `machine`.
     ///
-    /// A container that fails its startup or liveness probe is stopped, and the cause is logged.
-    /// Its run exits with the container's code, or with 137 in place of 0.
+    /// A container that fails its startup or liveness probe is stopped. Its run exits with the
+    /// container's code, or with 137 in place of 0, and the work's message has the cause.
     ///
     /// That failure, and the success of a startup probe, are recorded in the machine's directory. A
     /// restarted agent resumes the probes once a server has sent it the spec.
@@ -213,17 +213,22 @@ impl ProbedRun {
     /// Runs the probes until one fails for good, and then stops the container.
     async fn supervise(self: Arc<Self>) {
         // An earlier agent process may have ended between the verdict and the stop.
-        if !self.verdicts.has(&self.id, Verdict::Failed) {
-            let Err((probe_type, outcome)) = self.probe_all().await else {
-                return;
-            };
-            tracing::warn!(run = self.id, %probe_type, ?outcome, "a run has failed its probe");
-        }
+        let cause = match self.verdicts.cause_of_failure(&self.id) {
+            Some(cause) => cause,
+            None => match self.probe_all().await {
+                Ok(()) => return,
+                Err((probe_type, Outcome::Failure(why))) if !why.trim().is_empty() => {
+                    format!("{probe_type} probe failed: {}", why.trim())
+                }
+                Err((probe_type, _)) => format!("{probe_type} probe failed"),
+            },
+        };
+        tracing::warn!(run = self.id, cause, "a run has failed its probe");
         self.set_health(Health::Stopping);
 
         let check = self.env.check("probe", &self.id, Impact::Advisory);
         loop {
-            let stop = self.stop_container();
+            let stop = self.stop_container(&cause);
             match self.env.timeout(STOP_CALL_TIMEOUT, stop).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => check.failed(error_chain(&error)),
@@ -238,7 +243,9 @@ impl ProbedRun {
             && !self.verdicts.has(&self.id, Verdict::Started)
         {
             self.probe(ProbeType::Startup).await?;
-            self.verdicts.record(&self.id, Verdict::Started).await;
+            self.verdicts
+                .record(&self.id, Verdict::Started, String::new())
+                .await;
         }
         if !self.plan.probes.contains_key(&ProbeType::Readiness) {
             self.set_health(Health::Ready);
@@ -292,13 +299,15 @@ impl ProbedRun {
         }
     }
 
-    async fn stop_container(&self) -> luthier_runtime::Result<()> {
+    async fn stop_container(&self, cause: &str) -> luthier_runtime::Result<()> {
         // A container that has exited by itself fails its probes too, and keeps its exit code.
         let pod = self.runtime.view(&self.id).await?;
         if !pod.containers.iter().any(|c| c.state.is_running()) {
             return Ok(());
         }
-        self.verdicts.record(&self.id, Verdict::Failed).await;
+        self.verdicts
+            .record(&self.id, Verdict::Failed, cause.to_owned())
+            .await;
         self.runtime.stop(&self.container, STOP_GRACE).await
     }
 

@@ -119,10 +119,13 @@ impl<W: Spec> Handler for Api<W> {
                     sequence,
                     run,
                     observation,
+                    exit_message,
                 },
             ) => loop {
                 let permit = self.agents.permit(agent, *process).await?;
-                if let Some(verdict) = self.report(&permit, *sequence, run, observation).await? {
+                let message = exit_message.as_deref().unwrap_or_default();
+                let report = self.report(&permit, *sequence, run, observation, message);
+                if let Some(verdict) = report.await? {
                     break json(verdict);
                 }
             },
@@ -201,6 +204,7 @@ impl<W: Spec> Api<W> {
         sequence: u64,
         id: &str,
         observation: &Observation,
+        exit_message: &str,
     ) -> Result<Option<Verdict<W>>> {
         // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
         let Some(id) = RunId::parse(id).filter(|id| check_name(id.name).is_ok()) else {
@@ -218,6 +222,7 @@ impl<W: Spec> Api<W> {
             sequence,
         };
         let verdict = entry.observe(permit.name, id.run, stamp, observation.clone().bounded());
+        entry.status.explain_exit(&before, exit_message);
         let is_stored = entry.status == before
             || (self.write(permit.txn(), id.name, kv.modified, &entry)).await?;
         Ok(is_stored.then_some(verdict))

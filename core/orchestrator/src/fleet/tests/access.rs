@@ -200,6 +200,7 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
                 sequence: 1_000,
                 run: format!("web-{}-1", web.uid),
                 observation: Observation::Listed(state),
+                exit_message: None,
             };
             let verdict: Verdict<Job> = b.call(&report).await.unwrap();
             assert!(matches!(verdict, Verdict::Stop));

@@ -104,6 +104,8 @@ async fn failed_startup_or_liveness_probe_ends_an_adopted_run_without_success() 
 
         let later = Containers::new(runtime).with_probes(&machine);
         assert_eq!(state(&later).await, State::Exited(137));
+        let cause = Driver::<Script>::exit_message(&later, "a").unwrap();
+        assert!(cause.contains("probe failed"), "{cause}");
         Driver::<Script>::stop(&later, "a").await.unwrap();
         assert_eq!(
             directory.path().join("probes").read_dir().unwrap().count(),
@@ -183,4 +185,73 @@ async fn restarted_agent_does_not_repeat_a_startup_probe_that_has_passed() {
         env.sleep(2 * MINUTE).await;
         assert!(driver.is_ready("a").await.unwrap());
     }
+}
+
+/// A [`Job`] as a later version of the program reads it, which has added a probe.
+#[derive(Clone, Serialize, Deserialize)]
+struct ProbedJob(Job);
+
+impl Spec for ProbedJob {
+    fn describe(&self, pod: PodInfo) -> PodInfo {
+        self.0.describe(pod)
+    }
+}
+
+impl ContainerSpec for ProbedJob {
+    fn container(&self) -> ContainerConfig {
+        script("sleep 9999", &[]).container()
+    }
+
+    fn probe(&self, probe_type: ProbeType) -> Option<Probe> {
+        let check = Check::command(["sh", "-c", "echo stuck; exit 1"]);
+        (probe_type == ProbeType::Liveness).then(|| Probe::new(check))
+    }
+}
+
+/// Starts the agent `a` with that version, and with the label that the place `upgraded` selects.
+fn start_upgraded_agent(world: &World) {
+    let machine = world.machines.boot("a");
+    let runtime = Simulated::new(machine.env().clone()).with_shell();
+    let driver = Containers::new(runtime).with_probes(&machine);
+    let agent = Agent::<ProbedJob>::new(&machine, "a", Resources::new(1_000, 0), driver)
+        .with_label("place", "upgraded");
+    let token = world.server.token(Role::Agent);
+    let run = async move { agent.run(FIRST, &token).await };
+    machine.env().spawn("agent", run).detach();
+}
+
+fn has_exited(work: &Work<Job>) -> bool {
+    matches!(work.state, State::Exited(_))
+}
+
+#[test]
+fn work_that_a_probe_has_ended_keeps_the_cause_as_its_message() {
+    simulate(async |world| {
+        start_upgraded_agent(&world);
+        world.run("web", &job("web")).await;
+        let ended = world.until("web", has_exited).await;
+        assert_eq!(ended.message, "Liveness probe failed: stuck");
+
+        world.sim.env.sleep(MINUTE).await;
+        assert_eq!(world.get("web").await.message, ended.message);
+    });
+}
+
+#[test]
+fn probed_work_that_selects_upgraded_agents_waits_visibly_for_one() {
+    simulate(async |world| {
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        let probed = Job {
+            place: Some("upgraded".into()),
+            ..job("web")
+        };
+        world.client.create("web", &probed).await.unwrap();
+        world.sim.env.sleep(MINUTE).await;
+        let waiting = world.get("web").await;
+        assert_eq!(waiting.agent, None);
+        assert_ne!(waiting.message, "");
+
+        start_upgraded_agent(&world);
+        assert_eq!(world.until("web", has_exited).await.runs, 1);
+    });
 }
