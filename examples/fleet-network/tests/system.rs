@@ -5,6 +5,9 @@
     reason = "tests of real processes"
 )]
 
+#[path = "system/ranges.rs"]
+mod ranges;
+
 use luthier_lab::{Daemon, Image, Network, Topology, output, require};
 use std::{
     fs,

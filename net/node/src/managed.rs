@@ -22,10 +22,10 @@ use backends::Backends;
 use luthier_core::{Runner, ShutdownReport};
 use luthier_env::{Cancel, CancelOnDrop, Check, Env, Impact, Task, error_chain};
 use luthier_macros::compiled_once;
-use luthier_net::{Error, NetworkPlugin, NodeRoute, Result, Wrapped};
+use luthier_net::{Error, ErrorKind, NetworkPlugin, NodeRoute, Result, Wrapped};
 use luthier_net_linux::HostFirewall;
 use routes::Routes;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,10 +66,13 @@ impl ManagedNetwork {
     ///
     /// # Errors
     /// Those of [`NodeNetwork::open`], and if the node's own ranges are unusable or taken.
+    /// [`ErrorKind::Taken`] if a range [of the cluster](NetworkOptions::with_cluster) has the node's
+    /// address. The machine's network is then unchanged.
     #[compiled_once(Self)]
     pub async fn start(env: &Env, options: NetworkOptions, topology: Topology) -> Result<Self> {
         let topology = Latest::new(topology);
         let (addresses, following) = Following::unless_given(&options)?;
+        check_outside_cluster(&options, &addresses.get())?;
         let attached = options.directory.join(ATTACHED_DIRECTORY);
         let mut options = options
             .with_addresses(addresses.clone())
@@ -158,7 +161,8 @@ impl ManagedNetwork {
         self.advertised.get()
     }
 
-    /// Replaces the node's ranges and peers. They are applied in the background.
+    /// Replaces the node's ranges and peers. They are applied in the background. A pod keeps an
+    /// address of a former range, which peers cannot reach, until it is attached again.
     pub fn set_topology(&self, topology: Topology) {
         self.topology.set(topology);
     }
@@ -212,6 +216,17 @@ impl ManagedNetwork {
         }
         Ok(())
     }
+}
+
+/// Refuses ranges whose routes would cut the machine off from its own network.
+fn check_outside_cluster(options: &NetworkOptions, addresses: &[IpAddr]) -> Result<()> {
+    for address in addresses {
+        if let Some(range) = options.cluster.iter().find(|r| r.contains(address)) {
+            let what = format!("{range} (by this machine's address {address})");
+            return Err(Error::new(ErrorKind::Taken(what), "set up", "pod network"));
+        }
+    }
+    Ok(())
 }
 
 async fn keep_open(env: Env, network: NodeNetwork, mut firewall: HostFirewall, stop: Cancel) {

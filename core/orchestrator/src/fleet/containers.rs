@@ -77,9 +77,9 @@ pub trait ContainerSpec: Send + Sync + 'static {
 pub struct Containers {
     runtime: Arc<dyn ContainerRuntime>,
     network: Option<Arc<dyn NetworkPlugin>>,
-    /// The source of the sandboxes' resolver settings.
+    /// The source of the sandboxes' resolver settings, and of the agent's range.
     #[cfg(feature = "network")]
-    names: Option<super::AgentNetwork>,
+    fleet_network: Option<super::AgentNetwork>,
     /// The addresses of the runs whose start this value has completed.
     started: Arc<Mutex<BTreeMap<String, Vec<IpAddr>>>>,
     collected: Arc<OnceCell<()>>,
@@ -105,7 +105,7 @@ impl Containers {
             runtime: Arc::new(runtime),
             network: None,
             #[cfg(feature = "network")]
-            names: None,
+            fleet_network: None,
             started: Arc::default(),
             collected: Arc::default(),
             credentials: None,
@@ -121,11 +121,12 @@ impl Containers {
         self
     }
 
-    /// Attaches sandboxes to the fleet's network, and gives its DNS to those that set none.
+    /// Attaches sandboxes to the fleet's network, and gives its DNS to those that set none. If the
+    /// agent's range changes, running containers get new addresses.
     #[cfg(feature = "network")]
     #[must_use]
     pub fn with_fleet_network(mut self, network: &super::AgentNetwork) -> Self {
-        self.names = Some(network.clone());
+        self.fleet_network = Some(network.clone());
         self.with_network(network.clone())
     }
 
@@ -214,6 +215,12 @@ impl Containers {
         }
         // An adopted container counts as starting, because repeating the start finds its addresses.
         let addresses = lock(&self.started).get(&pod.pod_uid).cloned();
+        #[cfg(feature = "network")]
+        if let Some(network) = &self.fleet_network
+            && addresses.iter().flatten().any(|ip| network.is_stale(*ip))
+        {
+            return State::Starting;
+        }
         addresses.map_or(State::Starting, State::Running)
     }
 }
@@ -226,10 +233,10 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         config.pod_uid = id.to_owned();
         config.namespace = OWNER.to_owned();
         #[cfg(feature = "network")]
-        if let Some(names) = &self.names
+        if let Some(network) = &self.fleet_network
             && config.dns.is_none()
         {
-            config.dns = Some(names.dns()?);
+            config.dns = Some(network.dns()?);
         }
 
         let mut container = spec.container();

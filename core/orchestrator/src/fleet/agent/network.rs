@@ -72,7 +72,8 @@ struct Deferred {
 #[derive(Debug)]
 struct Running {
     layout: Layout,
-    ranges: Vec<IpNet>,
+    /// The agent's own part of the layout's range.
+    ranges: Latest<Vec<IpNet>>,
     node: ManagedNetwork,
 }
 
@@ -114,6 +115,17 @@ impl AgentNetwork {
         })
     }
 
+    /// Returns whether `address` is in the fleet's network, but no longer in this agent's range.
+    ///
+    /// A driver lists a run with such an address as [starting](crate::fleet::State::Starting), and
+    /// attaches it again in its `start`, which gives it a new one.
+    pub fn is_stale(&self, address: IpAddr) -> bool {
+        self.running.get().is_some_and(|running| {
+            let is_own = running.ranges.get().iter().any(|r| r.contains(&address));
+            running.layout.range.contains(&address) && !is_own
+        })
+    }
+
     /// Removes the network of an agent that is not running from the machine.
     pub async fn purge(self, env: &Env) -> Result<()> {
         let Some(id) = saved::read_id(&self.directory)? else {
@@ -146,7 +158,7 @@ impl AgentNetwork {
             .running
             .get()
             .iter()
-            .flat_map(|running| &running.ranges)
+            .flat_map(|running| running.ranges.get())
         {
             let bits = (range.max_prefix_len() - range.prefix_len()).min(32);
             offer.work = offer.work.min((1 << bits) - RESERVED_ADDRESSES);
@@ -212,7 +224,7 @@ impl AgentNetwork {
         let node = node.map_err(|error| failed("start", error))?;
         Ok(self.running.get_or_init(|| Running {
             layout,
-            ranges: known.topology.own.pods.clone(),
+            ranges: Latest::new(known.topology.own.pods.clone()),
             node,
         }))
     }

@@ -133,7 +133,7 @@ impl Containers {
         Ok(plan)
     }
 
-    /// Starts the probes of a running container, unless they run already.
+    /// Starts the probes of a running container, unless they run already at its address.
     pub(super) async fn start_probes(
         &self,
         id: &str,
@@ -161,12 +161,13 @@ impl Containers {
             verdicts: probes.verdicts.clone(),
             health: Mutex::new(Health::Unready),
         });
-        lock(&probes.runs).entry(id.to_owned()).or_insert_with(|| {
-            let task = probes
-                .env
-                .spawn(format!("probes of {id}"), run.clone().supervise());
-            (run, OwnedTask(task))
-        });
+        let mut runs = lock(&probes.runs);
+        let known = runs.get(id).map(|(known, _)| known.plan.address);
+        if known != Some(run.plan.address) {
+            let name = format!("probes of {id}");
+            let task = probes.env.spawn(name, run.clone().supervise());
+            runs.insert(id.to_owned(), (run, OwnedTask(task)));
+        }
         Ok(())
     }
 

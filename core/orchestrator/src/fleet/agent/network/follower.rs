@@ -170,6 +170,7 @@ impl Follower<'_> {
         if !self.is_saved {
             if running.layout == known.layout {
                 running.node.set_topology(known.topology.clone());
+                running.ranges.set(known.topology.own.pods.clone());
             }
             result = known.write(env, &self.network.directory).await;
             self.is_saved = result.is_ok();
@@ -206,15 +207,11 @@ impl Follower<'_> {
 
 /// Fails unless new containers may join `running`, given that the servers describe `known`.
 fn check(running: &Running, known: &Saved) -> Result<()> {
-    let ranges = &known.topology.own.pods;
-    if running.layout == known.layout && running.ranges == *ranges {
+    if running.layout == known.layout {
         return advertisement(running).map(drop);
     }
-    // A restart attaches each container again.
-    let why = format!(
-        "the servers now give it {ranges:?} of {}; restart the agent",
-        known.layout
-    );
+    // The overlay and the address of DNS are chosen at the start.
+    let why = format!("the servers now have {}; restart the agent", known.layout);
     Err(Error::new(ErrorKind::Failed, "follow", "the network", why))
 }
 
