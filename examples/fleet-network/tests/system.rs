@@ -7,6 +7,8 @@
 
 #[path = "system/ranges.rs"]
 mod ranges;
+#[path = "system/service_address.rs"]
+mod service_address;
 
 use luthier_lab::{Daemon, Image, Network, Topology, output, require};
 use std::{

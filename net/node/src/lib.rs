@@ -21,8 +21,8 @@
 //! let own = NodeRoute::new("a", vec!["10.42.1.0/24".parse()?], vec![]);
 //! let network = ManagedNetwork::start(&env, options.clone(), Topology::new(own, vec![])).await?;
 //!
-//! // `web` resolves to 10.43.0.80, whose port 80 leads to port 8080 of a pod.
-//! let web = Backend::new(vec!["10.42.1.2".parse()?])
+//! // `web` resolves to 10.43.0.80, whose port 80 leads to port 8080 of either pod.
+//! let web = Backend::new(vec!["10.42.1.2".parse()?, "10.42.1.3".parse()?])
 //!     .with_service_port(Protocol::Tcp, "10.43.0.80:80".parse()?, 8080);
 //! network.replace_backends([("web".to_owned(), web)].into())?;
 //! network.plugin().status().await?; // ready to attach pods
@@ -39,6 +39,12 @@
 //! | [`OverlayKind::WireGuard`] | `wireguard` | encrypts the traffic between nodes |
 //! | [`rootless`] | `rootless` | joins the machine's network to that of a node without root |
 //! | [`address`] | | chooses the machine's address, and follows it |
+//!
+//! # Without root
+//! Enable the feature `rootless`. In `main`, before any thread starts, call `run_if_asked` and
+//! `Namespaces::enter` of luthier-rootless. The calls above then build the network in the node's own
+//! namespace, where pods have names and service addresses, but cannot reach the pods of peers. The
+//! repository's `examples/fleet-network/src/service_address.rs` runs both ways.
 //!
 //! # Restarts
 //! Stopping changes nothing on the machine, so the kernel goes on forwarding. A standby process
