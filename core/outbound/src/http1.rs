@@ -1,5 +1,6 @@
 //! HTTP/1.1 over a stream that the caller has opened.
 
+use crate::Stream;
 use http::{Request, Response};
 use hyper::{
     body::{Body, Incoming},
@@ -9,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use luthier_env::{Env, Task};
 use std::{
     io::{self, IoSlice},
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll, Waker},
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -80,16 +81,40 @@ impl Http1 {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
         B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
     {
-        let stream = RequestFirst {
-            stream,
-            held_reader: Some(Waker::noop().clone()),
-        };
-        let (sender, connection) = self.builder.handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = self.builder.handshake(RequestFirst::wrap(stream)).await?;
         let work = async move {
             // A failure reaches the caller through the response or its body.
             let _ = connection.with_upgrades().await;
         };
         Ok((sender, self.env.spawn("outgoing connection", work)))
+    }
+
+    /// Sends one request, and returns what `read` makes of the response. The connection runs in
+    /// the caller's task and ends with the call, unless `read` upgrades it.
+    ///
+    /// This is for peers that may know only Go's client: the names of headers are sent in title
+    /// case, and malformed headers of the response are skipped.
+    pub fn exchange<F: Future<Output: Send> + Send>(
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        request: Request<String>,
+        read: impl FnOnce(Response<Incoming>) -> F + Send,
+    ) -> impl Future<Output = hyper::Result<F::Output>> + Send {
+        let stream = RequestFirst::wrap(Stream::new(stream));
+        let mut builder = Builder::new();
+        builder
+            .title_case_headers(true)
+            .ignore_invalid_headers_in_responses(true);
+
+        async move {
+            let (mut sender, connection) = builder.handshake(stream).await?;
+            let response = sender.send_request(request);
+            let mut result = pin!(async { Ok(read(response.await?).await) });
+            luthier_env::select! {
+                _ = connection.with_upgrades() => {}
+                result = &mut result => return result,
+            }
+            result.await
+        }
     }
 }
 
@@ -102,6 +127,13 @@ struct RequestFirst<S> {
 }
 
 impl<S> RequestFirst<S> {
+    fn wrap(stream: S) -> TokioIo<Self> {
+        TokioIo::new(Self {
+            stream,
+            held_reader: Some(Waker::noop().clone()),
+        })
+    }
+
     fn release_reader(&mut self) {
         if let Some(reader) = self.held_reader.take() {
             reader.wake();

@@ -1,9 +1,12 @@
 //! Connections through one proxy, of the kinds that Go's `http.Transport` supports.
 
-use crate::{Error, Stream};
+use crate::{Error, Http1, Stream};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderMap, HeaderValue, Uri, header};
-use hyper_util::client::legacy::connect::{HttpConnector, proxy::SocksV5};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
+use hyper_util::{
+    client::legacy::connect::{HttpConnector, proxy::SocksV5},
+    rt::TokioIo,
+};
 use luthier_env::error_chain;
 use luthier_macros::compiled_once;
 use luthier_pki::{Trust, explain_tls_error};
@@ -11,14 +14,11 @@ use std::{
     fmt, io,
     sync::{Arc, OnceLock},
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{
     TlsConnector,
     rustls::{ClientConfig, pki_types::ServerName},
 };
 use tower::{BoxError, ServiceExt};
-
-const MAX_HEAD_BYTES: usize = 16 << 10;
 
 /// An HTTP, HTTPS or SOCKS 5 proxy. It displays as its URL without the credentials.
 ///
@@ -123,40 +123,25 @@ impl Proxy {
         };
         if self.forwards(url) {
             stream.is_forwarded = true;
-        } else {
-            self.tunnel(&mut stream, &target).await?;
+            return Ok(stream);
         }
-        Ok(stream)
+        self.tunnel(stream, &target).await
     }
 
     /// Sends `CONNECT`. hyper-util's tunnel would not report the status of a refusal.
-    async fn tunnel(&self, stream: &mut Stream, target: &str) -> Result<(), BoxError> {
-        let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
-        if let Some(credentials) = self.basic_credentials() {
-            request += &format!("Proxy-Authorization: {credentials}\r\n");
-        }
-        stream.write_all((request + "\r\n").as_bytes()).await?;
-        stream.flush().await?;
+    async fn tunnel(&self, stream: Stream, target: &str) -> Result<Stream, BoxError> {
+        let request = Request::connect(target).header(header::HOST, target);
+        let mut request = request.body(String::new())?;
+        self.authorize(request.headers_mut());
 
-        // Byte by byte, because what follows the head belongs to the server.
-        let mut head = Vec::new();
-        while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
-            if head.len() == MAX_HEAD_BYTES {
-                return Err("its response to CONNECT is too long".into());
-            }
-            let byte = stream.read_u8().await;
-            head.push(byte.map_err(|error| format!("no response to CONNECT: {error}"))?);
-        }
-        let head = String::from_utf8_lossy(&head);
-        let line = head
-            .lines()
-            .next()
-            .and_then(|line| line.strip_prefix("HTTP/1."));
-        let status = line.and_then(|line| line.split(' ').nth(1)?.parse().ok());
-        match status {
-            Some(http::StatusCode::OK) => Ok(()),
-            Some(status) => Err(format!("CONNECT {target} was refused with {status}").into()),
-            None => Err("its response to CONNECT is not HTTP".into()),
+        let exchange = Http1::exchange(stream, request, |response| async move {
+            (response.status(), hyper::upgrade::on(response).await)
+        });
+        match exchange.await {
+            Ok((StatusCode::OK, tunnel)) => Ok(Stream::new(TokioIo::new(tunnel?))),
+            Ok((status, _)) => Err(format!("CONNECT {target} was refused with {status}").into()),
+            Err(error) if error.is_parse() => Err("its response to CONNECT is not HTTP".into()),
+            Err(error) => Err(format!("no response to CONNECT: {}", error_chain(&error)).into()),
         }
     }
 
@@ -235,7 +220,10 @@ fn unescape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::net::TcpListener;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
 
     #[test]
     fn url_gets_its_defaults_and_never_shows_its_password() {

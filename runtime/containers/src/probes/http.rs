@@ -1,25 +1,23 @@
 //! HTTP requests of probes and hooks.
 //!
-//! The exchange is implemented here because a probe must accept servers that an HTTP library
-//! rejects, such as a shell loop that responds before it has read the request.
-//!
 //! Sources: `pkg/probe/http/http.go` and `pkg/probe/http/request.go`.
 
 use super::{
     CheckError, Duplex, Origin, check_error, tls,
     url::{Url, is_absolute},
 };
-use std::{
-    fmt::{self, Write},
-    time::Duration,
-};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use http_body_util::BodyExt;
+use hyper::{Request, body::Incoming, header::LOCATION};
+use luthier_env::error_chain;
+use luthier_outbound::Http1;
+use std::{collections::BTreeMap, fmt, time::Duration};
+use tokio::io::{self, AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader, DuplexStream};
 
 /// The maximum number of requests in one check, redirects included.
 const MAX_REQUESTS: usize = 10;
 const MAX_HEAD_BYTES: u64 = 64 << 10;
 /// The maximum number of body bytes that are read.
-const MAX_BODY_BYTES: u64 = 10 << 10;
+const MAX_BODY_BYTES: usize = 10 << 10;
 
 /// The first request of a check.
 #[derive(Clone, Debug)]
@@ -108,20 +106,20 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
                 Err(e) => return Err(check_error(tls::explain(&e))),
             };
         }
-        let request = request(&url, &headers, purpose);
-        let sent = stream.write_all(request.as_bytes()).await;
-        sent.and(stream.flush().await).map_err(check_error)?;
-        let (head, body) = receive(&mut BufReader::new(stream)).await?;
+        let request = request(&url, &headers, purpose)?;
+        let (head, body) = send(stream, request).await?.into_parts();
         let response = Response {
-            status: head.status,
+            status: head.status.as_u16(),
             body,
             fallback: fallback.clone(),
         };
 
-        let redirects = matches!(head.status, 301 | 302 | 303 | 307 | 308);
-        let Some(location) = head.location.filter(|l| redirects && !l.is_empty()) else {
+        let redirects = matches!(response.status, 301 | 302 | 303 | 307 | 308);
+        let location = head.headers.get(LOCATION);
+        let Some(location) = location.filter(|l| redirects && !l.is_empty()) else {
             return Ok(response);
         };
+        let location = String::from_utf8_lossy(location.as_bytes());
         let next = url.join(&location)?;
         if next.host != url.host {
             return Ok(response);
@@ -136,7 +134,7 @@ async fn follow<F: Future<Output = Result<Box<dyn Duplex>, CheckError>>>(
     )))
 }
 
-fn request(url: &Url, headers: &[Header], purpose: Purpose) -> String {
+fn request(url: &Url, headers: &[Header], purpose: Purpose) -> Result<Request<String>, CheckError> {
     let agent = match purpose {
         Purpose::Probe => "kube-probe/1.36",
         Purpose::Hook => "kube-lifecycle/1.36",
@@ -147,110 +145,118 @@ fn request(url: &Url, headers: &[Header], purpose: Purpose) -> String {
         ("User-Agent", agent),
         ("Accept", "*/*"),
     ];
-    let mut text = format!("GET {} HTTP/1.1\r\n", url.target);
-    let mut add = |name: &str, value: &str| {
-        let clean = |text: &str| text.replace(['\r', '\n'], " ");
-        let _ = write!(text, "{}: {}\r\n", clean(name), clean(value));
-    };
+    let mut request = Request::get(&url.target);
     // An empty value removes a default header, except the one that HTTP requires.
     for (name, value) in defaults {
         let mut given = headers.iter().filter(|h| h.name.eq_ignore_ascii_case(name));
         if !given.any(|h| name != "Host" || !h.value.is_empty()) {
-            add(name, value);
+            request = request.header(name, value);
         }
     }
     for Header { name, value } in headers {
         if !value.is_empty() || !defaults.iter().any(|(n, _)| n.eq_ignore_ascii_case(name)) {
-            add(name, value);
+            request = request.header(name, without_controls(value));
         }
     }
-    text + "Connection: close\r\n\r\n"
+    let request = request.header("Connection", "close");
+    request.body(String::new()).map_err(check_error)
 }
 
-#[derive(Debug, Default)]
-struct Head {
-    status: u16,
-    location: Option<String>,
-    length: Option<u64>,
-    chunked: bool,
+async fn send(
+    stream: Box<dyn Duplex>,
+    request: Request<String>,
+) -> Result<hyper::Response<Vec<u8>>, CheckError> {
+    let (reader, writer) = io::split(stream);
+    let (normalized, pipe) = io::duplex(MAX_BODY_BYTES);
+    // Boxed, so that a check that waits for its turn stays small.
+    let exchange = Box::pin(Http1::exchange(
+        io::join(normalized, writer),
+        request,
+        read_body,
+    ));
+    luthier_env::select! {
+        response = exchange => response.map_err(|e| check_error(error_chain(&e))),
+        Err(error) = normalize(BufReader::new(reader), pipe) => Err(error),
+    }
 }
 
-/// Reads the final response. A truncated body does not affect its status.
-async fn receive(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<(Head, Vec<u8>), CheckError> {
-    let mut limited = (&mut *stream).take(MAX_HEAD_BYTES);
+/// Reads the beginning of a body. A fault in it does not affect the status.
+async fn read_body(mut response: hyper::Response<Incoming>) -> hyper::Response<Vec<u8>> {
+    let mut body = Vec::new();
+    while body.len() < MAX_BODY_BYTES
+        && let Some(Ok(frame)) = response.body_mut().frame().await
+    {
+        body.extend_from_slice(&frame.into_data().unwrap_or_default());
+    }
+    body.truncate(MAX_BODY_BYTES);
+    response.map(|_| body)
+}
+
+/// Copies the final response with a well-formed head. Servers of probes are often shell loops,
+/// and hyper rejects their odd versions, extra blanks and heads that end with the connection.
+async fn normalize(
+    mut from: impl AsyncBufRead + Unpin,
+    mut to: DuplexStream,
+) -> Result<(), CheckError> {
+    let mut limited = (&mut from).take(MAX_HEAD_BYTES);
     let head = loop {
-        let head = read_head(&mut limited).await?;
-        if !matches!(head.status, 100 | 102..200) {
+        if let Some(head) = read_head(&mut limited).await? {
             break head;
         }
     };
-    let length = match head.status {
-        101 | 204 | 304 => 0,
-        _ => head.length.unwrap_or(u64::MAX),
+    // A failure only truncates the body.
+    let _ = io::copy_buf(&mut head.as_bytes().chain(from), &mut to).await;
+    Ok(())
+}
+
+/// Returns a head with only the headers that a check needs, or `None` for an interim response.
+async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<String>, CheckError> {
+    let line = read_line(stream).await?;
+    let status = line
+        .strip_prefix("HTTP/")
+        .and_then(|rest| rest.split_whitespace().nth(1));
+    let Some(Ok(status @ 100..1000)) = status.map(str::parse::<u16>) else {
+        return Err(check_error("the response is not HTTP"));
     };
-    let mut limited = stream.take(length.min(MAX_BODY_BYTES));
-    let mut body = Vec::new();
-    if head.chunked {
-        read_chunks(&mut limited, &mut body).await;
-    } else {
-        let _ = limited.read_to_end(&mut body).await;
+
+    let mut headers = BTreeMap::new();
+    while let line = read_line(stream).await?
+        && !line.is_empty()
+    {
+        let (name, value) = line.split_once(':').unwrap_or_default();
+        let name = name.to_ascii_lowercase();
+        let value = value.trim();
+        let value = match (&*name, value.parse::<u32>()) {
+            ("location", _) => without_controls(value),
+            ("content-length", Ok(bytes)) => bytes.to_string(),
+            ("transfer-encoding", _) if value.eq_ignore_ascii_case("chunked") => value.to_owned(),
+            _ => continue,
+        };
+        headers.insert(name.clone(), format!("{name}: {value}\r\n"));
     }
-    Ok((head, body))
+    let headers = String::from_iter(headers.into_values());
+    Ok(matches!(status, 101 | 200..).then(|| format!("HTTP/1.1 {status} \r\n{headers}\r\n")))
 }
 
-/// Appends the data of a chunked body, up to its last chunk or its first fault.
-async fn read_chunks(stream: &mut (impl AsyncBufRead + Unpin), body: &mut Vec<u8>) {
-    let mut line = String::new();
-    while let Ok(1..) = stream.read_line(&mut line).await {
-        // An empty line ends the data of the chunk before.
-        let size = line.split(';').next().unwrap_or_default().trim();
-        if !size.is_empty() {
-            let Ok(size @ 1..) = u64::from_str_radix(size, 16) else {
-                return;
-            };
-            if (&mut *stream).take(size).read_to_end(body).await.is_err() {
-                return;
-            }
-        }
-        line.clear();
-    }
+/// Returns a line without its outer blanks. It is empty at the end of the stream.
+async fn read_line(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<String, CheckError> {
+    let mut line = Vec::new();
+    stream
+        .read_until(b'\n', &mut line)
+        .await
+        .map_err(check_error)?;
+    Ok(String::from_utf8_lossy(&line).trim().to_owned())
 }
 
-async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, CheckError> {
-    let mut head = Head::default();
-    loop {
-        let mut line = Vec::new();
-        stream
-            .read_until(b'\n', &mut line)
-            .await
-            .map_err(check_error)?;
-        let line = String::from_utf8_lossy(&line);
-        let line = line.trim();
-        if head.status == 0 {
-            let code = line.strip_prefix("HTTP/").and_then(|rest| {
-                let code = rest.split_whitespace().nth(1)?.parse().ok();
-                code.filter(|code| (100..1000).contains(code))
-            });
-            head.status = code.ok_or_else(|| check_error("the response is not HTTP"))?;
-        } else if line.is_empty() {
-            return Ok(head);
-        } else if let Some((name, value)) = line.split_once(':') {
-            let value = value.trim();
-            match name.to_ascii_lowercase().as_str() {
-                "location" => head.location = Some(value.to_owned()),
-                "content-length" => head.length = value.parse().ok(),
-                "transfer-encoding" => head.chunked = value.eq_ignore_ascii_case("chunked"),
-                _ => {}
-            }
-        }
-    }
+fn without_controls(value: &str) -> String {
+    value.replace(|c: char| c.is_ascii_control() && c != '\t', " ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::sync::Mutex;
-    use tokio::io::DuplexStream;
+    use tokio::io::AsyncWriteExt;
 
     /// Runs a check against servers that send these responses and keep their connections open.
     /// Returns its result and the requests.
@@ -334,8 +340,41 @@ mod tests {
             (&long, &long[2..2 + (10 << 10)]),
         ] {
             let response = format!("HTTP/1.1 302 Found\r\n{rest}");
-            let (_, body) = receive(&mut response.as_bytes()).await.unwrap();
-            assert_eq!(body, expected.as_bytes());
+            assert_eq!(
+                receive(&response).await.unwrap().body(),
+                expected.as_bytes()
+            );
+        }
+    }
+
+    /// Returns the response of a server that sends `text` and closes its side.
+    async fn receive(text: &str) -> Result<hyper::Response<Vec<u8>>, CheckError> {
+        let (near, mut far) = io::duplex(64 << 10);
+        far.write_all(text.as_bytes()).await.unwrap();
+        far.shutdown().await.unwrap();
+        send(Box::new(near), Request::default()).await
+    }
+
+    #[tokio::test]
+    async fn malformed_head_is_accepted_if_it_has_a_status() {
+        for text in [
+            "HTTP/1.1 200 OK\n",
+            "HTTP/2.0   200\n\n",
+            "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nok",
+            "HTTP/1.1 200 OK\r\nno colon\r\nA : b\r\n folded\r\nContent-Length: x\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 9\r\n\r\nok",
+            &format!("HTTP/1.1 200 OK\r\n{}\r\n", "Set-Cookie: a\r\n".repeat(500)),
+        ] {
+            assert_eq!(receive(text).await.unwrap().status(), 200, "{text}");
+        }
+        for text in [
+            "",
+            "ok\n",
+            "HTTP/1.1 20 OK\n\n",
+            "HTTP/1.1 100 Continue\n\n",
+        ] {
+            let error = receive(text).await.unwrap_err();
+            assert_eq!(error, check_error("the response is not HTTP"), "{text}");
         }
     }
 

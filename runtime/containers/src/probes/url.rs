@@ -18,7 +18,7 @@ impl Url {
         let path = path.split('#').next().unwrap_or_default();
         let mut target = String::from(if path.starts_with('/') { "" } else { "/" });
         for byte in path.bytes() {
-            if byte.is_ascii_graphic() {
+            if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
                 target.push(char::from(byte));
             } else {
                 let _ = write!(target, "%{byte:02X}");
@@ -152,11 +152,12 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn no_location_panics_or_breaks_the_request_line(location: String) {
-            if let Ok(url) = base().join(&location) {
-                prop_assert!(url.target.bytes().all(|byte| byte.is_ascii_graphic()));
+            #[test]
+            fn no_location_panics_or_breaks_the_request_line(location: String) {
+                if let Ok(url) = base().join(&location) {
+                    prop_assert!(url.target.parse::<hyper::Uri>().is_ok());
+    prop_assert!(url.target.bytes().all(|byte| byte.is_ascii_graphic()));
+                }
             }
         }
-    }
 }
