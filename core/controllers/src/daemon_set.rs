@@ -28,7 +28,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::{HashMap, lock};
+use luthier_env::{Backoff, HashMap, lock};
 use luthier_kube::{
     KubeSources, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, VersionedField, key_of,
     owned_by,
@@ -43,6 +43,10 @@ use std::{
 
 /// The maximum delay before a pod that keeps failing is replaced.
 const MAX_BACKOFF_SECONDS: i64 = 900;
+const DELAYS: Backoff = Backoff::new(
+    Duration::from_secs(1),
+    Duration::from_secs(MAX_BACKOFF_SECONDS as u64),
+);
 
 /// The controller that creates, updates and deletes the pods of DaemonSets.
 #[derive(Debug)]
@@ -171,7 +175,7 @@ impl DaemonSetController {
         if *until > at {
             return Err(*until);
         }
-        let wait = (1i64 << (*count).min(10)).min(MAX_BACKOFF_SECONDS);
+        let wait = DELAYS.nth(*count).as_secs() as i64;
         (*count, *until) = (count.saturating_add(1), add_seconds(at, wait));
         Ok(())
     }

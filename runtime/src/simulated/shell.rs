@@ -12,6 +12,7 @@ pub(super) use streams::{Sink, Stdin};
 
 use super::{Program, process::Process};
 use futures::{FutureExt, future::BoxFuture};
+use luthier_env::Backoff;
 use parse::{Command, Link, ParseError, Redirect, Script, Step, parse};
 use std::{collections::BTreeMap, mem::replace, path::PathBuf, sync::Arc, time::Duration};
 
@@ -68,7 +69,7 @@ pub(super) struct Shell {
     tested: bool,
     depth: usize,
     busy_commands: u32,
-    pause: Duration,
+    pauses: Backoff,
 }
 
 /// The state that a subshell cannot change for its parent.
@@ -127,7 +128,7 @@ impl Shell {
             tested: false,
             depth: 0,
             busy_commands: 0,
-            pause: MIN_PAUSE,
+            pauses: Backoff::new(MIN_PAUSE, MAX_PAUSE),
         }
     }
 
@@ -336,8 +337,8 @@ impl Shell {
     async fn pace(&mut self) {
         self.busy_commands += 1;
         if self.busy_commands >= MAX_BUSY_COMMANDS {
-            self.process.env.sleep(self.pause).await;
-            (self.busy_commands, self.pause) = (0, MAX_PAUSE.min(self.pause * 2));
+            self.process.env.sleep(self.pauses.next_delay()).await;
+            self.busy_commands = 0;
         }
     }
 

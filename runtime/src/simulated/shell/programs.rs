@@ -170,7 +170,8 @@ impl Shell {
     async fn sleep(&mut self, time: Duration) -> i32 {
         self.process.env.sleep(time).await;
         if time >= MIN_PAUSE {
-            (self.busy_commands, self.pause) = (0, MIN_PAUSE);
+            self.busy_commands = 0;
+            self.pauses.reset();
         }
         0
     }
