@@ -17,6 +17,7 @@ pub struct Error {
     kind: ErrorKind,
     subject: String,
     message: String,
+    pub(crate) is_limit: bool,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -40,6 +41,7 @@ impl Error {
             kind,
             subject: subject.to_owned(),
             message: message.into(),
+            is_limit: false,
             source: None,
         }
     }
@@ -54,6 +56,12 @@ impl Error {
     /// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Returns whether the input is a quantity that only a limit of this crate rejects.
+    #[doc(hidden)]
+    pub fn is_limit(&self) -> bool {
+        self.is_limit
     }
 
     /// Returns the operation that failed, which is always `parse`.

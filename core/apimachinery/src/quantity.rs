@@ -63,8 +63,7 @@ const BINARY: [(&str, u32); 6] = [
 ///
 /// If the text is not a quantity, or its exponent exceeds 1000.
 pub fn canonicalize(text: &str) -> Result<Cow<'_, str>, Error> {
-    let parsed = read(text).map_err(|message| Error::new(ErrorKind::Quantity, text, message));
-    let (quantity, is_canonical) = parsed?;
+    let (quantity, is_canonical) = read(text)?;
     Ok(if is_canonical {
         Cow::Borrowed(text)
     } else {
@@ -90,7 +89,8 @@ pub fn rounded(text: &str) -> Option<String> {
 }
 
 /// Parses a quantity, and returns whether its text can be kept unchanged.
-fn read(text: &str) -> Result<(Quantity, bool), String> {
+fn read(text: &str) -> Result<(Quantity, bool), Error> {
+    let invalid = |message: &str| Error::new(ErrorKind::Quantity, text, message);
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let end = unsigned
         .find(|c: char| c != '.' && !c.is_ascii_digit())
@@ -99,18 +99,16 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
     let letters = suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c));
     let exponent = letters.strip_prefix(['+', '-']).unwrap_or(letters);
     if text.is_empty() || number.is_empty() || !exponent.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(FORMAT.to_owned());
+        return Err(invalid(FORMAT));
     }
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if fraction.contains('.') || whole.is_empty() && fraction.is_empty() {
-        return Err(if whole.is_empty() && fraction.is_empty() {
-            FORMAT
-        } else {
-            NUMERIC
-        }
-        .to_owned());
+    if whole.is_empty() && fraction.is_empty() {
+        return Err(invalid(FORMAT));
     }
-    let (scale, binary, style) = interpret(suffix).ok_or_else(|| SUFFIX.to_owned())?;
+    if fraction.contains('.') {
+        return Err(invalid(NUMERIC));
+    }
+    let (scale, binary, style) = interpret(suffix).ok_or_else(|| invalid(SUFFIX))?;
     let whole = whole.trim_start_matches('0');
     let whole = if whole.is_empty() { "0" } else { whole };
     let digits = format!("{whole}{fraction}");
@@ -118,13 +116,15 @@ fn read(text: &str) -> Result<(Quantity, bool), String> {
         .get(..30)
         .unwrap_or(&digits)
         .parse()
-        .map_err(|_| NUMERIC.to_owned())?;
+        .map_err(|_| invalid(NUMERIC))?;
     let lost = digits.len().saturating_sub(30) as i64;
     let scale = i64::from(scale) - fraction.len() as i64 + lost;
     if scale > MAX_EXPONENT {
-        return Err(format!(
+        let mut error = invalid(&format!(
             "quantity's exponent is too large, limit is {MAX_EXPONENT}"
         ));
+        error.is_limit = true;
+        return Err(error);
     }
     let mut quantity = Quantity {
         value,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::kinds::Kind;
 use crate::limits::{self, MAX_PROBLEMS};
-use crate::schema;
+use crate::schema::{self, DecodeError, MessageStyle};
 use crate::status::{FieldError, Result, Status};
 use crate::tree::{Kind as Form, Pass, Tree, Value};
 use crate::wire;
@@ -185,7 +185,8 @@ pub fn read(
         )));
     }
     keep_reset(kind, &mut tree);
-    complete_with(kind, &mut tree, validation, warn, twice).map_err(|why| {
+    complete_with(kind, &mut tree, validation, warn, twice).map_err(|error| {
+        let why = error.message;
         let (name, version) = (&kind.kind, &kind.version);
         Status::bad_request(format!(
             "{name} in version \"{version}\" cannot be handled as a {name}: {why}"
@@ -217,7 +218,7 @@ pub fn complete(
     validation: Validation,
     warn: &mut dyn FnMut(String),
 ) -> std::result::Result<(), String> {
-    complete_with(kind, tree, validation, warn, Vec::new())
+    complete_with(kind, tree, validation, warn, Vec::new()).map_err(|error| error.message)
 }
 
 /// Rejects an object of another kind or version than that of the path.
@@ -257,7 +258,7 @@ pub fn complete_changed(
 ) -> std::result::Result<(), String> {
     kind.schema
         .skip_unchanged(Pass::Decode, kind.root, old, tree);
-    complete_with(kind, tree, validation, warn, Vec::new())
+    complete_with(kind, tree, validation, warn, Vec::new()).map_err(|error| error.message)
 }
 
 /// Runs [`complete`] with problems that were found earlier.
@@ -267,13 +268,16 @@ pub(crate) fn complete_with(
     validation: Validation,
     warn: &mut dyn FnMut(String),
     mut problems: Vec<String>,
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), DecodeError> {
     let found = if kind.custom {
         let numbers = tree.normalise_numbers();
         numbers.map_err(|number| limits::out_of_range(&number))?;
-        crate::prune::decode(kind, tree)?
+        crate::prune::run(kind, tree, false)?
     } else {
-        schema::decode(&kind.schema, kind.root, tree)?
+        let at = tree.root();
+        let unknown =
+            schema::unknown_fields(MessageStyle::Json, &kind.schema, kind.root, tree, at)?;
+        schema::problems(tree, &unknown)
     };
     problems.extend(found);
     validation.judge(problems, warn)?;

@@ -5,10 +5,12 @@
 use crate::{
     kinds::{Definition, Kind},
     limits::{MAX_OBJECT_BYTES, MAX_PATH_BYTES, MAX_PROBLEMS, abridged},
-    schema::{Schema, Shape, TypeId, decode_at, drop_mistyped},
-    status::{BadValue, FieldError},
+    schema::{DecodeError, MessageStyle, Schema, Shape, TypeId, drop_mistyped, unknown_fields},
+    status::{BadValue, FieldError, go_quote},
     tree::{Kind as Form, NodeId, Tree},
 };
+
+type Result<T, E = DecodeError> = std::result::Result<T, E>;
 
 /// Prunes unknown fields and nulls that are not allowed. Returns the problems that strict
 /// validation rejects, such as `unknown field "spec.x"`.
@@ -17,7 +19,7 @@ use crate::{
 /// Kubernetes' message for a value of the wrong type in `metadata`, or in `apiVersion`, `kind` or
 /// `metadata` of an embedded resource. The types of all other values are left to validation.
 pub fn decode(kind: &Kind, tree: &mut Tree) -> Result<Vec<String>, String> {
-    run(kind, tree, false)
+    run(kind, tree, false).map_err(|error| error.message)
 }
 
 /// Prunes an object that was stored under another version or schema. It must stay readable, so the
@@ -27,7 +29,7 @@ pub fn coerce(kind: &Kind, tree: &mut Tree) {
     let _ = run(kind, tree, true);
 }
 
-fn run(kind: &Kind, tree: &mut Tree, is_lenient: bool) -> Result<Vec<String>, String> {
+pub(crate) fn run(kind: &Kind, tree: &mut Tree, is_lenient: bool) -> Result<Vec<String>> {
     let Some(definition) = &kind.definition else {
         return Ok(Vec::new());
     };
@@ -78,7 +80,7 @@ enum Step {
 
 impl Prune<'_> {
     /// Prunes a value. It has no type if it is inside a value of the wrong type.
-    fn value(&mut self, tree: &mut Tree, at: NodeId, of: Option<TypeId>) -> Result<(), String> {
+    fn value(&mut self, tree: &mut Tree, at: NodeId, of: Option<TypeId>) -> Result<()> {
         let shape = of.map(|of| self.schema.shape(of));
         let form = tree.kind(at);
         if matches!(
@@ -125,7 +127,7 @@ impl Prune<'_> {
     }
 
     /// Prunes a field of a struct, and returns whether it stays.
-    fn field(&mut self, tree: &mut Tree, at: NodeId, parent: TypeId) -> Result<bool, String> {
+    fn field(&mut self, tree: &mut Tree, at: NodeId, parent: TypeId) -> Result<bool> {
         let Some(field) = self
             .schema
             .field_hashed(parent, tree.key_hash(at), tree.key(at))
@@ -151,18 +153,12 @@ impl Prune<'_> {
             Form::String => Ok(true),
             _ if !is_type_field() => self.value(tree, at, Some(field.of)).map(|()| true),
             _ if self.is_lenient => Ok(false),
-            _ => Err(self.invalid(tree, at, "must be a string")),
+            _ => Err(self.invalid(tree, at, "must be a string").into()),
         }
     }
 
     /// Prunes a member of a map or list. Returns false for a null that is not allowed there.
-    fn member(
-        &mut self,
-        tree: &mut Tree,
-        at: NodeId,
-        parent: TypeId,
-        of: TypeId,
-    ) -> Result<bool, String> {
+    fn member(&mut self, tree: &mut Tree, at: NodeId, parent: TypeId, of: TypeId) -> Result<bool> {
         if tree.is_null(at) {
             match self.definition.nulls.get(&parent) {
                 Some(None) => return Ok(false),
@@ -177,32 +173,34 @@ impl Prune<'_> {
     }
 
     /// Decodes `metadata` as ObjectMeta, and returns whether it stays.
-    fn metadata(&mut self, tree: &mut Tree, at: NodeId) -> Result<bool, String> {
+    fn metadata(&mut self, tree: &mut Tree, at: NodeId) -> Result<bool> {
         let part = if self.path.len() == 1 {
             Part::Metadata
         } else {
             Part::EmbeddedMetadata
         };
-        match decode_at(self.schema, self.definition.metadata, tree, at) {
-            Ok(problems) => {
-                let quoted = problems
-                    .iter()
-                    .filter_map(|problem| problem.strip_prefix("unknown field \""));
-                for field in quoted.filter_map(|field| field.strip_suffix('"')) {
-                    self.report(tree, part, &format!(".{field}"));
+        let of = self.definition.metadata;
+        match unknown_fields(MessageStyle::Json, self.schema, of, tree, at) {
+            Ok(unknown) => {
+                for (_, path) in unknown {
+                    let quoted = go_quote(&format!(".{path}"));
+                    self.report(tree, part, &quoted[1..quoted.len() - 1]);
                 }
                 Ok(true)
             }
             Err(_) if self.is_lenient => {
                 let mut alone = Tree::object();
                 alone.replace_with(alone.root(), tree, at);
-                if let Some(rest) = drop_mistyped(self.schema, self.definition.metadata, &alone) {
+                if let Some(rest) = drop_mistyped(self.schema, of, &alone) {
                     tree.replace_with(at, &rest, rest.root());
                 }
                 Ok(tree.kind(at) == Form::Object)
             }
             Err(why) if part == Part::Metadata => Err(why),
-            Err(why) => Err(self.invalid(tree, at, &why)),
+            Err(why) => Err(DecodeError {
+                message: self.invalid(tree, at, &why.message),
+                ..why
+            }),
         }
     }
 

@@ -26,7 +26,7 @@ mod unchanged;
 pub use arena::Builder;
 #[doc(hidden)]
 pub use binary::{decode_base64, normal_base64};
-pub(crate) use decode::{MessageStyle, decode_in};
+pub(crate) use decode::{DecodeError, MessageStyle, decode_in, problems, unknown_fields};
 pub use decode::{decode, decode_at};
 #[doc(hidden)]
 pub use decode::{drop_mistyped, word, zero};

@@ -13,13 +13,10 @@ use luthier_object::{
     managed_fields::{self, Manager},
     patch::Patch,
     schema::{Schema, Shape, TypeId},
-    status::{FieldError, Result, Status},
+    status::{FieldError, FieldErrorKind::TypeInvalid, Result, Status},
     tree::{NodeId, Tree},
 };
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The end of the message for a `null` that a schema forbids.
-const FORBIDDEN_NULL: &str = r#": "null""#;
 
 /// Numbers by the path of their field. A path has no indexes, because admission may move list items.
 type Numbers = BTreeMap<Vec<String>, BTreeSet<i64>>;
@@ -44,9 +41,8 @@ impl Fault {
         rejection: &Status,
     ) -> Option<(Tree, Self)> {
         let cause = rejection.details.as_ref()?.causes.first()?;
-        if rejection.code != 422
-            || !call.request.is_apply()
-            || !cause.message.ends_with(FORBIDDEN_NULL)
+        // Before admission, an apply has no other cause of this type.
+        if rejection.code != 422 || !call.request.is_apply() || cause.reason != TypeInvalid.reason()
         {
             return None;
         }
@@ -107,7 +103,7 @@ impl Fault {
             Self::Null => {
                 let strategy = call.resource.strategy(call.subresource())?;
                 let errors = strategy.validate(&call.review_of(call.name(), old), new);
-                let is_null = |error: &FieldError| error.body().ends_with(FORBIDDEN_NULL);
+                let is_null = |e: &FieldError| e.kind() == TypeInvalid && e.has_value("null");
                 if errors.iter().any(is_null) {
                     return Err(Status::invalid(
                         &call.kind.group,

@@ -12,10 +12,10 @@ use super::scope::{Scope, strip};
 use super::update::zero;
 use super::versions::{Convert, Transition, reconcile};
 use super::{Set, TypedValue, last_applied, nulls, owned::owned};
-use crate::body::{Validation, complete_changed};
+use crate::body::{Validation, complete_with};
 use crate::kinds::Kind;
 use crate::status::{Result, Status};
-use crate::tree::{Kind as Form, Tree};
+use crate::tree::{Kind as Form, Pass, Tree};
 use crate::{limits, schema, wire};
 
 /// Parses a request body for the object named `called`, and passes it to [`apply`].
@@ -110,14 +110,18 @@ pub fn apply_across(
     if kind.custom {
         nulls::check(kind, &manager.subresource, called, &new)?;
     }
-    complete_changed(kind, old, &mut new, Validation::Ignore, &mut |_| {}).map_err(|why| {
-        // Kubernetes returns 500 for a value of a wrong type, and has no limits here.
-        if why.contains(", limit") {
-            Status::bad_request(why)
-        } else {
-            Status::new(500, "", why)
-        }
-    })?;
+    kind.schema
+        .skip_unchanged(Pass::Decode, kind.root, old, &mut new);
+    complete_with(kind, &mut new, Validation::Ignore, &mut |_| {}, Vec::new()).map_err(
+        |error| {
+            // Kubernetes returns 500 for a value of a wrong type, and has no limits here.
+            if error.is_limit {
+                Status::bad_request(error.message)
+            } else {
+                Status::new(500, "", error.message)
+            }
+        },
+    )?;
     Ok(new)
 }
 

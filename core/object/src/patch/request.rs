@@ -129,7 +129,7 @@ pub fn patched(
     if !kind.custom {
         keeps_kind(kind, &new).map_err(shown)?;
     }
-    complete_with(kind, &mut new, validation, warn, twice).map_err(shown)?;
+    complete_with(kind, &mut new, validation, warn, twice).map_err(|e| shown(e.message))?;
     Ok(new)
 }
 

@@ -6,6 +6,7 @@
 //! types. [`decode`] does the same in one walk over the tree.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use luthier_apimachinery::Error;
 
 use super::{Field, Schema, Shape, TypeId, normal_base64, quantity, time};
 use crate::limit_values::{self, MAX_PATH_BYTES, MAX_PROBLEMS, MAX_VALUES};
@@ -32,29 +33,57 @@ pub fn decode_at(
     tree: &mut Tree,
     at: NodeId,
 ) -> Result<Vec<String>, String> {
-    let mut walk = Walk::new(schema, MessageStyle::Json, tree);
-    walk.value(tree, at, of, None)?;
-    if !tree.duplicates().is_empty() {
-        // Go does not look into a field that it does not know.
-        let unknown = Vec::from_iter(
-            walk.problems
-                .iter()
-                .map(|(_, problem)| problem.trim_end_matches('"').to_owned()),
-        );
-        for (offset, path) in tree.duplicate_offsets().iter().zip(tree.duplicates()) {
-            let (path, as_unknown) = (go_quote(path), unknown_field(path));
-            let mut below = unknown
-                .iter()
-                .filter_map(|unknown| as_unknown.strip_prefix(unknown));
-            if !below.any(|rest| rest.starts_with(['"', '.', '['])) {
-                walk.problems
-                    .push((*offset, format!("duplicate field {path}")));
-            }
+    let unknown = unknown_fields(MessageStyle::Json, schema, of, tree, at);
+    Ok(problems(tree, &unknown.map_err(|e| e.message)?))
+}
+
+/// A value that cannot be decoded.
+#[derive(Debug, PartialEq)]
+pub(crate) struct DecodeError {
+    pub(crate) message: String,
+    /// Whether it only exceeds a limit that Kubernetes does not have.
+    pub(crate) is_limit: bool,
+}
+
+impl From<String> for DecodeError {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            is_limit: false,
         }
-        // Go's decoder reports both kinds in the order of the text.
-        walk.problems.sort_by_key(|(offset, _)| *offset);
     }
-    Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
+}
+
+/// Decodes a part of an object. Returns the offset in the text and the path of each unknown field.
+pub(crate) fn unknown_fields(
+    words: MessageStyle,
+    schema: &Schema,
+    of: TypeId,
+    tree: &mut Tree,
+    at: NodeId,
+) -> Result<Vec<(u32, String)>, DecodeError> {
+    let mut walk = Walk::new(schema, words, tree);
+    let result = walk.value(tree, at, of, None);
+    let is_limit = walk.is_over_limit;
+    result.map_err(|message| DecodeError { message, is_limit })?;
+    Ok(walk.problems)
+}
+
+/// Describes the `unknown` fields of `tree`, and its duplicate ones.
+pub(crate) fn problems(tree: &Tree, unknown: &[(u32, String)]) -> Vec<String> {
+    let mut problems = Vec::from_iter(unknown.iter().map(|(at, path)| (*at, unknown_field(path))));
+    for (offset, path) in tree.duplicate_offsets().iter().zip(tree.duplicates()) {
+        // Go does not look into a field that it does not know.
+        let mut below = unknown.iter().filter_map(|(_, it)| path.strip_prefix(it));
+        if !below.any(|rest| rest.is_empty() || rest.starts_with(['.', '['])) {
+            problems.push((*offset, format!("duplicate field {}", go_quote(path))));
+        }
+    }
+    if !tree.duplicates().is_empty() {
+        // Go's decoder reports both kinds in the order of the text.
+        problems.sort_by_key(|(offset, _)| *offset);
+    }
+    problems.into_iter().map(|(_, text)| text).collect()
 }
 
 /// Runs [`decode`] with the error messages of the chosen Kubernetes decoder.
@@ -64,10 +93,8 @@ pub(crate) fn decode_in(
     root: TypeId,
     tree: &mut Tree,
 ) -> Result<Vec<String>, String> {
-    let mut walk = Walk::new(schema, words, tree);
-    let at = tree.root();
-    walk.value(tree, at, root, None)?;
-    Ok(walk.problems.into_iter().map(|(_, text)| text).collect())
+    let unknown = unknown_fields(words, schema, root, tree, tree.root()).map_err(|e| e.message)?;
+    Ok(unknown.iter().map(|(_, it)| unknown_field(it)).collect())
 }
 
 /// Returns the decoded object without the fields that have a wrong type; `None` if there are none.
@@ -118,7 +145,7 @@ fn zero_field(schema: &Schema, tree: &mut Tree, parent: NodeId, field: &Field) {
 struct Walk<'a> {
     schema: &'a Schema,
     words: MessageStyle,
-    /// Each with the offset of its key in the text.
+    /// The paths of unknown fields, each with the offset of its key in the text.
     problems: Vec<(u32, String)>,
     path: Vec<Step<'a>>,
     /// A reused buffer for the fields to remove.
@@ -127,6 +154,8 @@ struct Walk<'a> {
     max_nodes: usize,
     /// If set, fields of a wrong type are removed and counted instead of being an error.
     dropped: Option<usize>,
+    /// Whether the walk has ended at a limit. See [`DecodeError::is_limit`].
+    is_over_limit: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -147,6 +176,7 @@ impl<'a> Walk<'a> {
             unknown: Vec::new(),
             max_nodes: tree.node_count() + MAX_VALUES,
             dropped: None,
+            is_over_limit: false,
         }
     }
 
@@ -184,6 +214,7 @@ impl<'a> Walk<'a> {
         field: Option<&'a Field>,
     ) -> Result<(), String> {
         if tree.node_count() > self.max_nodes {
+            self.is_over_limit = true;
             return Err(format!(
                 "too many JSON values with the required fields, limit is {MAX_VALUES}"
             ));
@@ -232,7 +263,9 @@ impl<'a> Walk<'a> {
                 None => Err(self.mismatch(&number(tree, at), of)),
             },
             (Shape::Quantity { thousandths }, Form::String | Form::Number) => {
-                if let Some(normal) = normal_quantity(tree, at, *thousandths)? {
+                let normal = normal_quantity(tree, at, *thousandths)
+                    .inspect_err(|error| self.is_over_limit = error.is_limit());
+                if let Some(normal) = normal.map_err(|error| error.to_string())? {
                     tree.replace(at, &*normal);
                 }
                 Ok(())
@@ -250,7 +283,9 @@ impl<'a> Walk<'a> {
             )),
             (shape @ (Shape::Time | Shape::MicroTime), Form::String) => {
                 let text = tree.str(at).unwrap_or_default();
-                if let Some(normal) = time::normal(&text, *shape == Shape::MicroTime)? {
+                let normal = time::decode(&text, *shape == Shape::MicroTime)
+                    .inspect_err(|error| self.is_over_limit = error.is_limit);
+                if let Some(normal) = normal.map_err(|error| error.message)? {
                     tree.replace(at, &*normal);
                 }
                 Ok(())
@@ -321,7 +356,7 @@ impl<'a> Walk<'a> {
 
     /// Bounds the maps that later stages compare key by key. A map at the top, such as the `data`
     /// of a ConfigMap, is not one of them.
-    fn check_entries(&self, tree: &Tree, map: NodeId, value: TypeId) -> Result<(), String> {
+    fn check_entries(&mut self, tree: &Tree, map: NodeId, value: TypeId) -> Result<(), String> {
         let limit = match self.schema.shape(value) {
             Shape::Quantity { .. } => limit_values::MAX_RESOURCES,
             Shape::String if self.path.len() > 1 => limit_values::MAX_MAP_ENTRIES,
@@ -332,6 +367,7 @@ impl<'a> Walk<'a> {
             return Ok(());
         }
         let path = self.path_text(tree);
+        self.is_over_limit = true;
         Err(format!("{path} has {count} entries, limit is {limit}"))
     }
 
@@ -381,8 +417,8 @@ impl<'a> Walk<'a> {
             let Some(field) = schema.field_at(of, tree, child) else {
                 if self.problems.len() < MAX_PROBLEMS {
                     self.path.push(Step::Key(child));
-                    let problem = unknown_field(&self.path_text(tree));
-                    self.problems.push((tree.key_place(child).0, problem));
+                    let path = self.path_text(tree);
+                    self.problems.push((tree.key_place(child).0, path));
                     self.path.pop();
                 }
                 self.unknown.push(child);
@@ -501,7 +537,7 @@ impl<'a> Walk<'a> {
 }
 
 /// Returns the normal form of a quantity; `None` if it is written so already.
-fn normal_quantity(tree: &Tree, at: NodeId, thousandths: bool) -> Result<Option<String>, String> {
+fn normal_quantity(tree: &Tree, at: NodeId, thousandths: bool) -> Result<Option<String>, Error> {
     let text = tree
         .str(at)
         .or_else(|| tree.number(at).map(Into::into))
@@ -512,7 +548,7 @@ fn normal_quantity(tree: &Tree, at: NodeId, thousandths: bool) -> Result<Option<
     if is_short && matches!(suffix, "" | "m" | "Mi" | "Gi") && tree.kind(at) == Form::String {
         return Ok(None);
     }
-    let normal = quantity::canonicalize(text.trim()).map_err(|e| e.to_string())?;
+    let normal = quantity::canonicalize(text.trim())?;
     if thousandths && let Some(rounded) = quantity::rounded(text.trim()) {
         return Ok(Some(rounded));
     }

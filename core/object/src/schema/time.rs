@@ -4,6 +4,7 @@
 //! `k8s.io/apimachinery/pkg/apis/meta/v1/micro_time.go` and
 //! `k8s.io/apimachinery/pkg/apis/meta/v1/duration.go`.
 
+use super::DecodeError;
 use jiff::{SignedDuration, Timestamp, civil::Date};
 
 /// The elements of an RFC 3339 time, as Go names them in errors.
@@ -24,6 +25,11 @@ const LAYOUT: [(&str, usize); 11] = [
 /// Returns the time in UTC with whole seconds or six digits; `None` if it is written so already.
 #[doc(hidden)]
 pub fn normal(text: &str, micro: bool) -> Result<Option<String>, String> {
+    decode(text, micro).map_err(|error| error.message)
+}
+
+/// Runs [`normal`], and keeps the category of its error.
+pub(super) fn decode(text: &str, micro: bool) -> Result<Option<String>, DecodeError> {
     if is_plainly_normal(text.as_bytes(), micro) {
         return Ok(None);
     }
@@ -48,16 +54,14 @@ fn is_plainly_normal(text: &[u8], micro: bool) -> bool {
     Date::new(year, pair(5), pair(8)).is_ok() && pair(11) < 24 && pair(14) < 60 && pair(17) < 60
 }
 
-fn parse_normal(text: &str, micro: bool) -> Result<Option<String>, String> {
+fn parse_normal(text: &str, micro: bool) -> Result<Option<String>, DecodeError> {
     let name = if micro {
         "2006-01-02T15:04:05.000000Z07:00"
     } else {
         "2006-01-02T15:04:05Z07:00"
     };
     let fail = |rest: &str, part: &str| {
-        Err(format!(
-            "parsing time {text:?} as {name:?}: cannot parse {rest:?} as {part:?}"
-        ))
+        Err(format!("parsing time {text:?} as {name:?}: cannot parse {rest:?} as {part:?}").into())
     };
     let mut rest = text;
     for (part, len) in LAYOUT {
@@ -93,16 +97,17 @@ fn parse_normal(text: &str, micro: bool) -> Result<Option<String>, String> {
     if zone != "Z" && !offset {
         return fail(zone, "Z07:00");
     }
-    let out_of_range = || {
-        format!(
+    let out_of_range = || DecodeError {
+        is_limit: true,
+        message: format!(
             "parsing time {text:?}: out of range, limits are the year 0 and 9999-12-30T22:00:00Z"
-        )
+        ),
     };
     let normal = match text.parse::<Timestamp>() {
         Ok(time) if micro => format!("{time:.6}"),
         Ok(time) => write(time),
         Err(_) if text.starts_with("9999-12-3") => return Err(out_of_range()),
-        Err(_) => return Err(format!("parsing time {text:?}: day out of range")),
+        Err(_) => return Err(format!("parsing time {text:?}: day out of range").into()),
     };
     if normal.starts_with('-') {
         Err(out_of_range())

@@ -212,6 +212,12 @@ impl FieldError {
         self.kind
     }
 
+    /// Returns whether the error shows `value` as the bad value.
+    #[doc(hidden)]
+    pub fn has_value(&self, value: impl Into<BadValue>) -> bool {
+        self.value == Some(value.into().0)
+    }
+
     /// Returns the message without the field's name.
     pub fn body(&self) -> String {
         let mut out = self.kind.texts().1.to_owned();

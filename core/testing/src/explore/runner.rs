@@ -71,6 +71,7 @@ pub(super) struct Record {
     pub(super) failed_requests: Vec<String>,
     /// The last lines that the processes logged.
     pub(super) log: Vec<String>,
+    has_failed_main: bool,
     pub(super) transcript: Transcript,
     /// The user of each process.
     pub(super) users: BTreeMap<String, String>,
@@ -235,7 +236,7 @@ fn failed(failure: &Failure, record: &Record) -> Symptom {
     let signature = match failure.kind() {
         // A panic starts with its place, where the digits matter.
         FailureKind::Panic => cause.to_owned(),
-        FailureKind::ProcessEnded if cause.contains("exit status") => {
+        FailureKind::ProcessEnded if record.has_failed_main => {
             format!("{cause}\n{}", reason_for_exit(&record.log))
         }
         _ => without_digits(cause),
@@ -363,6 +364,7 @@ impl Probe {
             hits,
             failed_requests,
             log: self.log.map_or(vec![], |log| log.last(REPORTED_LOG_LINES)),
+            has_failed_main: state.has_failed_main,
             transcript,
             users,
             resources: self.resources,

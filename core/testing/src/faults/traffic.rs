@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) trace: Option<Trace>,
     /// The first failure outside the scenario, such as the unexpected end of a process.
     failure: Option<(FailureKind, String)>,
+    /// Whether that is the exit status of a process with its own `main`, whose log has the cause.
+    pub(crate) has_failed_main: bool,
 }
 
 /// The combined effect of all rules on one request.
@@ -163,7 +165,10 @@ impl Traffic {
     }
 
     /// Records that a process has ended unexpectedly.
-    pub(crate) fn report_exit(&self, message: String) {
+    pub(crate) fn report_exit(&self, message: String, is_failed_main: bool) {
+        if self.lock().failure.is_none() {
+            self.lock().has_failed_main = is_failed_main;
+        }
         self.report(FailureKind::ProcessEnded, message);
     }
 

@@ -175,6 +175,7 @@ impl Instance {
         let program = async { (supervisor.program)(self.clone(), client).await };
         let result = AssertUnwindSafe(program).catch_unwind().await;
         let (name, on_exit) = (&supervisor.name, lock(&supervisor.ledger).on_exit);
+        let is_failed_main = matches!(result, Ok(Some(_))) && lock(&supervisor.ledger).has_own_main;
         let report = match (result, on_exit) {
             (Ok(_), OnExit::Restart) => return self.crash(),
             (Ok(None), OnExit::Allow) => None,
@@ -191,7 +192,7 @@ impl Instance {
             && !supervisor.shared.stopped.is_cancelled()
             && let Some(report) = report
         {
-            supervisor.traffic.report_exit(report);
+            supervisor.traffic.report_exit(report, is_failed_main);
         }
     }
 

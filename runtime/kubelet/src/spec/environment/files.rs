@@ -14,7 +14,6 @@ use std::{
 const MAX_TOTAL_BYTES: u64 = 8 << 20;
 /// The longest line that Kubernetes reads.
 const MAX_LINE_BYTES: usize = (64 << 10) - 1;
-const UNCLOSED: &str = "has a quote that is never closed";
 const BLANKS: [char; 2] = [' ', '\t'];
 
 /// The values that one container needs, by volume and path.
@@ -36,6 +35,8 @@ enum Fault {
     Unreadable(#[from] io::Error),
     #[error("line {line} {problem}")]
     Syntax { line: usize, problem: &'static str },
+    #[error("line {0} has a quote that is never closed")]
+    Unclosed(usize),
     #[error("the container's env files exceed {} MiB", MAX_TOTAL_BYTES >> 20)]
     TooLarge,
 }
@@ -121,7 +122,7 @@ impl EnvFile {
         // The keys before the limit still count, but not a line that it cuts.
         let end = bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
         match self.parse(&String::from_utf8_lossy(&bytes[..end])) {
-            Err(fault @ Fault::Syntax { problem, .. }) if problem != UNCLOSED => Err(fault),
+            Err(fault @ Fault::Syntax { .. }) => Err(fault),
             _ => Err(Fault::TooLarge),
         }
     }
@@ -182,7 +183,7 @@ fn quoted_value<'a>(
 
         value.push_str(rest);
         value.push('\n');
-        (number, rest) = lines.next().ok_or_else(|| syntax(first, UNCLOSED))??;
+        (number, rest) = lines.next().ok_or(Fault::Unclosed(first))??;
     }
 }
 
