@@ -27,6 +27,7 @@ macro_rules! ensure {
 mod faulty;
 mod isolation;
 mod logs;
+mod machine;
 mod resources;
 mod shell;
 #[cfg(feature = "simulated")]
@@ -42,14 +43,16 @@ pub use shell::ShellFixture;
 pub use simulated::SimulatedFixture;
 pub use test_cases::{strict_test_cases, test_cases};
 
-use crate::{ContainerConfig, ContainerId, ContainerRuntime, Error, SandboxConfig, SandboxId};
+use crate::{
+    ContainerConfig, ContainerId, ContainerRuntime, Error, PullRequest, SandboxConfig, SandboxId,
+};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{
     Env,
     contract::{Report, Status},
 };
-use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt::Debug, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// A runtime under test, and a factory for containers with known behaviour.
 #[async_trait]
@@ -87,6 +90,24 @@ pub trait Fixture: Debug + Send + Sync {
 
     /// Returns the directory for logs, if the runtime writes them.
     fn logs(&self) -> Option<PathBuf> {
+        None
+    }
+
+    /// Like [`reopen`](Self::reopen), but ends all sandboxes and containers in between, without a
+    /// record of their exits. Returns `None`, and does nothing, if that is not supported.
+    async fn reboot(&self) -> Option<Arc<dyn ContainerRuntime>> {
+        None
+    }
+
+    /// Returns a request with credentials, for an absent image whose registry requires them.
+    fn private_image(&self) -> Option<PullRequest> {
+        None
+    }
+
+    /// For a runtime that publishes ports, returns a container that listens on TCP port 8080 once
+    /// it has [begun](Self::begun), and an address of the node with a free port.
+    fn server(&self, name: &str) -> Option<(ContainerConfig, SocketAddr)> {
+        let _ = name;
         None
     }
 }
@@ -132,8 +153,8 @@ impl Script {
 pub struct TestCase {
     /// The requirement that the test checks.
     pub name: &'static str,
-    /// The part of the contract: `core`, `exec`, `streams`, `logs`, `restart`, `images` or
-    /// `isolation`.
+    /// The part of the contract: `core`, `exec`, `streams`, `logs`, `restart`, `images`,
+    /// `isolation` or `machine`.
     pub level: &'static str,
     /// The injected fault that makes this test fail.
     #[doc(alias = "fault")]

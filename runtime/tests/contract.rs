@@ -22,7 +22,11 @@ async fn simulated_runtime_passes_the_contract() {
     for case in strict_test_cases() {
         let result = case.check(Arc::new(SimulatedFixture::new(1))).await;
         print_result("simulated", &case, &result);
-        assert_eq!(result, TestResult::Passed, "{}", case.name);
+        let expected = match case.level {
+            "machine" => TestResult::NotClaimed,
+            _ => TestResult::Passed,
+        };
+        assert_eq!(result, expected, "{}", case.name);
     }
 }
 
@@ -30,7 +34,7 @@ async fn simulated_runtime_passes_the_contract() {
 async fn contract_tests_detect_faults_in_the_simulated_runtime() {
     for case in strict_test_cases() {
         // A log in memory has no descriptor that could stay on the old file
-        if case.lie != Fault::OldLog {
+        if case.lie != Fault::OldLog && case.level != "machine" {
             assert_fault_is_detected(&case, Arc::new(SimulatedFixture::new(1))).await;
         }
     }

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
 use luthier_env::{Env, WallTime, lock};
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
@@ -72,6 +73,14 @@ pub enum Fault {
     NewestFirst,
     NoEnvironment,
     NoImageName,
+    UnknownReason,
+    NoHostname,
+    NoCpuUsage,
+    NoDns,
+    NoPorts,
+    HidesOom,
+    HidesLoss,
+    NoCredentials,
 }
 
 /// Wraps a fixture so that its runtime has one fault. Intended for this crate's own tests.
@@ -142,6 +151,19 @@ impl Fixture for FaultyFixture {
         }
         Some(Arc::new(FaultyRuntime::new(next, self.fault)))
     }
+    async fn reboot(&self) -> Option<Arc<dyn ContainerRuntime>> {
+        *lock(&self.runtime) = None;
+        let next = self.fixture.reboot().await;
+        let inner = next.clone().unwrap_or_else(|| self.fixture.runtime());
+        *lock(&self.runtime) = Some(Arc::new(FaultyRuntime::new(inner, self.fault)));
+        next.map(|_| self.runtime())
+    }
+    fn private_image(&self) -> Option<PullRequest> {
+        self.fixture.private_image()
+    }
+    fn server(&self, name: &str) -> Option<(ContainerConfig, SocketAddr)> {
+        self.fixture.server(name)
+    }
     fn container(&self, name: &str, script: Script) -> ContainerConfig {
         self.fixture.container(name, script)
     }
@@ -171,19 +193,17 @@ impl ContainerRuntime for FaultyRuntime {
     }
     async fn create_sandbox(&self, config: &SandboxConfig) -> Result<Sandbox> {
         let mut config = config.clone();
-        if self.has_fault(Fault::SandboxTwice) {
-            config.attempt += self.calls.fetch_add(1, Relaxed);
+        match self.fault {
+            Fault::SandboxTwice => config.attempt += self.calls.fetch_add(1, Relaxed),
+            Fault::IgnoresPodLimits => config.resources = Resources::default(),
+            Fault::AnyHandler => config.runtime_handler.clear(),
+            Fault::NoNamespace => config.namespace.clear(),
+            Fault::IgnoresHostNetwork => config.host_network = false,
+            Fault::NoHostname => config.hostname.clear(),
+            Fault::NoDns => config.dns = None,
+            Fault::NoPorts => config.port_mappings.clear(),
+            _ => {}
         }
-        if self.has_fault(Fault::IgnoresPodLimits) {
-            config.resources = Resources::default();
-        }
-        if self.has_fault(Fault::AnyHandler) {
-            config.runtime_handler.clear();
-        }
-        if self.has_fault(Fault::NoNamespace) {
-            config.namespace.clear();
-        }
-        config.host_network &= !self.has_fault(Fault::IgnoresHostNetwork);
         self.inner.create_sandbox(&config).await
     }
     async fn stop_sandbox(&self, id: &SandboxId) -> Result<()> {
@@ -297,6 +317,12 @@ impl ContainerRuntime for FaultyRuntime {
                 State::Exited(exit) if self.has_fault(Fault::NoFinishTime) => {
                     exit.finished = exit.started.unwrap_or_default();
                 }
+                State::Exited(exit) if self.has_fault(Fault::UnknownReason) => {
+                    exit.reason = "ContainerStatusUnknown".into();
+                }
+                State::Exited(exit) if matches!(self.fault, Fault::HidesOom | Fault::HidesLoss) => {
+                    exit.reason = "Error".into();
+                }
                 State::Running { started } if self.has_fault(Fault::StartsAgain) => {
                     *started = WallTime(started.0 + u64::from(self.calls.load(Relaxed)));
                 }
@@ -350,14 +376,20 @@ impl ContainerRuntime for FaultyRuntime {
         }
     }
     async fn stats(&self, pod_uid: Option<&str>) -> Result<Vec<PodStats>> {
-        if self.has_fault(Fault::NoStats) {
-            Ok(Vec::new())
-        } else {
-            self.inner.stats(pod_uid).await
+        let mut pods = self.inner.stats(pod_uid).await?;
+        let samples = pods.iter_mut().flat_map(|pod| &mut pod.containers);
+        match self.fault {
+            Fault::NoCpuUsage => samples.for_each(|sample| sample.cpu_usage = 0),
+            Fault::NoStats => return Ok(Vec::new()),
+            _ => {}
         }
+        Ok(pods)
     }
     fn images(&self) -> Option<&dyn ImageService> {
-        if matches!(self.fault, Fault::AnyImage | Fault::MountsNothing) {
+        if matches!(
+            self.fault,
+            Fault::AnyImage | Fault::MountsNothing | Fault::NoCredentials
+        ) {
             Some(self)
         } else {
             self.inner.images()
@@ -369,7 +401,12 @@ impl ContainerRuntime for FaultyRuntime {
 #[async_trait]
 impl ImageService for FaultyRuntime {
     async fn pull(&self, request: &PullRequest) -> Result<String> {
-        Ok(request.image.clone())
+        match self.inner.images() {
+            Some(images) if self.has_fault(Fault::NoCredentials) => {
+                images.pull(&PullRequest::new(&request.image)).await
+            }
+            _ => Ok(request.image.clone()),
+        }
     }
     async fn status(&self, image: &str) -> Result<Option<crate::Image>> {
         Ok(Some(crate::Image::new(image)))

@@ -1,12 +1,13 @@
 //! The contract fixture for runtimes that run real processes.
 
 use super::{Fixture, Script};
-use crate::{ContainerConfig, ContainerRuntime, Result};
+use crate::{ContainerConfig, ContainerRuntime, PullRequest, Result};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use luthier_env::{Env, lock};
 use std::{
     fmt::Debug,
+    net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
@@ -22,6 +23,9 @@ pub struct ShellFixture {
     logs: PathBuf,
     open: Open,
     current: Mutex<Option<Runtime>>,
+    end_all: Option<Box<dyn Fn() + Send + Sync>>,
+    private_image: Option<PullRequest>,
+    server: Option<(String, SocketAddr)>,
 }
 
 impl ShellFixture {
@@ -43,7 +47,32 @@ impl ShellFixture {
             logs: logs.into(),
             open: Box::new(open),
             current,
+            end_all: None,
+            private_image: None,
+            server: None,
         })
+    }
+
+    /// Supports [`Fixture::reboot`], which calls `end_all` while the runtime is closed.
+    #[must_use]
+    pub fn with_reboot(mut self, end_all: impl Fn() + Send + Sync + 'static) -> Self {
+        self.end_all = Some(Box::new(end_all));
+        self
+    }
+
+    /// Sets the [`Fixture::private_image`].
+    #[must_use]
+    pub fn with_private_image(mut self, request: PullRequest) -> Self {
+        self.private_image = Some(request);
+        self
+    }
+
+    /// Supports [`Fixture::server`]. `command` returns once it listens in the background, as
+    /// busybox's `httpd -p 8080` does.
+    #[must_use]
+    pub fn with_server(mut self, command: impl Into<String>, address: SocketAddr) -> Self {
+        self.server = Some((command.into(), address));
+        self
     }
 }
 
@@ -75,6 +104,23 @@ impl Fixture for ShellFixture {
         let mut current = lock(&self.current);
         *current = Some(new.clone());
         Some(new)
+    }
+
+    async fn reboot(&self) -> Option<Runtime> {
+        let end_all = self.end_all.as_ref()?;
+        *lock(&self.current) = None;
+        end_all();
+        self.reopen().await
+    }
+
+    fn private_image(&self) -> Option<PullRequest> {
+        self.private_image.clone()
+    }
+
+    fn server(&self, name: &str) -> Option<(ContainerConfig, SocketAddr)> {
+        let (command, address) = self.server.as_ref()?;
+        let script = format!("{command}; {}", Script::Serve.shell());
+        Some((self.shell(name, &script)?, *address))
     }
 
     fn container(&self, name: &str, script: Script) -> ContainerConfig {

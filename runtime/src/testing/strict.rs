@@ -1,11 +1,12 @@
 //! The tests that the strict level adds. Each names a caller that relies on it.
 
 use super::{
-    CaseResult, EarlyExit, Fixture, Script, running, sandbox, sandbox_config, test_cases::ended,
+    CaseResult, EarlyExit, Fixture, Script, machine::has_own_root, running, sandbox,
+    sandbox_config, test_cases::ended,
 };
 use crate::{
-    ContainerConfig, ContainerId, ContainerStatus, NetworkOwner, PullRequest, SandboxId,
-    SandboxNetwork, State,
+    ContainerConfig, ContainerId, ContainerStats, ContainerStatus, Exit, NetworkOwner, PullRequest,
+    SandboxConfig, SandboxId, SandboxNetwork, State,
 };
 use futures::future::try_join3;
 use luthier_env::WallTime;
@@ -14,6 +15,10 @@ use std::{collections::BTreeMap, time::Duration};
 /// The error that a reported time may have, so that whole seconds are precise enough.
 const TIME_TOLERANCE: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(60);
+/// The CPU time that a busy container must get within `MAX_SAMPLES`.
+const MIN_CPU_TIME: Duration = Duration::from_millis(50);
+const MAX_SAMPLES: u32 = 160;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 macro_rules! ensure_eq {
     ($found:expr, $expected:expr) => {{
@@ -289,11 +294,9 @@ pub(super) async fn arguments(f: &dyn Fixture) -> CaseResult {
         config.args = config.command.split_off(1);
     }
 
-    let sandbox = sandbox(f, "p").await?;
-    let id = start(f, &sandbox, &config).await?;
-    let exit = ended(f, "p", &id).await?;
+    let exit = run_to_exit(f, &sandbox_config(f, "p", 0), &config).await?;
     ensure_eq!(exit.code, 42);
-    Ok(f.runtime().remove_sandbox(&sandbox).await?)
+    Ok(())
 }
 
 /// Both agents create a container from the ID that they resolved. The kubelet keeps the images that
@@ -323,7 +326,80 @@ pub(super) async fn image(f: &dyn Fixture) -> CaseResult {
     Ok(runtime.remove_sandbox(&sandbox).await?)
 }
 
-async fn start(
+/// A fleet runs a job again if the reason of its exit is `ContainerStatusUnknown`.
+pub(super) async fn failure(f: &dyn Fixture) -> CaseResult {
+    for (uid, script) in [("a", Script::Exit(3)), ("b", Script::Stubborn)] {
+        let (sandbox, id) = running(f, uid, script).await?;
+        if script == Script::Stubborn {
+            f.runtime().stop(&id, Duration::ZERO).await?;
+        }
+        let exit = ended(f, uid, &id).await?;
+        ensure!(exit.reason == "Error" && !exit.oom, "{script:?}: {exit:?}");
+        f.runtime().remove_sandbox(&sandbox).await?;
+    }
+    Ok(())
+}
+
+/// The pods of a StatefulSet learn their identity from the hostname.
+pub(super) async fn hostname(f: &dyn Fixture) -> CaseResult {
+    let script = if has_own_root(f) {
+        "grep -qx web-0 /proc/sys/kernel/hostname"
+    } else {
+        r#"test "$HOSTNAME" = web-0"#
+    };
+    let container = f.shell("main", script).ok_or(EarlyExit::NotClaimed)?;
+    let config = sandbox_config(f, "p", 0).with_hostname("web-0");
+    let exit = run_to_exit(f, &config, &container).await?;
+    ensure!(exit.code == 0, "`{script}` ended with {}", exit.code);
+    Ok(())
+}
+
+/// The kubelet derives the rate that autoscalers read from the difference of two samples.
+pub(super) async fn cpu_usage(f: &dyn Fixture) -> CaseResult {
+    let busy = f
+        .shell("main", "while :; do :; done")
+        .ok_or(EarlyExit::NotClaimed)?;
+    let sandbox = sandbox(f, "p").await?;
+    start(f, &sandbox, &busy).await?;
+
+    let first = next_sample(f).await?;
+    for _ in 0..MAX_SAMPLES {
+        let last = next_sample(f).await?;
+        ensure!(last.cpu_usage >= first.cpu_usage, "the CPU time has fallen");
+        let used = Duration::from_nanos(last.cpu_usage - first.cpu_usage);
+        let passed = Duration::from_nanos(last.at.0.saturating_sub(first.at.0));
+        ensure!(
+            used <= passed + TIME_TOLERANCE,
+            "one thread used {used:?} in {passed:?}"
+        );
+        if used >= MIN_CPU_TIME {
+            return Ok(f.runtime().remove_sandbox(&sandbox).await?);
+        }
+    }
+    Err(missing("the CPU time of a busy container"))
+}
+
+async fn next_sample(f: &dyn Fixture) -> Result<ContainerStats, EarlyExit> {
+    f.env().sleep(SAMPLE_INTERVAL).await;
+    let pod = f.runtime().stats(Some("p")).await?.pop();
+    let sample = pod.and_then(|mut pod| pod.containers.pop());
+    sample.ok_or_else(|| missing("the container's sample"))
+}
+
+/// Runs a container in a new sandbox, and removes both.
+pub(super) async fn run_to_exit(
+    f: &dyn Fixture,
+    config: &SandboxConfig,
+    container: &ContainerConfig,
+) -> Result<Exit, EarlyExit> {
+    let sandbox = f.runtime().create_sandbox(config).await?.id;
+    let id = start(f, &sandbox, container).await?;
+    let exit = ended(f, &config.pod_uid, &id).await?;
+    f.runtime().remove_sandbox(&sandbox).await?;
+    Ok(exit)
+}
+
+pub(super) async fn start(
     f: &dyn Fixture,
     sandbox: &SandboxId,
     config: &ContainerConfig,

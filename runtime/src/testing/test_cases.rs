@@ -1,8 +1,8 @@
 //! The list of contract tests, and the tests of the lifecycle, exec and streams.
 
 use super::{
-    CaseResult, EarlyExit, Fault, Fixture, Script, TestCase, isolation, logs, resources, running,
-    sandbox, strict,
+    CaseResult, EarlyExit, Fault, Fixture, Script, TestCase, isolation, logs, machine, resources,
+    running, sandbox, strict,
 };
 use crate::{
     ContainerId, ContainerRuntime, ContainerRuntimeExt, ErrorKind, Exit, Hint, PullRequest,
@@ -102,6 +102,14 @@ const STRICT: &[TestCase] = test_cases! {
     "core" "stats name their pod, container and time" NoStats strict::stats;
     "exec" "a container gets its arguments and environment" NoEnvironment strict::arguments;
     "images" "a present image runs by its ID and keeps its name" NoImageName strict::image;
+    "core" "a failure or a kill has the reason Error" UnknownReason strict::failure;
+    "exec" "a container has its sandbox's hostname" NoHostname strict::hostname;
+    "exec" "CPU usage is a total in nanoseconds" NoCpuUsage strict::cpu_usage;
+    "machine" "a container has its sandbox's DNS settings" NoDns machine::dns;
+    "machine" "a sandbox's ports are published" NoPorts machine::ports;
+    "machine" "an OOM kill is reported" HidesOom machine::oom;
+    "machine" "a container that a reboot ended is absent or unknown" HidesLoss machine::loss;
+    "machine" "a private image needs its credentials" NoCredentials machine::credentials;
 };
 
 pub(super) async fn ended(f: &dyn Fixture, uid: &str, id: &ContainerId) -> Result<Exit, EarlyExit> {

@@ -52,7 +52,8 @@ pub(crate) async fn assert_process_runtime_passes() {
         let node = TestNode::new();
         let result = case.check(shell_fixture(&node).await).await;
         print_result("process", &case, &result);
-        if result != TestResult::Passed {
+        let is_skipped = case.level == "machine" && result == TestResult::NotClaimed;
+        if result != TestResult::Passed && !is_skipped {
             failed.push((case.name, result));
         }
     }

@@ -27,7 +27,8 @@ async fn process_runtime_keeps_the_contract_as_root() {
 async fn every_clause_of_the_contract_about_real_programs_catches_its_liar() {
     luthier_lab::require::root();
     for case in strict_test_cases() {
-        if !matches!(case.level, "core" | "exec") {
+        // The runtimes for images have the liars of the level `machine`.
+        if !matches!(case.level, "core" | "exec" | "machine") {
             let node = TestNode::new();
             assert_fault_is_detected(&case, shell_fixture(&node).await).await;
         }

@@ -16,7 +16,7 @@ fn failure(result: Result<String>) -> ImageFailure {
 }
 
 /// Serves the registry's images again as `private.test`, behind a password.
-fn private_registry(node: &TestNode) -> Daemon {
+pub(crate) fn private_registry(node: &TestNode) -> Daemon {
     let hosts = node.path("cri/hosts/private.test");
     fs::create_dir(&hosts).unwrap();
     fs::write(

@@ -7,7 +7,13 @@ use luthier_runtime::{
     SandboxId,
 };
 use luthier_runtime_cri::{CriOptions, CriRuntime};
-use std::{path::PathBuf, time::Duration};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tempfile::TempDir;
 
 pub(crate) const IMAGE: &str = "docker.io/library/busybox:test";
@@ -36,6 +42,7 @@ impl TestNode {
         )
         .unwrap();
         daemon.use_reference_plugins("10.88.0.0/24").unwrap();
+        add_portmap(&daemon.cni_dir());
         daemon
             .import(&Image::busybox().unwrap().archive(IMAGE).unwrap())
             .unwrap();
@@ -80,6 +87,15 @@ impl TestNode {
         let exit = runtime.until("p", |pod| pod.by_id(id)?.state.exit().cloned());
         self.env.timeout(MINUTE, exit).await.unwrap().unwrap()
     }
+}
+
+fn add_portmap(cni: &Path) {
+    symlink("/usr/lib/cni/portmap", cni.join("bin/portmap")).unwrap();
+    let file = cni.join("net.d/10-lab.conflist");
+    let mut list: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let portmap = json!({ "type": "portmap", "capabilities": { "portMappings": true } });
+    list["plugins"].as_array_mut().unwrap().push(portmap);
+    fs::write(file, list.to_string()).unwrap();
 }
 
 pub(crate) fn sh(script: &str) -> Vec<String> {

@@ -19,7 +19,7 @@ use luthier_runtime::{
     NO_GRACE, Output, ProcessOptions, ProcessRuntime, Resources, SandboxConfig, Shim,
     StreamRequest, User,
     cdi::SpecDirs,
-    testing::{Fixture, ShellFixture, TestResult, strict_test_cases},
+    testing::{Fault, Fixture, ShellFixture, TestResult, inject_fault, strict_test_cases},
 };
 use luthier_runtime_oci::{Options, open, purge};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -237,7 +237,10 @@ async fn ended(runtime: &ProcessRuntime, id: &ContainerId) -> Exit {
 
 /// Lists this node's shims and their init processes.
 fn shims(node: &TestNode) -> Vec<nix::unistd::Pid> {
-    let run_dir = node.options().process.run_dir;
+    shims_in(&node.options().process.run_dir)
+}
+
+fn shims_in(run_dir: &std::path::Path) -> Vec<nix::unistd::Pid> {
     let shims = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
         line.starts_with("luthier-shim") && line.contains(run_dir.to_str().unwrap())
@@ -248,8 +251,11 @@ fn shims(node: &TestNode) -> Vec<nix::unistd::Pid> {
 
 /// Kills this node's shims and their init processes, and returns their number.
 fn kill_shims(node: &TestNode) -> usize {
-    let pids = shims(node);
-    for pid in &pids {
+    kill_all(&shims(node))
+}
+
+fn kill_all(pids: &[nix::unistd::Pid]) -> usize {
+    for pid in pids {
         // The runtime may have been faster
         let _ = nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL);
     }
@@ -268,29 +274,52 @@ async fn containers_of_images_keep_the_contract() {
     let mut failed = Vec::new();
     let mut node = TestNode::new();
     for case in strict_test_cases() {
-        let (env, options) = (node.env.clone(), node.options());
-        let open = move || -> futures::future::BoxFuture<'static, _> {
-            let (env, options) = (env.clone(), options.clone());
-            Box::pin(async move {
-                let runtime = open(env, options).await?;
-                Ok(Arc::new(runtime) as Arc<dyn ContainerRuntime>)
-            })
-        };
-        let fixture = ShellFixture::new(node.env.clone(), "busybox:test", node.logs(), open);
-        let fixture: Arc<dyn Fixture> = Arc::new(fixture.await.unwrap());
-        let result = case.check(fixture).await;
+        if case.lie == Fault::NoCredentials {
+            continue; // `registries` runs it
+        }
+        let result = case.check(fixture(&node).await).await;
         let word = match &result {
             TestResult::Passed => "yes",
             TestResult::Failed(_) => "NO",
             TestResult::NotClaimed => "-",
         };
         eprintln!("CLAUSE ContainerRuntime | oci | {word} | {}", case.name);
-        if result != TestResult::Passed {
+        let is_skipped = case.level == "machine" && result == TestResult::NotClaimed;
+        if result != TestResult::Passed && !is_skipped {
             failed.push((case.name, result));
         }
         node = node.successor();
     }
     assert_eq!(failed, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contract_catches_a_runtime_that_drops_dns_or_the_reason_of_an_exit() {
+    for case in strict_test_cases() {
+        if matches!(case.lie, Fault::NoDns | Fault::HidesOom | Fault::HidesLoss) {
+            let node = TestNode::new();
+            let result = case
+                .check(inject_fault(fixture(&node).await, case.lie))
+                .await;
+            assert!(matches!(result, TestResult::Failed(_)), "{}", case.name);
+            eprintln!("CLAUSE ContainerRuntime | liar | caught | {}", case.name);
+        }
+    }
+}
+
+async fn fixture(node: &TestNode) -> Arc<dyn Fixture> {
+    let (env, options) = (node.env.clone(), node.options());
+    let open = move || -> futures::future::BoxFuture<'static, _> {
+        let (env, options) = (env.clone(), options.clone());
+        Box::pin(async move {
+            let runtime = open(env, options).await?;
+            Ok(Arc::new(runtime) as Arc<dyn ContainerRuntime>)
+        })
+    };
+    let fixture = ShellFixture::new(node.env.clone(), "busybox:test", node.logs(), open);
+    let run_dir = node.options().process.run_dir;
+    let end_all = move || assert!(kill_all(&shims_in(&run_dir)) > 0);
+    Arc::new(fixture.await.unwrap().with_reboot(end_all))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

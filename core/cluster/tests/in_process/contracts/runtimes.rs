@@ -1,5 +1,6 @@
 //! Distortions of a container runtime. Those of restrictions, logs and streams are among the
-//! runtime crate's own tests.
+//! runtime crate's own tests, and those that need a kernel or a registry among the system tests of
+//! the runtimes for images.
 
 use super::{SECOND, assert_all_caught, networks, under_cluster, under_orchestrator};
 use Distortion::*;
@@ -49,6 +50,7 @@ const CAUGHT: &[(&str, Distortion)] = named![
     NewSandbox(|c| c.host_network = false),
     NewSandbox(|c| c.host_network = true),
     NewSandbox(|c| c.log_directory.clear()),
+    NewSandbox(|c| c.hostname.clear()),
     Created(|s| s.id.0.clear()),
     Created(|s| s.network = SandboxNetwork::Host),
     NewContainer(|c| c.command.clear()),
@@ -92,6 +94,8 @@ const CAUGHT: &[(&str, Distortion)] = named![
     Exited(|e| e.signal = None),
     Exited(|e| e.oom = true),
     Exited(|e| e.reason = e.reason.replace("Completed", "Error")),
+    Exited(|e| e.reason = e.reason.replace("Error", "ContainerStatusUnknown")),
+    Exited(|e| e.oom = e.code == 137),
     Exited(|e| e.started = e.started.and(Some(WallTime(0)))),
     Exited(|e| e.finished = e.started.unwrap_or_default()),
     EachHint(|h| *h = Hint::Changed(String::new())),
@@ -100,6 +104,9 @@ const CAUGHT: &[(&str, Distortion)] = named![
     Sample(|s| s.name.clear()),
     Sample(|s| s.at = WallTime(0)),
     Sample(|s| s.memory_working_set = 0),
+    Sample(|s| s.cpu_usage = 1 << 30),
+    Sample(|s| s.cpu_usage /= 1000),
+    Sample(|s| s.cpu_usage *= 1000),
     Sample(|s| s.pids = 0),
     Grace(|grace| *grace = Duration::ZERO),
     Grace(|grace| *grace *= 1000),

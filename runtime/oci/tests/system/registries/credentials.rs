@@ -7,7 +7,14 @@ use super::{
     node::{Node, assert_fails, login, pull},
 };
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
-use luthier_runtime::{Auth, ImageFailure::Unauthorized, ImageService, PullRequest};
+use futures::{FutureExt, future::ready};
+use luthier_runtime::{
+    Auth, ContainerRuntime,
+    ImageFailure::Unauthorized,
+    ImageService, PullRequest, RuntimeWrapper, Simulated, Wrapped,
+    testing::{Fault, ShellFixture, TestResult, strict_test_cases},
+};
+use luthier_runtime_oci::Images;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::json;
 use std::sync::{
@@ -66,6 +73,45 @@ async fn private_image_is_usable_only_with_credentials_that_pulled_it() {
             .unwrap()
             .needs_credentials
     );
+}
+
+/// The image store beside a runtime that needs no cleanup.
+#[derive(Debug)]
+struct OnlyImages(Simulated, Images);
+
+impl RuntimeWrapper for OnlyImages {
+    fn inner(&self) -> &dyn ContainerRuntime {
+        &self.0
+    }
+
+    fn images(&self) -> Option<&dyn ImageService> {
+        Some(&self.1)
+    }
+}
+
+#[tokio::test]
+async fn image_store_keeps_the_contract_for_credentials() {
+    let node = Node::new(&["docker-registry"]);
+    publish(&node, "app", "1", &Image::of(&["private"]));
+    node.write("htpasswd", HTPASSWD);
+    let settings = [
+        ("AUTH_HTPASSWD_REALM", "r"),
+        ("AUTH_HTPASSWD_PATH", "htpasswd"),
+    ];
+    let _registry = start(&node, 5000, &settings).await;
+
+    let runtime = OnlyImages(Simulated::new(node.env.clone()), node.images(""));
+    let runtime: Arc<dyn ContainerRuntime> = Arc::new(Wrapped(runtime));
+    let open = move || ready(Ok(runtime.clone())).boxed();
+    let fixture = ShellFixture::new(node.env.clone(), NAME, node.path("logs"), open).await;
+    let fixture = fixture
+        .unwrap()
+        .with_private_image(login(NAME, "u", "secret"));
+
+    let mut cases = strict_test_cases().into_iter();
+    let case = cases.find(|case| case.lie == Fault::NoCredentials).unwrap();
+    assert_eq!(case.check(Arc::new(fixture)).await, TestResult::Passed);
+    eprintln!("CLAUSE ContainerRuntime | oci | yes | {}", case.name);
 }
 
 /// Returns a token for `app`, signed by `signer.key`.
