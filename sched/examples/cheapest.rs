@@ -12,7 +12,7 @@ use std::{cmp::Reverse, sync::Arc};
 /// A scheduler that reads each node's price, in cents per hour, from its `price` label. A node
 /// without the label is free.
 #[derive(Debug)]
-struct Cheapest;
+pub(crate) struct Cheapest;
 
 const INSUFFICIENT_RESOURCES: Reason = Reason::fixed("node(s) had no room", Resolution::Preemption);
 

@@ -1,6 +1,8 @@
 //! The controller registry: each controller's name and constructor.
 
 mod context;
+#[cfg(test)]
+mod contract_tests;
 mod validate;
 
 pub use context::ControllerContext;

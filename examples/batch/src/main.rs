@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Job {
+pub(crate) struct Job {
     host: Option<String>,
     exit: Option<i32>,
 }
@@ -41,7 +41,7 @@ impl Host for Cores {
 }
 
 /// Runs the jobs of the host with this name, and removes all others from its runtime.
-struct Agent(&'static str, Mirror<Job>, Simulated);
+pub(crate) struct Agent(pub &'static str, pub Mirror<Job>, pub Simulated);
 
 #[luthier::async_trait]
 impl ControlLoop for Agent {

@@ -20,6 +20,10 @@ macro_rules! apply {
     };
 }
 
+#[allow(dead_code, reason = "the example's `main`")]
+#[path = "../../../../sched/examples/cheapest.rs"]
+mod cheapest;
+mod example_loops;
 mod implementations;
 mod loops;
 mod networks;

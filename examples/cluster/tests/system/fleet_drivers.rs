@@ -1,11 +1,12 @@
-//! Host programs, containerd, Docker and CNI plugins under a fleet's driver. The fleet example runs
-//! the built-in runtime and network.
+//! Host programs, containerd, Docker, CNI plugins, the bridge and macvlan under a fleet's driver.
+//! The fleet example runs the built-in runtime and the ptp network.
 
 use crate::cni_binary::with_network;
 use futures::FutureExt;
 use luthier::{
     env::Env,
-    net::NetworkPlugin,
+    net::{NetworkPlugin, NodeRanges},
+    net_linux::{Mode, Nft, NodeId, PodNetwork, PodNetworkOptions},
     orchestrator::fleet::{ContainerSpec, Containers, Driver, State},
     runtime::{ContainerConfig, ProcessOptions, ProcessRuntime, Shim, cgroup::Cgroup},
     runtime_cri::{CriOptions, CriRuntime},
@@ -15,7 +16,7 @@ use luthier_lab::{
     Image,
     containerd::Containerd,
     dockerd::{Dockerd, PAUSE_IMAGE},
-    isolate, wait,
+    isolate, output, require, wait,
 };
 use serde_json::{Value, json};
 use std::{
@@ -23,6 +24,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     panic::AssertUnwindSafe,
     path::Path,
+    process::Command,
     sync::Arc,
     time::Duration,
 };
@@ -36,16 +38,55 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 async fn fleet_runs_and_adopts_host_programs() {
+    run_host_programs(None).await;
+}
+
+#[tokio::test]
+async fn fleet_attaches_runs_to_a_bridge_and_to_macvlans() {
+    isolate().unwrap();
+    for line in [
+        "link add uplink type veth peer name switch",
+        "address add 192.0.2.1/24 dev uplink",
+        "link set uplink up",
+        "link set switch up",
+    ] {
+        output(Command::new(require::program("ip")).args(line.split(' '))).unwrap();
+    }
+
+    let env = Env::real();
+    for mode in [Mode::Bridge, Mode::Macvlan] {
+        let directory = TempDir::new().unwrap();
+        let options = PodNetworkOptions::new(NodeId::new(1), directory.path().join("network"))
+            .with_mode(mode)
+            .with_node_addresses(vec![[192, 0, 2, 1].into()])
+            .with_nft(Nft::find(&env).unwrap());
+        let network = Arc::new(PodNetwork::open(&env, options).await.unwrap());
+        let ranges = NodeRanges::new(vec!["10.42.0.0/24".parse().unwrap()]);
+        network.configure(&ranges).await.unwrap();
+
+        run_host_programs(Some(network.clone())).await;
+        assert_eq!(network.gc(&BTreeSet::new()).await.unwrap(), []);
+        network.teardown().await.unwrap();
+    }
+}
+
+async fn run_host_programs(network: Option<Arc<PodNetwork>>) {
     let env = Env::real();
     let (directory, name) = scratch();
     let shim = Shim::Path(env!("CARGO_BIN_EXE_luthier").into());
-    let options = ProcessOptions::new(directory.path().join(name)).with_shim(shim);
+    let options = ProcessOptions::new(directory.path().join(name))
+        .with_shim(shim)
+        .with_pod_network(network.is_some());
 
     let open = async || {
         let runtime = ProcessRuntime::open(env.clone(), options.clone()).await;
-        Containers::new(runtime.unwrap())
+        let containers = Containers::new(runtime.unwrap());
+        match &network {
+            Some(network) => containers.with_network(network.clone()),
+            None => containers,
+        }
     };
-    let outcome = AssertUnwindSafe(exercise("host:/bin/sh", 0, open))
+    let outcome = AssertUnwindSafe(exercise("host:/bin/sh", network.iter().count(), open))
         .catch_unwind()
         .await;
     ProcessRuntime::purge(&env, &options).await.unwrap();

@@ -1,6 +1,6 @@
 //! The implementations that need no root, under each of their consumers.
 
-use super::{SECOND, networks, runtimes, under_cluster, under_orchestrator};
+use super::{SECOND, cheapest::Cheapest, networks, runtimes, under_cluster, under_orchestrator};
 use futures::FutureExt;
 use kube::Api;
 use luthier::{
@@ -57,6 +57,14 @@ fn redb_journal_carries_the_api_server_and_the_orchestrator() {
 fn raft_store_carries_the_api_server_and_the_orchestrator() {
     run(1, async |sim| {
         let store = raft_store(&sim.env, MemoryDisk::new()).await;
+        run_under_consumers(&sim.env, store).await;
+    });
+}
+
+#[test]
+fn store_across_a_simulated_network_carries_the_api_server_and_the_orchestrator() {
+    run(1, async |sim| {
+        let store = sim.network.store("host", "db", MemoryStore::new(&sim.env));
         run_under_consumers(&sim.env, store).await;
     });
 }
@@ -163,5 +171,9 @@ fn schedulers_without_plugins_work_under_a_cluster_and_the_orchestrator() {
     run(1, async |sim| {
         under_cluster::scheduler(&sim.env, || FirstFit).await;
         under_orchestrator::scheduler(&sim.env, FirstFit).await;
+    });
+    run(1, async |sim| {
+        under_cluster::scheduler(&sim.env, || Cheapest).await;
+        under_orchestrator::scheduler(&sim.env, Cheapest).await;
     });
 }

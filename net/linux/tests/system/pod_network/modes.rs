@@ -1,15 +1,19 @@
 //! Tests of every mode with IPv4, IPv6 and both.
 
 use super::lab::*;
+use async_trait::async_trait;
 use luthier_env::Env;
 use luthier_net::{
-    Attachment, Bandwidth, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute, Protocol,
+    AttachTarget, Attachment, Bandwidth, ErrorKind, HostPort, NetworkPlugin, NodeRanges, NodeRoute,
+    Protocol,
+    testing::attach::{Fixture, verify_strict},
 };
 use luthier_net_linux::{Mode, PodNetwork, PodNetworkOptions};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     path::Path,
+    sync::{Arc, Mutex},
 };
 
 const MODES: [Mode; 3] = [Mode::Ptp, Mode::Bridge, Mode::Macvlan];
@@ -355,4 +359,38 @@ fn corrupt_leases_and_a_full_range_are_named_and_running_pods_stay_connected() {
         );
         assert!(!pod.sh("ip link").contains("eth0"));
     });
+}
+
+#[derive(Debug)]
+struct InMode(Mode, tempfile::TempDir, Mutex<Vec<Host>>);
+
+#[async_trait]
+impl Fixture for InMode {
+    async fn open(&self) -> Arc<dyn NetworkPlugin> {
+        let options = settings(self.0, &[IPV4], self.1.path());
+        PodNetwork::purge(&Env::real(), &options).await.unwrap();
+        Arc::new(open(self.0, &[IPV4], self.1.path()).await)
+    }
+
+    async fn place(&self, _: &str) -> AttachTarget {
+        let pod = Host::new();
+        let place = AttachTarget::Netns(pod.path().into());
+        self.2.lock().unwrap().push(pod);
+        place
+    }
+
+    async fn crash_and_reopen(&self) -> Option<Arc<dyn NetworkPlugin>> {
+        Some(Arc::new(open(self.0, &[IPV4], self.1.path()).await))
+    }
+}
+
+#[test]
+fn bridge_and_macvlan_keep_the_contract() {
+    for mode in [Mode::Bridge, Mode::Macvlan] {
+        isolated(async || {
+            let _outside = outside();
+            let fixture = InMode(mode, tempfile::tempdir().unwrap(), Mutex::default());
+            verify_strict(&fixture).await.assert_passed();
+        });
+    }
 }
