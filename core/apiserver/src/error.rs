@@ -1,5 +1,6 @@
 //! The error returned when an API server cannot start.
 
+use luthier_env::Message;
 use std::{
     error::Error,
     fmt,
@@ -18,7 +19,7 @@ pub struct BuildError {
     op: &'static str,
     subject: String,
     /// The cause, if it is not an error of its own.
-    detail: Option<String>,
+    detail: Option<Message>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -47,7 +48,7 @@ impl BuildError {
         }
     }
 
-    pub(crate) fn with_detail(mut self, detail: impl Into<String>) -> Self {
+    pub(crate) fn with_detail(mut self, detail: impl Into<Message>) -> Self {
         self.detail = Some(detail.into());
         self
     }

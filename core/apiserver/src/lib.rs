@@ -159,6 +159,7 @@ mod revocation;
 mod storage;
 #[doc(hidden)]
 pub mod tables;
+pub mod terms;
 #[doc(hidden)]
 pub mod validation;
 

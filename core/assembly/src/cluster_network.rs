@@ -8,8 +8,9 @@
 pub(crate) use luthier_net_node::MESH_PORT;
 pub use luthier_net_node::OverlayKind;
 
-use crate::{Error, ErrorKind, published::OVERLAY};
+use crate::{Error, ErrorKind, published::OVERLAY, terms};
 use ipnet::IpNet;
+use luthier_env::{Message, Term, message};
 use luthier_net_kube::AddressPool;
 use std::{
     collections::BTreeMap,
@@ -27,14 +28,14 @@ const VIRTUAL_IP: &str = "virtual-ip";
 const DNS_INDEX: u32 = 10;
 
 /// Each setting's key in the record, and its method.
-const SETTINGS: [(&str, &str); 7] = [
-    (DNS, "with_dns"),
-    (OVERLAY, "with_overlay"),
-    (NO_PROXY, "without_service_proxy"),
-    (NO_POLICY, "without_network_policy"),
-    (NO_LOAD_BALANCERS, "without_load_balancers"),
-    (POOL, "with_load_balancer_pool"),
-    (VIRTUAL_IP, "with_virtual_ip"),
+const SETTINGS: [(&str, Term); 7] = [
+    (DNS, terms::CLUSTER_DNS),
+    (OVERLAY, terms::OVERLAY),
+    (NO_PROXY, terms::WITHOUT_SERVICE_PROXY),
+    (NO_POLICY, terms::WITHOUT_NETWORK_POLICY),
+    (NO_LOAD_BALANCERS, terms::WITHOUT_LOAD_BALANCERS),
+    (POOL, terms::LOAD_BALANCER_POOL),
+    (VIRTUAL_IP, terms::VIRTUAL_IP),
 ];
 
 const OVERLAYS: [OverlayKind; 5] = [
@@ -135,12 +136,10 @@ impl ClusterNetwork {
     }
 
     /// Returns the method that gives the setting `key`.
-    pub(crate) fn option(key: &str) -> String {
+    pub(crate) fn option(key: &str) -> Message {
         match SETTINGS.iter().find(|(own, _)| *own == key) {
-            Some((_, method)) => {
-                format!("`ClusterNetwork::{method}`")
-            }
-            None => key.to_owned(),
+            Some((_, method)) => Message::new(method),
+            None => key.into(),
         }
     }
 
@@ -266,7 +265,7 @@ impl ClusterNetwork {
         self.pool
             .join(",")
             .parse()
-            .map_err(|e| Error::message(ErrorKind::Config, format!("{}: {e}", Self::option(POOL))))
+            .map_err(|e| Error::message(ErrorKind::Config, message!("{}: {e}", Self::option(POOL))))
     }
 }
 
@@ -301,7 +300,7 @@ fn repeated_family(addresses: &[IpAddr]) -> Option<IpAddr> {
 
 fn invalid(key: &str, text: &str, expected: &str) -> Error {
     let option = ClusterNetwork::option(key);
-    let message = format!("invalid value `{text}` for {option}: expected {expected}");
+    let message = message!("invalid value `{text}` for {option}: expected {expected}");
     Error::message(ErrorKind::Config, message)
 }
 

@@ -26,7 +26,12 @@ pub(crate) use layout::Part;
 pub(crate) use ownership::check_image_store;
 pub(crate) use ownership::check_replaceable;
 
-use crate::{Error, ErrorKind::DataDir as Kind};
+use crate::{
+    Error,
+    ErrorKind::DataDir as Kind,
+    terms::{DATA_DIR, SHARE_DATA_DIR},
+};
+use luthier_env::{Message, message};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -211,8 +216,8 @@ impl DataDir {
     pub(crate) fn claim(&self, role: &'static str) -> Result<Claim, Error> {
         let mut roles = self.lock.roles();
         if roles.contains(&role) {
-            let text = format!(
-                "{} is in use by a {role}: stop it, or choose another directory with `data_dir`",
+            let text = message!(
+                "{} is in use by a {role}: stop it, or choose another directory with {DATA_DIR}",
                 self.path.display()
             );
             return Err(Error::message(Kind, text));
@@ -314,14 +319,13 @@ fn in_use(path: &Path, pid: &str) -> Error {
         pid => format!("process {pid}"),
     };
     let remedy = if pid == std::process::id().to_string() {
-        "it is this process, so stop its other user, or give a control plane and a worker \
-             clones of one `DataDir`"
+        SHARE_DATA_DIR.into()
     } else {
-        "stop it, or choose another directory with `data_dir`"
+        message!("stop it, or choose another directory with {DATA_DIR}")
     };
     Error::message(
         Kind,
-        format!("{} is in use by {holder}: {remedy}", path.display()),
+        message!("{} is in use by {holder}: {remedy}", path.display()),
     )
 }
 
@@ -406,15 +410,15 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
 pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Error {
     let hint = match e.kind() {
         ErrorKind::PermissionDenied => {
-            ": choose a directory that you own with `data_dir`, or run as root"
+            message!(": choose a directory that you own with {DATA_DIR}, or run as root")
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            ": free some space, or choose another disk with `data_dir`"
+            message!(": free some space, or choose another disk with {DATA_DIR}")
         }
-        ErrorKind::ReadOnlyFilesystem => ": choose a writable directory with `data_dir`",
-        _ => "",
+        ErrorKind::ReadOnlyFilesystem => message!(": choose a writable directory with {DATA_DIR}"),
+        _ => Message::default(),
     };
-    let message = format!("{}: {e}{hint}", path.display());
+    let message = message!("{}: {e}{hint}", path.display());
     Error::message(Kind, message)
 }
 

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "server")]
 use crate::recorded_setting::Setting;
-use luthier_env::error_chain;
+use luthier_env::{Message, Remedy, error_chain};
 use std::{fmt, sync::Arc};
 
 /// An error that kept a part of a cluster from starting, or an operation on it from completing.
@@ -25,7 +25,7 @@ use std::{fmt, sync::Arc};
 pub struct Error {
     kind: ErrorKind,
     op: &'static str,
-    message: Option<Arc<str>>,
+    message: Option<Arc<Message>>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
     #[cfg(feature = "server")]
     setting: Option<Setting>,
@@ -68,13 +68,13 @@ pub enum ErrorKind {
 }
 
 impl Error {
-    /// Creates an error that displays as `text`.
+    /// Creates an error that displays as `text`, and keeps the terms in it as its remedies.
     #[cfg(any(feature = "api", feature = "client"))]
-    pub(crate) fn message(kind: ErrorKind, text: impl Into<String>) -> Self {
+    pub(crate) fn message(kind: ErrorKind, text: impl fmt::Display) -> Self {
         Self {
             kind,
             op: "start",
-            message: Some(text.into().into()),
+            message: Some(Arc::new(Message::new(text))),
             source: None,
             #[cfg(feature = "server")]
             setting: None,
@@ -89,12 +89,12 @@ impl Error {
         all(feature = "api", feature = "controllers")
     ))]
     pub(crate) fn caused(kind: ErrorKind, cause: &dyn std::error::Error) -> Self {
-        Self::message(kind, error_chain(cause))
+        Self::message(kind, Message::from_error(cause))
     }
 
     /// Creates an error whose cause is a plain message.
     #[cfg(feature = "client")]
-    pub(crate) fn from_message(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub(crate) fn from_message(kind: ErrorKind, message: impl fmt::Display) -> Self {
         Self::new(kind, Self::message(kind, message))
     }
 
@@ -115,7 +115,7 @@ impl Error {
 
     /// Creates the error of a start that a change of the recorded `setting` would get past.
     #[cfg(feature = "server")]
-    pub(crate) fn conflict(setting: Setting, text: String) -> Self {
+    pub(crate) fn conflict(setting: Setting, text: Message) -> Self {
         Self {
             setting: Some(setting),
             ..Self::message(ErrorKind::Settings, text)
@@ -176,6 +176,12 @@ impl Error {
         self.setting
     }
 
+    /// Returns the settings and operations that the error and its causes name, in the order of the
+    /// text. Compare them with the constants in [`terms`](crate::terms).
+    pub fn remedies(&self) -> Vec<Remedy> {
+        Message::from_error(self).remedies().to_vec()
+    }
+
     /// Formats the error and its sources.
     #[deprecated(since = "0.1.1", note = "use `luthier::env::error_chain`")]
     #[doc(hidden)]
@@ -187,7 +193,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.message {
-            Some(message) => f.write_str(message),
+            Some(message) => write!(f, "{message}"),
             None => write!(f, "{} did not start", self.subject()),
         }
     }

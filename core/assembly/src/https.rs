@@ -1,7 +1,7 @@
 //! The API's certificates and the administrator's kubeconfig.
 
-use crate::{Error, ErrorKind};
-use luthier_env::{Env, error_chain};
+use crate::{Error, ErrorKind, terms::TLS_SAN};
+use luthier_env::{Env, error_chain, message};
 use luthier_pki::{
     self as pki, CertificateAuthority, CertificateTemplate, Credentials, PkiDir, ServerIdentity,
     ServerTls,
@@ -121,7 +121,7 @@ impl Pki {
             }
             let why = error_chain(&e);
             let message =
-                format!("cannot issue the server's certificate (check `with_tls_san`): {why}");
+                message!("cannot issue the server's certificate (check {TLS_SAN}): {why}");
             Error::message(ErrorKind::Certificate, message)
         })
     }

@@ -8,7 +8,7 @@ mod stored;
 use crate::{
     Error, ErrorKind,
     remote::{ClusterGuard, Failover},
-    wording::Wording,
+    terms::{CREATE_TOKEN, NODE_NAME},
 };
 use k8s_openapi::{
     ByteString,
@@ -16,7 +16,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::{Api, Client, api::PostParams, config::Kubeconfig, runtime::wait::await_condition};
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_macros::compiled_once;
 use luthier_pki::{
     CertificateTemplate, Credentials, JoinToken, Validity, kubeconfig, kubeconfig_with_token,
@@ -61,7 +61,6 @@ pub struct Join {
     pub addresses: Vec<IpAddr>,
     /// The directory in which certificates are stored.
     pub folder: PathBuf,
-    pub(crate) wording: Wording,
 }
 
 /// The connection of a node that has joined.
@@ -96,7 +95,6 @@ impl Join {
             node: node.into(),
             addresses,
             folder: folder.into(),
-            wording: Wording::default(),
         }
     }
 
@@ -162,7 +160,7 @@ impl Join {
             warn!("{why}");
         }
         let config = config(&kubeconfig("node", &servers[0], &authority_pem, &node))?;
-        let guard = ClusterGuard::saved_in(env, &self.folder).with_wording(self.wording.0);
+        let guard = ClusterGuard::saved_in(env, &self.folder);
         let learned = Some(self.folder.join(SERVERS_FILE));
         let connection = Failover::guarded(env, config, &servers, learned, guard);
         let connection = connection.map_err(|e| Error::new(ErrorKind::Join, e))?;
@@ -308,14 +306,14 @@ impl Join {
         let names = certified_nodes(&self.folder);
         let node = &self.node;
         let message = match names.first() {
-            None => "it has no certificate yet: give a token".to_owned(),
-            Some(_) if names.contains(node) => format!(
+            None => "it has no certificate yet: give a token".into(),
+            Some(_) if names.contains(node) => message!(
                 "its certificate has expired or is damaged: run `kubectl delete node {node}` and \
                  give a token"
             ),
-            Some(other) => format!(
+            Some(other) => message!(
                 "it joined as node {other} and is now called {node}: keep the name with \
-                 `with_name` {other}, or give a token to join as a new node"
+                 {NODE_NAME} {other}, or give a token to join as a new node"
             ),
         };
         Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))
@@ -362,16 +360,16 @@ impl Join {
         let stored = stored.filter(|stored| !is_expired(env, stored));
         let validity = stored.and_then(|stored| stored.validity().ok());
         let message = match validity {
-            Some(validity) => format!(
+            Some(validity) => message!(
                 "the server rejects the node's certificate, which is valid from {} until {}: \
                  compare the server's clock with this machine's, which shows {}",
                 expiry::timestamp(validity.from),
                 expiry::timestamp(validity.until),
                 expiry::timestamp(env.wall())
             ),
-            None => "the token is wrong or has expired: make a new one with \
-                `ControlPlane::join_token`"
-                .to_owned(),
+            None => {
+                message!("the token is wrong or has expired: make a new one with {CREATE_TOKEN}")
+            }
         };
         Error::new(ErrorKind::Join, Error::message(ErrorKind::Join, message))
     }
@@ -473,8 +471,9 @@ pub(crate) fn check_authority(pki_dir: &Path, token: &JoinToken) -> Result<(), E
     match token.pins(&own) {
         Ok(true) => Ok(()),
         Ok(false) => {
-            let message = format!(
-                "{dir} has the keys of another cluster: choose a new directory with `data_dir`"
+            let message = message!(
+                "{dir} has the keys of another cluster: choose a new directory with {}",
+                crate::terms::DATA_DIR
             );
             Err(Error::message(ErrorKind::Join, message))
         }

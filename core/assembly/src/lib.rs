@@ -63,10 +63,9 @@ mod rootless;
 #[cfg(feature = "server")]
 pub mod server;
 mod shim;
+pub mod terms;
 #[cfg(any(feature = "server", all(feature = "worker", feature = "net-linux")))]
 mod unencrypted;
-#[cfg(feature = "client")]
-mod wording;
 #[cfg(feature = "worker")]
 pub mod worker;
 

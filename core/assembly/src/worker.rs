@@ -31,12 +31,13 @@ use crate::{
     ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{Claim, remove_file},
     machine::{Latest, node_name},
+    terms::{ANY_NODE_NAME, GIVEN_NODE_ADDRESS, KUBELET_PORT},
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::wait::await_condition};
 use luthier_core::{Runner, ShutdownReport};
-use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_env::{Cancel, Env, Message, Task, error_chain, message};
 use luthier_kube::Informers;
 use luthier_kubelet::{Kubelet, NodeAddresses};
 use luthier_macros::compiled_once;
@@ -273,22 +274,16 @@ impl Worker {
         let Context { env, settings, .. } = &cx;
         let is_foreign = |ip: &&IpAddr| std::net::UdpSocket::bind((**ip, 0)).is_err();
         for address in cx.addresses.iter().filter(is_foreign) {
-            let warning = format!(
-                "the node's address {address} is not an address of this machine: logs, exec and \
+            warn!(
+                "{GIVEN_NODE_ADDRESS} {address} is not an address of this machine: logs, exec and \
                  node ports work only if it is forwarded here"
             );
-            warn!("{}", settings.wording.apply(warning));
         }
         // From now on, because the kubelet of an agent that starts offline waits for its server.
         let of_kubelet = NodeAddresses::new(cx.addresses.clone())
             .with_external(settings.external_addresses.clone());
         let connection = cx.access.certificates.connection();
-        let follow = addresses.follow(
-            env.clone(),
-            of_kubelet.clone(),
-            connection,
-            settings.wording,
-        );
+        let follow = addresses.follow(env.clone(), of_kubelet.clone(), connection);
         let mut runner = Runner::new(env.clone());
         add_service(&mut runner, "addresses", follow);
         let following = Loops::spawn(env, "addresses", runner);
@@ -537,7 +532,7 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
             // Several nodes on one machine are normal.
             Err(e) => settings.note(format!(
                 "the kubelet takes a free port in place of {STANDARD_KUBELET_PORT}, unless \
-                 `with_kubelet_port` sets one: {e}"
+                 {KUBELET_PORT} sets one: {e}"
             )),
         }
     }
@@ -550,13 +545,13 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
 
 fn kubelet_error(error: &luthier_kubelet::Error, data: &DataDir) -> Error {
     let hint = match error.kind() {
-        luthier_kubelet::ErrorKind::NameTaken => format!(
-            " (`with_name` or `local_worker` sets the name). If this machine replaces that node, \
-             create the file {} to keep the Node and its volumes",
+        luthier_kubelet::ErrorKind::NameTaken => message!(
+            " ({ANY_NODE_NAME} sets the name). If this machine replaces that node, create the \
+             file {} to keep the Node and its volumes",
             data.join(node_name::TAKEOVER_FILE).display()
         ),
-        _ => String::new(),
+        _ => Message::default(),
     };
-    let message = format!("{}{hint}", error_chain(error));
+    let message = message!("{}{hint}", error_chain(error));
     Error::message(ErrorKind::Node, message)
 }

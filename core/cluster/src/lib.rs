@@ -118,7 +118,7 @@ pub use luthier_assembly::{ClusterNetwork, OverlayKind};
 pub use luthier_assembly::{ComponentRunner, ControlPlaneComponent};
 #[cfg(any(feature = "server", feature = "worker"))]
 pub use luthier_assembly::{DataDir, DataDirSource, Defaults};
-pub use luthier_assembly::{Error, ErrorKind, compact_periodically, run_if_asked};
+pub use luthier_assembly::{Error, ErrorKind, compact_periodically, run_if_asked, terms};
 #[cfg(feature = "client")]
 pub use luthier_assembly::{Join, Joined};
 #[cfg(any(feature = "controllers", feature = "scheduler"))]

@@ -1,6 +1,6 @@
 //! The connection of a component that runs alone: all servers, and credentials that are renewed.
 
-use crate::{Context, Outcome, kubeconfig::Kubeconfig, wording};
+use crate::{Context, Outcome, kubeconfig::Kubeconfig};
 use clap::Args;
 use kube::{Client, Config};
 use luthier::{
@@ -30,7 +30,7 @@ impl Connection {
         let config = load(api)?;
         let beside = || Some(api.paths().first()?.with_added_extension("servers"));
         let file = self.servers_file.clone().or_else(beside);
-        let guard = ClusterGuard::new().with_wording(wording::translate);
+        let guard = ClusterGuard::new();
         let connection = Failover::guarded(env, config.clone(), &self.server, file, guard)
             .context("cannot configure the API client")?;
         // A pipe can be read only once.

@@ -1,6 +1,5 @@
 //! The error of a command.
 
-use crate::wording;
 use std::{error::Error, fmt};
 
 /// The result of a command.
@@ -12,11 +11,7 @@ pub(crate) struct Failure(String);
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
-        let error = error.into();
-        Self(match error.downcast_ref::<luthier::Error>() {
-            Some(error) => wording::message(error),
-            None => wording::translate_parts(luthier::env::error_chain(&*error)),
-        })
+        Self(luthier::env::error_chain(&*error.into()))
     }
 }
 

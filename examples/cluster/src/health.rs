@@ -1,6 +1,6 @@
 //! The health checks of a server, read through its API, and the time limit of such queries.
 
-use crate::{Failure, Outcome, wording};
+use crate::{Failure, Outcome};
 use futures::future::join_all;
 use kube::{Client, client::Body};
 use luthier::env::{Env, error_chain};
@@ -36,7 +36,7 @@ impl Health {
                 Ok(text) => text.split_once("failed: ")?.1.trim().to_owned(), // or it has recovered
                 Err(why) => format!("the cause is withheld: {why}"),
             };
-            Some((name.to_owned(), wording::translate_parts(cause)))
+            Some((name.to_owned(), cause))
         };
         let failed = join_all(names("[-]").map(explain)).await;
 

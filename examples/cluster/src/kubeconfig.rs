@@ -2,7 +2,7 @@
 
 mod own_server;
 
-use crate::{Context, Outcome, discovery, wording};
+use crate::{Context, Outcome, discovery};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
 use luthier::{ClusterGuard, DataDir, env::Env, pki::local_context};
@@ -157,8 +157,9 @@ impl Kubeconfig {
 
     /// Connects with a configuration that has been read. A pipe can be read only once.
     pub(crate) fn client_with(&self, env: &Env, config: Config) -> Outcome<Client> {
-        let guard = ClusterGuard::new().with_wording(wording::translate);
-        guard.connect(env, config).context(self.path_list())
+        ClusterGuard::new()
+            .connect(env, config)
+            .context(self.path_list())
     }
 }
 

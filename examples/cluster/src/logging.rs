@@ -1,8 +1,7 @@
 //! The level and the format of logs.
 
-use crate::wording;
 use clap::{Args, ValueEnum};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use tracing_subscriber::EnvFilter;
 
 /// The log filter used when `LUTHIER_LOG` is unset. Targets match by prefix, so `luthier` covers
@@ -49,7 +48,7 @@ impl Logging {
         };
         let filter = |progress| EnvFilter::new(format!("{chosen},{PROGRESS_TARGET}={progress}"));
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        let logs = tracing_subscriber::fmt().with_writer(|| TranslatedStderr);
+        let logs = tracing_subscriber::fmt().with_writer(io::stderr);
         // The report of a failed write would go to the same closed pipe, and panic.
         let logs = logs.log_internal_errors(false);
         let logs = logs.with_ansi(io::stderr().is_terminal() && !no_color);
@@ -64,22 +63,6 @@ impl Logging {
         if let Some(error) = invalid {
             tracing::warn!("LUTHIER_LOG is ignored: {error}");
         }
-    }
-}
-
-/// Standard error, with remedies in the terms of the command line.
-struct TranslatedStderr;
-
-impl Write for TranslatedStderr {
-    // The subscriber writes each record in one call, so no remedy is split between two.
-    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        let text = wording::translate_parts(String::from_utf8_lossy(record).into_owned());
-        io::stderr().write_all(text.as_bytes())?;
-        Ok(record.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
     }
 }
 

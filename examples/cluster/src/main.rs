@@ -50,12 +50,12 @@ mod servers;
 mod snapshot;
 mod status;
 mod systemd;
+mod terms;
 mod test_server;
 mod token;
 mod uninstall;
 mod unit;
 mod up;
-mod wording;
 
 use cli::Command;
 use failure::{Context, Failure, Outcome};
@@ -68,6 +68,8 @@ use std::{process::ExitCode, time::Duration};
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
+    // First, because the helper processes below report errors too.
+    terms::install();
     // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
     luthier::run_if_asked();
     luthier::testing::run_node_if_asked();

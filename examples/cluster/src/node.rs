@@ -5,7 +5,6 @@ use crate::{
     args::{NetworkKind, Node, RuntimeKind},
     progress::Progress,
     registries::{PullFlags, docker_config_files},
-    wording,
 };
 use k8s_openapi::api::core::v1::Taint;
 use luthier::{
@@ -145,7 +144,6 @@ pub(crate) fn configure(
     let options = args.kubelet.options()?;
     let options = options.with_docker_config(docker_config_files(data.path()));
     Ok(b.for_command_line()
-        .with_wording(wording::translate)
         .with_max_pods(args.max_pods)
         .with_kubelet(|kubelet| kubelet.options(options))
         .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls)

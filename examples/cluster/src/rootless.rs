@@ -6,7 +6,6 @@ use crate::{
     Context, Outcome,
     args::{Agent, NetworkKind, Node, RuntimeKind, Server},
     progress::Progress,
-    wording,
 };
 use luthier::{
     DataDir, ErrorKind,
@@ -48,8 +47,7 @@ pub(crate) fn notes() -> Vec<String> {
         return Vec::new();
     };
     let lacks = [namespaces.ids().lack().cloned(), delegated_cgroup().err()];
-    let texts = lacks.iter().flatten().map(ToString::to_string);
-    texts.map(wording::translate_parts).collect()
+    lacks.iter().flatten().map(ToString::to_string).collect()
 }
 
 /// Removes namespaces that this process has created for a node that did not start.

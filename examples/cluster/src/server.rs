@@ -3,7 +3,7 @@
 use crate::{
     Outcome, agent,
     args::{Clustering, Component, Server, StoreKind},
-    components, node, wording,
+    components, node,
 };
 use luthier::{
     Builder, ClusterNetwork, ControlPlane, DataDir,
@@ -31,7 +31,6 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     let not_ready = args.default_not_ready_toleration_seconds;
     let unreachable = args.default_unreachable_toleration_seconds;
     let mut b = ControlPlane::builder(env.clone())
-        .with_wording(wording::translate)
         .data_dir(data)
         .listen((bind_address(args), args.https_listen_port))
         .with_cluster_network(cluster_network(args))

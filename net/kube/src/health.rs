@@ -6,6 +6,7 @@
 mod listeners;
 mod state;
 
+use crate::terms::WITHOUT_PROXY;
 use k8s_openapi::api::core::v1::Node;
 use listeners::Listeners;
 use luthier_env::{Env, lock};
@@ -109,7 +110,7 @@ impl HealthServer {
                 }
                 None => tracing::warn!(
                     "cannot serve the proxy's health check at {address}: {error}; if kube-proxy \
-                     runs on this node, start the node without its Service proxy"
+                     runs on this node, start the node {WITHOUT_PROXY}"
                 ),
             }
         }

@@ -55,6 +55,7 @@ mod reserved;
 mod routed;
 mod service_fields;
 mod services;
+pub mod terms;
 mod tracker;
 
 #[allow(deprecated)]

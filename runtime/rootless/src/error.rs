@@ -1,5 +1,6 @@
 //! The error of this crate: a cause, and a remedy where the user has one.
 
+use luthier_env::Message;
 use std::{fmt, io};
 
 /// A failure, or something that the machine lacks. It displays as the cause and the remedy.
@@ -7,7 +8,7 @@ use std::{fmt, io};
 pub struct Error {
     kind: ErrorKind,
     cause: String,
-    remedy: Option<String>,
+    remedy: Option<Message>,
 }
 
 /// The category of an [`Error`].
@@ -31,7 +32,7 @@ impl Error {
     pub(crate) fn lack(
         kind: ErrorKind,
         cause: impl Into<String>,
-        remedy: impl Into<String>,
+        remedy: impl Into<Message>,
     ) -> Self {
         Self {
             kind,

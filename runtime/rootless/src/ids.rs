@@ -2,7 +2,8 @@
 //!
 //! Sources: user_namespaces(7), subuid(5) and newuidmap(1).
 
-use crate::{Error, ErrorKind, program};
+use crate::{Error, ErrorKind, program, terms::DESTROY_NAMESPACES};
+use luthier_env::message;
 use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgroups};
 use std::{fs, io, ops::Range, path::PathBuf, process::Command};
 
@@ -189,7 +190,7 @@ pub(crate) fn single(cause: &str, remedy: &str) -> Error {
     Error::lack(
         ErrorKind::NoSubordinateIds,
         format!("{cause}, so only one ID is mapped, and containers can run only as root"),
-        format!("{remedy}. A node that has pods takes the IDs once its namespaces are destroyed"),
+        message!("{remedy}. A node that has pods takes the IDs {DESTROY_NAMESPACES}"),
     )
 }
 

@@ -49,6 +49,7 @@ mod owners;
 mod pod_sockets;
 mod program;
 mod record;
+pub mod terms;
 
 pub use cgroup::{delegated_cgroup, in_user_scope};
 pub use error::{Error, ErrorKind};

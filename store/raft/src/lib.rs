@@ -125,6 +125,7 @@ mod reads;
 mod store;
 #[cfg(feature = "tcp")]
 mod tcp;
+pub mod terms;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transfer;

@@ -14,8 +14,9 @@ use crate::{
         authentication::{TokenWebhook, configuration, proxy::Proxies},
         authorization::AccessWebhook,
     },
+    terms::{self, ANONYMOUS_AUTH, OIDC_ALGORITHMS},
 };
-use luthier_env::{Env, Impact};
+use luthier_env::{Env, Impact, Message, Term, message};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -162,12 +163,14 @@ impl Access {
             installed.map_err(invalid("use the OIDC issuer", Path::new(&oidc.issuer)))?;
         }
         if let Some(path) = &self.authentication_config {
-            let installed = file::read(path).and_then(|config| {
+            let config = file::read(path).map_err(Message::from);
+            let installed = config.and_then(|config| {
                 if self.anonymous.is_some() && !config["anonymous"].is_null() {
-                    let why = "anonymous: `with_anonymous_auth` is given too; keep one of them";
-                    return Err(why.into());
+                    return Err(message!(
+                        "anonymous: {ANONYMOUS_AUTH} is given too; keep one of them"
+                    ));
                 }
-                configuration::install(env, extensions, dialer, &config, &[])
+                configuration::install(env, extensions, dialer, &config, &[]).map_err(Message::from)
             });
             installed.map_err(invalid("read the authentication configuration", path))?;
         }
@@ -211,28 +214,25 @@ impl Access {
     }
 }
 
-fn invalid(op: &'static str, subject: &Path) -> impl FnOnce(String) -> BuildError {
+fn invalid<W: Into<Message>>(op: &'static str, subject: &Path) -> impl FnOnce(W) -> BuildError {
     move |why| {
         BuildError::new(BuildErrorKind::InvalidConfig, op, subject.display()).with_detail(why)
     }
 }
 
 /// Replaces the field in an error about [`Oidc::to_config`]'s result with the method that sets it.
-fn name_setting(error: String) -> String {
-    const SETTINGS: [(&str, &str); 5] = [
-        ("jwt[0].issuer.url", "the URL in `Oidc::new`"),
-        ("jwt[0].issuer.audiences", "the client ID in `Oidc::new`"),
-        ("jwt[0].issuer.certificateAuthority", "`Oidc::with_ca_file`"),
-        (
-            "jwt[0].claimMappings.username",
-            "`Oidc::with_username_claim`",
-        ),
-        ("jwt[0].claimValidationRules", "`Oidc::with_required_claim`"),
+fn name_setting(error: String) -> Message {
+    const SETTINGS: [(&str, Term); 5] = [
+        ("jwt[0].issuer.url", terms::OIDC_ISSUER),
+        ("jwt[0].issuer.audiences", terms::OIDC_CLIENT_ID),
+        ("jwt[0].issuer.certificateAuthority", terms::OIDC_CA),
+        ("jwt[0].claimMappings.username", terms::OIDC_USERNAME_CLAIM),
+        ("jwt[0].claimValidationRules", terms::OIDC_REQUIRED_CLAIM),
     ];
     let found = SETTINGS.iter().find(|(field, _)| error.starts_with(*field));
     match found.zip(error.split_once(": ")) {
-        Some(((_, setting), (_, why))) => format!("{setting}: {why}"),
-        None => error,
+        Some(((_, setting), (_, why))) => message!("{setting}: {why}"),
+        None => error.into(),
     }
 }
 
@@ -314,10 +314,11 @@ impl Oidc {
     }
 
     /// Returns the equivalent AuthenticationConfiguration.
-    fn to_config(&self) -> Result<Value, String> {
+    fn to_config(&self) -> Result<Value, Message> {
         if self.algorithms.is_empty() {
-            let why = "`Oidc::with_signing_algorithms`: needs at least one signing algorithm";
-            return Err(why.into());
+            return Err(message!(
+                "{OIDC_ALGORITHMS}: needs at least one signing algorithm"
+            ));
         }
         let authority = self.ca_file.as_deref().map(file::read_named).transpose()?;
         let prefix = match &self.username_prefix {

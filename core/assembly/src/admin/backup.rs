@@ -219,6 +219,6 @@ fn entry_names(items: &[Item]) -> Vec<&'static str> {
         .collect()
 }
 
-fn invalid(text: String) -> Error {
+fn invalid(text: impl std::fmt::Display) -> Error {
     Error::message(ErrorKind::Snapshot, text)
 }

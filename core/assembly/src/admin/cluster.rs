@@ -1,7 +1,11 @@
 //! The administration of a control plane in this process.
 
 use super::{Invitation, JoinTokens, Members, RevokedNode, invitation};
-use crate::{ControlPlane, Error, ErrorKind};
+use crate::{
+    ControlPlane, Error, ErrorKind,
+    terms::{DATA_DIR, LISTEN_ADDRESS},
+};
+use luthier_env::message;
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
 use std::time::Duration;
@@ -34,7 +38,9 @@ impl ControlPlane {
         let served = self.served();
         let data = served.and_then(|served| served.data.as_ref());
         let (Some(served), Some(data), Some(server)) = (served, data, self.url()) else {
-            let text = "a server can only join a control plane that has `data_dir` and `listen`";
+            let text = message!(
+                "a server can only join a control plane that has {DATA_DIR} and {LISTEN_ADDRESS}"
+            );
             return Err(Error::message(ErrorKind::Config, text).with_op("invite"));
         };
         let authority = served.pki.authority().certificate_pem();

@@ -1,11 +1,14 @@
 //! Controllers that run outside a server.
 
-use crate::{ControlPlaneComponent, Error, ErrorKind, published};
+use crate::{
+    ControlPlaneComponent, Error, ErrorKind, published,
+    terms::{CONTROLLER_CIDRS, INVALID_CONTROLLERS, REMOVE_OPTION, SIGNING_DATA_DIR},
+};
 use ipnet::IpNet;
 use kube::Client;
 use luthier_controllers::Options;
 use luthier_core::{Observer, ReconcileOutcome};
-use luthier_env::{Check, Env, Impact, error_chain};
+use luthier_env::{Check, Env, Impact, error_chain, message};
 use luthier_macros::compiled_once;
 use luthier_pki::CertificateAuthority;
 use std::{
@@ -33,10 +36,7 @@ pub async fn standalone_controllers(
 ) -> Result<ControlPlaneComponent, Error> {
     options.validate().map_err(|e| {
         let why = error_chain(&e);
-        Error::message(
-            ErrorKind::Config,
-            format!("invalid controller options: {why}"),
-        )
+        Error::message(ErrorKind::Config, message!("{INVALID_CONTROLLERS}: {why}"))
     })?;
     let authority = signing_data_dir.map(signing_authority).transpose()?;
     let unanswered = |what, e| Error::message(ErrorKind::Request, format!("cannot {what}: {e}"));
@@ -52,7 +52,7 @@ pub async fn standalone_controllers(
         let recorded = recorded.get(published::AUTHORITY);
         if recorded.is_some_and(|hash| *hash != authority.public_key_hash()) {
             let dir = dir.display();
-            let message = format!("`signing_data_dir`: {dir} contains the CA of another cluster");
+            let message = message!("{SIGNING_DATA_DIR}: {dir} contains the CA of another cluster");
             return Err(Error::message(ErrorKind::Settings, message));
         }
         options = options.with_root_ca(authority.certificate_pem());
@@ -83,9 +83,9 @@ fn pod_ranges(
                 .collect()
         }
         Some(recorded) if recorded != text => {
-            let message = format!(
-                "`cluster_cidrs` is {text}, but the cluster has recorded {recorded}: remove the \
-                 option"
+            let message = message!(
+                "{CONTROLLER_CIDRS} is {text}, but the cluster has recorded {recorded}: \
+                 {REMOVE_OPTION}"
             );
             Err(Error::message(ErrorKind::Settings, message))
         }
@@ -102,7 +102,7 @@ pub fn signing_authority(dir: &Path) -> Result<Arc<CertificateAuthority>, Error>
     let invalid = |error: &dyn std::error::Error| {
         let (file, why) = (file.display(), error_chain(error));
         let message =
-            format!("`signing_data_dir`: {file}: {why}; expected the data directory of a server");
+            message!("{SIGNING_DATA_DIR}: {file}: {why}; expected the data directory of a server");
         Error::message(ErrorKind::Certificate, message)
     };
     let pem = std::fs::read_to_string(&file).map_err(|e| invalid(&e))?;

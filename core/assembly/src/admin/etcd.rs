@@ -5,9 +5,13 @@ mod peers;
 
 pub use peers::EtcdPeers;
 
-use crate::{DataDir, DataDirSource, Error, ErrorKind, server::store};
+use crate::{
+    DataDir, DataDirSource, Error, ErrorKind,
+    server::store,
+    terms::{ETCD_CLIENT_CA, ETCD_TLS},
+};
 use listener::{Listener, Purpose};
-use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_env::{Cancel, Env, Message, Task, error_chain, message};
 use luthier_macros::compiled_once;
 use luthier_store::Limits;
 use luthier_store_etcd::{EtcdServer, Member, ServerOptions};
@@ -207,16 +211,16 @@ impl EtcdBuilder {
     /// is in use.
     #[compiled_once]
     pub async fn bind(mut self) -> Result<BoundEtcdMember, Error> {
-        let invalid = |text: &str| Err(Error::message(ErrorKind::Config, text));
+        let invalid = |text: Message| Err(Error::message(ErrorKind::Config, text));
         if let Some(method) = self.repeated {
-            return invalid(&format!("`{method}` was called twice: call it once"));
+            return invalid(message!("`{method}` was called twice: call it once"));
         }
         if !self.urls.iter().any(|url| url.0 == Purpose::Clients) {
-            return invalid("the member has no client URL: call `listen`");
+            return invalid("the member has no client URL: call `listen`".into());
         }
         let tls = match (&self.tls, self.client_ca.as_deref()) {
             (Some((certificate, key)), ca) => Some(listener::tls(certificate, key, ca)?),
-            (None, Some(_)) => return invalid("`with_client_ca` requires `with_tls`"),
+            (None, Some(_)) => return invalid(message!("{ETCD_CLIENT_CA} requires {ETCD_TLS}")),
             (None, None) => None,
         };
         let mut listeners = vec![];

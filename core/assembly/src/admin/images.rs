@@ -4,8 +4,9 @@ use crate::{
     Error, ErrorKind,
     data_dir::{check_image_store, create_private_dir, explain},
     server::store::failed,
+    terms::{LIST_IMAGES, NODE_DATA_DIR},
 };
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_runtime::Image;
 use luthier_runtime_oci::{ImageStore, Registries};
 use std::{
@@ -40,7 +41,7 @@ impl Images {
         let dir = dir.as_ref();
         if !dir.is_dir() {
             let dir = dir.display();
-            let message = format!("{dir} is not a directory: expected the node's data directory");
+            let message = message!("{dir} is not a directory: {NODE_DATA_DIR}");
             let error = Error::message(ErrorKind::DataDir, message);
             return Err(error.with_op("open"));
         }
@@ -135,7 +136,7 @@ impl Images {
         {
             return Ok(target.to_owned());
         }
-        let message = format!("no image {name}: see `Images::list`");
+        let message = message!("no image {name}: see {LIST_IMAGES}");
         let error = Error::message(ErrorKind::Runtime, message);
         Err(error.with_op(OP))
     }

@@ -4,6 +4,7 @@ use super::{JoinTokens, Members, NAMESPACE, authority_pem};
 use crate::{
     DataDir, Error, ErrorKind,
     server::{datastore::Choice, peers, socket, store::failed},
+    terms::{DATASTORE, DATASTORE_RAFT},
 };
 use k8s_openapi::{
     ByteString, NamespaceResourceScope,
@@ -13,7 +14,7 @@ use k8s_openapi::{
     },
 };
 use kube::{Api, Client, Config, Resource, api::PostParams, config::Kubeconfig};
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, Message, error_chain, message};
 use luthier_macros::compiled_once;
 use luthier_pki::{ControlPlaneKeys, JoinToken};
 use serde::{Serialize, de::DeserializeOwned};
@@ -137,22 +138,24 @@ fn require_raft(dir: &Path) -> Result<(), Error> {
     };
 
     let keys = dir.join("pki");
-    let refusal = |why: &str| Error::message(ErrorKind::Member, why).with_op(OP);
+    let refusal = |why: Message| Error::message(ErrorKind::Member, why).with_op(OP);
     let (store, option) = match &choice {
-        Choice::Etcd(etcd) => (etcd.to_string(), "`with_datastore`"),
-        Choice::Custom => ("an application's own store".to_owned(), "store"),
+        Choice::Etcd(etcd) => (etcd.to_string(), Message::from(DATASTORE)),
+        Choice::Custom => ("an application's own store".to_owned(), "store".into()),
         Choice::Memory | Choice::Raft => {
-            let why = "this server keeps its state in memory, which no other server can share: \
-                start a cluster with `Datastore::Raft`";
+            let why = message!(
+                "this server keeps its state in memory, which no other server can share: start a \
+                 cluster with {DATASTORE_RAFT}"
+            );
             return Err(refusal(why));
         }
     };
-    let why = format!(
-        "this cluster keeps its state in {store}, so a server needs no invitation: copy {} \
-             into the new server's data directory, and start it with the same {option}",
+    let why = message!(
+        "this cluster keeps its state in {store}, so a server needs no invitation: copy {} into \
+         the new server's data directory, and start it with the same {option}",
         keys.display()
     );
-    Err(refusal(&why))
+    Err(refusal(why))
 }
 
 async fn create<K>(client: &Client, object: Value) -> Result<(), Error>

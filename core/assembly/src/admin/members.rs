@@ -7,6 +7,7 @@ use crate::{
         peers::{self, LABEL, NEW_ADDRESS, PROMOTE},
         store::failed,
     },
+    terms::{CREATE_MEMBER_LIST, LIST_MEMBERS},
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
@@ -14,7 +15,7 @@ use kube::{
     api::{DeleteParams, ListParams, Patch, PatchParams},
     runtime::{conditions::is_deleted, wait::await_condition},
 };
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_macros::compiled_once;
 use serde_json::json;
 use std::{fmt, net::SocketAddr, num::ParseIntError, str::FromStr, time::Duration};
@@ -226,8 +227,8 @@ impl Members {
         if !all.is_empty() {
             return Ok(all);
         }
-        let message = "this cluster has no member list: call `invite_server` on a server that \
-            keeps its store in its data directory to create one";
+        let message =
+            message!("this cluster has no member list: {CREATE_MEMBER_LIST} to create one");
         let error = Error::message(ErrorKind::Member, message);
         Err(error.with_op(op))
     }
@@ -240,7 +241,7 @@ fn find<'a>(
 ) -> Result<&'a ConfigMap, Error> {
     let found = all.iter().find(|(member, _)| member.id == id);
     found.map(|(_, map)| map).ok_or_else(|| {
-        let message = format!("server {id} not found: see the IDs in `Members::list`");
+        let message = message!("server {id} not found: see the IDs in {LIST_MEMBERS}");
         let error = Error::message(ErrorKind::Member, message);
         error.with_op(op)
     })

@@ -12,8 +12,9 @@ use crate::{
         snapshots::recorded_dir,
         store::failed,
     },
+    terms::{BUMP_REVISION, CHOOSE_DATA_DIR},
 };
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_macros::compiled_once;
 use luthier_store::{KeyRange, RangeRequest, Revision, State, StoreStatus};
 use luthier_store_etcd::snapshot;
@@ -143,8 +144,7 @@ impl Snapshot {
     pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
         let max = MAX_BUMPED_REVISION.saturating_sub(self.status().revision.0);
         if count > max {
-            let message =
-                format!("the count of `bump_revision` is too large: expected at most {max}");
+            let message = message!("{BUMP_REVISION} is too large: expected at most {max}");
             let error = Error::message(ErrorKind::Config, message);
             return Err(error.with_op("restore"));
         }
@@ -185,7 +185,7 @@ pub(super) fn check_vacant(data: &DataDir) -> Result<(), Error> {
     let store = data.join("store");
     if store.try_exists().map_err(|e| explain(&store, &e))? {
         let store = store.display();
-        let message = format!("{store} exists: move it away, or choose another `DataDir`");
+        let message = message!("{store} exists: move it away, or {CHOOSE_DATA_DIR}");
         return Err(Error::message(ErrorKind::DataDir, message));
     }
     Ok(())

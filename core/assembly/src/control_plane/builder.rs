@@ -7,7 +7,7 @@ use crate::{Error, ErrorKind, compaction::memory_store};
 use kube::Resource;
 use luthier_apiserver::{AdmissionHook, AdmissionRequest, ApiServer, Denial};
 use luthier_core::{MetricRecorder, MetricSet, Metrics};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, Message, message};
 use luthier_macros::compiled_once;
 use luthier_pki::CertificateAuthority;
 use luthier_store::Store;
@@ -299,13 +299,13 @@ impl Builder {
     #[cfg(feature = "server")]
     pub(crate) fn set<T: PartialEq>(
         mut self,
-        method: &str,
+        method: impl Into<Message>,
         field: impl FnOnce(&mut Self) -> &mut Option<T>,
         value: T,
     ) -> Self {
         let field = field(&mut self);
         if field.as_ref().is_some_and(|old| *old != value) {
-            return self.reject_repeated(method);
+            return self.reject_repeated(method.into());
         }
         *field = Some(value);
         self
@@ -323,7 +323,7 @@ impl Builder {
         let field = field(&mut self);
         if field.as_ref().is_some_and(|old| !is_same(old, &value)) {
             if is_strict {
-                return self.reject_repeated(method);
+                return self.reject_repeated(message!("`{method}`"));
             }
             warn!("`{method}` was called twice, and the second value replaces the first");
         }
@@ -331,15 +331,15 @@ impl Builder {
         self
     }
 
-    fn reject_repeated(self, method: &str) -> Self {
-        self.reject(format!(
-            "`{method}` was called twice, and the second value would replace the first: call it once"
+    fn reject_repeated(self, method: Message) -> Self {
+        self.reject(message!(
+            "{method} was called twice, and the second value would replace the first: call it once"
         ))
     }
 
     /// Makes `start` fail.
-    pub(crate) fn reject(mut self, why: String) -> Self {
-        let error = Error::message(ErrorKind::Config, why);
+    pub(crate) fn reject(mut self, why: impl Into<Message>) -> Self {
+        let error = Error::message(ErrorKind::Config, why.into());
         self.problem.get_or_insert(error);
         self
     }

@@ -1,14 +1,17 @@
 //! The elected parts of a control plane: the controllers, the scheduler and the embedder's loops.
 
 use super::Builder;
-use crate::election::{self, Candidacy, IsSoleServer};
+use crate::{
+    election::{self, Candidacy, IsSoleServer},
+    terms::DATA_DIR,
+};
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::APIResourceList};
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_core::{
     ControlLoop, Leadership, MetricRecorder, Metrics, Observer, ReconcileEvent, Runner,
     ShutdownReport,
 };
-use luthier_env::{Cancel, Env, Task};
+use luthier_env::{Cancel, Env, Task, message};
 use luthier_kube::{ApiError, Informers, LeaseElector, ObjectKey, Parts};
 use luthier_pki::CertificateAuthority;
 use std::{fmt, sync::Arc, time::Duration};
@@ -452,9 +455,12 @@ pub(super) async fn check_leases(api: &ApiServer) -> Result<(), crate::Error> {
     }
     Err(crate::Error::message(
         crate::ErrorKind::Config,
-        "with `data_dir` or `with_election`, loops are elected through a Lease in kube-system: keep \
-         the groups \"\" and \"coordination.k8s.io\" in `with_groups`, or run no loops: call \
-         `without_controllers` and `without_scheduler`, and not `with_loop`",
+        message!(
+            "with {DATA_DIR} or `with_election`, loops are elected through a Lease in \
+             kube-system: keep the groups \"\" and \"coordination.k8s.io\" in `with_groups`, or \
+             run no loops: call `without_controllers` and `without_scheduler`, and not \
+             `with_loop`"
+        ),
     ))
 }
 

@@ -3,8 +3,13 @@
 use crate::{
     Builder, ClusterNetwork, DataDirSource,
     server::{datastore::Datastore, options::Requirement, settings::Setting},
-    wording::Wording,
+    terms::{
+        ADVERTISE_ADDRESS, CLUSTER_CIDR, CLUSTER_DOMAIN, CLUSTER_INIT, DATA_DIR, DATASTORE, JOIN,
+        LISTEN_ADDRESS, NODE_EXTERNAL_IP, NODE_IP, PEER_PORT, QUOTA_BYTES, SERVICE_CIDR,
+        SERVICE_NODE_PORT_RANGE, TLS_SAN, TOKEN,
+    },
 };
+use luthier_env::{Message, message};
 use luthier_pki::JoinToken;
 use rustls::pki_types::ServerName;
 use std::{
@@ -24,7 +29,7 @@ impl Builder {
     /// Secrets. With [`with_store`](Self::with_store) or an external etcd, it holds only the keys.
     /// This opens no port: see [`listen`](Self::listen). Both need `Env::real()`.
     pub fn data_dir(self, dir: impl Into<DataDirSource>) -> Self {
-        self.set("data_dir", |b| &mut b.server.data, dir.into())
+        self.set(DATA_DIR, |b| &mut b.server.data, dir.into())
     }
 
     /// Serves the API over HTTPS at `address`, such as `"0.0.0.0:6443"`. Port 0 picks a free port,
@@ -36,13 +41,15 @@ impl Builder {
     /// that it signs is then valid for up to ten years, also after this server has stopped.
     pub fn listen(self, address: impl ToSocketAddrs) -> Self {
         let why = match address.to_socket_addrs().map(|mut all| all.next()) {
-            Ok(Some(address)) => return self.set("listen", |b| &mut b.server.listen, address),
+            Ok(Some(address)) => {
+                return self.set(LISTEN_ADDRESS, |b| &mut b.server.listen, address);
+            }
             Ok(None) => "the name has no address".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.reject(format!(
-            "invalid value for `listen`: {why}; expected an IP address and a port, such as \
-             127.0.0.1:6443"
+        self.reject(message!(
+            "invalid value for {LISTEN_ADDRESS}: {why}; expected an IP address and a port, such \
+             as 127.0.0.1:6443"
         ))
     }
 
@@ -53,15 +60,18 @@ impl Builder {
         if name.contains(char::is_control) {
             return self.reject(format!("invalid node name {name:?}: expected a DNS name"));
         }
-        self.requires("with_node_name", Requirement::DataDirOrListen)
-            .set("with_node_name", |b| &mut b.server.node_name, name)
+        self.requires("`with_node_name`", Requirement::DataDirOrListen)
+            .set("`with_node_name`", |b| &mut b.server.node_name, name)
     }
 
     /// Sets the address of this machine, at which other servers reach it. By default the server starts
     /// with [the machine's](crate::machine::address), and follows its changes.
     pub fn with_node_ip(self, ip: impl Into<IpAddr>) -> Self {
-        self.requires("with_node_ip", Requirement::DataDirOrListen)
-            .set("with_node_ip", |b| &mut b.server.node_ip, ip.into())
+        self.requires(NODE_IP, Requirement::DataDirOrListen).set(
+            NODE_IP,
+            |b| &mut b.server.node_ip,
+            ip.into(),
+        )
     }
 
     /// Adds an address at which other networks reach this machine, such as one that NAT forwards
@@ -69,14 +79,14 @@ impl Builder {
     /// of the advertised address and of a local worker's external address.
     pub fn with_node_external_ip(mut self, ip: impl Into<IpAddr>) -> Self {
         self.server.external_ips.push(ip.into());
-        self.requires("with_node_external_ip", Requirement::DataDirOrListen)
+        self.requires(NODE_EXTERNAL_IP, Requirement::DataDirOrListen)
     }
 
     /// Sets the IP address at which pods and other machines reach the API. The default is the
     /// [external one](Self::with_node_external_ip) of the first Service range's family, or else
     /// that of [`listen`](Self::listen) if it is a specific one, or else the machine's.
     pub fn with_advertise_address(self, ip: impl Into<IpAddr>) -> Self {
-        let method = "with_advertise_address";
+        let method = ADVERTISE_ADDRESS;
         self.requires(method, Requirement::Listen).set(
             method,
             |b| &mut b.server.advertise,
@@ -89,27 +99,27 @@ impl Builder {
     pub fn with_tls_san(mut self, name: impl Into<String>) -> Self {
         let name = name.into();
         if ServerName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_err() {
-            return self.reject(format!(
-                "invalid value `{name}` for `with_tls_san`: expected a DNS name or an IP address"
+            return self.reject(message!(
+                "invalid value `{name}` for {TLS_SAN}: expected a DNS name or an IP address"
             ));
         }
         self.server.tls_sans.push(name);
-        self.requires("with_tls_san", Requirement::Listen)
+        self.requires(TLS_SAN, Requirement::Listen)
     }
 
     /// Also writes the administrator's kubeconfig to `file`, with mode 0600. Calls add up.
     pub fn with_kubeconfig(mut self, file: impl Into<PathBuf>) -> Self {
         self.server.kubeconfigs.push(file.into());
-        self.requires("with_kubeconfig", Requirement::Listen)
+        self.requires("`with_kubeconfig`", Requirement::Listen)
     }
 
     /// Sets the permission bits of the kubeconfig files, such as `0o640`. Whoever can read one has
     /// full control of the cluster.
     pub fn with_kubeconfig_mode(self, mode: u32) -> Self {
-        let method = "with_kubeconfig_mode";
+        let method = "`with_kubeconfig_mode`";
         if mode > 0o777 {
             return self.reject(format!(
-                "invalid value {mode:#o} for `{method}`: expected at most 0o777"
+                "invalid value {mode:#o} for {method}: expected at most 0o777"
             ));
         }
         self.requires(method, Requirement::Listen).set(
@@ -123,7 +133,7 @@ impl Builder {
     /// store, the default schedule has no effect and any other is rejected.
     #[cfg(feature = "etcd")]
     pub fn with_snapshots(self, schedule: crate::server::SnapshotSchedule) -> Self {
-        let method = "with_snapshots";
+        let method = "`with_snapshots`";
         self.requires(method, Requirement::DataDir).set(
             method,
             |b| &mut b.server.snapshots,
@@ -136,20 +146,20 @@ impl Builder {
     /// [records](crate::server#recorded-settings) it.
     pub fn with_service_cidr(mut self, cidr: impl ToString) -> Self {
         self.server.service_cidrs.push(cidr.to_string());
-        self.requires("with_service_cidr", Requirement::DataDirOrListen)
+        self.requires(SERVICE_CIDR, Requirement::DataDirOrListen)
     }
 
     /// Adds a range of pod addresses, one for each IP family. A new cluster's default is
     /// `10.42.0.0/16`. The cluster [records](crate::server#recorded-settings) it.
     pub fn with_cluster_cidr(mut self, cidr: impl ToString) -> Self {
         self.server.cluster_cidrs.push(cidr.to_string());
-        self.requires("with_cluster_cidr", Requirement::DataDirOrListen)
+        self.requires(CLUSTER_CIDR, Requirement::DataDirOrListen)
     }
 
     /// Sets the ports of NodePort Services. A new cluster's default is `30000..=32767`. The cluster
     /// [records](crate::server#recorded-settings) it.
     pub fn with_service_node_port_range(self, ports: RangeInclusive<u16>) -> Self {
-        let method = "with_service_node_port_range";
+        let method = SERVICE_NODE_PORT_RANGE;
         self.requires(method, Requirement::DataDirOrListen).set(
             method,
             |b| &mut b.server.node_ports,
@@ -160,13 +170,13 @@ impl Builder {
     /// Sets the cluster's DNS domain. A new cluster's default is `cluster.local`. The cluster
     /// [records](crate::server#recorded-settings) it.
     pub fn with_cluster_domain(self, domain: impl AsRef<str>) -> Self {
-        let (method, text) = ("with_cluster_domain", domain.as_ref());
+        let (method, text) = (CLUSTER_DOMAIN, domain.as_ref());
         let domain = text.trim_end_matches('.').to_ascii_lowercase();
         if ServerName::try_from(format!("kubernetes.default.svc.{domain}")).is_err()
             || domain.is_empty()
         {
-            return self.reject(format!(
-                "invalid value `{text}` for `{method}`: expected a DNS name, such as cluster.local"
+            return self.reject(message!(
+                "invalid value `{text}` for {method}: expected a DNS name, such as cluster.local"
             ));
         }
         self.requires(method, Requirement::DataDirOrListen).set(
@@ -182,7 +192,7 @@ impl Builder {
     /// LoadBalancer Services get their addresses from the server that holds the Lease
     /// `luthier-load-balancers`. A server without controllers is a candidate only after this call.
     pub fn with_cluster_network(self, network: ClusterNetwork) -> Self {
-        let method = "with_cluster_network";
+        let method = "`with_cluster_network`";
         self.requires(method, Requirement::DataDirOrListen).set(
             method,
             |b| &mut b.server.network,
@@ -194,23 +204,26 @@ impl Builder {
     /// Restart the other servers afterwards. Calls add up.
     pub fn with_changed_setting(mut self, setting: Setting) -> Self {
         self.server.changes.push(setting);
-        self.requires("with_changed_setting", Requirement::DataDir)
+        self.requires("`with_changed_setting`", Requirement::DataDir)
     }
 
     /// Selects a built-in store. The default is the one that the data directory last used, and
     /// [`Datastore::Raft`] for a new one.
     pub fn with_datastore(self, datastore: Datastore) -> Self {
-        self.requires("with_datastore", Requirement::DataDirOrListen)
-            .set("with_datastore", |b| &mut b.server.datastore, datastore)
+        self.requires(DATASTORE, Requirement::DataDirOrListen).set(
+            DATASTORE,
+            |b| &mut b.server.datastore,
+            datastore,
+        )
     }
 
     /// Sets the size of the Raft store, including history, above which it accepts only reads and
     /// deletions. The default is 2 GiB, and `None` is no limit.
     pub fn with_quota_bytes(self, bytes: impl Into<Option<u64>>) -> Self {
         match bytes.into() {
-            Some(0) => self.reject("`with_quota_bytes` is 0: pass `None` for no limit".to_owned()),
-            bytes => self.requires("with_quota_bytes", Requirement::DataDir).set(
-                "with_quota_bytes",
+            Some(0) => self.reject(message!("{QUOTA_BYTES} is 0: pass `None` for no limit")),
+            bytes => self.requires(QUOTA_BYTES, Requirement::DataDir).set(
+                QUOTA_BYTES,
                 |b| &mut b.server.quota,
                 bytes,
             ),
@@ -221,8 +234,8 @@ impl Builder {
     #[cfg(feature = "etcd")]
     pub fn with_etcd_user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
         let user = (name.into(), password.into());
-        self.requires("with_etcd_user", Requirement::Etcd).set(
-            "with_etcd_user",
+        self.requires("`with_etcd_user`", Requirement::Etcd).set(
+            "`with_etcd_user`",
             |b| &mut b.server.etcd_user,
             user,
         )
@@ -232,7 +245,7 @@ impl Builder {
     /// 5 minutes, and zero disables them.
     #[cfg(feature = "etcd")]
     pub fn with_etcd_compaction_interval(self, interval: std::time::Duration) -> Self {
-        let method = "with_etcd_compaction_interval";
+        let method = "`with_etcd_compaction_interval`";
         self.requires(method, Requirement::Etcd).set(
             method,
             |b| &mut b.server.etcd_compaction,
@@ -244,24 +257,21 @@ impl Builder {
     /// Raft store. The first start also needs [`with_token`](Self::with_token); later ones need
     /// neither. `url` may list several servers, with commas between them.
     pub fn join(self, url: impl Into<String>) -> Self {
-        self.requires("join", Requirement::Peers)
-            .set("join", |b| &mut b.server.join, url.into())
+        self.requires(JOIN, Requirement::Peers)
+            .set(JOIN, |b| &mut b.server.join, url.into())
     }
 
     /// Sets the token for [`join`](Self::join), from
     /// [`invite_server`](crate::ControlPlane::invite_server) or `luthier member add`.
     pub fn with_token(self, token: JoinToken) -> Self {
-        self.requires("with_token", Requirement::Join).set(
-            "with_token",
-            |b| &mut b.server.token,
-            token,
-        )
+        self.requires(TOKEN, Requirement::Join)
+            .set(TOKEN, |b| &mut b.server.token, token)
     }
 
     /// Joins as a Raft learner, which does not vote until it is promoted.
     pub fn with_learner(mut self) -> Self {
         self.server.learner = true;
-        self.requires("with_learner", Requirement::Join)
+        self.requires("`with_learner`", Requirement::Join)
     }
 
     /// Sets the port for Raft traffic between servers, on the IP of [`listen`](Self::listen). The
@@ -270,8 +280,8 @@ impl Builder {
     ///
     /// The port stays closed until this server joins a cluster or invites another.
     pub fn with_peer_port(self, port: u16) -> Self {
-        self.requires("with_peer_port", Requirement::Peers).set(
-            "with_peer_port",
+        self.requires(PEER_PORT, Requirement::Peers).set(
+            PEER_PORT,
             |b| &mut b.server.peer_port,
             port,
         )
@@ -280,18 +290,18 @@ impl Builder {
     /// Opens the peer port at once, instead of when the first server is invited.
     pub fn with_cluster_init(mut self) -> Self {
         self.server.cluster_init = true;
-        self.requires("with_cluster_init", Requirement::Peers)
+        self.requires(CLUSTER_INIT, Requirement::Peers)
     }
 
-    /// Passes the warnings and failed health checks that name a method through `reword`.
+    /// Has no effect.
+    #[deprecated(since = "0.1.1", note = "use `luthier::env::set_term_texts`")]
     #[doc(hidden)]
-    pub fn with_wording(mut self, reword: fn(String) -> String) -> Self {
-        self.server.wording = Wording(reword);
+    pub fn with_wording(self, _reword: fn(String) -> String) -> Self {
         self
     }
 
-    fn requires(mut self, method: &'static str, requirement: Requirement) -> Self {
-        self.server.requirements.push((method, requirement));
+    fn requires(mut self, method: impl Into<Message>, requirement: Requirement) -> Self {
+        self.server.requirements.push((method.into(), requirement));
         self
     }
 }

@@ -28,10 +28,14 @@ use crate::{
         upkeep::Upkeep,
         virtual_ip,
     },
+    terms::{
+        DATA_DIR, LISTEN_ADDRESS, LISTEN_ON_IPV6, QUOTA_BYTES, RAFT_STORE, SERVICE_CIDR,
+        SERVICE_NODE_PORT_RANGE,
+    },
     unencrypted::marker,
 };
 use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator, nodes::TlsDialer};
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
@@ -52,8 +56,10 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
         // The seed would determine the encryption key and the join tokens.
         return Err(Error::message(
             ErrorKind::Config,
-            "`data_dir` and `listen` use real files, sockets and keys, so they need `Env::real()`: \
-             in a simulation use `with_store` or `TestCluster`",
+            message!(
+                "{DATA_DIR} and {LISTEN_ADDRESS} use real files, sockets and keys, so they need \
+                 `Env::real()`: in a simulation use `with_store` or `TestCluster`"
+            ),
         ));
     }
     pki::check_clock_of(&builder.env).map_err(certificate_error)?;
@@ -99,7 +105,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     starting.resources.is_started = true;
     cluster.served = Some(Box::new(Served {
         pki: access.pki,
-        guard: access.guard.with_wording(starting.options.wording.0),
+        guard: access.guard,
         settings: access.settings,
         address: access.address,
         advertised_ip: starting.options.advertised_ip(),
@@ -191,9 +197,9 @@ impl Starting {
         if own_ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
             return Err(Error::message(
                 ErrorKind::Config,
-                format!(
+                message!(
                     "pods and agents would use the API at {own_ip}, but it listens on IPv4 only: \
-                     `listen` on `[::]`"
+                     {LISTEN_ON_IPV6}"
                 ),
             ));
         }
@@ -279,7 +285,7 @@ impl Starting {
             self.resources.spawn(&self.env, "permissions", retrying);
         }
         if let Some(upkeep) = state.upkeep {
-            upkeep.start(&self.resources, written, self.options.wording)?;
+            upkeep.start(&self.resources, written)?;
         }
         #[cfg(feature = "etcd")]
         if let Some(snapshots) = snapshots {
@@ -291,7 +297,6 @@ impl Starting {
             certificate,
             bound: self.options.bound_ip(),
             is_advertised: ip.is_none(),
-            wording: self.options.wording,
         };
         #[cfg(feature = "worker")]
         let is_address_followed = self.ip.is_followed();
@@ -323,7 +328,7 @@ impl Starting {
         let (env, options) = (&self.env, &self.options);
         let quota = options.quota.unwrap_or(Some(store::DEFAULT_QUOTA_BYTES));
         if choice != Choice::Raft && options.quota.flatten().is_some() {
-            let message = "`with_quota_bytes` requires the Raft store";
+            let message = message!("{QUOTA_BYTES} requires {RAFT_STORE}");
             return Err(Error::message(ErrorKind::Config, message));
         }
         let mut remembered = Remembered::read(data, &choice, options)?;
@@ -670,8 +675,10 @@ fn check_ranges(api: &luthier_apiserver::Builder, settings: &Settings) -> Result
     }
     Err(Error::message(
         ErrorKind::Config,
-        "`with_api` sets Service ranges that differ from the cluster's: with `data_dir` or \
-         `listen`, set them with `with_service_cidr` and `with_service_node_port_range`",
+        message!(
+            "`with_api` sets Service ranges that differ from the cluster's: with {DATA_DIR} or \
+             {LISTEN_ADDRESS}, set them with {SERVICE_CIDR} and {SERVICE_NODE_PORT_RANGE}"
+        ),
     ))
 }
 

@@ -1,7 +1,8 @@
 //! The record of the release whose defaults a data directory runs under.
 
 use super::{DataDir, explain, write_atomically};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, terms::SET_DEFAULTS};
+use luthier_env::message;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt, fs, io, path::Path, str::FromStr};
 
@@ -155,9 +156,9 @@ impl Record {
         };
 
         Self::decode(&bytes).ok_or_else(|| {
-            let text = format!(
+            let text = message!(
                 "{} is damaged, or a later release wrote it: name the release whose defaults \
-                 apply with `DataDir::set_defaults`",
+                 apply with {SET_DEFAULTS}",
                 file.display()
             );
             Error::message(ErrorKind::DataDir, text)

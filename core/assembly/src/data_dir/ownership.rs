@@ -20,8 +20,8 @@ use super::{
     layout::{KEYS, LAYOUT, OF_ANY_MODE, Part},
     proof::{Proof, beginning, fits, names},
 };
-use crate::{Error, ErrorKind};
-use luthier_env::{AtomicFile, lock};
+use crate::{Error, ErrorKind, terms::DATA_DIR};
+use luthier_env::{AtomicFile, lock, message};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -301,9 +301,9 @@ impl Drop for Ownership {
 }
 
 fn refusal(path: &Path) -> Error {
-    let message = format!(
-        "{} is not known to be Luthier's, and Luthier needs that path: move it away, or \
-         choose another directory with `data_dir`",
+    let message = message!(
+        "{} is not known to be Luthier's, and Luthier needs that path: move it away, or choose \
+         another directory with {DATA_DIR}",
         path.display()
     );
     Error::message(ErrorKind::DataDir, message)

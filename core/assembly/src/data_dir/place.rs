@@ -32,7 +32,8 @@ pub(super) use users::lacks_lock;
 pub(crate) use volumes::VolumeRoots;
 
 use super::{DataDir, read_id};
-use crate::{Error, ErrorKind::DataDir as Kind};
+use crate::{Error, ErrorKind::DataDir as Kind, terms::PURGE};
+use luthier_env::message;
 use record::{Original, Record};
 use std::{
     fs,
@@ -224,10 +225,10 @@ impl DataDir {
             return Ok(());
         }
         let path = self.path.display();
-        let text = format!(
+        let text = message!(
             "{path} was moved or copied here, and this machine may still have the pods that were \
-             started in {}: remove them with `Worker::purge` on {path}, which keeps all volumes, \
-             and start again",
+             started in {}: remove them with {PURGE} on {path}, which keeps all volumes, and \
+             start again",
             old.display()
         );
         Err(Error::message(Kind, text))

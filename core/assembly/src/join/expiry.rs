@@ -1,8 +1,8 @@
 //! The rules for expiry and rotation that servers and agents share.
 
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, terms::CHANGE_KEYS};
 use k8s_openapi::jiff::Timestamp;
-use luthier_env::WallTime;
+use luthier_env::{WallTime, message};
 use luthier_pki::Validity;
 #[cfg(any(feature = "server", feature = "worker"))]
 use std::time::Duration;
@@ -47,11 +47,10 @@ pub(crate) fn require_unexpired(authority: Validity, now: WallTime) -> Result<()
     }
     Err(Error::message(
         ErrorKind::Certificate,
-        format!(
-            "the cluster's certificate authority expired at {}, and this machine's clock shows {}. \
-             If the clock is right, move pki/authority.pem away on a server and start it with \
-             `with_changed_setting(Setting::Keys)`; all other machines then need the new \
-             authority",
+        message!(
+            "the cluster's certificate authority expired at {}, and this machine's clock shows \
+             {}. If the clock is right, move pki/authority.pem away on a server and start it with \
+             {CHANGE_KEYS}; all other machines then need the new authority",
             timestamp(authority.until),
             timestamp(now)
         ),

@@ -1,11 +1,12 @@
 //! The addresses at which other networks reach a machine, as k3s's `--node-external-ip` sets them.
 
 use crate::{Error, ErrorKind};
+use luthier_env::{Term, message};
 use std::net::IpAddr;
 
 /// Rejects a list that is not at most one routable address of each IP family. `method` is the
 /// builder's method that has set it.
-pub(crate) fn check(addresses: &[IpAddr], method: &str) -> Result<(), Error> {
+pub(crate) fn check(addresses: &[IpAddr], method: Term) -> Result<(), Error> {
     let fault = match addresses {
         [first, second] if first.is_ipv6() == second.is_ipv6() => Some(format!(
             "{first} and {second} are of the same IP family; expected one of each"
@@ -18,7 +19,7 @@ pub(crate) fn check(addresses: &[IpAddr], method: &str) -> Result<(), Error> {
     fault.map_or(Ok(()), |fault| {
         Err(Error::message(
             ErrorKind::Config,
-            format!("{method}: {fault}"),
+            message!("{method}: {fault}"),
         ))
     })
 }
@@ -48,7 +49,7 @@ mod tests {
             ("0.0.0.0", Some("cannot reach")),
         ] {
             let addresses = list.split_whitespace().map(|ip| ip.parse().unwrap());
-            let checked = check(&Vec::from_iter(addresses), "`with_external_address`");
+            let checked = check(&Vec::from_iter(addresses), crate::terms::EXTERNAL_ADDRESS);
             let message = checked.err().map(|error| error.to_string());
             assert_eq!(message.is_some(), fault.is_some(), "{list}");
             if let Some((message, fault)) = message.zip(fault) {

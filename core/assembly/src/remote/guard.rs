@@ -1,15 +1,15 @@
 //! Keeps a client with one cluster, and with one history of it.
 
-use crate::wording::Wording;
+use crate::terms::CHANGE_HISTORY;
 use http::{HeaderValue, Request, Response, StatusCode};
 use kube::{Client, client::Body, core::Status};
-use luthier_env::{Env, lock};
+use luthier_env::Env;
 use luthier_store_recovery::{Mismatch, Position, Witness};
 use std::{
     fmt, fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 use tower::service_fn;
 
@@ -41,7 +41,6 @@ pub struct ClusterGuard(Arc<Shared>);
 struct Shared {
     witness: Witness,
     file: Option<PathBuf>,
-    wording: Mutex<Wording>,
 }
 
 impl Default for ClusterGuard {
@@ -56,10 +55,10 @@ impl ClusterGuard {
         Self(Arc::default())
     }
 
-    /// Passes the remedy for a refusal through `reword`, also in the clones of this guard.
+    /// Has no effect.
+    #[deprecated(since = "0.1.1", note = "use `luthier::env::set_term_texts`")]
     #[doc(hidden)]
-    pub fn with_wording(self, reword: fn(String) -> String) -> Self {
-        *lock(&self.0.wording) = Wording(reword);
+    pub fn with_wording(self, _reword: fn(String) -> String) -> Self {
         self
     }
 
@@ -84,7 +83,6 @@ impl ClusterGuard {
         Self(Arc::new(Shared {
             file: Some(path.clone()),
             witness: Witness::with_file(env, &name, content, move |new| write_position(&path, new)),
-            wording: Mutex::default(),
         }))
     }
 
@@ -154,13 +152,7 @@ impl ClusterGuard {
 
     fn refusal(&self, fault: Fault, cause: String) -> kube::Error {
         let file = self.0.file.clone();
-        let wording = *lock(&self.0.wording);
-        kube::Error::Service(Box::new(Refusal {
-            fault,
-            cause,
-            file,
-            wording,
-        }))
+        kube::Error::Service(Box::new(Refusal { fault, cause, file }))
     }
 }
 
@@ -195,7 +187,6 @@ pub(crate) struct Refusal {
     pub(crate) fault: Fault,
     pub(crate) cause: String,
     file: Option<PathBuf>,
-    wording: Wording,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,10 +213,7 @@ impl fmt::Display for Refusal {
             self.cause
         )?;
         match (self.fault, &self.file) {
-            (Fault::WentBack, _) => {
-                let remedy = "start it once with `with_changed_setting(Setting::History)`";
-                f.write_str(&self.wording.apply(remedy.to_owned()))
-            }
+            (Fault::WentBack, _) => write!(f, "start it once with {CHANGE_HISTORY}"),
             (Fault::OtherCluster, None) => f.write_str("restart this process"),
             (Fault::OtherCluster, Some(file)) => {
                 write!(f, "remove {} and restart this process", file.display())
@@ -241,17 +229,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remedy_names_the_method_unless_the_program_rewords_it() {
-        let guard = ClusterGuard::new();
-        let refusal = || {
-            let error = guard.refusal(Fault::WentBack, "it went back".to_owned());
-            Refusal::of(&error).unwrap().to_string()
-        };
-        assert!(refusal().ends_with("with `with_changed_setting(Setting::History)`"));
-
-        guard.clone().with_wording(|_| "ask the owner".to_owned());
-        assert!(refusal().starts_with("it went back"));
-        assert!(refusal().ends_with("that it lacks, ask the owner"));
+    fn refusal_carries_its_remedy_through_the_error_of_the_client() {
+        let error = ClusterGuard::new().refusal(Fault::WentBack, "it went back".to_owned());
+        let message = luthier_env::Message::from_error(&error);
+        assert!(message.ends_with("with `with_changed_setting(Setting::History)`"));
+        assert_eq!(message.remedies(), [CHANGE_HISTORY.into()]);
     }
 
     #[test]

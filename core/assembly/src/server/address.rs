@@ -6,7 +6,7 @@ use crate::{
     https::ChangingIdentity,
     join::server_list,
     machine::{Follower, Latest, RECORD_FILE, Survey},
-    wording::Wording,
+    terms::{JOIN_URL, OTHER_LISTEN_ADDRESS},
 };
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::Api;
@@ -41,7 +41,6 @@ pub(crate) struct Dependents {
     pub(crate) bound: Option<IpAddr>,
     /// Whether the advertised address is the machine's.
     pub(crate) is_advertised: bool,
-    pub(crate) wording: Wording,
 }
 
 impl ServerAddress {
@@ -156,10 +155,10 @@ impl Following {
         loop {
             survey = survey.next(&env, &self.destinations).await;
             match bound.filter(|ip| !survey.has(*ip)) {
-                Some(ip) => listener.failed(self.dependents.wording.apply(format!(
+                Some(ip) => listener.failed(format!(
                     "{ip} is no longer an address of this machine: restore it, or restart the \
-                     server with another address in `listen`, or an unspecified one"
-                ))),
+                     server with {OTHER_LISTEN_ADDRESS}"
+                )),
                 None => listener.passed(),
             }
 
@@ -220,11 +219,11 @@ impl Following {
         } else if old.is_loopback() || !self.dependents.is_advertised {
             warn!("the server's address has changed from {old} to {new}");
         } else {
-            let warning = format!(
+            warn!(
                 "the server's address has changed from {old} to {new}: an agent that knows no \
-                 other server and has {old} in its `join` URL needs a restart with the new address"
+                 other server and has {old} in its {JOIN_URL} needs a restart with the new \
+                 address"
             );
-            warn!("{}", self.dependents.wording.apply(warning));
         }
     }
 }

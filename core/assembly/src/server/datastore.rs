@@ -4,7 +4,9 @@ use super::{ExternalEtcd, Options, Setting};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, write_atomically},
+    terms::{DATASTORE_RAFT, PASS_DATASTORE, PASS_STORE, REMOVE_DATASTORE},
 };
+use luthier_env::message;
 use serde::{Deserialize, Serialize};
 use std::{fs, io, path::Path};
 
@@ -82,9 +84,9 @@ impl Choice {
         let refuse = |old: &str| {
             Err(Error::conflict(
                 Setting::Datastore,
-                format!(
-                    "this server keeps its state in {old}, but the builder selects another \
-                     datastore. Remove that call; or to switch without copying any data, {}",
+                message!(
+                    "this server keeps its state in {old}, but {REMOVE_DATASTORE}; or to switch \
+                     without copying any data, {}",
                     Setting::Datastore.how_to_change()
                 ),
             ))
@@ -97,9 +99,9 @@ impl Choice {
             (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
             (Some(Self::Custom), _) => Err(Error::conflict(
                 Setting::Datastore,
-                format!(
-                    "this server keeps its state in a store of the program that embeds it: pass \
-                     that store to `with_store`; or to switch without copying any data, {}",
+                message!(
+                    "this server keeps its state in a store of the program that embeds it: \
+                     {PASS_STORE}; or to switch without copying any data, {}",
                     Setting::Datastore.how_to_change()
                 ),
             )),
@@ -117,8 +119,10 @@ impl Choice {
             {
                 Err(Error::message(
                     ErrorKind::Settings,
-                    "this server previously used another datastore: pass it to `with_datastore`, \
-                     or `Datastore::Raft` to start an empty cluster",
+                    message!(
+                        "this server previously used another datastore: {PASS_DATASTORE}, or \
+                         {DATASTORE_RAFT} to start an empty cluster"
+                    ),
                 ))
             }
             (_, requested) => Ok(requested.unwrap_or(Self::Raft)),

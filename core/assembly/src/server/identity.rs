@@ -10,10 +10,11 @@ use crate::{
         ClusterGuard,
         guard::{Fault, POSITION_FILE, Refusal},
     },
+    terms::DATASTORE_ENDPOINTS,
 };
 use kube::Client;
 use luthier_apiserver::timelines::{self, Mismatch};
-use luthier_env::Env;
+use luthier_env::{Env, Message, message};
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
 
@@ -197,7 +198,7 @@ impl Remembered {
         };
         Error::conflict(
             setting,
-            format!(
+            message!(
                 "{} is not as this server left it: {cause}. {}. To go on with its data, which \
                  stops the pods that it lacks, {} once",
                 self.store_name(),
@@ -210,7 +211,7 @@ impl Remembered {
     fn lost(&self, fault: &str) -> Error {
         Error::conflict(
             Setting::Datastore,
-            format!(
+            message!(
                 "{} {fault}, but this data directory remembers a cluster. {}. To give that cluster \
                  up and start an empty one, {} once",
                 self.store_name(),
@@ -229,13 +230,14 @@ impl Remembered {
         }
     }
 
-    fn remedy(&self) -> String {
+    fn remedy(&self) -> Message {
         match &self.choice {
             Choice::Raft | Choice::Memory => store::remedy(self.data.path()),
-            Choice::Etcd(_) => "Correct the endpoints, or restore the etcd with `--bump-revision \
-                1000000000 --mark-compacted`"
-                .to_owned(),
-            Choice::Custom => "Pass the store of the last run to `with_store`".to_owned(),
+            Choice::Etcd(_) => message!(
+                "Correct {DATASTORE_ENDPOINTS}, or restore the etcd with `--bump-revision \
+                 1000000000 --mark-compacted`"
+            ),
+            Choice::Custom => "Pass the store of the last run to `with_store`".into(),
         }
     }
 }

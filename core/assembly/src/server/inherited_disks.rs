@@ -7,6 +7,7 @@ use super::store::failed;
 use crate::{
     DataDir, Defaults, Error, ErrorKind,
     data_dir::{Rival, node_name},
+    terms::QUOTA_BYTES,
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
@@ -14,6 +15,7 @@ use luthier_apimachinery::{
     inherited::{Hold, LABEL, SNAPSHOT_APIS},
     local_path,
 };
+use luthier_env::message;
 use luthier_object::tree::Tree;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
 use std::collections::BTreeSet;
@@ -144,10 +146,10 @@ fn unprotected(error: luthier_store::Error) -> Error {
     if *error.kind() != luthier_store::ErrorKind::NoSpace {
         return failed(ErrorKind::Store, "write")(error);
     }
-    let text = format!(
-        "this server may be a copy, and has no room for the labels that protect the CSI volumes of \
-         its original ({error}): if the disk is full, free some space. Otherwise start with \
-         a larger `with_quota_bytes`, disarm the store's alarm and restart"
+    let text = message!(
+        "this server may be a copy, and has no room for the labels that protect the CSI volumes \
+         of its original ({error}): if the disk is full, free some space. Otherwise start with a \
+         larger {QUOTA_BYTES}, disarm the store's alarm and restart"
     );
     Error::message(ErrorKind::Store, text)
 }

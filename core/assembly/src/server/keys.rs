@@ -3,7 +3,7 @@
 use super::Setting;
 use crate::{Error, ErrorKind, https::certificate_error, published::AUTHORITY};
 use luthier_apiserver::encryption::Encryptor;
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, error_chain, message};
 use luthier_pki::{self as pki, PkiDir, TokenKey};
 use luthier_store::{
     self as store, Compare, Delete, KeyRange, KeyValue, Put, Revision, Store, StoreExt, Txn,
@@ -30,7 +30,7 @@ pub(crate) fn open(env: &Env, dir: &Path) -> Result<PkiDir, Error> {
         }
         Error::message(
             ErrorKind::Certificate,
-            format!(
+            message!(
                 "cannot use the keys in {}: {}. Copy that directory from another server or a \
                  backup if {AUTHORITY}, {TOKEN_KEY} or {SEALING_KEY} is damaged; if that key is \
                  lost, move its file away and {}",
@@ -63,7 +63,7 @@ pub(crate) fn missing(dir: &Path) -> Vec<&'static str> {
 pub(crate) fn refusal(dir: &Path, files: &[&str]) -> Error {
     Error::conflict(
         Setting::Keys,
-        format!(
+        message!(
             "the store belongs to a cluster whose keys are not in {} ({}). Copy that directory \
              from another server or a backup; if the keys are lost, {}",
             dir.display(),

@@ -1,7 +1,14 @@
 //! The builder's methods for a real server.
 
 use super::{Datastore, Setting};
-use crate::{ClusterNetwork, DataDirSource, Error, ErrorKind, machine::external, wording::Wording};
+use crate::{
+    ClusterNetwork, DataDirSource, Error, ErrorKind,
+    machine::external,
+    terms::{
+        DATA_DIR, DATASTORE, DATASTORE_RAFT, JOIN, LISTEN_ADDRESS, NODE_EXTERNAL_IP, RAFT_STORE,
+    },
+};
+use luthier_env::{Message, message};
 use luthier_pki::JoinToken;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -40,10 +47,8 @@ pub(crate) struct Options {
     pub(crate) peer_port: Option<u16>,
     pub(crate) cluster_init: bool,
     pub(crate) learner: bool,
-    /// The terms in which warnings and health checks name settings.
-    pub(crate) wording: Wording,
     /// The calls that have no effect without another.
-    pub(crate) requirements: Vec<(&'static str, Requirement)>,
+    pub(crate) requirements: Vec<(Message, Requirement)>,
 }
 
 /// The calls on which another depends.
@@ -87,24 +92,28 @@ impl Options {
 
     /// Rejects calls that contradict each other, or that would have no effect.
     pub(crate) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
-        external::check(&self.external_ips, "`with_node_external_ip`")?;
-        let conflict = |text: &str| Err(Error::message(ErrorKind::Config, text));
+        external::check(&self.external_ips, NODE_EXTERNAL_IP)?;
+        let conflict = |text: Message| Err(Error::message(ErrorKind::Config, text));
         let (data, listens) = (self.data.is_some(), self.listen.is_some());
         if has_store && self.datastore.is_some() {
-            return conflict("`with_store` conflicts with `with_datastore`: remove one of them");
+            return conflict(message!(
+                "`with_store` conflicts with {DATASTORE}: remove one of them"
+            ));
         }
         if has_authority && data {
-            return conflict(
-                "`with_authority` conflicts with `data_dir`, whose CA is in pki/authority.pem: \
-                 remove the call, or put the CA's certificate and key in that file",
-            );
+            return conflict(message!(
+                "`with_authority` conflicts with {DATA_DIR}, whose CA is in pki/authority.pem: \
+                 remove the call, or put the CA's certificate and key in that file"
+            ));
         }
         if self.datastore == Some(Datastore::Raft) && !data {
-            return conflict("`Datastore::Raft` requires `data_dir`");
+            return conflict(message!("{DATASTORE_RAFT} requires {DATA_DIR}"));
         }
         #[cfg(feature = "etcd")]
         if matches!(self.datastore, Some(Datastore::Etcd(_))) && !data {
-            return conflict("`Datastore::Etcd` requires `data_dir`, which holds the keys");
+            return conflict(message!(
+                "`Datastore::Etcd` requires {DATA_DIR}, which holds the keys"
+            ));
         }
         let may_be_raft = !has_store && matches!(self.datastore, None | Some(Datastore::Raft));
         #[cfg(feature = "etcd")]
@@ -112,21 +121,25 @@ impl Options {
         for (method, requirement) in &self.requirements {
             let missing = match requirement {
                 #[cfg(feature = "etcd")]
-                Requirement::Etcd if !data || !may_be_etcd => "`data_dir` and `Datastore::Etcd`",
-                Requirement::DataDir | Requirement::Peers if !data => "`data_dir`",
-                Requirement::Listen | Requirement::Peers if !listens => "`listen`",
-                Requirement::DataDirOrListen if !data && !listens => "`data_dir` or `listen`",
+                Requirement::Etcd if !data || !may_be_etcd => {
+                    message!("{DATA_DIR} and `Datastore::Etcd`")
+                }
+                Requirement::DataDir | Requirement::Peers if !data => DATA_DIR.into(),
+                Requirement::Listen | Requirement::Peers if !listens => LISTEN_ADDRESS.into(),
+                Requirement::DataDirOrListen if !data && !listens => {
+                    message!("{DATA_DIR} or {LISTEN_ADDRESS}")
+                }
                 Requirement::Peers if !may_be_raft => {
-                    let why = format!(
-                        "`{method}` requires the Raft store. Servers that share another store need \
+                    let why = message!(
+                        "{method} requires {RAFT_STORE}. Servers that share another store need \
                          only a copy of the first one's `pki` directory"
                     );
-                    return conflict(&why);
+                    return conflict(why);
                 }
-                Requirement::Join if self.join.is_none() => "`join`",
+                Requirement::Join if self.join.is_none() => JOIN.into(),
                 _ => continue,
             };
-            return conflict(&format!("`{method}` requires {missing}"));
+            return conflict(message!("{method} requires {missing}"));
         }
         Ok(())
     }

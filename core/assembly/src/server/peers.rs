@@ -8,11 +8,14 @@ use crate::{
     join::{check_authority, server_list},
     machine::{Latest, Survey},
     server::socket::PeerRequests,
-    wording::Wording,
+    terms::{
+        CALL_INVITE_SERVER, CLUSTER_INIT, INVITE_SERVER, JOIN, NODE_IP, OTHER_PEER_PORT, TOKEN,
+        UPDATE_MEMBER,
+    },
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, Message, message};
 use luthier_pki::{self as pki, CertificateTemplate, ControlPlaneKeys, PkiDir, Subject};
 use luthier_store_raft::{Network, RaftStore, TcpTransport, Tls};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -53,12 +56,16 @@ pub(crate) async fn join(
     if data.has_store() {
         return Ok(vec![]); // the store already has the membership
     }
-    let refusal = |why: &str| Error::message(ErrorKind::Join, why);
+    let refusal = |why: Message| Error::message(ErrorKind::Join, why);
     let token = options.token.as_ref().ok_or_else(|| {
-        refusal("`join` requires `with_token`: call `invite_server` on an existing server")
+        refusal(message!(
+            "{JOIN} requires {TOKEN}: {CALL_INVITE_SERVER} on an existing server"
+        ))
     })?;
     let key = token.master_key().ok_or_else(|| {
-        refusal("this token is for agents: call `invite_server` on a server to get a server token")
+        refusal(message!(
+            "this token is for agents: {CALL_INVITE_SERVER} on a server to get a server token"
+        ))
     })?;
     let joining = Join::new(server, "master", vec![], &pki_dir);
     let (joining, authority) = joining.first_verified(env, token).await?;
@@ -67,9 +74,9 @@ pub(crate) async fn join(
         .get(&keys_secret_name(token.id()))
         .await
         .map_err(|e| {
-            let text = format!(
+            let text = message!(
                 "cannot fetch the cluster's keys from {server} (the token may have expired): {e}. \
-                 `invite_server` on that server makes a new one"
+                 {INVITE_SERVER} on that server makes a new one"
             );
             Error::message(ErrorKind::Join, text)
         })?;
@@ -149,7 +156,6 @@ pub(crate) struct PeerPort {
     /// The listener, once it is open. The server closes it after the store.
     transport: TransportSlot,
     open: bool,
-    wording: Wording,
 }
 
 impl PeerPort {
@@ -173,7 +179,6 @@ impl PeerPort {
             address_file: data.join(PEER_ADDRESS_FILE),
             transport,
             open: false,
-            wording: options.wording,
         }
     }
 
@@ -214,8 +219,7 @@ impl PeerPort {
         }
         if !self.is_given {
             let (file, stopped) = (self.address_file.clone(), stop.cancelled());
-            let following =
-                follow_address(self.advertised.clone(), file, raft.clone(), self.wording);
+            let following = follow_address(self.advertised.clone(), file, raft.clone());
             let following = async move {
                 luthier_env::select! {
                     () = stopped => {}
@@ -227,10 +231,7 @@ impl PeerPort {
         let requests = match PeerRequests::listen(data) {
             Ok(requests) => requests,
             Err(why) => {
-                let message = format!(
-                    "servers can join only after a restart with `with_cluster_init`: {why}"
-                );
-                return error!("{}", self.wording.apply(message));
+                return error!("servers can join only after a restart with {CLUSTER_INIT}: {why}");
             }
         };
         let serving = async move {
@@ -274,9 +275,9 @@ impl PeerPort {
             transport.map_err(|e| {
                 Error::message(
                     ErrorKind::Listen,
-                    format!(
-                        "cannot listen for peers on {at}: {e}; restart the server with another \
-                         port in `with_peer_port`"
+                    message!(
+                        "cannot listen for peers on {at}: {e}; restart the server with \
+                         {OTHER_PEER_PORT}"
                     ),
                 )
             })
@@ -318,9 +319,9 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
     };
     Err(Error::message(
         ErrorKind::Join,
-        format!(
-            "{server} is on another machine, but {whose} has the loopback address {address}: start \
-             it with an address of its network in `with_node_ip`"
+        message!(
+            "{server} is on another machine, but {whose} has the loopback address {address}: \
+             start it with an address of its network in {NODE_IP}"
         ),
     ))
 }
@@ -329,12 +330,7 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
 ///
 /// A lone member commits the change itself. If the other members can no longer reach this one, it
 /// logs a warning with the `Members::update` call that records the new address.
-async fn follow_address(
-    machine: Latest<IpAddr>,
-    file: PathBuf,
-    raft: Arc<RaftStore>,
-    wording: Wording,
-) {
+async fn follow_address(machine: Latest<IpAddr>, file: PathBuf, raft: Arc<RaftStore>) {
     let mut ip = machine.get();
     loop {
         if let Some(old) = recorded_address(&file)
@@ -343,19 +339,13 @@ async fn follow_address(
             && !ip.is_loopback()
         {
             let new = SocketAddr::new(ip, old.port());
-            move_member(&raft, &file, old, new, wording).await;
+            move_member(&raft, &file, old, new).await;
         }
         ip = machine.other_than(&ip).await;
     }
 }
 
-async fn move_member(
-    raft: &RaftStore,
-    file: &Path,
-    old: SocketAddr,
-    new: SocketAddr,
-    wording: Wording,
-) {
+async fn move_member(raft: &RaftStore, file: &Path, old: SocketAddr, new: SocketAddr) {
     let has_peers = raft.members().await.is_ok_and(|all| all.len() > 1);
     if has_peers && old.ip().is_loopback() {
         return; // members on one machine's loopback keep their quorum when it is offline again
@@ -368,13 +358,12 @@ async fn move_member(
         warn!("cannot advertise the peer address {new}: {error}");
     }
     if has_peers && !Survey::take(&[]).has(old.ip()) {
-        let warning = format!(
-            "the other servers still dial this one at {old}: call `Members::update` for member \
-             {:x} with `{new}` on one of them. If they are no majority, return to {} first",
-            raft.member(),
+        warn!(
+            "the other servers still dial this one at {old}: {} on one of them. If they are no \
+             majority, return to {} first",
+            UPDATE_MEMBER.with(format!("{:x}", raft.member())).with(new),
             old.ip()
         );
-        warn!("{}", wording.apply(warning));
     }
 }
 

@@ -6,7 +6,6 @@ use crate::{
     data_dir::{check_replaceable, explain},
     https::{Pki, certificate_error},
     join::expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
-    wording::Wording,
 };
 use luthier_env::{Env, Impact, WallTime, error_chain};
 use luthier_pki::{PkiDir, Validity};
@@ -91,7 +90,7 @@ impl Renewal {
         })
     }
 
-    pub(crate) async fn run(mut self, wording: Wording) {
+    pub(crate) async fn run(mut self) {
         let env = self.env.clone();
         let renewing = env.check(
             "certificates",
@@ -118,7 +117,7 @@ impl Renewal {
             match self.renew(now) {
                 Ok(()) => renewing.passed(),
                 Err(error) => {
-                    renewing.failed(wording.apply(error_chain(&error)));
+                    renewing.failed(error_chain(&error));
                     env.sleep(RETRY_INTERVAL).await;
                 }
             }

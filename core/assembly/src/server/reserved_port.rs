@@ -1,6 +1,10 @@
 //! The API's port, which a server takes before it can serve.
 
-use crate::{Error, ErrorKind};
+use crate::{
+    Error, ErrorKind,
+    terms::{LISTEN_ADDRESS, LISTEN_PORT},
+};
+use luthier_env::message;
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
@@ -78,15 +82,17 @@ fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
     let port = address.port();
     let message = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            format!("port {port} is in use: choose another with `listen`, or stop its listener")
+            message!(
+                "port {port} is in use: choose another with {LISTEN_PORT}, or stop its listener"
+            )
         }
         io::ErrorKind::PermissionDenied => {
-            format!("port {port} requires root: choose one above 1023 with `listen`")
+            message!("port {port} requires root: choose one above 1023 with {LISTEN_PORT}")
         }
         io::ErrorKind::AddrNotAvailable => {
-            format!("{ip} is not an address of this machine: choose another with `listen`")
+            message!("{ip} is not an address of this machine: choose another with {LISTEN_ADDRESS}")
         }
-        _ => format!("cannot listen on {ip} port {port}: {error}"),
+        _ => message!("cannot listen on {ip} port {port}: {error}"),
     };
     Error::message(ErrorKind::Listen, message)
 }

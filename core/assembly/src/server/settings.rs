@@ -10,10 +10,13 @@ use crate::{
     ClusterNetwork, Error, ErrorKind, cluster_network,
     data_dir::RecordedDefaults,
     published::{self, DEFAULT_CLUSTER_CIDR, DEFAULT_DOMAIN},
-    wording::Wording,
+    terms::{
+        self, CLUSTER_CIDR, CLUSTER_DOMAIN, DATA_DIR, REMOVE_SETTING, SERVICE_CIDR,
+        SERVICE_NODE_PORT_RANGE,
+    },
 };
 use ipnet::IpNet;
-use luthier_env::Env;
+use luthier_env::{Env, Message, Term, message};
 use luthier_pki::PkiDir;
 use luthier_store::{self as store, RangeRequest, Revision, Store, StoreExt};
 use luthier_store_raft::DataDirReport;
@@ -53,19 +56,33 @@ impl Setting {
         }
     }
 
-    /// Returns the method that gives the value.
-    fn option(self) -> String {
-        let name = self.name();
-        format!("`with_{}`", name.replace('-', "_"))
+    /// Returns the method that gives the value, or else the one that changes it.
+    fn option(self) -> Term {
+        match self {
+            Self::ServiceCidr => SERVICE_CIDR,
+            Self::ServiceNodePortRange => SERVICE_NODE_PORT_RANGE,
+            Self::ClusterCidr => CLUSTER_CIDR,
+            Self::ClusterDomain => CLUSTER_DOMAIN,
+            Self::Keys | Self::Datastore | Self::Network | Self::History => self.change(),
+        }
     }
 
     /// Returns the call that overwrites the recorded value.
-    fn change(self) -> String {
-        format!("`with_changed_setting(Setting::{self:?})`")
+    fn change(self) -> Term {
+        match self {
+            Self::ServiceCidr => terms::CHANGE_SERVICE_CIDR,
+            Self::ServiceNodePortRange => terms::CHANGE_SERVICE_NODE_PORT_RANGE,
+            Self::ClusterCidr => terms::CHANGE_CLUSTER_CIDR,
+            Self::ClusterDomain => terms::CHANGE_CLUSTER_DOMAIN,
+            Self::Keys => terms::CHANGE_KEYS,
+            Self::Datastore => terms::CHANGE_DATASTORE,
+            Self::Network => terms::CHANGE_NETWORK,
+            Self::History => terms::CHANGE_HISTORY,
+        }
     }
 
-    pub(super) fn how_to_change(self) -> String {
-        format!("call {}", self.change())
+    pub(super) fn how_to_change(self) -> Message {
+        message!("start with {}", self.change())
     }
 }
 
@@ -91,7 +108,6 @@ pub(crate) struct Request {
     pub(crate) has_peers: bool,
     /// The defaults of the server's data directory.
     pub(crate) defaults: Option<RecordedDefaults>,
-    wording: Wording,
 }
 
 /// The effective settings of a server.
@@ -141,7 +157,6 @@ impl Request {
             missing_keys: vec![],
             has_peers: false,
             defaults: None,
-            wording: options.wording,
         })
     }
 
@@ -158,8 +173,8 @@ impl Request {
             given if *given == ranges => Ok(()),
             given => Err(Error::message(
                 ErrorKind::Config,
-                format!(
-                    "`with_cluster_cidr` is {given}, but the options of `with_controllers` have \
+                message!(
+                    "{CLUSTER_CIDR} is {given}, but the options of `with_controllers` have \
                      {ranges}: remove one of them"
                 ),
             )),
@@ -172,8 +187,10 @@ impl Request {
         if !load(store).await?.0.is_empty() {
             return Err(Error::message(
                 ErrorKind::Settings,
-                "the store belongs to a cluster whose keys are in a data directory: pass that \
-                 directory to `data_dir`",
+                message!(
+                    "the store belongs to a cluster whose keys are in a data directory: pass that \
+                     directory to {DATA_DIR}"
+                ),
             ));
         }
         let existing = ExistingCluster::read(store, is_new).await?;
@@ -240,11 +257,11 @@ impl Request {
                 (_, None, _) if is_change => {
                     return Err(Error::message(
                         ErrorKind::Config,
-                        format!("{} requires {}", setting.change(), setting.option()),
+                        message!("{} requires {}", setting.change(), setting.option()),
                     ));
                 }
                 (Some(old), Some(new), _) if old != new && !is_change => {
-                    return Err(mismatch(setting, &setting.option(), old, new));
+                    return Err(mismatch(setting, setting.option().into(), old, new));
                 }
                 (Some(old), given, _) => (given.unwrap_or(old).clone(), true),
                 // Earlier releases recorded nothing. A wrong guess would lock out the right value.
@@ -275,7 +292,7 @@ impl Request {
             network,
             recorded,
         };
-        settings.warn_of_unused_ranges(self.wording);
+        settings.warn_of_unused_ranges();
         (settings.network).check_ranges(&settings.pods, &settings.services)?;
         let changes_ranges = |s: &Setting| matches!(s, Setting::ServiceCidr | Setting::ClusterCidr);
         if existing.is_none() || self.changes.iter().any(changes_ranges) {
@@ -296,24 +313,23 @@ impl Request {
             match (recorded.get(key), self.given.get(key)) {
                 (Some(old), Some(new)) if old != new && !is_change => {
                     let option = ClusterNetwork::option(key);
-                    return Err(mismatch(Setting::Network, &option, old, new));
+                    return Err(mismatch(Setting::Network, option, old, new));
                 }
                 // The pods of other nodes would lose the address that their resolv.conf names.
                 (None, Some(new)) if key == cluster_network::DNS && !is_new && !is_change => {
-                    let warning = format!(
+                    warn!(
                         "{} applies to this server's node only, because the cluster was created \
                          without it. {} gives it to all nodes",
                         ClusterNetwork::option(key),
                         Setting::Network.change()
                     );
-                    warn!("{}", self.wording.apply(warning));
                     unrecorded.insert(key.to_owned(), new.clone());
                 }
                 (_, Some(new)) => drop(recorded.insert(key.to_owned(), new.clone())),
                 // A change of another setting must not turn encryption off by an omission.
                 (Some(old), None) if is_change && old == published::ENCRYPTED_OVERLAY => {
                     let option = ClusterNetwork::option(key);
-                    let message = format!(
+                    let message = message!(
                         "the cluster encrypts pod traffic, so {} requires {option}: give {old} \
                          again, or another overlay to turn encryption off",
                         Setting::Network.change()
@@ -323,12 +339,11 @@ impl Request {
                 (Some(_), None) if is_change => drop(recorded.remove(key)),
                 // A user who removes such a setting expects the component to run again.
                 (Some(old), None) if old == "true" => {
-                    let warning = format!(
+                    warn!(
                         "the cluster has recorded {}, which stays in force until {}",
                         ClusterNetwork::option(key),
                         Setting::Network.change()
                     );
-                    warn!("{}", self.wording.apply(warning));
                 }
                 (_, None) => {}
             }
@@ -336,9 +351,9 @@ impl Request {
         unrecorded.extend(recorded.clone());
         ClusterNetwork::from_values(&unrecorded).map_err(|e| {
             let how = Setting::Network.how_to_change();
-            let message = format!(
+            let message = message!(
                 "{}. To replace what the cluster has recorded, {how}",
-                luthier_env::error_chain(&e)
+                Message::from_error(&e)
             );
             Error::conflict(Setting::Network, message)
         })
@@ -367,25 +382,23 @@ impl Settings {
         ranges.find(|range| range.addr().is_ipv6() != is_ipv6)
     }
 
-    fn warn_of_unused_ranges(&self, wording: Wording) {
+    fn warn_of_unused_ranges(&self) {
         for range in &self.services {
             let is_ipv6 = range.addr().is_ipv6();
             if *range != self.services[0] && Some(*range) != self.secondary_services() {
-                let warning = format!(
-                    "`with_service_cidr`: Services get addresses from the first range of each IP \
+                warn!(
+                    "{SERVICE_CIDR}: Services get addresses from the first range of each IP \
                      family only, not from {range}"
                 );
-                warn!("{}", wording.apply(warning));
             } else if !self
                 .pods
                 .iter()
                 .any(|pods| pods.addr().is_ipv6() == is_ipv6)
             {
-                let warning = format!(
-                    "pods have no range of the IP family of {range}, so they can neither reach nor \
-                     back its Services: add one to `with_cluster_cidr`"
+                warn!(
+                    "pods have no range of the IP family of {range}, so they can neither reach \
+                     nor back its Services: add one to {CLUSTER_CIDR}"
                 );
-                warn!("{}", wording.apply(warning));
             }
         }
     }
@@ -399,13 +412,13 @@ impl Settings {
             if pods.prefix_len() > bits {
                 let option = Setting::ClusterCidr.option();
                 let message =
-                    format!("{option}: {pods} is smaller than the /{bits} that one node gets");
+                    message!("{option}: {pods} is smaller than the /{bits} that one node gets");
                 return Err(Error::message(ErrorKind::Config, message));
             }
             let overlaps = |services: &&IpNet| pods.contains(*services) || services.contains(pods);
             if let Some(services) = self.services.iter().find(overlaps) {
                 let options = [Setting::ClusterCidr, Setting::ServiceCidr].map(Setting::option);
-                let message = format!("{} {pods} overlaps {} {services}", options[0], options[1]);
+                let message = message!("{} {pods} overlaps {} {services}", options[0], options[1]);
                 return Err(Error::message(ErrorKind::Config, message));
             }
         }
@@ -413,12 +426,12 @@ impl Settings {
     }
 }
 
-fn mismatch(setting: Setting, option: &str, old: &str, new: &str) -> Error {
+fn mismatch(setting: Setting, option: Message, old: &str, new: &str) -> Error {
     Error::conflict(
         setting,
-        format!(
-            "{option} is {new}, but the cluster has recorded {old}. Remove the call, or add {} to \
-             change the setting and then restart the other servers",
+        message!(
+            "{option} is {new}, but the cluster has recorded {old}. {REMOVE_SETTING}, or add {} \
+             to change the setting and then restart the other servers",
             setting.change()
         ),
     )
@@ -477,7 +490,7 @@ async fn check_api_address(store: &dyn Store, address: IpAddr) -> Result<(), Err
 
     Err(Error::message(
         ErrorKind::Settings,
-        format!(
+        message!(
             "{}: the Service default/kubernetes needs the first address, {address}, which the \
              Service {holder} has. Choose another range, or start without the change and delete \
              that Service",
@@ -585,6 +598,6 @@ fn node_ports(text: &str) -> Result<RangeInclusive<u16>, Error> {
 
 fn invalid(setting: Setting, text: &str, expected: &str) -> Error {
     let option = setting.option();
-    let message = format!("invalid value `{text}` for {option}: expected {expected}");
+    let message = message!("invalid value `{text}` for {option}: expected {expected}");
     Error::message(ErrorKind::Config, message)
 }

@@ -7,9 +7,10 @@ use crate::{
         socket,
         store::{check, failed},
     },
+    terms::SAVE_BACKUP,
 };
 use futures::{StreamExt, stream};
-use luthier_env::{AtomicFile, Env, WallTime};
+use luthier_env::{AtomicFile, Env, WallTime, message};
 use luthier_store_etcd::snapshot;
 use std::{
     fs::{self, File},
@@ -34,9 +35,9 @@ pub struct SnapshotFile {
 pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error> {
     let choice = Choice::recorded(dir)?;
     if let Some(Choice::Etcd(etcd)) = &choice {
-        let text = format!(
-            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and `Backup::save` for \
-             the pki directory",
+        let text = message!(
+            "{} keeps its state in {etcd}: use `etcdctl snapshot save`, and {SAVE_BACKUP} for the \
+             pki directory",
             dir.display()
         );
         return Err(Error::message(ErrorKind::Snapshot, text));

@@ -4,8 +4,9 @@ use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{create_private_dir, explain},
     server::snapshot_file,
+    terms::{SNAPSHOT_CRON, SNAPSHOT_DIR, SNAPSHOTS_REQUIRE_RAFT},
 };
-use luthier_env::{Env, RealDisk, WallTime, replace_file};
+use luthier_env::{Env, RealDisk, WallTime, message, replace_file};
 use luthier_membership::{Schedule, Series};
 use std::{
     ffi::OsString,
@@ -73,12 +74,11 @@ impl SnapshotSchedule {
             return Ok(None);
         }
         if !is_raft {
-            let message = "`with_snapshots` requires the Raft store";
-            return Err(Error::message(ErrorKind::Config, message));
+            return Err(Error::message(ErrorKind::Config, SNAPSHOTS_REQUIRE_RAFT));
         }
         let schedule = Schedule::parse(env, &self.cron).map_err(|e| {
-            let message = format!(
-                "invalid value `{}` for `with_cron`: {}",
+            let message = message!(
+                "invalid value `{}` for {SNAPSHOT_CRON}: {}",
                 self.cron,
                 e.reason()
             );
@@ -89,7 +89,7 @@ impl SnapshotSchedule {
             writable.map_err(|e| {
                 Error::message(
                     ErrorKind::Snapshot,
-                    format!("`with_dir` {}: {e}", dir.display()),
+                    message!("{SNAPSHOT_DIR} {}: {e}", dir.display()),
                 )
             })?;
         }

@@ -3,8 +3,9 @@
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
+    terms::{JOIN_BY_INVITATION, REJOIN, RESTORE, STOP_SERVER},
 };
-use luthier_env::{Env, RealDisk, error_chain};
+use luthier_env::{Env, Message, RealDisk, error_chain, message};
 use luthier_macros::compiled_once;
 use luthier_store::{self as store, Limits, MemberRefusal};
 use luthier_store_raft::{DataDirReport, Network, Options, RaftStore};
@@ -49,7 +50,7 @@ pub(crate) async fn open(
         if record.exists() && !network.as_ref().is_some_and(has_peers) {
             return Err(Error::message(
                 ErrorKind::Store,
-                format!(
+                message!(
                     "the store in {} is missing or incomplete, but this data directory remembers a \
                      cluster. {}. To start an empty store, remove {}",
                     dir.display(),
@@ -70,20 +71,20 @@ pub(crate) async fn open(
     };
     let store = Arc::new(opened.map_err(|e| {
         let advice = match e.kind() {
-            store::ErrorKind::Foreign if options.cluster.is_some() => format!(
+            store::ErrorKind::Foreign if options.cluster.is_some() => message!(
                 ". If the whole store was replaced on purpose, remove {}",
                 record.display()
             ),
-            store::ErrorKind::Member(MemberRefusal::Removed) => format!(
-                ". To rejoin, move {} away and start with `join` and the token of a new invitation",
+            store::ErrorKind::Member(MemberRefusal::Removed) => message!(
+                ". To rejoin, move {} away and start with {REJOIN}",
                 dir.display()
             ),
-            store::ErrorKind::Corrupt => format!(". {}", remedy(data.path())),
-            store::ErrorKind::Foreign => format!(". {}", remedy(data.path())),
-            store::ErrorKind::Unsupported => ". Run the release that wrote it".to_owned(),
-            _ => String::new(),
+            store::ErrorKind::Corrupt => message!(". {}", remedy(data.path())),
+            store::ErrorKind::Foreign => message!(". {}", remedy(data.path())),
+            store::ErrorKind::Unsupported => ". Run the release that wrote it".into(),
+            _ => Message::default(),
         };
-        let message = format!("cannot open the store: {}{advice}", error_chain(&e));
+        let message = message!("cannot open the store: {}{advice}", error_chain(&e));
         Error::message(ErrorKind::Store, message)
     })?);
     if let Err(why) = write_atomically(&record, &format!("{:x}\n", store.cluster())) {
@@ -98,19 +99,16 @@ pub(crate) async fn open(
 }
 
 /// Returns the sentences that follow the report of a damaged or lost store in `dir`.
-pub(super) fn remedy(dir: &Path) -> String {
-    let join = "start with `join` and the token of a new invitation";
-    let restore = format!(
-        "restore a `Backup` or a `Snapshot` into `{}`",
-        dir.display()
-    );
+pub(super) fn remedy(dir: &Path) -> Message {
+    let join = message!("start with {JOIN_BY_INVITATION}");
+    let restore = RESTORE.with(dir.display());
     let store = dir.join("store");
     let first = if store.exists() {
         format!("To recover, move {} away. ", store.display())
     } else {
         String::new()
     };
-    format!("{first}If the cluster has other servers, {join}. Otherwise, {restore}")
+    message!("{first}If the cluster has other servers, {join}. Otherwise, {restore}")
 }
 
 /// Converts a failure to read or recover the store in the data directory `dir`.
@@ -119,13 +117,13 @@ pub(crate) fn offline_error(dir: &Path, cause: &store::Error) -> Error {
         store::ErrorKind::InUse => {
             let pid = DataDir::lock_holder(dir);
             let holder = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
-            format!(
-                "the store in {} is in use by {holder}: first stop that server",
+            message!(
+                "the store in {} is in use by {holder}: {STOP_SERVER}",
                 dir.display()
             )
         }
-        store::ErrorKind::Corrupt => format!("{}. {}", error_chain(cause), remedy(dir)),
-        _ => error_chain(cause),
+        store::ErrorKind::Corrupt => message!("{}. {}", error_chain(cause), remedy(dir)),
+        _ => Message::from_error(cause),
     };
     Error::message(ErrorKind::Store, message)
 }

@@ -6,7 +6,7 @@ use super::{
     rotation::Rotation,
     served::Resources,
 };
-use crate::{DataDir, Error, server::socket::SecretsRequests, wording::Wording};
+use crate::{DataDir, Error, server::socket::SecretsRequests};
 use luthier_apiserver::encryption::Encryptor;
 use luthier_env::Env;
 use luthier_pki::PkiDir;
@@ -51,11 +51,10 @@ impl Upkeep {
         self,
         resources: &Resources,
         kubeconfigs: Option<Kubeconfigs>,
-        wording: Wording,
     ) -> Result<(), Error> {
         let env = self.rotation.env.clone();
         let renewal = Renewal::new(&env, &self.keys, self.data.join("pki"), kubeconfigs)?;
-        resources.spawn(&env, "certificates", renewal.run(wording));
+        resources.spawn(&env, "certificates", renewal.run());
         // Not fatal: some file systems do not support Unix sockets.
         let requests = SecretsRequests::listen(&self.data).inspect_err(|why| {
             warn!("the key for Secrets cannot be rotated through this server: {why}");

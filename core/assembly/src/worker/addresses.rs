@@ -5,9 +5,9 @@ use crate::{
     Error, ErrorKind,
     machine::{Follower, Latest, Survey},
     remote::Failover,
-    wording::Wording,
+    terms::{NODE_ADDRESS, SECONDARY_ADDRESS},
 };
-use luthier_env::{Env, Impact};
+use luthier_env::{Env, Impact, message};
 use luthier_kubelet::{AddressFault, NodeAddresses};
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -64,9 +64,9 @@ impl Given {
     pub(super) fn new(primary: Option<IpAddr>, secondary: Option<IpAddr>) -> Result<Self, Error> {
         match primary.zip(secondary) {
             Some((a, b)) if a.is_ipv6() == b.is_ipv6() => {
-                let message = format!(
-                    "`with_secondary_address`: {a} and {b} are of the same IP family; expected one \
-                     of each"
+                let message = message!(
+                    "{SECONDARY_ADDRESS}: {a} and {b} are of the same IP family; expected one of \
+                     each"
                 );
                 Err(Error::message(ErrorKind::Config, message))
             }
@@ -81,9 +81,9 @@ impl Given {
         match given.find(IpAddr::is_loopback).zip(servers.first()) {
             Some((own, server)) if is_remote => Err(Error::message(
                 ErrorKind::Config,
-                format!(
+                message!(
                     "the server at {server} cannot reach the loopback address {own}: give \
-                     `with_address` an address of this machine's network, or leave it out"
+                     {NODE_ADDRESS} an address of this machine's network, or leave it out"
                 ),
             )),
             _ => Ok(()),
@@ -166,8 +166,10 @@ impl Given {
 fn no_address() -> Error {
     Error::message(
         ErrorKind::Config,
-        "this machine has no address at which the server could reach it: connect it to the \
-         server's network, or give its address with `with_address`",
+        message!(
+            "this machine has no address at which the server could reach it: connect it to the \
+             server's network, or give its address with {NODE_ADDRESS}"
+        ),
     )
 }
 
@@ -205,7 +207,6 @@ impl Addresses {
         env: Env,
         kubelet: NodeAddresses,
         connection: Option<Failover>,
-        wording: Wording,
     ) {
         let is_fixed = |ip: &IpAddr| ip.is_loopback() && self.is_given(*ip);
         if self.current.get().iter().all(is_fixed) {
@@ -227,11 +228,11 @@ impl Addresses {
             misses = missing.map_or(0, |_| misses.saturating_add(1));
             // The Node has only the condition for an address that is forwarded here on purpose.
             match missing.filter(|ip| self.seen.contains(ip) || !self.is_given(*ip)) {
-                Some(ip) => check.failed(wording.apply(self.explain(ip))),
+                Some(ip) => check.failed(self.explain(ip)),
                 None => check.passed(),
             }
             let lost = missing.filter(|_| misses >= SURVEYS_UNTIL_LOST);
-            let fault = lost.map(|ip| self.fault(ip, connection.is_some(), wording));
+            let fault = lost.map(|ip| self.fault(ip, connection.is_some()));
 
             if new != old {
                 let (from, to) = (list(&old), list(&new));
@@ -275,9 +276,9 @@ impl Addresses {
 
     /// Returns the report for the node's address `ip`, which the machine lacks. A server's node
     /// stays Ready, or its pods would leave their Services although they can reach each other.
-    fn fault(&self, ip: IpAddr, is_agent: bool, wording: Wording) -> AddressFault {
+    fn fault(&self, ip: IpAddr, is_agent: bool) -> AddressFault {
         let is_primary = self.current.get()[0] == ip;
-        let message = wording.apply(self.explain(ip));
+        let message = self.explain(ip);
         // An address that is followed is replaced as soon as the server is within reach again.
         if is_agent && is_primary && self.is_given(ip) && self.seen.contains(&ip) {
             AddressFault::Unreachable(message)
@@ -287,7 +288,7 @@ impl Addresses {
     }
 
     fn explain(&self, ip: IpAddr) -> String {
-        let option = "`with_address`";
+        let option = NODE_ADDRESS;
         if !self.is_given(ip) {
             format!(
                 "this machine has lost the node's address {ip} and has no other: connect it to \

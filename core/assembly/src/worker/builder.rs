@@ -7,9 +7,17 @@ use super::{
     runtime,
     settings::{RuntimeChoice, Settings, invalid},
 };
-use crate::{ClusterNetwork, DataDirSource, Error, machine::node_name, wording::Wording};
+use crate::{
+    ClusterNetwork, DataDirSource, Error,
+    machine::node_name,
+    terms::{
+        ANY_NODE_NAME, CLUSTER_DOMAIN, CNI_CONF_DIR, CNI_TIMEOUT, DATA_DIR, KUBELET_PORT,
+        LOCAL_STORAGE_PATH, MAX_PODS, MTU, NODE_ADDRESS, NODE_PORT_ADDRESSES, PAUSE_IMAGE,
+        RESOLV_CONF, SECONDARY_ADDRESS, TOKEN,
+    },
+};
 use k8s_openapi::api::core::v1::Taint;
-use luthier_env::Env;
+use luthier_env::{Env, Message, message};
 use luthier_kube::Informers;
 use luthier_macros::compiled_once;
 use luthier_net::{NetworkPlugin, ServiceDataplane};
@@ -59,18 +67,18 @@ enum Cluster {
 }
 
 #[derive(Default)]
-pub(super) struct Mistake(Option<String>);
+pub(super) struct Mistake(Option<Message>);
 
 impl Mistake {
     /// Fills `slot`, which must be empty.
-    pub(super) fn set<T>(&mut self, slot: &mut Option<T>, value: T, what: &str) {
+    pub(super) fn set<T>(&mut self, slot: &mut Option<T>, value: T, what: impl fmt::Display) {
         if slot.replace(value).is_some() {
-            self.record(format!("{what} is given twice"));
+            self.record(message!("{what} is given twice"));
         }
     }
 
-    fn record(&mut self, message: String) {
-        self.0.get_or_insert(message);
+    fn record(&mut self, message: impl Into<Message>) {
+        self.0.get_or_insert(message.into());
     }
 }
 
@@ -101,7 +109,7 @@ impl Builder {
     }
 
     #[cfg(feature = "server")]
-    pub(super) fn in_process(mut self, local: Result<super::local::Local, String>) -> Self {
+    pub(super) fn in_process(mut self, local: Result<super::local::Local, Message>) -> Self {
         match local {
             Ok(local) => self.cluster = Some(Cluster::Local(Box::new(local))),
             Err(why) => self.mistake.record(why),
@@ -122,7 +130,7 @@ impl Builder {
     /// it is missing, and serves one worker at a time. A local worker defaults to that of its
     /// control plane.
     pub fn data_dir(mut self, dir: impl Into<DataDirSource>) -> Self {
-        self.mistake.set(&mut self.data, dir.into(), "`data_dir`");
+        self.mistake.set(&mut self.data, dir.into(), DATA_DIR);
         self
     }
 
@@ -138,14 +146,14 @@ impl Builder {
     /// Sets the join token, from `ControlPlane::join_token` or `luthier token create`. It is needed
     /// until the data directory holds the node's certificate.
     pub fn with_token(mut self, token: JoinToken) -> Self {
-        self.mistake.set(&mut self.token, token, "`with_token`");
+        self.mistake.set(&mut self.token, token, TOKEN);
         self
     }
 
     /// Sets the name of the Node. The default is the name that the data directory
     /// [remembers](crate::machine::name_in), or else the hostname.
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
-        let what = "the node's name (`with_name` or `local_worker`)";
+        let what = message!("the node's name ({ANY_NODE_NAME})");
         self.mistake.set(&mut self.name, name.into(), what);
         self
     }
@@ -155,15 +163,18 @@ impl Builder {
     /// changes. The Node reports a given address that the machine lacks.
     pub fn with_address(mut self, address: impl Into<IpAddr>) -> Self {
         self.mistake
-            .set(&mut self.address, address.into(), "`with_address`");
+            .set(&mut self.address, address.into(), NODE_ADDRESS);
         self
     }
 
     /// Sets the node's address of the other IP family than [`with_address`](Self::with_address). In
     /// a dual-stack cluster, the default is that of the family's default route.
     pub fn with_secondary_address(mut self, address: impl Into<IpAddr>) -> Self {
-        let what = "`with_secondary_address`";
-        (self.mistake).set(&mut self.secondary_address, address.into(), what);
+        (self.mistake).set(
+            &mut self.secondary_address,
+            address.into(),
+            SECONDARY_ADDRESS,
+        );
         self
     }
 
@@ -205,7 +216,7 @@ impl Builder {
     /// Sets the maximum number of pods. The default is 110.
     pub fn with_max_pods(mut self, count: u32) -> Self {
         self.mistake
-            .set(&mut self.settings.max_pods, count, "`with_max_pods`");
+            .set(&mut self.settings.max_pods, count, MAX_PODS);
         self
     }
 
@@ -213,7 +224,7 @@ impl Builder {
     /// addresses. The default is a free port.
     pub fn with_kubelet_port(mut self, port: u16) -> Self {
         self.mistake
-            .set(&mut self.settings.kubelet_port, port, "`with_kubelet_port`");
+            .set(&mut self.settings.kubelet_port, port, KUBELET_PORT);
         self
     }
 
@@ -241,7 +252,7 @@ impl Builder {
         self.mistake.set(
             &mut self.settings.storage_path,
             dir.into(),
-            "`with_local_storage_path`",
+            LOCAL_STORAGE_PATH,
         );
         self
     }
@@ -305,8 +316,7 @@ impl Builder {
 
     /// Sets the image of the container that holds each pod's namespaces in Docker.
     pub fn with_pause_image(mut self, image: impl Into<String>) -> Self {
-        let what = "`with_pause_image`";
-        (self.mistake).set(&mut self.settings.pause_image, image.into(), what);
+        (self.mistake).set(&mut self.settings.pause_image, image.into(), PAUSE_IMAGE);
         self
     }
 
@@ -402,7 +412,7 @@ impl Builder {
     /// Sets the MTU of new pods, in bytes. The default is that of the node's link, less the
     /// overlay's headers. CNI plugins take theirs from their configuration.
     pub fn with_mtu(mut self, bytes: u32) -> Self {
-        (self.mistake).set(&mut self.settings.mtu, bytes, "`with_mtu`");
+        (self.mistake).set(&mut self.settings.mtu, bytes, MTU);
         self
     }
 
@@ -410,8 +420,11 @@ impl Builder {
     /// balancers beside the node's own address. The default is all of them, unless the data
     /// directory has older [`Defaults`](crate::Defaults).
     pub fn with_node_port_addresses(mut self, choice: luthier_net_kube::NodePortAddresses) -> Self {
-        let what = "`with_node_port_addresses`";
-        (self.mistake).set(&mut self.settings.node_port_addresses, choice, what);
+        (self.mistake).set(
+            &mut self.settings.node_port_addresses,
+            choice,
+            NODE_PORT_ADDRESSES,
+        );
         self
     }
 
@@ -433,8 +446,7 @@ impl Builder {
     /// Sets the directory with the network configuration for [`NetworkKind::Cni`]. The default is
     /// `/etc/cni/net.d`.
     pub fn with_cni_conf_dir(mut self, dir: impl Into<PathBuf>) -> Self {
-        let what = "`with_cni_conf_dir`";
-        (self.mistake).set(&mut self.settings.cni_conf_dir, dir.into(), what);
+        (self.mistake).set(&mut self.settings.cni_conf_dir, dir.into(), CNI_CONF_DIR);
         self
     }
 
@@ -446,7 +458,7 @@ impl Builder {
 
     /// Sets the time after which [`NetworkKind::Cni`] kills a plugin. The default is 25 s.
     pub fn with_cni_timeout(mut self, limit: Duration) -> Self {
-        (self.mistake).set(&mut self.settings.cni_timeout, limit, "`with_cni_timeout`");
+        (self.mistake).set(&mut self.settings.cni_timeout, limit, CNI_TIMEOUT);
         self
     }
 
@@ -479,18 +491,15 @@ impl Builder {
     pub fn with_cluster_domain(mut self, domain: impl Into<String>) -> Self {
         let domain = domain.into().trim_end_matches('.').to_ascii_lowercase();
         self.mistake
-            .set(&mut self.settings.domain, domain, "`with_cluster_domain`");
+            .set(&mut self.settings.domain, domain, CLUSTER_DOMAIN);
         self
     }
 
     /// Sets the resolver configuration for names outside the cluster. The default is
     /// `/etc/resolv.conf`.
     pub fn with_resolv_conf(mut self, file: impl Into<PathBuf>) -> Self {
-        self.mistake.set(
-            &mut self.settings.resolv_conf,
-            file.into(),
-            "`with_resolv_conf`",
-        );
+        self.mistake
+            .set(&mut self.settings.resolv_conf, file.into(), RESOLV_CONF);
         self
     }
 }
@@ -504,10 +513,10 @@ impl Builder {
         self
     }
 
-    /// Passes the notes, warnings and conditions that name a method through `reword`.
+    /// Has no effect.
+    #[deprecated(since = "0.1.1", note = "use `luthier::env::set_term_texts`")]
     #[doc(hidden)]
-    pub fn with_wording(mut self, reword: fn(String) -> String) -> Self {
-        self.settings.wording = Wording(reword);
+    pub fn with_wording(self, _reword: fn(String) -> String) -> Self {
         self
     }
 
@@ -567,7 +576,8 @@ impl Builder {
             #[cfg(feature = "server")]
             Cluster::Local(local) => local.complete(self.data, self.address),
         };
-        let data = data.ok_or_else(|| invalid("the worker needs a directory: call `data_dir`"))?;
+        let data =
+            data.ok_or_else(|| invalid(message!("the worker needs a directory: call {DATA_DIR}")))?;
         let given = addresses::Given::new(address, self.secondary_address)?;
         #[cfg(feature = "server")]
         if let Cluster::Local(local) = &cluster {
@@ -592,7 +602,6 @@ impl Builder {
             Cluster::Remote(server) => {
                 let mut join = crate::Join::new(server, &name, vec![], data.join("pki"));
                 join.token = self.token;
-                join.wording = settings.wording;
                 join::access(&env, join, given, &data, &settings).await?
             }
             #[cfg(feature = "server")]

@@ -16,10 +16,11 @@ use crate::{
     machine::{Latest, RECORD_FILE, Survey},
     published,
     remote::Failover,
+    terms::{CLUSTER_DOMAIN, UNUSABLE_SERVER},
 };
 use futures::future::select_ok;
 use kube::Client;
-use luthier_env::{Backoff, Cancel, Check, Env, Impact, WallTime, error_chain};
+use luthier_env::{Backoff, Cancel, Check, Env, Impact, Message, WallTime, error_chain, message};
 use luthier_pki::{ServerIdentity, Validity};
 use std::{
     collections::BTreeMap,
@@ -75,10 +76,7 @@ pub(super) async fn access(
     let joined = join.run(env).await.map_err(|e| {
         Error::message(
             ErrorKind::Join,
-            format!(
-                "cannot join the cluster at {server}: {}",
-                luthier_env::error_chain(&e)
-            ),
+            message!("{UNUSABLE_SERVER} {server}: {}", Message::from_error(&e)),
         )
     })?;
     let node = join.node.clone();
@@ -203,11 +201,10 @@ fn domain(recorded: Option<&String>, settings: &Settings) -> String {
     if let Some((own, recorded)) = settings.domain.as_ref().zip(recorded)
         && own != recorded
     {
-        let warning = format!(
-            "`with_cluster_domain` is {own}, but the cluster has recorded {recorded}: pods on this \
+        warn!(
+            "{CLUSTER_DOMAIN} is {own}, but the cluster has recorded {recorded}: pods on this \
              node use a different DNS domain from the rest of the cluster"
         );
-        warn!("{}", settings.wording.apply(warning));
     }
     let domain = settings.domain.as_ref().or(recorded);
     domain
@@ -266,7 +263,7 @@ impl Renewal {
                 Ok(_) => check.passed(),
                 Err(error) => {
                     let cause = std::error::Error::source(error).unwrap_or(error);
-                    check.failed(self.join.wording.apply(error_chain(cause)));
+                    check.failed(error_chain(cause));
                 }
             }
             renewed.ok()

@@ -10,9 +10,10 @@ use crate::{
     https::{ChangingIdentity, Pki, certificate_error},
     join::expiry::RETRY_INTERVAL,
     machine::{Latest, Survey},
+    terms::{DATA_DIR, LISTEN_ADDRESS, NODE_ADDRESS},
 };
 use luthier_apiserver::{ApiServer, Identity};
-use luthier_env::{Env, Impact, error_chain};
+use luthier_env::{Env, Impact, error_chain, message};
 use luthier_pki::CertificateTemplate;
 use std::net::{IpAddr, SocketAddr};
 
@@ -59,9 +60,10 @@ impl ControlPlane {
             cluster_dns: served.settings.cluster_dns(),
         });
         let local = local.ok_or_else(|| {
-            "`local_worker` needs a control plane with certificates: call `data_dir` or `listen` on \
-             its builder"
-                .to_owned()
+            message!(
+                "`local_worker` needs a control plane with certificates: call {DATA_DIR} or \
+                 {LISTEN_ADDRESS} on its builder"
+            )
         });
         let builder = Worker::builder(self.env().clone());
         builder.with_name(name).in_process(local)
@@ -132,11 +134,10 @@ impl Local {
             && api.is_loopback()
             && !ips[0].is_loopback()
         {
-            let warning = format!(
+            warn!(
                 "pods cannot reach the API at {api}: listen on the node's address too, or pass \
-                 `with_address` {api}"
+                 {NODE_ADDRESS} {api}"
             );
-            warn!("{}", settings.wording.apply(warning));
         }
         let external = settings.external_addresses.iter().map(IpAddr::to_string);
         let names = external.chain([name, "127.0.0.1"].map(str::to_owned));

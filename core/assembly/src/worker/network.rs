@@ -33,10 +33,17 @@ use super::{
     runtime::Attachment,
     settings::{Settings, invalid},
 };
-use crate::{DataDir, Error, ErrorKind, rootless::in_node};
+use crate::{
+    DataDir, Error, ErrorKind,
+    rootless::in_node,
+    terms::{
+        ATTACHABLE_RUNTIME, CNI_BIN_DIR, CNI_CONF_DIR, CNI_TIMEOUT, MTU, NETWORK_CNI,
+        NODE_PORT_ADDRESSES, WITHOUT_NODE_PROXY,
+    },
+};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
-use luthier_env::Env;
+use luthier_env::{Env, Message, Term, message};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{
     Announcements, MeshView, NodeConditions, RoutedRanges, Services, UnenforcedPolicies,
@@ -63,7 +70,6 @@ const FIREWALL_BLOCKS_PODS: &str = "FirewallBlocksPods";
 const EGRESS_UNAVAILABLE: &str = "PodEgressUnavailable";
 const PORTS_UNAVAILABLE: &str = "HostPortsUnavailable";
 const NETWORK_ISOLATED: &str = "PodNetworkIsolated";
-const ATTACHABLE_RUNTIME: &str = "a runtime with `NetworkOwner::Agent`, or `RuntimeKind::Oci`";
 
 #[derive(Debug)]
 pub(super) struct Network {
@@ -108,12 +114,12 @@ pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), E
     own::check(settings)?;
     let has_plugin = settings.parts.plugin.is_some();
     if has_plugin && attachment == Attachment::Impossible {
-        return Err(invalid(format!(
+        return Err(invalid(message!(
             "`with_network` requires {ATTACHABLE_RUNTIME}, which needs root and the feature `oci`"
         )));
     }
     if let Some(kind) = settings.network.filter(|kind| *kind != NetworkKind::Host) {
-        let why = obstacle(settings, kind, attachment);
+        let why = obstacle(kind, attachment);
         return why.map_or(Ok(()), |why| Err(kind_error(kind, ErrorKind::Config, &why)));
     }
     if has_plugin {
@@ -127,11 +133,11 @@ pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), E
     }
 
     let why_on_host = match built_in_kind(settings) {
-        Some(kind) => obstacle(settings, kind, attachment),
+        Some(kind) => obstacle(kind, attachment),
         None => Some("call `with_network`, or `with_network_kind(NetworkKind::Ptp)`".into()),
     };
     match settings.parts.first_of_pod_network().zip(why_on_host) {
-        Some((method, why)) => Err(invalid(format!(
+        Some((method, why)) => Err(invalid(message!(
             "{method} has no effect on the host's network: {why}"
         ))),
         None => Ok(()),
@@ -146,19 +152,20 @@ pub(super) fn check_no_twin(
     data: &DataDir,
     node: &str,
 ) -> Result<(), Error> {
-    if built_in_kind(settings).is_none_or(|kind| obstacle(settings, kind, attachment).is_some()) {
+    if built_in_kind(settings).is_none_or(|kind| obstacle(kind, attachment).is_some()) {
         return Ok(());
     }
     let Some(twin) = data.twin_with_network(Some(node))? else {
         return Ok(());
     };
-    let message = format!(
+    let message = message!(
         "{} and {twin} hold copies of one cluster, and this node would take the other's Service \
-         addresses, node ports and DNS. To run both, give this one a network namespace of its own: \
-         run `ip netns add rehearsal` and `ip -n rehearsal link set lo up`, and put `nsenter \
-         --net=/run/netns/rehearsal` before each command for it. Only if the pods of {twin} are no \
-         longer needed, remove them with `Worker::purge` instead",
+         addresses, node ports and DNS. To run both, give this one a network namespace of its \
+         own: run `ip netns add rehearsal` and `ip -n rehearsal link set lo up`, and put `nsenter \
+         --net=/run/netns/rehearsal` before each command for it. Only if the pods of {twin} are \
+         no longer needed, remove them with {} instead",
         data.path().display(),
+        crate::terms::PURGE,
         twin = twin.display()
     );
     Err(Error::message(ErrorKind::Network, message))
@@ -180,37 +187,39 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
         Some(_) => None,
         None => Some(settings.network.unwrap_or(NetworkKind::Ptp)),
     };
-    let refuse = |method: &str, why: &str| Err(invalid(format!("{method} {why}")));
+    let refuse = |method: Term, why: Message| Err(invalid(message!("{method} {why}")));
     // With CRI, the directories are where the node installs its own plugin.
     let installs_plugin = settings.uses_cri() && kind != Some(NetworkKind::Host);
     for (is_given, method) in [
         (
             settings.cni_conf_dir.is_some() && !installs_plugin,
-            "`with_cni_conf_dir`",
+            CNI_CONF_DIR,
         ),
         (
             !settings.cni_bin_dirs.is_empty() && !installs_plugin,
-            "`with_cni_bin_dir`",
+            CNI_BIN_DIR,
         ),
-        (settings.cni_timeout.is_some(), "`with_cni_timeout`"),
+        (settings.cni_timeout.is_some(), CNI_TIMEOUT),
     ] {
         if is_given && kind != Some(NetworkKind::Cni) {
-            return refuse(method, "requires `NetworkKind::Cni`");
+            return refuse(method, message!("requires {NETWORK_CNI}"));
         }
     }
     if settings.cni_timeout.is_some_and(|limit| limit.is_zero()) {
-        return Err(invalid("`with_cni_timeout`: expected more than zero"));
+        return Err(invalid(message!("{CNI_TIMEOUT}: expected more than zero")));
     }
     if settings.dataplane.is_some() && settings.own_network().no_proxy {
-        return Err(invalid(
-            "`with_service_dataplane` conflicts with `without_service_proxy`: remove one of them",
-        ));
+        return Err(invalid(message!(
+            "`with_service_dataplane` conflicts with {WITHOUT_NODE_PROXY}: remove one of them"
+        )));
     }
     if settings.node_port_addresses.is_some() && settings.own_network().no_proxy {
         return refuse(
-            "`with_node_port_addresses`",
-            "conflicts with `without_service_proxy`: configure the program that serves node ports \
-             instead",
+            NODE_PORT_ADDRESSES,
+            message!(
+                "conflicts with {WITHOUT_NODE_PROXY}: configure the program that serves node \
+                 ports instead"
+            ),
         );
     }
     let why = match (settings.mtu, kind) {
@@ -227,7 +236,7 @@ fn check_options(settings: &Settings) -> Result<(), Error> {
         }
         _ => return Ok(()),
     };
-    refuse("`with_mtu`", &why)
+    refuse(MTU, why.into())
 }
 
 /// Rejects an MTU that is too small for the cluster's IP families.
@@ -235,8 +244,7 @@ fn check_mtu(cx: &Context) -> Result<(), Error> {
     let has_ipv6 = cx.access.ranges.pods.iter().any(|r| r.addr().is_ipv6());
     match cx.settings.mtu {
         Some(mtu) if has_ipv6 && mtu < MIN_IPV6_MTU_BYTES => {
-            let message =
-                format!("`with_mtu` is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}");
+            let message = message!("{MTU} is {mtu}: IPv6 requires at least {MIN_IPV6_MTU_BYTES}");
             Err(Error::message(ErrorKind::Config, message))
         }
         _ => Ok(()),
@@ -245,27 +253,23 @@ fn check_mtu(cx: &Context) -> Result<(), Error> {
 
 /// Returns the reason, if any, why the build, the user or the runtime rule out the built-in pod
 /// network.
-fn obstacle(settings: &Settings, kind: NetworkKind, attachment: Attachment) -> Option<String> {
-    let missing = if !cfg!(feature = "net-linux") {
-        "the feature `net-linux` of luthier"
+fn obstacle(kind: NetworkKind, attachment: Attachment) -> Option<Message> {
+    let missing: &dyn std::fmt::Display = if !cfg!(feature = "net-linux") {
+        &"the feature `net-linux` of luthier"
     } else if kind == NetworkKind::Cni && !cfg!(feature = "net-cni") {
-        "the feature `net-cni` of luthier"
+        &"the feature `net-cni` of luthier"
     } else if !nix::unistd::geteuid().is_root() {
-        "root"
+        &"root"
     } else if attachment == Attachment::Impossible {
-        ATTACHABLE_RUNTIME
+        &ATTACHABLE_RUNTIME
     } else {
         return None;
     };
-    Some(
-        settings
-            .wording
-            .apply(format!("a pod network requires {missing}")),
-    )
+    Some(message!("a pod network requires {missing}"))
 }
 
 fn kind_error(network: NetworkKind, kind: ErrorKind, why: &dyn std::fmt::Display) -> Error {
-    Error::message(kind, format!("{}: {why}", network.option()))
+    Error::message(kind, message!("{}: {why}", network.option()))
 }
 
 /// Returns the name of the Service dataplane, as `/proxyMode` reports it.
@@ -314,7 +318,7 @@ impl Network {
         #[cfg(feature = "cri")]
         let listener = cri::listen(cx)?;
         let conditions = NodeConditions::new(&cx.informers, &cx.name);
-        cx.paths.report(&conditions, settings.wording);
+        cx.paths.report(&conditions);
         let pods = start_pods(cx, attachment, &addresses, &conditions, &mut runner).await?;
         #[cfg(feature = "cri")]
         let pods = pods.map(|pods| cri::relay(env, pods, listener, &mut runner));
@@ -469,11 +473,11 @@ async fn start_pods(
     let mut missing = None;
     let mut has_failed = false;
     if let Some(kind) = built_in_kind(settings) {
-        missing = obstacle(settings, kind, attachment);
+        missing = obstacle(kind, attachment);
         if missing.is_none() {
             match linux::start(cx, kind, addresses, conditions, runner).await? {
                 Ok(pods) => return Ok(Some(pods)),
-                Err(why) => missing = Some(why),
+                Err(why) => missing = Some(why.into()),
             }
             has_failed = true;
         }
@@ -484,9 +488,7 @@ async fn start_pods(
     }
     remove_stale_network(cx).await;
     if cx.network.is_encrypted() {
-        let why = missing
-            .as_deref()
-            .unwrap_or("it has no built-in pod network");
+        let why = missing.unwrap_or_else(|| "it has no built-in pod network".into());
         return Err(encryption::refusal(why));
     }
 
@@ -514,7 +516,7 @@ async fn start_pods(
     match (missing, settings.parts.first_of_pod_network()) {
         (None, _) => {}
         (Some(why), Some(method)) => {
-            let message = format!("{method} requires a pod network: {why}");
+            let message = message!("{method} requires a pod network: {why}");
             return Err(Error::message(ErrorKind::Network, message));
         }
         (Some(why), None) => settings.note(format!(
@@ -551,9 +553,6 @@ pub(super) async fn release_plugins(env: &Env, data: &DataDir) {
 /// Removes the built-in network of an earlier run, whose nftables table would divert NodePorts.
 async fn remove_stale_network(cx: &Context) {
     if let Err(error) = purge(&cx.env, &cx.data).await {
-        warn!(
-            "{}",
-            cx.settings.wording.apply(luthier_env::error_chain(&error))
-        );
+        warn!("{}", luthier_env::error_chain(&error));
     }
 }

@@ -10,7 +10,7 @@ mod mounts;
 mod record;
 
 use super::{BuiltInRuntime, KUBELET_DIR, RuntimeKind, runtime, settings::Settings};
-use crate::{DataDir, Error, ErrorKind, wording::Wording};
+use crate::{DataDir, Error, ErrorKind};
 use claim::{Held, LINKS, LOGS, Obstacle, ROOT, release_in, take};
 use luthier_env::Env;
 use luthier_net_kube::NodeConditions;
@@ -79,13 +79,11 @@ impl StandardPaths {
     }
 
     /// Sets the Node's condition, or removes that of an earlier start.
-    pub(super) fn report(&self, conditions: &NodeConditions, wording: Wording) {
+    pub(super) fn report(&self, conditions: &NodeConditions) {
         match self {
-            Self::Unavailable(obstacle) => conditions.report(
-                UNAVAILABLE,
-                obstacle.reason(),
-                Some(wording.apply(obstacle.message())),
-            ),
+            Self::Unavailable(obstacle) => {
+                conditions.report(UNAVAILABLE, obstacle.reason(), Some(obstacle.message()))
+            }
             _ => conditions.report(UNAVAILABLE, "", None),
         };
     }

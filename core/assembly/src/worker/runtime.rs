@@ -139,7 +139,7 @@ async fn open_docker(cx: &Context, endpoint: &str, attached: bool) -> Opened {
     if !attached {
         return Err(Error::message(
             ErrorKind::Config,
-            format!(
+            luthier_env::message!(
                 "Docker requires a pod network, such as {}",
                 super::NetworkKind::Ptp.option()
             ),

@@ -1,8 +1,16 @@
 //! The settings of a worker, and the checks that need no cluster.
 
 use super::{BuiltInRuntime, parts::Parts};
-use crate::{ClusterNetwork, Defaults, Error, ErrorKind, machine::external, wording::Wording};
+use crate::{
+    ClusterNetwork, Defaults, Error, ErrorKind,
+    machine::external,
+    terms::{
+        CLUSTER_DOMAIN, EXTERNAL_ADDRESS, MAX_PODS, NETWORK_BRIDGE, NETWORK_CNI, NETWORK_HOST,
+        NETWORK_MACVLAN, NETWORK_PTP, RESOLV_CONF,
+    },
+};
 use k8s_openapi::api::core::v1::Taint;
+use luthier_env::{Term, message};
 use luthier_net::ServiceDataplane;
 use luthier_runtime::{ContainerRuntime, Shim};
 use std::{collections::BTreeMap, fmt, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -31,8 +39,14 @@ pub enum NetworkKind {
 
 impl NetworkKind {
     /// Returns the variant that selects this network.
-    pub(super) fn option(self) -> String {
-        format!("`NetworkKind::{self:?}`")
+    pub(super) fn option(self) -> Term {
+        match self {
+            Self::Ptp => NETWORK_PTP,
+            Self::Host => NETWORK_HOST,
+            Self::Bridge => NETWORK_BRIDGE,
+            Self::Macvlan => NETWORK_MACVLAN,
+            Self::Cni => NETWORK_CNI,
+        }
     }
 }
 
@@ -114,8 +128,6 @@ pub(super) struct Settings {
     pub(super) storage_path: Option<PathBuf>,
     pub(super) wants_standard_paths: bool,
     pub(super) listeners: Vec<Box<dyn Fn(Event) + Send + Sync>>,
-    /// The terms in which notes, warnings and conditions name settings.
-    pub(super) wording: Wording,
     /// Whether the kubelet tries its standard port before a free one.
     pub(super) prefers_standard_port: bool,
     /// Whether the runtime's settings are ignored, and not rejected, where they cannot apply.
@@ -158,7 +170,7 @@ impl Settings {
     }
 
     pub(super) fn note(&self, text: impl Into<String>) {
-        self.report(Event::Note(self.wording.apply(text.into())));
+        self.report(Event::Note(text.into()));
     }
 
     /// Returns the runtimes that were given, the default first.
@@ -199,7 +211,7 @@ impl Settings {
             ));
         }
         if self.max_pods == Some(0) {
-            return Err(invalid("`with_max_pods`: expected at least 1"));
+            return Err(invalid(message!("{MAX_PODS}: expected at least 1")));
         }
         if let Some(dns) = self.cluster_dns
             && (dns.is_unspecified() || dns.is_multicast())
@@ -208,7 +220,7 @@ impl Settings {
                 "`with_cluster_dns`: {dns} is not a unicast address"
             )));
         }
-        external::check(&self.external_addresses, "`with_external_address`")?;
+        external::check(&self.external_addresses, EXTERNAL_ADDRESS)?;
         self.own_network().check()?;
         let is_label = |label: &str| {
             let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
@@ -217,23 +229,20 @@ impl Settings {
         if let Some(domain) = &self.domain
             && !domain.split('.').all(is_label)
         {
-            return Err(invalid(format!(
-                "`with_cluster_domain`: `{domain}` is not a DNS name such as cluster.local"
+            return Err(invalid(message!(
+                "{CLUSTER_DOMAIN}: `{domain}` is not a DNS name such as cluster.local"
             )));
         }
         if let Some(path) = &self.resolv_conf
             && let Err(e) = std::fs::read(path)
         {
-            return Err(invalid(format!(
-                "`with_resolv_conf`: {}: {e}",
-                path.display()
-            )));
+            return Err(invalid(message!("{RESOLV_CONF}: {}: {e}", path.display())));
         }
         Ok(())
     }
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> Error {
+pub(super) fn invalid(message: impl fmt::Display) -> Error {
     Error::message(ErrorKind::Config, message)
 }
 

@@ -1,13 +1,13 @@
 //! The node-side controller of the `local-path` StorageClass.
 
 use super::{Context, KUBELET_DIR};
-use crate::{Defaults, Error, ErrorKind, data_dir::VolumeRoots};
+use crate::{Defaults, Error, ErrorKind, data_dir::VolumeRoots, terms::LOCAL_STORAGE_PATH};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
 use luthier_apimachinery::inherited;
 use luthier_controllers::LocalDirectories;
 use luthier_core::{Options, Runner};
-use luthier_env::lock;
+use luthier_env::{lock, message};
 use luthier_kubelet::Builder;
 use std::{
     fs::{self, Permissions},
@@ -25,8 +25,8 @@ const STICKY_BIT: u32 = 0o1000;
 pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Error> {
     let wanted = cx.settings.storage_path.as_deref();
     if let Some(path) = wanted.filter(|path| path.exists() && !path.is_dir()) {
-        let message = format!(
-            "`with_local_storage_path`: {} is not a directory",
+        let message = message!(
+            "{LOCAL_STORAGE_PATH}: {} is not a directory",
             path.display()
         );
         return Err(Error::message(ErrorKind::Config, message));

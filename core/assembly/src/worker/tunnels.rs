@@ -6,7 +6,10 @@ mod opening;
 mod tests;
 
 use super::{Context, add_service};
-use crate::machine::Latest;
+use crate::{
+    machine::Latest,
+    terms::{ADVERTISE_ADDRESS, NODE_EXTERNAL_IP},
+};
 use futures::{StreamExt, stream::FuturesUnordered};
 use http::Uri;
 use local::Local;
@@ -40,9 +43,7 @@ pub(super) fn add(cx: &Context, kubelet: &Kubelet, runner: &mut Runner) {
     };
     let conditions = NodeConditions::new(&cx.informers, &cx.name);
     runner.add(conditions.clone(), Options::default());
-    let wording = cx.settings.wording;
     let report = move |message: Option<String>| {
-        let message = message.map(|text| wording.apply(text));
         conditions.report(TUNNEL_UNAVAILABLE, "ServerUnreachable", message);
     };
     // An earlier run may have left the condition.
@@ -218,7 +219,7 @@ impl<'a> Outage<'a> {
             format!(
                 "cannot open {}: {cause}. That server's logs, exec, metrics and webhook calls \
                  need a direct connection to this node, until the node reaches the server's \
-                 `with_node_external_ip` or `with_advertise_address`",
+                 {NODE_EXTERNAL_IP} or {ADVERTISE_ADDRESS}",
                 self.subject
             )
         });

@@ -8,7 +8,7 @@ extern crate tracing;
 
 mod admin_socket;
 
-use luthier::DataDir;
+use luthier::{DataDir, terms};
 
 /// Private modules, compiled again for their tests. The public API reaches them only through a
 /// whole node with containers.

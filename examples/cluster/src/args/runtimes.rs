@@ -1,6 +1,5 @@
 //! The flags that choose container runtimes with a daemon, and those of RuntimeClasses.
 
-use crate::wording;
 use clap::Args;
 use luthier::worker::BuiltInRuntime;
 
@@ -49,6 +48,6 @@ fn handler(text: &str) -> Result<(String, BuiltInRuntime), String> {
     let (name, runtime) = text.split_once('=').ok_or("expected NAME=RUNTIME")?;
     let runtime = runtime
         .parse()
-        .map_err(|e: luthier::Error| wording::message(&e))?;
+        .map_err(|e: luthier::Error| luthier::env::error_chain(&e))?;
     Ok((name.to_owned(), runtime))
 }

@@ -1,7 +1,6 @@
 //! The checks of what containers need without root.
 
 use super::{Findings, Problem, Skipped, start::Start};
-use crate::wording;
 use luthier::rootless::{Error, Gateway, IdMap, delegated_cgroup};
 
 pub(super) fn user_namespaces(start: &Start<'_>) -> Findings {
@@ -37,7 +36,7 @@ fn ids<'a>(start: &'a Start<'_>) -> Result<&'a IdMap, Skipped> {
 fn problems(lack: Option<&Error>) -> Vec<Problem> {
     let problem = |lack: &Error| {
         let remedy = lack.remedy().unwrap_or("use sudo").to_owned();
-        Problem::new(lack.cause(), wording::translate_parts(remedy))
+        Problem::new(lack.cause(), remedy)
     };
     lack.map(problem).into_iter().collect()
 }

@@ -8,7 +8,6 @@ use crate::{
     Failure, agent,
     components::scheduler_config,
     output::{size, timestamp},
-    wording,
 };
 use luthier::{DataDir, admin, runtime_oci::Registries};
 use nix::{
@@ -125,7 +124,7 @@ pub(super) fn store(start: &Start<'_>) -> Findings {
     let Err(error) = &start.recorded else {
         return Ok(Vec::new());
     };
-    let message = wording::message(error);
+    let message = luthier::env::error_chain(error);
     Ok(vec![match message.split_once(". To recover, ") {
         Some((cause, remedy)) => Problem::new(cause, remedy),
         None => Problem::new(

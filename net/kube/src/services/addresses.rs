@@ -3,7 +3,7 @@
 //! The rules are those of kube-proxy's `--nodeport-addresses`, in
 //! `pkg/proxy/util/nodeport_addresses.go` of Kubernetes.
 
-use crate::nodes::split;
+use crate::{nodes::split, terms::NODE_PORT_ADDRESSES};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use luthier_env::{Env, MonotonicTime, lock};
@@ -179,7 +179,7 @@ impl State {
         if is_truncated && !self.is_truncated {
             tracing::warn!(
                 "node ports answer on only {MAX_SECONDARY_ADDRESSES} further addresses of this \
-                 machine; choose them with `with_node_port_addresses`"
+                 machine; choose them with {NODE_PORT_ADDRESSES}"
             );
         }
         self.is_truncated = is_truncated;

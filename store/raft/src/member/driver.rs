@@ -8,7 +8,7 @@
 use super::{
     Member, Proposal, RECORD_OVERHEAD_BYTES, Request, TaskResult, group_commit::GroupCommit,
 };
-use crate::{Input, PeerMessage};
+use crate::{Input, PeerMessage, terms::RECORD_ADDRESS};
 use futures::{FutureExt, future::FusedFuture};
 use luthier_env::{Env, MonotonicTime};
 use luthier_store::{Error, ErrorKind, Result};
@@ -274,10 +274,11 @@ impl Member {
         let old = &self.node.metadata().peer(id)?.address;
         let new = &self.network.as_ref()?.address;
         (!old.is_empty() && old != new).then(|| {
+            let record = RECORD_ADDRESS.with(format!("{id:x}")).with(new);
             format!(
-                ". This member's address has changed from {old} to {new}: record the new address \
-                 of member {id:x} as `{new}` on another server, or use `etcdctl member update`. If \
-                 the others are no majority, return to {old} first"
+                ". This member's address has changed from {old} to {new}: {record} on another \
+                 server, or use `etcdctl member update`. If the others are no majority, return to \
+                 {old} first"
             )
         })
     }

@@ -7,7 +7,11 @@ use super::{
     tree::extract::{STAGING, is_vacant},
     volumes::{Place, Volume},
 };
-use crate::{DataDir, Error, data_dir::VolumeRoots, server::snapshot_file::file_error};
+use crate::{
+    DataDir, Error, data_dir::VolumeRoots, server::snapshot_file::file_error,
+    terms::WITHOUT_VOLUMES,
+};
+use luthier_env::message;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -139,9 +143,9 @@ impl Sources {
                         .push(format!("volume {name}: {shown} does not exist"));
                 }
                 (Err(e), _) => {
-                    return Err(invalid(format!(
+                    return Err(invalid(message!(
                         "cannot save the volume {name}: {shown}: {e}. Mount its disk, or use \
-                         `Backup::without_volumes`"
+                         {WITHOUT_VOLUMES}"
                     )));
                 }
                 (Ok(real), Place::Provisioned(_)) => self.add_provisioned(dir, &path, real),

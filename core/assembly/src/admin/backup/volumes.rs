@@ -1,10 +1,11 @@
 //! The PersistentVolumes of a cluster. No other part of a backup knows Kubernetes' objects.
 
 use super::invalid;
-use crate::{Error, ErrorKind, server::store::failed};
+use crate::{Error, ErrorKind, server::store::failed, terms::WITHOUT_VOLUMES};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeSpec};
 use kube::ResourceExt;
 use luthier_apimachinery::local_path::PROVISIONER;
+use luthier_env::message;
 use luthier_kube::rules::selects_node;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, State, Store};
 use serde::de::DeserializeOwned;
@@ -143,8 +144,8 @@ fn all_of(prefix: &'static str) -> RangeRequest {
 fn decode<T: DeserializeOwned>(stored: &KeyValue) -> Result<T, Error> {
     serde_json::from_slice(&stored.value).map_err(|e| {
         let key = String::from_utf8_lossy(&stored.key);
-        invalid(format!(
-            "cannot read {key}: {e}. Correct it, or use `Backup::without_volumes`"
+        invalid(message!(
+            "cannot read {key}: {e}. Correct it, or use {WITHOUT_VOLUMES}"
         ))
     })
 }

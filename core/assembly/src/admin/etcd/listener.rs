@@ -3,8 +3,9 @@
 use crate::{
     Error, ErrorKind,
     server::datastore::{credentials, read},
+    terms::{ETCD_CLIENT_CA, ETCD_KEY_PAIR, ETCD_LISTEN, ETCD_LISTEN_METRICS, ETCD_TLS},
 };
-use luthier_env::{Cancel, Env, Task, error_chain};
+use luthier_env::{Cancel, Env, Task, error_chain, message};
 use luthier_pki::{self as pki, ServerIdentity};
 use luthier_store_etcd::EtcdServer;
 use rustls::ServerConfig;
@@ -31,11 +32,11 @@ impl Listener {
         tls: Option<&Arc<ServerConfig>>,
     ) -> Result<Self, Error> {
         let method = match purpose {
-            Purpose::Clients => "`EtcdBuilder::listen`",
-            Purpose::Metrics => "`listen_metrics`",
+            Purpose::Clients => ETCD_LISTEN,
+            Purpose::Metrics => ETCD_LISTEN_METRICS,
         };
         let failed =
-            |kind, why: &dyn Display| Error::message(kind, format!("{method}: {url}: {why}"));
+            |kind, why: &dyn Display| Error::message(kind, message!("{method}: {url}: {why}"));
         let invalid = |why: &str| Err(failed(ErrorKind::Config, &why));
         let Some((scheme, address)) = url.split_once("://") else {
             return invalid("expected a URL, such as http://localhost:2379");
@@ -44,7 +45,7 @@ impl Listener {
             ("http", _) => None,
             ("https", Some(tls)) => Some(tls.clone()),
             ("https", None) => {
-                let message = format!("{method}: {url}: https requires `with_tls`");
+                let message = message!("{method}: {url}: https requires {ETCD_KEY_PAIR}");
                 return Err(Error::message(ErrorKind::Config, message));
             }
             _ => return invalid("expected the scheme http:// or https://"),
@@ -88,9 +89,9 @@ pub(super) fn tls(
 ) -> Result<Arc<ServerConfig>, Error> {
     let invalid = |cause: &dyn std::error::Error| {
         let why = error_chain(cause);
-        Error::message(ErrorKind::Certificate, format!("`with_tls`: {why}"))
+        Error::message(ErrorKind::Certificate, message!("{ETCD_TLS}: {why}"))
     };
-    let identity = ServerIdentity::new(&credentials("`with_tls`", certificate, key)?);
+    let identity = ServerIdentity::new(&credentials(ETCD_TLS, certificate, key)?);
     let identity = identity.map_err(|e| invalid(&e))?;
     let tls = ServerConfig::builder_with_provider(pki::provider())
         .with_safe_default_protocol_versions()
@@ -99,7 +100,7 @@ pub(super) fn tls(
         None => tls.with_no_client_auth(),
         Some(file) => {
             let clients = pki::client_verifier(&read(file)?).map_err(|e| {
-                let message = format!("`with_client_ca`: {}: {}", file.display(), error_chain(&e));
+                let message = message!("{ETCD_CLIENT_CA}: {}: {}", file.display(), error_chain(&e));
                 Error::message(ErrorKind::Certificate, message)
             })?;
             tls.with_client_cert_verifier(clients)

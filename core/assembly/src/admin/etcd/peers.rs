@@ -3,19 +3,16 @@
 use crate::{
     Error, ErrorKind,
     server::datastore::{credentials, read},
+    terms::{
+        ETCD_ADVERTISED_URL, ETCD_MEMBER, ETCD_PEER_CA, ETCD_PEER_CERTIFICATE,
+        ETCD_PEER_CLIENT_CERTIFICATE, ETCD_PEER_TLS, ETCD_PEER_URL,
+    },
 };
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, Term, error_chain, message};
 use luthier_pki::{self as pki, ServerIdentity};
 use luthier_store_etcd::peer_address;
 use luthier_store_raft::{Network, TcpTransport, Tls};
 use std::{fmt::Display, net::SocketAddr, path::PathBuf, sync::Arc};
-
-// The methods that errors name.
-const LISTEN: &str = "`EtcdPeers::new`";
-const ADVERTISE: &str = "`with_advertised_url`";
-const MEMBERS: &str = "`with_member`";
-const CERTIFICATE: &str = "the certificate of `EtcdPeers::with_tls`";
-const AUTHORITY: &str = "the CA of `EtcdPeers::with_tls`";
 
 /// The peer settings of an [`EtcdMember`](super::EtcdMember). Members always use mutual TLS.
 ///
@@ -110,12 +107,12 @@ impl EtcdPeers {
             let text = format!("`EtcdPeers::{method}` was called twice: call it once");
             return Err(Error::message(ErrorKind::Config, text));
         }
-        let listen = address(LISTEN, &self.listen_url)?;
+        let listen = address(ETCD_PEER_URL, &self.listen_url)?;
         let (own, all) = self.addresses(name, listen)?;
         let failed = |why: &dyn Display| {
             error(
                 ErrorKind::Listen,
-                LISTEN,
+                ETCD_PEER_URL,
                 format!("{}: {why}", self.listen_url),
             )
         };
@@ -143,26 +140,29 @@ impl EtcdPeers {
         let invalid = |setting, why| Err(error(ErrorKind::Config, setting, why));
         let (mut listed, mut all) = (None, vec![]);
         for (member, url) in &self.members {
-            let address = address(MEMBERS, url)?;
+            let address = address(ETCD_MEMBER, url)?;
             if all.contains(&address) || member.trim() == name && listed.replace(address).is_some()
             {
-                return invalid(MEMBERS, format!("`{member}={url}` repeats a name or a URL"));
+                return invalid(
+                    ETCD_MEMBER,
+                    format!("`{member}={url}` repeats a name or a URL"),
+                );
             }
             all.push(address);
         }
         let own = match &self.advertised_url {
-            Some(url) => address(ADVERTISE, url)?,
+            Some(url) => address(ETCD_ADVERTISED_URL, url)?,
             None => listed.unwrap_or(listen),
         };
         let is_vague = |a: SocketAddr| a.ip().is_unspecified() || a.port() == 0;
         if own.parse().is_ok_and(is_vague) {
             let why = format!("other members cannot connect to {own}; set a specific IP and port");
-            return invalid(ADVERTISE, why);
+            return invalid(ETCD_ADVERTISED_URL, why);
         }
         // Without a list, a member that is to join would form a cluster of its own.
         if (self.joins || !all.is_empty()) && listed != Some(own) {
             return invalid(
-                MEMBERS,
+                ETCD_MEMBER,
                 format!("this member is missing: {name}=https://{own}"),
             );
         }
@@ -171,24 +171,22 @@ impl EtcdPeers {
 
     fn tls(&self, env: &Env) -> Result<Tls, Error> {
         let Some([certificate, key, trusted]) = &self.tls else {
-            let message = "a peer URL requires `EtcdPeers::with_tls`";
-            return Err(Error::message(ErrorKind::Config, message));
+            return Err(Error::message(ErrorKind::Config, ETCD_PEER_TLS));
         };
         let invalid = |setting, why| error(ErrorKind::Certificate, setting, why);
-        let own = credentials(CERTIFICATE, certificate, key)?;
+        let own = credentials(ETCD_PEER_CERTIFICATE, certificate, key)?;
         let identity = ServerIdentity::new(&own);
-        let identity = identity.map_err(|e| invalid(CERTIFICATE, error_chain(&e)))?;
+        let identity = identity.map_err(|e| invalid(ETCD_PEER_CERTIFICATE, error_chain(&e)))?;
         let client = match &self.client {
             Some([certificate, key]) => {
-                let method = "`EtcdPeers::with_client_certificate`";
-                credentials(method, certificate, key)?
+                credentials(ETCD_PEER_CLIENT_CERTIFICATE, certificate, key)?
             }
             None => own,
         };
         let authority = read(trusted)?;
         let untrusted = |e: pki::Error| {
             let why = format!("{}: {}", trusted.display(), error_chain(&e));
-            invalid(AUTHORITY, why)
+            invalid(ETCD_PEER_CA, why)
         };
         let server = pki::server_config(env, &identity, &authority).map_err(untrusted)?;
         let client = pki::client_config(env, &authority, Some(&client)).map_err(untrusted)?;
@@ -197,7 +195,7 @@ impl EtcdPeers {
     }
 }
 
-fn address<'a>(setting: &str, url: &'a str) -> Result<&'a str, Error> {
+fn address(setting: Term, url: &str) -> Result<&str, Error> {
     peer_address(url.trim()).ok_or_else(|| {
         let why = format!(
             "expected one URL, such as https://10.0.0.1:2380, not `{url}`; members always use TLS"
@@ -206,6 +204,6 @@ fn address<'a>(setting: &str, url: &'a str) -> Result<&'a str, Error> {
     })
 }
 
-fn error(kind: ErrorKind, setting: &str, why: String) -> Error {
-    Error::message(kind, format!("{setting}: {why}"))
+fn error(kind: ErrorKind, setting: Term, why: String) -> Error {
+    Error::message(kind, message!("{setting}: {why}"))
 }

@@ -10,7 +10,9 @@ use crate::{
     Error,
     ErrorKind::DataDir as Kind,
     data_dir::{LOCK_FILE, explain, ownership::Ownership, random_id, remove_file},
+    terms::PURGE,
 };
+use luthier_env::{Message, message};
 use std::{
     fs,
     os::unix::fs::MetadataExt,
@@ -88,7 +90,7 @@ pub(super) fn check_replaces(dir: &Path, original: &Original) -> Result<(), Erro
     let Some(other) = find_original(dir, original) else {
         return Ok(());
     };
-    let text = format!(
+    let text = message!(
         "{} is a copy of {}, and their cluster would take both for one member. To add a member, \
          join with an empty directory. {}",
         dir.display(),
@@ -146,7 +148,7 @@ fn check_nothing_shared(dir: &Path, original: &Path) -> Result<(), Error> {
     let Some(name) = names.find(|name| is_same_file(&dir.join(name), &original.join(name))) else {
         return Ok(());
     };
-    let text = format!(
+    let text = message!(
         "{} is a copy of {}, but {} leads to the original's files: replace that link or mount with \
          a copy of the files. {}",
         dir.display(),
@@ -157,10 +159,10 @@ fn check_nothing_shared(dir: &Path, original: &Path) -> Result<(), Error> {
     Err(Error::message(Kind, text))
 }
 
-fn replacement_remedy(original: &Path) -> String {
-    format!(
-        "If the copy replaces {}, and that has not run since it was copied, use `Worker::purge` on \
-         it, {RETIREMENT}, and do not start it again",
+fn replacement_remedy(original: &Path) -> Message {
+    message!(
+        "If the copy replaces {}, and that has not run since it was copied, use {PURGE} on it, \
+         {RETIREMENT}, and do not start it again",
         original.display()
     )
 }

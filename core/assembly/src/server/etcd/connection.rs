@@ -1,8 +1,12 @@
 //! Checking the settings of an external etcd, and connecting with them.
 
 use super::ExternalEtcd;
-use crate::{Error, ErrorKind, data_dir::explain};
-use luthier_env::{Env, error_chain};
+use crate::{
+    Error, ErrorKind,
+    data_dir::explain,
+    terms::{DATASTORE_CA, DATASTORE_CERTIFICATE, HTTPS_ENDPOINT, UNUSABLE_ENDPOINTS},
+};
+use luthier_env::{Env, Message, Term, error_chain, message};
 use luthier_pki::{self as pki, Credentials};
 use luthier_store_etcd::{ClientOptions, EtcdStore};
 use std::{
@@ -14,14 +18,14 @@ use std::{
 impl ExternalEtcd {
     /// Checks the settings, and returns them with absolute paths, so that they can be saved.
     pub(crate) fn checked(&self) -> Result<Self, Error> {
-        let invalid = |text| Err(Error::message(ErrorKind::Config, text));
+        let invalid = |text: Message| Err(Error::message(ErrorKind::Config, text));
         if self.endpoints.is_empty() {
-            return invalid("`ExternalEtcd::new` requires at least one endpoint");
+            return invalid("`ExternalEtcd::new` requires at least one endpoint".into());
         }
         if self.certfile.is_some() && self.cafile.is_none() {
-            return invalid(
-                "`with_client_certificate` requires `with_ca_file` and https endpoints",
-            );
+            return invalid(message!(
+                "{DATASTORE_CERTIFICATE} requires {DATASTORE_CA} and https endpoints"
+            ));
         }
         let absolute = |path: &Option<PathBuf>| {
             let absolute = |path| std::path::absolute(path).map_err(|e| explain(path, &e));
@@ -44,21 +48,21 @@ impl ExternalEtcd {
         let mut options = ClientOptions::new(&self.endpoints);
         if let Some(authority) = &self.cafile {
             let files = self.certfile.as_ref().zip(self.keyfile.as_ref());
-            let method = "`with_client_certificate`";
+            let method = DATASTORE_CERTIFICATE;
             let client = files.map(|(certificate, key)| credentials(method, certificate, key));
             let client = client.transpose()?;
             let tls = pki::client_config(env, &read(authority)?, client.as_ref());
-            let tls = tls.map_err(|e| bad_file("`with_ca_file`", authority, &e))?;
+            let tls = tls.map_err(|e| bad_file(DATASTORE_CA, authority, &e))?;
             options = options.with_tls(Arc::new(tls));
         } else if self.endpoints.iter().any(|e| e.starts_with("https")) {
-            let message = "an https endpoint of etcd requires `with_ca_file`";
+            let message = message!("{HTTPS_ENDPOINT} requires {DATASTORE_CA}");
             return Err(Error::message(ErrorKind::Config, message));
         }
         if let Some((name, password)) = user {
             options = options.with_user(name, password);
         }
         EtcdStore::connect(env, options).await.map_err(|e| {
-            let message = format!("cannot connect to etcd: {}", error_chain(&e));
+            let message = message!("{UNUSABLE_ENDPOINTS}: {}", error_chain(&e));
             Error::message(ErrorKind::Store, message)
         })
     }
@@ -66,7 +70,7 @@ impl ExternalEtcd {
 
 /// Loads a certificate and its private key from the PEM files that a builder's `method` gave.
 pub(crate) fn credentials(
-    method: &str,
+    method: Term,
     certificate: &Path,
     key: &Path,
 ) -> Result<Credentials, Error> {
@@ -79,8 +83,8 @@ pub(crate) fn read(path: &Path) -> Result<String, Error> {
     fs::read_to_string(path).map_err(|e| explain(path, &e))
 }
 
-fn bad_file(method: &str, file: &Path, error: &pki::Error) -> Error {
+fn bad_file(method: Term, file: &Path, error: &pki::Error) -> Error {
     let why = error_chain(error);
-    let message = format!("{method}: {}: {why}", file.display());
+    let message = message!("{method}: {}: {why}", file.display());
     Error::message(ErrorKind::Certificate, message)
 }

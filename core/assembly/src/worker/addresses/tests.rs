@@ -104,7 +104,7 @@ fn only_an_agent_that_had_its_given_address_is_unreachable_without_it() {
     let is_unreachable = |at_start, is_agent| {
         let mut addresses = agent("192.0.2.1", "", "192.0.2.9", at_start).unwrap();
         assert_eq!(after(&mut addresses, "eth0=192.0.2.2*"), "192.0.2.1");
-        let fault = addresses.fault(ip, is_agent, Wording::default());
+        let fault = addresses.fault(ip, is_agent);
         matches!(fault, AddressFault::Unreachable(_))
     };
     assert!(is_unreachable(DUAL_STACK_MACHINE, true));

@@ -1,8 +1,11 @@
 //! Attaches pods with CNI plugins, alongside the built-in node-level network.
 
 use super::{CNI_DIRECTORY, Context, NetworkKind};
-use crate::{DataDir, Error, ErrorKind};
-use luthier_env::Env;
+use crate::{
+    DataDir, Error, ErrorKind,
+    terms::{NETWORK_CNI, PURGE},
+};
+use luthier_env::{Env, message};
 use luthier_net::{NetworkPlugin, Result};
 use luthier_net_cni::{Cni, CniOptions};
 use std::sync::Arc;
@@ -34,9 +37,9 @@ pub(super) fn check_not_abandoned(cx: &Context) -> std::result::Result<(), Error
     if live == 0 {
         return Ok(());
     }
-    let message = format!(
+    let message = message!(
         "CNI plugins have attached {live} of this node's pods, which another network would cut \
-         off: start with `NetworkKind::Cni`, or first stop the pods with `Worker::purge`"
+         off: start with {NETWORK_CNI}, or first stop the pods with {PURGE}"
     );
     Err(Error::message(ErrorKind::Network, message))
 }

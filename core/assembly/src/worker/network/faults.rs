@@ -3,6 +3,7 @@
 use super::{
     Context, DATAPLANE_UNAVAILABLE, FIREWALL_BLOCKS_PODS, Settings, traffic::TrafficSource,
 };
+use crate::terms::{SET_DEFAULTS, WITHOUT_FIREWALL_RULES};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};
@@ -93,29 +94,26 @@ pub(super) fn add(
 
 /// Returns the reason of the firewall's condition, and the end of its message.
 fn remedy(settings: &Settings) -> (&'static str, String) {
-    let wording = settings.wording;
-    let option = "`without_firewall_rules`";
+    let option = WITHOUT_FIREWALL_RULES;
     let by_hand = "accept the traffic that docs/operate/firewalls.md lists";
     if settings.has_old_firewall_default {
         let text = format!(
-            "The defaults of 0.1.0 leave the firewall alone: choose 0.1.1 with \
-             `DataDir::set_defaults` (docs/operate/defaults.md), or {by_hand}"
+            "The defaults of 0.1.0 leave the firewall alone: choose 0.1.1 with {SET_DEFAULTS} \
+             (docs/operate/defaults.md), or {by_hand}"
         );
-        ("RulesDisabled", wording.apply(text))
+        ("RulesDisabled", text)
     } else if settings.no_firewall_rules {
         (
             "RulesDisabled",
-            wording.apply(format!(
+            format!(
                 "Start the node without {option}, which its data directory can keep \
                  (docs/operate/defaults.md), or {by_hand}"
-            )),
+            ),
         )
     } else {
         (
             "CannotOpen",
-            wording.apply(format!(
-                "Alternatively, {by_hand} and start the node with {option}"
-            )),
+            format!("Alternatively, {by_hand} and start the node with {option}"),
         )
     }
 }

@@ -8,11 +8,11 @@ use super::{
     kind_error, own, peers,
     taken_ranges::{WithRemedies, add_remedy},
 };
-use crate::{DataDir, Error, ErrorKind, data_dir::explain, worker::KUBELET_DIR};
+use crate::{DataDir, Error, ErrorKind, data_dir::explain, terms::PURGE, worker::KUBELET_DIR};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use luthier_net::{NetworkPlugin, PolicyDataplane, Wrapped};
 use luthier_net_dns::Zone;
 use luthier_net_kube::{Announcements, MeshView, NodeConditions, Policies, Ranges};
@@ -55,12 +55,12 @@ pub(super) async fn start(
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
     let opened = open(cx, id, options(cx, kind, id)?).await;
-    let opened = match opened.map_err(|e| add_remedy(e, cx.settings.wording)) {
+    let opened = match opened.map_err(add_remedy) {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
             return Err(Error::message(
                 ErrorKind::Network,
-                format!("{e}; `Worker::purge` removes the network"),
+                message!("{e}; {PURGE} removes the network"),
             ));
         }
         Err(e) if cx.settings.network.is_none() => {
@@ -98,7 +98,6 @@ async fn add_loops(
     let network = &opened.network;
     let mut plugin: Arc<dyn NetworkPlugin> = Arc::new(Wrapped(WithRemedies {
         plugin: open_plugin(cx, kind, network).await?,
-        wording: cx.settings.wording,
     }));
     let router = network.pods().clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
@@ -323,8 +322,10 @@ pub(super) async fn check_not_abandoned(cx: &Context) -> Result<(), Error> {
         return Ok(());
     }
 
-    let message = "pods are attached to this node's pod network, which this start would remove: \
-        start with the network of the last run, or first stop the pods with `Worker::purge`";
+    let message = message!(
+        "pods are attached to this node's pod network, which this start would remove: start with \
+         the network of the last run, or first stop the pods with {PURGE}"
+    );
     Err(Error::message(ErrorKind::Network, message))
 }
 

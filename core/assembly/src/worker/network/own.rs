@@ -1,9 +1,10 @@
 //! The embedder's parts of a pod network: their checks, their loops and their removal.
 
 use super::{Context, NetworkKind, PodNetwork, Settings, invalid};
-use crate::Error;
+use crate::{Error, terms::NETWORK_CNI};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
+use luthier_env::message;
 use luthier_net::{
     Announcer, Leasing, NetworkPlugin, Overlay, PolicyDataplane, Result, ServiceDataplane, Wrapped,
 };
@@ -51,8 +52,8 @@ pub(super) fn check(settings: &Settings) -> std::result::Result<(), Error> {
 
     let daemon_attaches = settings.uses_cri() && settings.network == Some(NetworkKind::Cni);
     match parts.first_of_attachments() {
-        Some(method) if daemon_attaches => Err(invalid(format!(
-            "{method} would be bypassed: with `NetworkKind::Cni` a CRI daemon attaches pods itself"
+        Some(method) if daemon_attaches => Err(invalid(message!(
+            "{method} would be bypassed: with {NETWORK_CNI} a CRI daemon attaches pods itself"
         ))),
         _ => Ok(()),
     }

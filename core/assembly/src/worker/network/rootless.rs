@@ -28,7 +28,7 @@ use std::{net::Ipv4Addr, sync::Arc};
 /// Returns the namespaces in which the pod network is to run, if this process has any.
 pub(super) fn namespaces(cx: &Context, attachment: Attachment) -> Option<&'static Namespaces> {
     let kind = built_in_kind(&cx.settings)?;
-    Namespaces::current().filter(|_| obstacle(&cx.settings, kind, attachment).is_none())
+    Namespaces::current().filter(|_| obstacle(kind, attachment).is_none())
 }
 
 /// Starts the network inside `namespaces`, and the relays outside.

@@ -2,7 +2,10 @@
 //!
 //! The pod network reports only the conflict: it does not know which setting chose a range.
 
-use crate::wording::Wording;
+use crate::terms::{
+    CHANGE_CLUSTER_CIDR, CHANGE_SERVICE_CIDR, CLUSTER_CIDR, CLUSTER_DNS, PURGE, SERVICE_CIDR,
+};
+use luthier_env::message;
 use luthier_net::{
     Error, ErrorKind, NetworkPlugin, NetworkWrapper, NodeRanges, Result, TakenRange,
 };
@@ -13,7 +16,6 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct WithRemedies {
     pub(super) plugin: Arc<dyn NetworkPlugin>,
-    pub(super) wording: Wording,
 }
 
 #[async_trait::async_trait]
@@ -24,34 +26,35 @@ impl NetworkWrapper for WithRemedies {
 
     async fn status(&self) -> Result<()> {
         let status = self.plugin.status().await;
-        status.map_err(|error| add_remedy(error, self.wording))
+        status.map_err(add_remedy)
     }
 
     async fn configure(&self, ranges: &NodeRanges) -> Result<()> {
         let configured = self.plugin.configure(ranges).await;
-        configured.map_err(|error| add_remedy(error, self.wording))
+        configured.map_err(add_remedy)
     }
 }
 
 /// Appends the remedy if `error` is about a taken range. Any other error is returned as it is.
-pub(super) fn add_remedy(mut error: Error, wording: Wording) -> Error {
+pub(super) fn add_remedy(mut error: Error) -> Error {
     let change = match error.taken_range() {
         Some(TakenRange::Pods) => {
-            "start a server with another `with_cluster_cidr` and \
-             `with_changed_setting(Setting::ClusterCidr)`, then delete this Node and restart it"
+            message!(
+                "start a server with another {CLUSTER_CIDR} and {CHANGE_CLUSTER_CIDR}, then \
+                 delete this Node and restart it"
+            )
         }
         Some(TakenRange::Services) => {
-            "start a server with another `with_service_cidr` and \
-             `with_changed_setting(Setting::ServiceCidr)`"
+            message!("start a server with another {SERVICE_CIDR} and {CHANGE_SERVICE_CIDR}")
         }
-        Some(TakenRange::DnsAddress) => "choose another address with `ClusterNetwork::with_dns`",
+        Some(TakenRange::DnsAddress) => message!("choose another address with {CLUSTER_DNS}"),
         _ => return error,
     };
 
-    let remedy = wording.apply(format!(
-        "If a leftover cluster has it, use `Worker::purge` on that cluster's data directory. \
-         Otherwise {change}"
-    ));
+    let remedy = format!(
+        "If a leftover cluster has it, use {PURGE} on that cluster's data directory. Otherwise \
+         {change}"
+    );
     error.kind = match &error.kind {
         ErrorKind::NotReady(why) => ErrorKind::NotReady(format!("{why}. {remedy}")),
         taken => ErrorKind::Failed(format!("{taken}. {remedy}")),
@@ -65,7 +68,7 @@ mod tests {
 
     fn explained(kind: ErrorKind, range: TakenRange) -> ErrorKind {
         let error = Error::new(kind, "set up", "luthier1").with_source(range);
-        add_remedy(error, Wording::default()).kind
+        add_remedy(error).kind
     }
 
     #[test]
@@ -95,7 +98,7 @@ mod tests {
             ErrorKind::NotReady("the pod range 10.42.0.0/24 is being set up".into()),
         ] {
             let error = Error::new(kind.clone(), "set up", "luthier1");
-            assert_eq!(add_remedy(error, Wording::default()).kind, kind);
+            assert_eq!(add_remedy(error).kind, kind);
         }
     }
 }

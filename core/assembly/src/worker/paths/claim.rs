@@ -4,7 +4,10 @@ use super::{
     KUBELET_DIR, mounts,
     record::{self, Record, RecordFile},
 };
-use crate::DataDir;
+use crate::{
+    DataDir,
+    terms::{PURGE_OTHER_NODE, REMOVE_STANDARD_PATHS},
+};
 use luthier_env::Env;
 use luthier_fstree::{Event, MountTable, Next};
 use std::{
@@ -325,16 +328,15 @@ impl Obstacle {
     }
 
     pub(super) fn message(&self) -> String {
-        let remedy = match self {
-            Self::OtherNode(_) => "If it is no longer needed, purge that node",
+        let remedy: &str = match self {
+            Self::OtherNode(_) => &format!("If it is no longer needed, {PURGE_OTHER_NODE}"),
             Self::Occupied(_) => "Move that away if no other kubelet uses it",
             Self::Failed(_) => "Remove that cause",
         };
-        let option = "remove `with_standard_paths`";
         format!(
             "this node does not use /var/lib/kubelet, /var/log/pods and /var/log/containers, so \
              storage drivers, device plugins and log collectors do not find its files: {self}. \
-             {remedy} and restart this node, or {option}"
+             {remedy} and restart this node, or {REMOVE_STANDARD_PATHS}"
         )
     }
 }

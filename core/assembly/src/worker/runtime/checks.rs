@@ -3,9 +3,11 @@
 use super::{Attachment, BuiltInRuntime, RuntimeKind, built_ins, missing_for};
 use crate::{
     Error, ErrorKind,
+    terms::{PAUSE_IMAGE, RUNTIME_OCI},
     worker::settings::{Settings, invalid},
 };
 use luthier_apimachinery::name::is_label;
+use luthier_env::message;
 use luthier_runtime::{NetworkOwner, Shim};
 
 /// Checks that the settings fit the runtimes and this machine, and that the shim can start.
@@ -73,7 +75,7 @@ fn check_options(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), E
         .any(|one| matches!(one, BuiltInRuntime::Docker(_)));
     if settings.pause_image.is_some() && !has_docker {
         let message =
-            "`with_pause_image` applies only to Docker: a CRI runtime has its own setting";
+            message!("{PAUSE_IMAGE} applies only to Docker: a CRI runtime has its own setting");
         return Err(Error::message(ErrorKind::Config, message));
     }
     Ok(())
@@ -89,7 +91,7 @@ fn check_machine(settings: &Settings, runtime: &BuiltInRuntime) -> Result<(), Er
         let allowed = || luthier_runtime::shim::may_isolate().err();
         let denied = || allowed().map(|e| format!("namespaces, which are not allowed here ({e})"));
         if let Some(missing) = missing_for(runtime).or_else(denied) {
-            return Err(invalid(format!("`RuntimeKind::Oci` requires {missing}")));
+            return Err(invalid(message!("{RUNTIME_OCI} requires {missing}")));
         }
     }
     match settings.shim.clone().unwrap_or_default() {

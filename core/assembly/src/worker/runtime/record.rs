@@ -5,7 +5,9 @@ use super::{BuiltInRuntime, RuntimeKind};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{explain, remove_file, write_atomically},
+    terms::PURGE,
 };
+use luthier_env::message;
 use std::{fs, io};
 
 const FILE: &str = "runtimes";
@@ -22,9 +24,9 @@ pub(super) fn check(data: &DataDir, chosen: &[BuiltInRuntime]) -> Result<(), Err
     else {
         return Ok(());
     };
-    let message = format!(
+    let message = message!(
         "this node may still have pods in the runtime `{old}`: keep that runtime, or remove them \
-         with `Worker::purge` first"
+         with {PURGE} first"
     );
     Err(Error::message(ErrorKind::Config, message))
 }

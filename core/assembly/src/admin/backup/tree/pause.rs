@@ -3,6 +3,8 @@
 //! It uses `SIGSTOP`, because a node without root often has no cgroup to freeze. A writer that is
 //! not found keeps running, so the caller must check that the directory has not changed.
 
+use crate::terms::WITHOUT_PAUSE;
+use luthier_env::message;
 use luthier_fstree::{Mount, MountTable, is_same_file};
 use nix::{
     sys::signal::{Signal, kill},
@@ -77,8 +79,8 @@ impl Pause {
             .process_group(0)
             .spawn()
             .map_err(|e| {
-                io::Error::other(format!(
-                    "pausing its containers needs /bin/sh: {e}. Use `Backup::without_pause`"
+                io::Error::other(message!(
+                    "pausing its containers needs /bin/sh: {e}. Use {WITHOUT_PAUSE}"
                 ))
             })?;
         Ok(Self {
