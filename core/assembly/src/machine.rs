@@ -1,15 +1,13 @@
 //! The defaults for a node's name and address.
 
-pub(crate) mod external;
-
 pub(crate) use crate::data_dir::node_name;
-pub(crate) use luthier_net_node::address::{Follower, Latest, Survey};
+pub(crate) use luthier_net_node::address::{Follower, Latest, Survey, check_external};
 
 use crate::data_dir::write_atomically;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 /// Name of the file in a data directory that holds the choice of the primary address.
@@ -33,8 +31,7 @@ pub fn address() -> IpAddr {
     chosen.unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
-/// Returns a follower whose `record` is a file of the data directory.
-pub(crate) fn follower(is_ipv6: bool, record: Option<PathBuf>) -> Follower {
-    Follower::new(is_ipv6, record)
-        .with_writer(|path, text| write_atomically(path, text).map_err(io::Error::other))
+/// Replaces the [`RECORD_FILE`] by the rules of a data directory.
+pub(crate) fn write_record(path: &Path, text: &str) -> io::Result<()> {
+    write_atomically(path, text).map_err(io::Error::other)
 }

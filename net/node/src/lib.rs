@@ -68,8 +68,6 @@ mod beside;
 #[cfg(feature = "linux")]
 mod dns;
 #[cfg(feature = "linux")]
-mod following;
-#[cfg(feature = "linux")]
 mod managed;
 #[cfg(feature = "linux")]
 #[cfg_attr(not(feature = "wireguard"), path = "without_wireguard.rs")]

@@ -11,10 +11,9 @@ pub use routes::Topology;
 
 use crate::{
     address::Latest,
-    following::{self, Following},
     namespace::{self, Machine, in_node},
     network::{NodeNetwork, add_service},
-    options::{ATTACHED_DIRECTORY, NetworkOptions},
+    options::{ADDRESS_FILE, ATTACHED_DIRECTORY, NetworkOptions},
     overlay_kind::OverlayKind,
 };
 use attachments::Attachments;
@@ -71,7 +70,7 @@ impl ManagedNetwork {
     #[compiled_once(Self)]
     pub async fn start(env: &Env, options: NetworkOptions, topology: Topology) -> Result<Self> {
         let topology = Latest::new(topology);
-        let (addresses, following) = Following::unless_given(&options)?;
+        let (addresses, tracker) = options.choose_addresses()?;
         check_outside_cluster(&options, &addresses.get())?;
         let attached = options.directory.join(ATTACHED_DIRECTORY);
         let mut options = options
@@ -85,8 +84,8 @@ impl ManagedNetwork {
         }
 
         let mut on_machine = Runner::new(env.clone());
-        if let Some(following) = following {
-            add_service(&mut on_machine, "address", following.run(env.clone()));
+        if let Some(tracker) = tracker {
+            add_service(&mut on_machine, "address", tracker.run(env.clone()));
         }
         #[cfg(feature = "rootless")]
         joints::add(env, &options, addresses, &mut on_machine).await?;
@@ -209,7 +208,7 @@ impl ManagedNetwork {
         let owned = options.clone();
         in_node(async move { NodeNetwork::purge(&env, &owned).await }).await?;
 
-        for name in [ATTACHED_DIRECTORY, following::RECORD_FILE] {
+        for name in [ATTACHED_DIRECTORY, ADDRESS_FILE] {
             let path = options.directory.join(name);
             luthier_fstree::remove(&path)
                 .map_err(|e| Error::io("remove", path.display().to_string(), e))?;

@@ -1,9 +1,9 @@
 //! Opens the parts of a node's network in order, keeps them up, and removes them.
 
 use crate::{
+    address::Tracker,
     beside::BesideNode,
     dns::{self, NodeDns},
-    following::Following,
     mesh, namespace,
     options::{Inputs, NetworkOptions},
     overlay::{NodeOverlay, PodMtu, link_mtu},
@@ -52,7 +52,7 @@ pub struct NodeNetwork {
 #[derive(Debug)]
 struct Upkeep {
     dns: NodeDns,
-    following: Option<Following>,
+    tracker: Option<Tracker>,
     /// The addresses that the parts were opened with.
     addresses: Vec<IpAddr>,
 }
@@ -67,7 +67,7 @@ impl NodeNetwork {
     #[compiled_once(Self)]
     pub async fn open(env: &Env, options: NetworkOptions) -> Result<Self> {
         check_overlay(&options, options.overlay)?;
-        let (addresses, following) = Following::unless_given(&options)?;
+        let (addresses, tracker) = options.choose_addresses()?;
         let nft = usable_nft(env).await;
         let dns = NodeDns::open(env, &options, nft.is_ok()).await?;
         let first = addresses.get();
@@ -102,7 +102,7 @@ impl NodeNetwork {
         let zone = dns.zone.clone();
         let upkeep = Upkeep {
             dns,
-            following,
+            tracker,
             addresses: first,
         };
         Ok(Self {
@@ -120,14 +120,14 @@ impl NodeNetwork {
     pub fn add_upkeep(&self, runner: &mut Runner, announcer: Option<Arc<LinkAnnouncer>>) {
         let Some(Upkeep {
             dns,
-            following,
+            tracker,
             addresses,
         }) = lock(&self.idle).take()
         else {
             return;
         };
-        if let Some(following) = following {
-            add_service(runner, "address", following.run(self.inputs.env.clone()));
+        if let Some(tracker) = tracker {
+            add_service(runner, "address", tracker.run(self.inputs.env.clone()));
         }
 
         if let Some(announcer) = &announcer {

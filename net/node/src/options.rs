@@ -1,14 +1,14 @@
 //! The settings of a node's network.
 
 use crate::{
-    address::Latest,
+    address::{Follower, Latest, Tracker},
     mesh_peers::MeshPeers,
     namespace::{self, Machine},
     overlay_kind::OverlayKind,
 };
 use ipnet::IpNet;
 use luthier_env::Env;
-use luthier_net::Overlay;
+use luthier_net::{Error, Overlay, Result};
 use luthier_net_linux::{Mode, Nft, NodeId};
 use std::{
     fs::DirBuilder,
@@ -21,6 +21,8 @@ use std::{
 
 /// Subdirectory in which a managed network has a file for each attachment.
 pub(crate) const ATTACHED_DIRECTORY: &str = "attached";
+/// The file that keeps the choice of the node's address.
+pub(crate) const ADDRESS_FILE: &str = "node-address";
 
 /// The settings of a node's network.
 #[derive(Clone, Debug)]
@@ -136,6 +138,7 @@ impl NetworkOptions {
     }
 
     /// Sets the addresses at which peers of the mesh reach this node from other networks.
+    /// [`check_external`](crate::address::check_external) validates them.
     pub fn with_external_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
         self.external_addresses = addresses;
         self
@@ -180,6 +183,22 @@ impl NetworkOptions {
     pub fn without_firewall_rules(mut self) -> Self {
         self.adds_firewall_rules = false;
         self
+    }
+
+    /// Returns the given addresses, or else the machine's with their tracker. It must run on the
+    /// machine's network.
+    pub(crate) fn choose_addresses(&self) -> Result<(Latest<Vec<IpAddr>>, Option<Tracker>)> {
+        if let Some(given) = &self.addresses {
+            return Ok((given.clone(), None));
+        }
+        create_private_dir(&self.directory)
+            .map_err(|e| Error::io("create", self.directory.display().to_string(), e))?;
+
+        let is_ipv6 = self.cluster.first().is_some_and(|r| r.addr().is_ipv6());
+        let follower = Follower::new(is_ipv6, Some(self.directory.join(ADDRESS_FILE)))
+            .with_ranges(&self.cluster, &self.services);
+        let tracker = Tracker::single(follower, self.servers.clone());
+        Ok((tracker.latest(), Some(tracker)))
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     DataDir,
     https::ChangingIdentity,
     join::server_list,
-    machine::{Follower, Latest, RECORD_FILE, Survey},
+    machine::{Follower, Latest, RECORD_FILE, Survey, write_record},
     terms::{JOIN_URL, OTHER_LISTEN_ADDRESS},
 };
 use k8s_openapi::api::core::v1::Endpoints;
@@ -79,7 +79,7 @@ impl ServerAddress {
         }
 
         let follower = |is_ipv6| {
-            let follower = crate::machine::follower(is_ipv6, self.record.clone());
+            let follower = Follower::new(is_ipv6, self.record.clone()).with_writer(write_record);
             match settings {
                 Some(settings) => follower.with_ranges(&settings.pods, &settings.services),
                 None => follower,

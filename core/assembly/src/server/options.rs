@@ -3,7 +3,7 @@
 use super::{Datastore, Setting};
 use crate::{
     ClusterNetwork, DataDirSource, Error, ErrorKind,
-    machine::external,
+    machine::check_external,
     terms::{
         DATA_DIR, DATASTORE, DATASTORE_RAFT, JOIN, LISTEN_ADDRESS, NODE_EXTERNAL_IP, RAFT_STORE,
     },
@@ -92,7 +92,8 @@ impl Options {
 
     /// Rejects calls that contradict each other, or that would have no effect.
     pub(crate) fn check(&self, has_store: bool, has_authority: bool) -> Result<(), Error> {
-        external::check(&self.external_ips, NODE_EXTERNAL_IP)?;
+        check_external(&self.external_ips, NODE_EXTERNAL_IP)
+            .map_err(|why| Error::message(ErrorKind::Config, why))?;
         let conflict = |text: Message| Err(Error::message(ErrorKind::Config, text));
         let (data, listens) = (self.data.is_some(), self.listen.is_some());
         if has_store && self.datastore.is_some() {

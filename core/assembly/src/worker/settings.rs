@@ -3,7 +3,7 @@
 use super::{BuiltInRuntime, parts::Parts};
 use crate::{
     ClusterNetwork, Defaults, Error, ErrorKind,
-    machine::external,
+    machine::check_external,
     terms::{
         CLUSTER_DOMAIN, EXTERNAL_ADDRESS, MAX_PODS, NETWORK_BRIDGE, NETWORK_CNI, NETWORK_HOST,
         NETWORK_MACVLAN, NETWORK_PTP, RESOLV_CONF,
@@ -220,7 +220,7 @@ impl Settings {
                 "`with_cluster_dns`: {dns} is not a unicast address"
             )));
         }
-        external::check(&self.external_addresses, EXTERNAL_ADDRESS)?;
+        check_external(&self.external_addresses, EXTERNAL_ADDRESS).map_err(invalid)?;
         self.own_network().check()?;
         let is_label = |label: &str| {
             let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');

@@ -62,7 +62,7 @@ impl Follower {
             is_ipv6,
             record: record.filter(is_of_family).unwrap_or_default(),
             file,
-            write: |path, text| luthier_env::replace_file(path, text.as_bytes()),
+            write: replace_record,
             ranges: vec![],
             surveys_until_return: 0,
         }
@@ -166,6 +166,10 @@ impl Follower {
             .or_else(|| routed().next())
             .or_else(|| with_subnet().find(leads_elsewhere))
     }
+}
+
+pub(super) fn replace_record(path: &Path, text: &str) -> io::Result<()> {
+    luthier_env::replace_file(path, text.as_bytes())
 }
 
 #[cfg(test)]

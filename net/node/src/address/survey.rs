@@ -172,7 +172,7 @@ fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
 
 /// Returns whether a Node may have this address (`validateNodeIP` in Kubernetes'
 /// `pkg/kubelet/kubelet_node_status.go`).
-fn is_routable(ip: IpAddr) -> bool {
+pub(super) fn is_routable(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),

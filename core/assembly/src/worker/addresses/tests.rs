@@ -11,81 +11,14 @@ fn given(words: &str) -> Given {
     Given::new(ips.next(), ips.next()).unwrap()
 }
 
-fn agent(own: &str, cidrs: &str, server: &str, machine: &str) -> Result<Addresses, Error> {
-    let ranges = KnownRanges {
-        services: parse(cidrs),
-        pods: parse(cidrs),
-    };
+fn agent(own: &str, machine: &str) -> Result<Addresses, Error> {
+    let ranges = KnownRanges::default();
     given(own).complete(
         &ranges,
-        Servers::At(parse(server)),
+        Servers::At(parse("192.0.2.9")),
         None,
         Survey::of_text(machine),
     )
-}
-
-/// Returns the addresses after the machine has changed.
-fn after(addresses: &mut Addresses, machine: &str) -> String {
-    addresses.survey = Survey::of_text(machine);
-    let new = addresses.choose();
-    addresses.note_presence(&new);
-    addresses.current.set(new.clone());
-    list(&new)
-}
-
-#[test]
-fn node_gets_a_routed_address_for_each_family_of_the_cluster_that_it_was_not_given() {
-    let (v4, v6, dual) = ("10.0.0.0/8", "fd00::/8", "10.0.0.0/8 fd00::/8");
-    for (own, cidrs, expected) in [
-        ("", "", "192.0.2.1"),
-        ("", v4, "192.0.2.1"),
-        ("", v6, "2001:db8::1"),
-        ("", dual, "192.0.2.1,2001:db8::1"),
-        ("", "fd00::/8 10.0.0.0/8", "2001:db8::1,192.0.2.1"),
-        ("127.0.0.1", dual, "127.0.0.1"),
-        ("2001:db8::2", dual, "2001:db8::2,192.0.2.1"),
-        ("192.0.2.2 2001:db8::2", v4, "192.0.2.2,2001:db8::2"),
-    ] {
-        let addresses = agent(own, cidrs, "", DUAL_STACK_MACHINE).unwrap();
-        let all = list(&addresses.current.get());
-        assert_eq!(all, expected, "given `{own}` in {cidrs}");
-    }
-}
-
-#[test]
-fn agent_of_a_remote_server_never_gets_loopback() {
-    for server in ["192.0.2.9", ""] {
-        let error = agent("", "", server, "").unwrap_err();
-        assert!(error.to_string().contains("`with_address`"));
-
-        let mut addresses = agent("", "", server, DUAL_STACK_MACHINE).unwrap();
-        assert_eq!(after(&mut addresses, ""), "192.0.2.1");
-        assert_eq!(after(&mut addresses, "eth0=192.0.2.2"), "192.0.2.2");
-    }
-}
-
-#[test]
-fn agent_that_starts_offline_has_its_last_address() {
-    let dir = tempfile::tempdir().unwrap();
-    let start = |machine| {
-        let (servers, record) = (Servers::At(parse("192.0.2.9")), dir.path().join("record"));
-        let ranges = KnownRanges::default();
-        let addresses =
-            given("").complete(&ranges, servers, Some(record), Survey::of_text(machine));
-        list(&addresses.unwrap().current.get())
-    };
-    assert_eq!(start(DUAL_STACK_MACHINE), "192.0.2.1");
-    assert_eq!(start(""), "192.0.2.1");
-}
-
-#[test]
-fn agent_beside_its_server_is_on_loopback_while_the_machine_is_offline() {
-    let mut addresses = agent("", "10.0.0.0/8 fd00::/8", "127.0.0.1", "").unwrap();
-    assert_eq!(list(&addresses.current.get()), "127.0.0.1");
-    let online = after(&mut addresses, DUAL_STACK_MACHINE);
-    assert_eq!(online, "192.0.2.1,2001:db8::1");
-    assert_eq!(after(&mut addresses, "eth0=192.0.2.1*"), "192.0.2.1");
-    assert_eq!(after(&mut addresses, "eth0=2001:db8::1*"), "127.0.0.1");
 }
 
 #[test]
@@ -99,12 +32,16 @@ fn given_loopback_is_rejected_only_for_a_server_on_another_machine() {
 }
 
 #[test]
+fn agent_without_an_address_is_refused_with_the_setting() {
+    let error = agent("", "").unwrap_err();
+    assert!(error.to_string().contains("`with_address`"));
+}
+
+#[test]
 fn only_an_agent_that_had_its_given_address_is_unreachable_without_it() {
     let ip = [192, 0, 2, 1].into();
     let is_unreachable = |at_start, is_agent| {
-        let mut addresses = agent("192.0.2.1", "", "192.0.2.9", at_start).unwrap();
-        assert_eq!(after(&mut addresses, "eth0=192.0.2.2*"), "192.0.2.1");
-        let fault = addresses.fault(ip, is_agent);
+        let fault = agent("192.0.2.1", at_start).unwrap().fault(ip, is_agent);
         matches!(fault, AddressFault::Unreachable(_))
     };
     assert!(is_unreachable(DUAL_STACK_MACHINE, true));

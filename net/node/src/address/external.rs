@@ -1,35 +1,30 @@
 //! The addresses at which other networks reach a machine, as k3s's `--node-external-ip` sets them.
 
-use crate::{Error, ErrorKind};
-use luthier_env::{Term, message};
+use super::survey::is_routable;
+use luthier_env::{Message, Term, message};
 use std::net::IpAddr;
 
-/// Rejects a list that is not at most one routable address of each IP family. `method` is the
-/// builder's method that has set it.
-pub(crate) fn check(addresses: &[IpAddr], method: Term) -> Result<(), Error> {
+/// Rejects a list that is not at most one routable address of each IP family. The message
+/// begins with `setting`, which has set the list.
+pub fn check_external(addresses: &[IpAddr], setting: Term) -> Result<(), Message> {
     let fault = match addresses {
         [first, second] if first.is_ipv6() == second.is_ipv6() => Some(format!(
             "{first} and {second} are of the same IP family; expected one of each"
         )),
         [_, _, _, ..] => Some("expected at most one address of each IP family".to_owned()),
-        _ => addresses.iter().find(|ip| !is_routable(**ip)).map(|ip| {
+        _ => addresses.iter().find(|ip| !is_reachable(**ip)).map(|ip| {
             format!("other machines cannot reach {ip}; expected a routable unicast address")
         }),
     };
-    fault.map_or(Ok(()), |fault| {
-        Err(Error::message(
-            ErrorKind::Config,
-            message!("{method}: {fault}"),
-        ))
-    })
+    fault.map_or(Ok(()), |fault| Err(message!("{setting}: {fault}")))
 }
 
-fn is_routable(ip: IpAddr) -> bool {
+fn is_reachable(ip: IpAddr) -> bool {
     let is_special = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+        IpAddr::V4(ip) => ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.to_ipv4_mapped().is_some(),
     };
-    !(is_special || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+    is_routable(ip) && !is_special
 }
 
 #[cfg(test)]
@@ -49,7 +44,8 @@ mod tests {
             ("0.0.0.0", Some("cannot reach")),
         ] {
             let addresses = list.split_whitespace().map(|ip| ip.parse().unwrap());
-            let checked = check(&Vec::from_iter(addresses), crate::terms::EXTERNAL_ADDRESS);
+            let setting = Term::new("EXTERNAL", "`with_external_address`");
+            let checked = check_external(&Vec::from_iter(addresses), setting);
             let message = checked.err().map(|error| error.to_string());
             assert_eq!(message.is_some(), fault.is_some(), "{list}");
             if let Some((message, fault)) = message.zip(fault) {
