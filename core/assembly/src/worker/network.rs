@@ -1,29 +1,17 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
 #[cfg(feature = "net-linux")]
-mod changeover;
-#[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;
 #[cfg(feature = "cri")]
 mod cri;
-#[cfg(feature = "net-linux")]
-mod dns;
 mod encryption;
-#[cfg(feature = "net-linux")]
-mod faults;
 #[cfg_attr(not(feature = "net-linux"), path = "network/without_linux.rs")]
 mod linux;
 mod own;
-#[cfg(feature = "net-linux")]
-mod peers;
 mod reserved;
 #[cfg(feature = "rootless")]
 mod rootless;
-#[cfg(feature = "net-linux")]
-mod taken_ranges;
-#[cfg(feature = "net-linux")]
-mod traffic;
 
 #[cfg(feature = "cri")]
 pub(super) use cri::purge_cri;

@@ -1,14 +1,18 @@
 //! The built-in pod networks: the attachment of pods, and the loops around it.
 
-use super::{
-    Context, DIRECTORY, NetworkKind, PodNetwork,
-    changeover::Changeover,
-    cni, dns,
-    faults::{self, Dataplanes},
-    kind_error, own, peers,
-    taken_ranges::{WithRemedies, add_remedy},
-};
+mod changeover;
+mod dns;
+mod faults;
+mod peers;
+mod taken_ranges;
+pub(super) mod traffic;
+
+pub(super) use traffic::close_machine_ports;
+
+use super::{Context, DIRECTORY, NetworkKind, PodNetwork, cni, kind_error, own};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain, terms::PURGE, worker::KUBELET_DIR};
+use changeover::Changeover;
+use faults::Dataplanes;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
@@ -21,6 +25,7 @@ use luthier_net_linux::{
 };
 use luthier_net_node::{NetworkOptions, NodeNetwork};
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use taken_ranges::{WithRemedies, add_remedy};
 
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.

@@ -1,6 +1,6 @@
 //! The addresses and ports that this node keeps from Services, beyond those in the API's objects.
 
-use super::{Context, PodNetwork};
+use super::{Context, PodNetwork, linux::close_machine_ports};
 use crate::{cluster_network::MESH_PORT, machine::Latest};
 use luthier_kube::Recorder;
 use luthier_net::Protocol;
@@ -35,49 +35,9 @@ pub(super) fn guard(cx: &Context, services: Services, pods: Option<&PodNetwork>)
         .with_service_ranges(cx.access.ranges.services.clone())
         .with_addresses(cx.network.virtual_ip)
         .with_sockets(sockets);
-    #[cfg(feature = "net-linux")]
     let reservations = close_machine_ports(cx, pods, reservations);
 
     let client = cx.informers.client().clone();
     let recorder = Recorder::new(&cx.env, client, "service-proxy", &cx.name).with_spam_filter();
     services.with_reservations(cx.informers.all(), &cx.name, reservations, recorder)
-}
-
-/// Restricts the userspace proxy of a node without nft, which opens its node ports in the firewall.
-#[cfg(feature = "net-linux")]
-fn close_machine_ports(
-    cx: &Context,
-    network: Option<&PodNetwork>,
-    reservations: Reservations,
-) -> Reservations {
-    use super::traffic::{
-        host_endpoints::{is_on_host, target_ports},
-        port,
-    };
-    use k8s_openapi::api::core::v1::{Pod, Service};
-
-    let lacks_nft = network.is_some_and(|network| network.is_built_in && !network.has_nftables);
-    if !lacks_nft || cx.settings.no_firewall_rules || crate::rootless::is_active() {
-        return reservations;
-    }
-
-    let services = cx.informers.all::<Service>();
-    let pods = cx.informers.fields(&format!("spec.nodeName={}", cx.name));
-    reservations.with_only_pod_ports(pods, move |pod: &Pod| {
-        let mut ports = Vec::new();
-        let own = pod
-            .status
-            .iter()
-            .filter_map(|status| status.host_ip.as_ref()?.parse::<std::net::IpAddr>().ok());
-        if !is_on_host(pod, &own.collect()) {
-            return ports;
-        }
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        for service in services.by_index("namespace", namespace) {
-            for (protocol, number) in target_ports(&service, pod) {
-                ports.extend(port(protocol, Some(number)));
-            }
-        }
-        ports
-    })
 }

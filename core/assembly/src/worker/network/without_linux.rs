@@ -4,7 +4,7 @@ use super::{Context, DIRECTORY, NetworkKind, PodNetwork};
 use crate::{DataDir, Error, ErrorKind};
 use luthier_core::Runner;
 use luthier_env::Env;
-use luthier_net_kube::NodeConditions;
+use luthier_net_kube::{NodeConditions, Reservations};
 use std::net::IpAddr;
 
 pub(super) async fn start(
@@ -15,6 +15,14 @@ pub(super) async fn start(
     _: &mut Runner,
 ) -> Result<Result<PodNetwork, String>, Error> {
     Ok(Err("it is not compiled in".to_owned()))
+}
+
+pub(super) fn close_machine_ports(
+    _: &Context,
+    _: Option<&PodNetwork>,
+    reservations: Reservations,
+) -> Reservations {
+    reservations
 }
 
 /// Fails if another program has left a pod network, which this one cannot remove.

@@ -1,6 +1,6 @@
 //! Decides which ports are relayed between the machine's network and the node's.
 
-use super::super::traffic::{host_endpoints::target_ports, port};
+use super::super::linux::traffic::{host_endpoints::target_ports, port};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service};
 use luthier_net::{HostPort, Protocol};
 use luthier_net_kube::PROXY_HEALTH_PORT;

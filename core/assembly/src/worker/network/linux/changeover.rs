@@ -1,7 +1,7 @@
 //! Runs the loops of the node's overlay, and replaces it when the cluster turns encryption on or
 //! off. Other changes of the overlay wait for the node's restart.
 
-use super::{Context, Loops, encryption};
+use crate::worker::network::{Context, Loops, encryption};
 use crate::{ClusterNetwork, OverlayKind, data_dir::write_atomically, published, unencrypted};
 use futures::StreamExt;
 use ipnet::IpNet;

@@ -1,9 +1,8 @@
 //! Keeps the machine's firewall open, and reports what keeps the pod network from working.
 
-use super::{
-    Context, DATAPLANE_UNAVAILABLE, FIREWALL_BLOCKS_PODS, Settings, traffic::TrafficSource,
-};
+use super::traffic::TrafficSource;
 use crate::terms::{SET_DEFAULTS, WITHOUT_FIREWALL_RULES};
+use crate::worker::network::{Context, DATAPLANE_UNAVAILABLE, FIREWALL_BLOCKS_PODS, Settings};
 use luthier_core::Runner;
 use luthier_env::{Cancel, Env};
 use luthier_net::{Error, ErrorKind, NetworkPlugin, NetworkWrapper, Result, Wrapped};

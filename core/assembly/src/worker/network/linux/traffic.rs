@@ -1,8 +1,8 @@
 //! Derives the traffic that the machine's firewall must let through from the cluster's objects.
 
-pub(super) mod host_endpoints;
+pub(in crate::worker::network) mod host_endpoints;
 
-use super::Context;
+use super::{Context, PodNetwork};
 use futures::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
@@ -13,7 +13,7 @@ use k8s_openapi::api::{
 };
 use luthier_kube::{ObjectKey, Objects};
 use luthier_net::Protocol;
-use luthier_net_kube::PROXY_HEALTH_PORT;
+use luthier_net_kube::{PROXY_HEALTH_PORT, Reservations};
 use luthier_net_linux::ClusterTraffic;
 use luthier_net_node::NodeNetwork;
 use std::{collections::BTreeSet, net::IpAddr};
@@ -209,7 +209,10 @@ fn add_slice(traffic: &mut ClusterTraffic, slice: &EndpointSlice, own: &BTreeSet
     }
 }
 
-pub(super) fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Protocol, u16)> {
+pub(in crate::worker::network) fn port(
+    protocol: Option<&str>,
+    number: Option<i32>,
+) -> Option<(Protocol, u16)> {
     let protocol = match protocol {
         None | Some("TCP") => Protocol::Tcp,
         Some("UDP") => Protocol::Udp,
@@ -218,6 +221,38 @@ pub(super) fn port(protocol: Option<&str>, number: Option<i32>) -> Option<(Proto
     };
     let number = u16::try_from(number?).ok().filter(|number| *number != 0)?;
     Some((protocol, number))
+}
+
+/// Restricts the userspace proxy of a node without nft, which opens its node ports in the firewall.
+pub(in crate::worker::network) fn close_machine_ports(
+    cx: &Context,
+    network: Option<&PodNetwork>,
+    reservations: Reservations,
+) -> Reservations {
+    let lacks_nft = network.is_some_and(|network| network.is_built_in && !network.has_nftables);
+    if !lacks_nft || cx.settings.no_firewall_rules || crate::rootless::is_active() {
+        return reservations;
+    }
+
+    let services = cx.informers.all::<Service>();
+    let pods = cx.informers.fields(&format!("spec.nodeName={}", cx.name));
+    reservations.with_only_pod_ports(pods, move |pod: &Pod| {
+        let mut ports = Vec::new();
+        let own = pod
+            .status
+            .iter()
+            .filter_map(|status| status.host_ip.as_ref()?.parse::<IpAddr>().ok());
+        if !host_endpoints::is_on_host(pod, &own.collect()) {
+            return ports;
+        }
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        for service in services.by_index("namespace", namespace) {
+            for (protocol, number) in host_endpoints::target_ports(&service, pod) {
+                ports.extend(port(protocol, Some(number)));
+            }
+        }
+        ports
+    })
 }
 
 #[cfg(test)]
