@@ -170,7 +170,8 @@ impl Access {
                         "anonymous: {ANONYMOUS_AUTH} is given too; keep one of them"
                     ));
                 }
-                configuration::install(env, extensions, dialer, &config, &[]).map_err(Message::from)
+                configuration::install(env, extensions, dialer, &config, &[])
+                    .map_err(|fault| String::from(fault).into())
             });
             installed.map_err(invalid("read the authentication configuration", path))?;
         }
@@ -221,7 +222,7 @@ fn invalid<W: Into<Message>>(op: &'static str, subject: &Path) -> impl FnOnce(W)
 }
 
 /// Replaces the field in an error about [`Oidc::to_config`]'s result with the method that sets it.
-fn name_setting(error: String) -> Message {
+fn name_setting(fault: file::Fault) -> Message {
     const SETTINGS: [(&str, Term); 5] = [
         ("jwt[0].issuer.url", terms::OIDC_ISSUER),
         ("jwt[0].issuer.audiences", terms::OIDC_CLIENT_ID),
@@ -229,10 +230,15 @@ fn name_setting(error: String) -> Message {
         ("jwt[0].claimMappings.username", terms::OIDC_USERNAME_CLAIM),
         ("jwt[0].claimValidationRules", terms::OIDC_REQUIRED_CLAIM),
     ];
-    let found = SETTINGS.iter().find(|(field, _)| error.starts_with(*field));
-    match found.zip(error.split_once(": ")) {
-        Some(((_, setting), (_, why))) => message!("{setting}: {why}"),
-        None => error.into(),
+    match SETTINGS
+        .iter()
+        .find(|(field, _)| fault.path.starts_with(field))
+    {
+        Some((_, setting)) => {
+            let why = fault.why;
+            message!("{setting}: {why}")
+        }
+        None => String::from(fault).into(),
     }
 }
 

@@ -6,7 +6,25 @@ use serde_json::Value;
 use std::{fmt::Display, path::Path};
 
 /// A result whose error names a field and its fault.
-pub(crate) type Result<T> = std::result::Result<T, String>;
+pub(crate) type Result<T, E = String> = std::result::Result<T, E>;
+
+/// A fault of a [`Setting`].
+#[derive(Debug)]
+pub(crate) struct Fault {
+    /// The path of the field, or empty for the whole file.
+    pub(crate) path: String,
+    pub(crate) why: String,
+}
+
+impl From<Fault> for String {
+    fn from(Fault { path, why }: Fault) -> Self {
+        if path.is_empty() {
+            why
+        } else {
+            format!("{path}: {why}")
+        }
+    }
+}
 
 /// Reads a certificate, key or token that a setting names. An empty file of authorities must not
 /// stand for the system's roots.
@@ -69,25 +87,25 @@ impl<'a> Setting<'a> {
         !self.value.is_null()
     }
 
-    pub(crate) fn fault(&self, why: impl Display) -> String {
-        match &*self.path {
-            "" => why.to_string(),
-            path => format!("{path}: {why}"),
+    pub(crate) fn fault(&self, why: impl Display) -> Fault {
+        Fault {
+            path: self.path.clone(),
+            why: why.to_string(),
         }
     }
 
-    pub(crate) fn require(&self, holds: bool, why: &str) -> Result<()> {
+    pub(crate) fn require(&self, holds: bool, why: &str) -> Result<(), Fault> {
         if holds { Ok(()) } else { Err(self.fault(why)) }
     }
 
     /// Returns the fields of a map, which must have no others.
-    pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N]> {
+    pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Fault> {
         self.only(&names)?;
         Ok(names.map(|name| self.get(name)))
     }
 
     /// Fails unless this is a map with no other fields than `names`.
-    pub(crate) fn only(&self, names: &[&str]) -> Result<()> {
+    pub(crate) fn only(&self, names: &[&str]) -> Result<(), Fault> {
         self.require(self.value.is_object() || !self.exists(), "must be a map")?;
         let mut keys = self
             .value
@@ -103,7 +121,7 @@ impl<'a> Setting<'a> {
         }
     }
 
-    pub(crate) fn items(&self) -> Result<Vec<Self>> {
+    pub(crate) fn items(&self) -> Result<Vec<Self>, Fault> {
         self.require(self.value.is_array() || !self.exists(), "must be a list")?;
         let items = self.value.as_array().into_iter().flatten().enumerate();
         Ok(items
@@ -114,24 +132,24 @@ impl<'a> Setting<'a> {
             .collect())
     }
 
-    pub(crate) fn text(&self) -> Result<&'a str> {
+    pub(crate) fn text(&self) -> Result<&'a str, Fault> {
         self.require(self.value.is_string() || !self.exists(), "must be a string")?;
         Ok(self.value.as_str().unwrap_or_default())
     }
 
-    pub(crate) fn required_text(&self) -> Result<&'a str> {
+    pub(crate) fn required_text(&self) -> Result<&'a str, Fault> {
         self.require(!self.text()?.is_empty(), "is required")?;
         self.text()
     }
 
-    pub(crate) fn texts(&self) -> Result<Vec<String>> {
+    pub(crate) fn texts(&self) -> Result<Vec<String>, Fault> {
         self.items()?
             .iter()
             .map(|item| item.text().map(str::to_owned))
             .collect()
     }
 
-    pub(crate) fn flag(&self) -> Result<Option<bool>> {
+    pub(crate) fn flag(&self) -> Result<Option<bool>, Fault> {
         self.require(
             self.value.is_boolean() || !self.exists(),
             "must be true or false",
@@ -140,7 +158,7 @@ impl<'a> Setting<'a> {
     }
 
     /// Returns the index of the text in `choices`.
-    pub(crate) fn one_of(&self, choices: &[&str]) -> Result<usize> {
+    pub(crate) fn one_of(&self, choices: &[&str]) -> Result<usize, Fault> {
         let text = self.text()?;
         let index = choices.iter().position(|choice| *choice == text);
         index.ok_or_else(|| self.fault(format!("is {text:?}; expected {}", choices.join(" or "))))

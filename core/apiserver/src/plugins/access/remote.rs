@@ -2,7 +2,7 @@
 //!
 //! Source: `k8s.io/apiserver/pkg/util/webhook/webhook.go`.
 
-use super::file::{self, Result, Setting, read_named};
+use super::file::{self, Fault, Result, Setting, read_named};
 use crate::{
     dial::{self, Dialer, Target},
     extend::Context,
@@ -213,7 +213,7 @@ fn read_cluster(cluster: &Setting<'_>, folder: &Path) -> Result<Target> {
 }
 
 /// Returns the PEM in `FIELD-data`, or in the file that `FIELD` names.
-fn pem(parent: &Setting<'_>, field: &str, folder: &Path) -> Result<String> {
+fn pem(parent: &Setting<'_>, field: &str, folder: &Path) -> Result<String, Fault> {
     let name = parent.get(field);
     let data = parent.get(&format!("{field}-data"));
     match (name.text()?, data.text()?) {

@@ -6,7 +6,7 @@ use super::{oidc::Issuer, rejected};
 use crate::{
     dial::Dialer,
     extend::{Authenticator, Context, Credentials, Extensions},
-    plugins::access::file::{Result, Setting},
+    plugins::access::file::{Fault, Result, Setting},
     request::Identity,
 };
 use luthier_env::Env;
@@ -29,7 +29,7 @@ pub(crate) fn install(
     dialer: &Arc<Dialer>,
     config: &Value,
     algorithms: &[String],
-) -> Result<()> {
+) -> Result<(), Fault> {
     let [version, kind, jwt, anonymous] =
         Setting::root(config).fields(["apiVersion", "kind", "jwt", "anonymous"])?;
     kind.one_of(&[KIND])?;
@@ -63,7 +63,7 @@ pub(crate) fn reject_anonymous(extensions: &mut Extensions) {
 }
 
 /// Returns `None` if anonymous requests are not limited.
-fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>> {
+fn anonymous_paths(anonymous: &Setting<'_>) -> Result<Option<AnonymousPaths>, Fault> {
     let [enabled, conditions] = anonymous.fields(["enabled", "conditions"])?;
     let is_enabled = enabled.flag()?.unwrap_or(!anonymous.exists());
     let mut paths = Vec::new();

@@ -14,7 +14,7 @@ use crate::{
     extend::{Authenticator, Context, Credentials},
     plugins::access::{
         Cache,
-        file::{Result, Setting},
+        file::{Fault, Result, Setting},
     },
     request::Identity,
 };
@@ -79,7 +79,7 @@ impl Issuer {
         dialer: &Arc<Dialer>,
         entry: &Setting<'_>,
         algorithms: &[String],
-    ) -> Result<Self> {
+    ) -> Result<Self, Fault> {
         entry.only(&[
             "issuer",
             "claimValidationRules",
@@ -88,7 +88,11 @@ impl Issuer {
         ])?;
         algorithms
             .iter()
-            .try_for_each(|name| keys::check_algorithm(name))?;
+            .try_for_each(|name| keys::check_algorithm(name))
+            .map_err(|why| Fault {
+                path: String::new(),
+                why,
+            })?;
         let [url, discovery, authority, list, policy] = entry.get("issuer").fields([
             "url",
             "discoveryURL",
@@ -184,7 +188,7 @@ fn seconds(claims: &Value, name: &str) -> Result<f64> {
         .ok_or_else(|| format!("the claim {name:?} must be a number"))
 }
 
-fn https_url<'a>(setting: &Setting<'a>) -> Result<&'a str> {
+fn https_url<'a>(setting: &Setting<'a>) -> Result<&'a str, Fault> {
     let url = setting.required_text()?;
     let host = url
         .strip_prefix("https://")

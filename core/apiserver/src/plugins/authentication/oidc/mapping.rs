@@ -4,7 +4,7 @@
 
 use crate::{
     plugins::{
-        access::file::{Result, Setting},
+        access::file::{Fault, Result, Setting},
         authentication::{CREDENTIAL_ID_KEY, impersonation::is_valid_extra, jwt},
     },
     request::Identity,
@@ -44,7 +44,7 @@ struct Rule {
 
 impl Mapping {
     /// Reads and compiles the rules in an entry of `jwt`.
-    pub(super) fn read(entry: &Setting<'_>) -> Result<Self> {
+    pub(super) fn read(entry: &Setting<'_>) -> Result<Self, Fault> {
         let claims = Environment::new().with_variable(
             "claims",
             Declaration::of(Type::map(Type::String, Type::Any)),
@@ -172,7 +172,10 @@ fn tree_of(value: &Value) -> Result<Tree> {
     Tree::from_serialize(value).map_err(|error| error.to_string())
 }
 
-fn read_extra(list: &Setting<'_>, claims: &Environment) -> Result<BTreeMap<String, Expression>> {
+fn read_extra(
+    list: &Setting<'_>,
+    claims: &Environment,
+) -> Result<BTreeMap<String, Expression>, Fault> {
     let mut all = BTreeMap::new();
     for item in list.items()? {
         let [key, value] = item.fields(["key", "valueExpression"])?;
@@ -192,7 +195,7 @@ fn read_extra(list: &Setting<'_>, claims: &Environment) -> Result<BTreeMap<Strin
     Ok(all)
 }
 
-fn read_user_rules(list: &Setting<'_>) -> Result<Vec<Rule>> {
+fn read_user_rules(list: &Setting<'_>) -> Result<Vec<Rule>, Fault> {
     let texts = Type::list(Type::String);
     let fields = [
         ("username", Type::String),
@@ -213,7 +216,7 @@ impl Source {
         setting: &Setting<'_>,
         claims: &Environment,
         needs_prefix: bool,
-    ) -> Result<Option<Self>> {
+    ) -> Result<Option<Self>, Fault> {
         let [claim, prefix, expression] = setting.fields(["claim", "prefix", "expression"])?;
         match (claim.text()?, expression.text()?) {
             ("", "") => Ok(None),
@@ -267,7 +270,7 @@ impl Source {
 }
 
 impl Expression {
-    fn read(setting: &Setting<'_>, environment: &Environment) -> Result<Self> {
+    fn read(setting: &Setting<'_>, environment: &Environment) -> Result<Self, Fault> {
         let text = setting.required_text()?;
         let program = environment
             .compile(text)
@@ -312,7 +315,7 @@ impl Expression {
 }
 
 impl Rule {
-    fn read(setting: &Setting<'_>, environment: &Environment) -> Result<Self> {
+    fn read(setting: &Setting<'_>, environment: &Environment) -> Result<Self, Fault> {
         let [text, message] = setting.fields(["expression", "message"])?;
         let expression = Expression::read(&text, environment)?;
         text.require(
