@@ -5,14 +5,10 @@ mod layout;
 #[cfg(feature = "rootless")]
 mod namespaces;
 pub(crate) mod node_name;
-mod ownership;
 mod place;
-mod proof;
 #[cfg(feature = "worker")]
 mod run_dir;
 
-#[cfg(feature = "server")]
-pub(crate) use place::Rival;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use place::VolumeRoots;
 pub(crate) use place::check_unshared;
@@ -20,35 +16,24 @@ pub(crate) use place::check_unshared;
 pub use defaults::Defaults;
 pub(crate) use defaults::Record as RecordedDefaults;
 
-#[cfg(any(feature = "server", feature = "docker", feature = "net-linux"))]
 pub(crate) use layout::Part;
-#[cfg(all(feature = "oci", feature = "server"))]
-pub(crate) use ownership::check_image_store;
-pub(crate) use ownership::check_replaceable;
+pub(crate) use luthier_directory::create_private_dir;
 
 use crate::{
     Error,
     ErrorKind::DataDir as Kind,
     terms::{DATA_DIR, SHARE_DATA_DIR},
 };
+use luthier_directory::{Directory, Error as DirectoryError, Lock};
 use luthier_env::{Message, message};
-use nix::{
-    errno::Errno,
-    fcntl::{Flock, FlockArg},
-};
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{ErrorKind, Read, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    fs::{self, File},
+    io::{ErrorKind, Read},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// The file whose lock is the directory's. It has the PID of the last process that locked it.
-const LOCK_FILE: &str = "lock";
-/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So no process reads the PID
-/// of an earlier holder, and a process that only tests the lock does not make another's start fail.
-const GATE_FILE: &str = "lock-gate";
+const LOCK_FILE: &str = Lock::FILE;
 
 /// A data directory that this process has locked: the store, the keys and a node's state.
 ///
@@ -73,16 +58,13 @@ pub struct DataDir {
     id: String,
     /// The path under which pods were started that must be purged before the next start.
     moved_from: Option<PathBuf>,
-    lock: Arc<Lock>,
+    lock: Arc<Shared>,
 }
 
+/// The state that the clones of a [`DataDir`] share.
 #[derive(Debug)]
-struct Lock {
-    /// First, because it is saved when it is dropped, which must be under the lock.
-    ownership: Mutex<ownership::Ownership>,
-    /// The locked file. It keeps the PID of this process afterwards: emptying it first would leave
-    /// a moment in which the directory is locked and its holder is unknown.
-    _file: Flock<File>,
+struct Shared {
+    directory: Directory<Part>,
     /// The roles that have a [`Claim`].
     roles: Mutex<Vec<&'static str>>,
     /// The parent of the run directory, with a shared lock that exempts it from aging.
@@ -90,7 +72,7 @@ struct Lock {
     run_files: std::sync::OnceLock<File>,
 }
 
-impl Lock {
+impl Shared {
     fn roles(&self) -> MutexGuard<'_, Vec<&'static str>> {
         self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -100,7 +82,7 @@ impl Lock {
 /// shares the lock among all its parts. It keeps the directory locked.
 #[derive(Debug)]
 pub(crate) struct Claim {
-    lock: Arc<Lock>,
+    lock: Arc<Shared>,
     role: &'static str,
 }
 
@@ -194,10 +176,8 @@ impl DataDir {
         create_private_dir(path).map_err(describe)?;
         let path = path.canonicalize().map_err(describe)?;
         check_unshared(&path)?;
-        let ownership = ownership::Ownership::read(&path)?;
-        let lock = Arc::new(Lock {
-            _file: acquire(&path)?,
-            ownership: Mutex::new(ownership.locked()?),
+        let lock = Arc::new(Shared {
+            directory: Directory::open(&path)?,
             roles: Mutex::default(),
             #[cfg(feature = "worker")]
             run_files: std::sync::OnceLock::new(),
@@ -243,14 +223,12 @@ impl DataDir {
     /// container records a PID that is not its own here. So wait for the end of a process with
     /// [`is_locked`](Self::is_locked).
     pub fn lock_holder(path: &Path) -> Option<i32> {
-        let pid = content_of_held_lock(path)?.trim().parse().ok();
-        // To `kill`, the other numbers mean groups of processes.
-        pid.filter(|pid| *pid > 0 && !place::lacks_lock(*pid, path))
+        Lock::holder(path).filter(|_| !place::is_hard_linked_copy(path))
     }
 
     /// Returns whether a process has locked the directory.
     pub fn is_locked(path: &Path) -> bool {
-        content_of_held_lock(path).is_some()
+        !place::is_hard_linked_copy(path) && Lock::is_held(path)
     }
 
     /// Returns the path of `name` inside the directory.
@@ -262,78 +240,78 @@ impl DataDir {
     pub fn has_store(&self) -> bool {
         self.join("store").join("identity").exists()
     }
-}
 
-/// Locks the directory at `path`, and records the PID of this process.
-fn acquire(path: &Path) -> Result<Flock<File>, Error> {
-    let open = |name| {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false);
-        options.mode(0o600).open(path.join(name))
-    };
-    // A full disk may have no room for the gate, and must not keep a server from starting.
-    let gate = open(GATE_FILE).ok();
-    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockExclusive).ok());
-
-    let file = open(LOCK_FILE).map_err(|e| explain(path, &e))?;
-    let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(lock) => lock,
-        Err((mut file, Errno::EWOULDBLOCK)) => {
-            let mut pid = String::new();
-            let _ = file.read_to_string(&mut pid);
-            return Err(in_use(path, pid.trim()));
-        }
-        Err((_, e)) => return Err(explain(path, &e.into())),
-    };
-
-    let pid = format!("{}\n", std::process::id());
-    lock.write_all(pid.as_bytes())
-        .and_then(|()| lock.set_len(pid.len() as u64))
-        .map_err(|e| explain(path, &e))?;
-    Ok(lock)
-}
-
-/// Returns the text of the lock file in `path`, or `None` unless a process holds its lock.
-fn content_of_held_lock(path: &Path) -> Option<String> {
-    if place::is_hard_linked_copy(path) {
-        return None;
+    /// Returns whether the directory at `path` has the entry `name`, and that is not a file of the
+    /// user's under one of Luthier's names. A folder counts unless all of its content is the user's.
+    ///
+    /// Call it before you read a file of a directory that is not open. It changes nothing, and blocks.
+    pub fn has_own(path: &Path, name: &str) -> bool {
+        Directory::<Part>::has_own(path, name)
     }
 
-    // An earlier release has no gate.
-    let gate = File::open(path.join(GATE_FILE)).ok();
-    let _gate = gate.and_then(|gate| Flock::lock(gate, FlockArg::LockShared).ok());
+    /// Reserves the paths of a worker's files. A starting worker does so itself: call this to fail
+    /// before anything else has started. Blocks.
+    ///
+    /// # Errors
+    /// Fails if a file that Luthier did not create is at one of them.
+    pub fn reserve_for_worker(&self) -> Result<(), Error> {
+        self.reserve(Part::Worker)
+    }
 
-    let file = File::open(path.join(LOCK_FILE)).ok()?;
-    let Err((mut file, Errno::EWOULDBLOCK)) = Flock::lock(file, FlockArg::LockSharedNonblock)
-    else {
-        return None;
-    };
-    let mut text = String::new();
-    let _ = file.read_to_string(&mut text);
-    Some(text)
+    /// Deletes the files that Luthier has created here, volumes included, and then the directory if
+    /// it is empty. Returns the relative paths of what stays. Blocks.
+    ///
+    /// Remove a node's pods first. Symbolic links stay, and so does all that is behind them.
+    ///
+    /// # Errors
+    /// Fails without a change if a clone of this value exists, or something is mounted inside. After
+    /// any other failure the call can be repeated.
+    pub fn remove(self) -> Result<Vec<PathBuf>, Error> {
+        let Ok(shared) = Arc::try_unwrap(self.lock) else {
+            let text = format!("{} is in use: stop its users first", self.path.display());
+            return Err(Error::message(Kind, text));
+        };
+        Ok(shared.directory.with_alias(self.path).remove()?)
+    }
+
+    /// Takes the paths of `part` for Luthier. Fails if a foreign file is at one of them.
+    pub(crate) fn reserve(&self, part: Part) -> Result<(), Error> {
+        Ok(self.files().reserve(part)?)
+    }
+
+    /// Records what has been created, and forgets what has been removed.
+    pub(crate) fn settle_reservations(&self) {
+        self.files().settle();
+    }
+
+    /// Returns whether there is something at `path`, and nothing of it is Luthier's.
+    #[cfg(feature = "worker")]
+    pub(crate) fn is_foreign(&self, path: &str) -> bool {
+        self.files().is_foreign(path)
+    }
+
+    fn files(&self) -> &Directory<Part> {
+        &self.lock.directory
+    }
 }
 
-fn in_use(path: &Path, pid: &str) -> Error {
-    let holder = match pid {
-        "" => "another process".to_owned(),
-        pid => format!("process {pid}"),
-    };
-    let remedy = if pid == std::process::id().to_string() {
-        SHARE_DATA_DIR.into()
-    } else {
-        message!("stop it, or choose another directory with {DATA_DIR}")
-    };
-    Error::message(
-        Kind,
-        message!("{} is in use by {holder}: {remedy}", path.display()),
-    )
-}
-
-pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
+impl From<DirectoryError> for Error {
+    fn from(error: DirectoryError) -> Self {
+        let text = match &error {
+            DirectoryError::Io(path, cause) => return explain(path, cause),
+            DirectoryError::Locked(_, Some(pid)) if *pid == std::process::id() => {
+                message!("{error}: {SHARE_DATA_DIR}")
+            }
+            DirectoryError::Locked(..) => {
+                message!("{error}: stop it, or choose another directory with {DATA_DIR}")
+            }
+            DirectoryError::Foreign(_) => {
+                message!("{error}, or choose another directory with {DATA_DIR}")
+            }
+            _ => message!("{error}"),
+        };
+        Self::message(Kind, text)
+    }
 }
 
 /// Reads the directory's ID, generating it on first use.
@@ -390,20 +368,17 @@ fn read_id(file: &Path) -> Result<Option<String>, Error> {
 /// [Atomically replaces](luthier_env::replace_file) a small file, unless it already contains
 /// `text`. Fails if the file is foreign.
 pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<(), Error> {
-    if fs::read_to_string(path).is_ok_and(|current| current == text) {
-        return Ok(()); // succeeds even on a full disk
-    }
-    check_replaceable(path)?;
-    luthier_env::replace_file(path, text.as_bytes()).map_err(|e| explain(path, &e))
+    Ok(Directory::<Part>::write_file(path, text.as_bytes())?)
 }
 
 /// Removes a file, if it exists. Fails if the file is foreign.
 pub(crate) fn remove_file(path: &Path) -> Result<(), Error> {
-    check_replaceable(path)?;
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != ErrorKind::NotFound => Err(explain(path, &e)),
-        _ => Ok(()),
-    }
+    Ok(Directory::<Part>::remove_file(path)?)
+}
+
+/// Fails if `path` is a foreign file in a data directory. It needs no lock.
+pub(crate) fn check_replaceable(path: &Path) -> Result<(), Error> {
+    Ok(Directory::<Part>::check_replaceable(path)?)
 }
 
 /// Formats an I/O error in the data directory, with a remedy if there is one.
@@ -446,59 +421,5 @@ mod tests {
         drop(clone);
         assert_eq!(DataDir::lock_holder(dir.path()), None);
         assert_eq!(DataDir::open(dir.path()).unwrap().id, id);
-    }
-
-    #[test]
-    fn lock_without_a_usable_pid_is_held_but_names_no_process() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
-
-        for text in ["", "0", "-1"] {
-            fs::write(data.join(LOCK_FILE), text).unwrap();
-            assert!(DataDir::is_locked(dir.path()));
-            assert_eq!(DataDir::lock_holder(dir.path()), None);
-        }
-        drop(data);
-        assert!(!DataDir::is_locked(dir.path()));
-    }
-
-    #[test]
-    fn pid_from_another_namespace_names_no_process_of_this_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut bystander = std::process::Command::new("sleep")
-            .arg("60")
-            .spawn()
-            .unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
-        fs::write(data.join(LOCK_FILE), bystander.id().to_string()).unwrap();
-
-        let holder = DataDir::lock_holder(dir.path());
-        bystander.kill().unwrap();
-        bystander.wait().unwrap();
-
-        assert_eq!(holder, None);
-        assert!(DataDir::is_locked(dir.path()));
-    }
-
-    #[test]
-    fn observer_never_sees_an_earlier_pid_and_never_makes_a_start_fail() {
-        let dir = tempfile::tempdir().unwrap();
-        let own = std::process::id().cast_signed();
-
-        std::thread::scope(|scope| {
-            let starts = scope.spawn(|| {
-                for _ in 0..500 {
-                    drop(DataDir::open(dir.path()).unwrap());
-
-                    let gate = File::open(dir.path().join(GATE_FILE)).unwrap();
-                    let _gate = Flock::lock(gate, FlockArg::LockExclusive).unwrap();
-                    fs::write(dir.path().join(LOCK_FILE), "1234567890").unwrap();
-                }
-            });
-            while !starts.is_finished() {
-                let holder = DataDir::lock_holder(dir.path());
-                assert!(holder.is_none_or(|pid| pid == own), "{holder:?}");
-            }
-        });
     }
 }

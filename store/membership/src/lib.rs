@@ -12,6 +12,7 @@
 //! | [`Authority`] | issues and revokes tokens, and authenticates callers |
 //! | [`Roster`] | admits agents, renews their certificates and removes them |
 //! | [`Backups`] | saves the store and the keys on a [`Schedule`], and restores them |
+//! | [`directory`] | guards a real directory's files, and backs up trees |
 //! | [`recovery`] | lets a client fail over, and refuse a server that has lost data |
 //!
 //! ```
@@ -79,6 +80,7 @@ pub use backup::{Backup, Backups};
 pub use error::{Error, ErrorKind, Loss, Result};
 pub use folder::Folder;
 pub use keys::{Keys, Role, peer_tls, server_name};
+pub use luthier_directory as directory;
 pub use luthier_store_recovery as recovery;
 pub use member::{Member, MemberBuilder, PreparedMember};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};

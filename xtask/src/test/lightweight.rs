@@ -16,7 +16,9 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
 ];
 /// Crates that may be larger, but have no Kubernetes types either.
 const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
+    "luthier-directory",
     "luthier-membership",
+    "luthier-store-recovery",
     "luthier-net-node",
     "luthier-containers",
     "luthier-orchestrator",

@@ -1,26 +1,23 @@
 //! Backups of a server: a snapshot, and the files without which it is of no use.
 
 mod contents;
-mod index;
 mod owners;
-mod progress;
+mod pause;
 mod restore;
 mod save;
 mod sources;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
-mod tree;
 mod volumes;
 
-pub use progress::BackupProgress;
+pub use luthier_directory::backup::BackupProgress;
 
 use crate::{DataDirSource, Error, ErrorKind, server::store::failed};
 use contents::Contents;
-use index::{Item, Role, Summary};
+use luthier_directory::backup::{Backup as Files, Item, Role, Summary};
 use luthier_env::Env;
 use luthier_macros::compiled_once;
-use progress::{Meter, Observer};
 use std::path::{Path, PathBuf};
 
 const SNAPSHOT_FILE: &str = "snapshot.db";
@@ -59,7 +56,7 @@ pub struct Backup {
     path: PathBuf,
     has_volumes: bool,
     may_pause: bool,
-    observer: Observer,
+    files: Files,
 }
 
 /// The outcome of [`Backup::save`], [`Backup::verify`] or [`Backup::restore`].
@@ -115,11 +112,12 @@ impl BackupReport {
 impl Backup {
     /// Refers to the backup in the directory `path`.
     pub fn at(path: impl Into<PathBuf>) -> Self {
+        let path = path.into();
         Self {
-            path: path.into(),
+            files: Files::at(&path),
+            path,
             has_volumes: true,
             may_pause: true,
-            observer: Observer::new(|_| {}),
         }
     }
 
@@ -143,7 +141,7 @@ impl Backup {
         mut self,
         report: impl Fn(&BackupProgress) + Send + Sync + 'static,
     ) -> Self {
-        self.observer = Observer::new(report);
+        self.files = self.files.with_progress(report);
         self
     }
 
@@ -198,11 +196,11 @@ impl Backup {
     async fn blocking<T: Send + 'static>(
         &self,
         env: &Env,
-        work: impl FnOnce(&Self, &mut Meter) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&Self, &Env) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let backup = self.clone();
-        let mut meter = Meter::new(env, &self.observer);
-        let done = env.blocking(move || work(&backup, &mut meter)).await;
+        let clock = env.clone();
+        let done = env.blocking(move || work(&backup, &clock)).await;
         done.map_err(failed(ErrorKind::Snapshot, "copy"))?
     }
 }

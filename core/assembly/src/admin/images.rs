@@ -2,7 +2,7 @@
 
 use crate::{
     Error, ErrorKind,
-    data_dir::{check_image_store, create_private_dir, explain},
+    data_dir::{Part, create_private_dir, explain},
     server::store::failed,
     terms::{LIST_IMAGES, NODE_DATA_DIR},
 };
@@ -46,7 +46,8 @@ impl Images {
             return Err(error.with_op("open"));
         }
         crate::data_dir::check_unshared(dir).map_err(|e| e.with_op("open"))?;
-        check_image_store(dir).map_err(|e| e.with_op("open"))?;
+        luthier_directory::Directory::check_reservable(dir, Part::Images)
+            .map_err(|e| Error::from(e).with_op("open"))?;
         let store = ImageStore::open(dir.join("containers"));
         Ok(Self {
             store: store.map_err(failed(ErrorKind::Runtime, "open"))?,

@@ -1,15 +1,16 @@
 //! The paths at which Luthier creates something in a data directory.
-//!
-//! A path in this table only makes a file a candidate. It is Luthier's if the
-//! [record](super::ownership) lists it, or if it has its [`Proof`]. In a directory of the table, the
-//! entries that the proof names are Luthier's, with all that is in them.
 
-use super::proof::{
-    Pattern,
-    Proof::{self, Begins, Beside, Content, Holds, Json, Socket, SpecialFiles, Stored},
-    begins,
-};
+#[cfg(test)]
+mod tests;
+mod volumes;
+
 use Part::{Directory, Docker, Images, Namespaces, Network, Server, Shared, Worker};
+use luthier_directory::layout::{
+    Classified, HEX, Layout, Pattern,
+    Proof::{self, Begins, Beside, Content, Holds, Json, Socket, SpecialFiles, Stored},
+    TEMPORARY, beginning, begins,
+};
+use std::{fs, io, path::Path};
 
 /// The part that would replace or remove a foreign file at a path, and so does not start beside one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,27 +28,66 @@ pub(crate) enum Part {
     Shared,
 }
 
-impl Part {
-    pub(super) fn includes(self, other: Self) -> bool {
+impl Layout for Part {
+    const PATHS: &'static [(Pattern, Self, Proof)] = LAYOUT;
+    const BASE: Self = Directory;
+    const OF_ANY_MODE: &'static [Pattern] = OF_ANY_MODE;
+    const INPUTS: &'static [&'static str] = &["images", "manifests"];
+    const MARKER: &'static str = "id";
+
+    fn includes(self, other: Self) -> bool {
         self == other || (self == Worker && matches!(other, Images | Network))
+    }
+
+    fn classify(root: &Path, alike: &[(String, Option<Self>)]) -> Classified {
+        let mut record = Classified::default();
+        let has = |path: &str| alike.iter().any(|(found, _)| found == path);
+        let has_digits = |file: &str, count: usize| {
+            has(file) && beginning(&root.join(file)).is_some_and(|id| id.trim().len() == count)
+        };
+
+        if has_digits("id", 8) || has_digits("id-copy", 8) || has_digits("agent/agent-id", 36) {
+            // It has been used. A damaged ID has an error of its own, and users edit kubeconfigs.
+            record.owned.insert("id".to_owned());
+            if has("pki/admin.pem") && has("admin/peers.sock") {
+                record.owned.insert("kubeconfig".to_owned());
+            }
+            record.foreign.extend(provided_keys(root));
+            return record;
+        }
+
+        // Files were restored by hand, or another first start has begun.
+        let is_prepared = has("store/identity") || has("pki/authority.pem") || has("lock-gate");
+        // Images can be imported, and a takeover requested, before the first start.
+        let has_images = root.join("containers/ingest").is_dir();
+        for (path, part) in alike {
+            let may_be_own = match part {
+                Some(Images) => has_images,
+                Some(Docker) => false,
+                _ => path == "node-takeover" || (is_prepared && !KEYS.contains(&path.as_str())),
+            };
+            if !may_be_own {
+                record.foreign.insert(path.clone());
+            }
+        }
+        record
+    }
+
+    fn recognize(root: &Path, unknown: Vec<String>) -> io::Result<Vec<String>> {
+        volumes::in_store(root, unknown)
     }
 }
 
-/// The name of a file that is being written, in any directory of the table.
-pub(super) const TEMPORARY: Pattern = "*.luthier.new";
-/// The directories that only the user fills.
-pub(super) const INPUTS: [&str; 2] = ["images", "manifests"];
 /// The keys that a user may provide. They are read, and never replaced.
-pub(super) const KEYS: [&str; 3] = [
+const KEYS: [&str; 3] = [
     "pki/authority.pem",
     "pki/sealing-key.pem",
     "pki/token-key.pem",
 ];
 /// The files that count with any mode: a user writes or restores them, or the umask has applied.
-pub(super) const OF_ANY_MODE: &[Pattern] = &[
+const OF_ANY_MODE: &[Pattern] = &[
     "*/lock",
     "agent/agent-id",
-    "lock-gate",
     "node-name",
     "node-takeover",
     "pki/*.pem",
@@ -56,14 +96,11 @@ pub(super) const OF_ANY_MODE: &[Pattern] = &[
     "pki/serv*",
     "store/*",
 ];
-/// The default directory of local volumes.
-pub(super) const VOLUMES: &str = "storage";
 
 const BLANK: Proof = Begins(&[]);
 const CREDENTIALS: Proof = Content(is_certificate_with_key);
 const GENERATED: Proof = Holds(&["@"]);
 const HEADER: Proof = Begins(&["luthier-"]);
-const HEX: Proof = Content(|text| is_hex_or(text, "-"));
 const SNAPSHOT: Proof = Begins(&["LUTHSNAP"]);
 const NAMED: Proof = Json("\"luthier-");
 const PEM: Proof = Begins(&["-----BEGIN "]);
@@ -81,11 +118,9 @@ const SERVER_TRACES: &[Pattern] = &["datastore", "pki/admin.pem", "store/identit
 
 /// The paths, with at most one `/`. Each comes after those that its proof names.
 #[rustfmt::skip]
-pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
+const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("id", Directory, HEX),
     ("id-copy", Directory, HEX),
-    ("lock", Directory, HEX),
-    ("lock-gate", Shared, BLANK),
     ("defaults.json", Directory, Json("\"release\"")),
     ("place.json", Directory, Json("\"version\"")),
     ("luthier-down", Shared, HEADER),
@@ -193,6 +228,18 @@ pub(super) const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("namespaces", Namespaces, HEADER),
     ("owners", Namespaces, HEADER),
 ];
+
+/// Returns the keys that are older than the ID, which the first use writes before any key.
+fn provided_keys(root: &Path) -> Vec<String> {
+    let modified = |path: &str| fs::metadata(root.join(path)).ok()?.modified().ok();
+    let Some(first_use) = ["id", "id-copy"].into_iter().filter_map(modified).min() else {
+        return Vec::new();
+    };
+    KEYS.into_iter()
+        .filter(|key| modified(key).is_some_and(|time| time < first_use))
+        .map(str::to_owned)
+        .collect()
+}
 
 fn is_hex_or(text: &str, others: &str) -> bool {
     text.trim()

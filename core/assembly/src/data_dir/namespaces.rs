@@ -63,10 +63,11 @@ impl DataDir {
         // No pod may move a file while the owners change.
         namespaces.kill_others().map_err(failed)?;
         self.reserve(Part::Namespaces)?;
-        let foreign = self.foreign_entries(&POD_DIRECTORIES)?;
+        let foreign = self.files().foreign_entries(&POD_DIRECTORIES)?;
+        let foreign = Vec::from_iter(foreign.iter().map(|path| self.join(path)));
         self.owners().without(foreign).hand_back().map_err(failed)?;
 
-        self.remove_own_files(NETWORK_DIRECTORY)?;
+        self.files().remove_own_files(NETWORK_DIRECTORY)?;
         namespaces.destroy().map_err(failed)
     }
 

@@ -11,11 +11,11 @@
 //! | is a copy | is replaced | succeeds, unless the original is the same member of a cluster |
 
 mod copy;
-mod file_system;
 #[cfg(feature = "server")]
 mod heartbeats;
 mod record;
 mod renamed;
+#[cfg(feature = "server")]
 mod rival;
 #[cfg(test)]
 mod tests;
@@ -26,13 +26,12 @@ mod users;
 mod volumes;
 
 pub(crate) use copy::{check_unshared, is_hard_linked_copy};
-pub(crate) use rival::Rival;
-pub(super) use users::lacks_lock;
 #[cfg(any(feature = "worker", feature = "etcd"))]
 pub(crate) use volumes::VolumeRoots;
 
 use super::{DataDir, read_id};
 use crate::{Error, ErrorKind::DataDir as Kind, terms::PURGE};
+use luthier_directory::Rival;
 use luthier_env::message;
 use record::{Original, Record};
 use std::{
@@ -75,7 +74,7 @@ impl DataDir {
             Finding::Moved(from) => self.moved_from = Some(from),
             Finding::Copy(path) => {
                 let id = self.id.clone();
-                self.id = copy::separate(&self.path, record, Original { path, id })?;
+                self.id = copy::separate(&self, record, Original { path, id })?;
             }
         }
         Ok(self)
@@ -89,7 +88,7 @@ impl DataDir {
         let users = if !self.join(NODE_DIR).exists() {
             // Without a node, the ID names nothing on the machine.
             Users::default()
-        } else if record.describes(&self.path) {
+        } else if record.place.describes(&self.path) {
             // Two directories that were copied before they had records can both be at home.
             Users::survey()
         } else {
@@ -100,9 +99,9 @@ impl DataDir {
             return Finding::Copy(original);
         }
 
-        let old = record.path.clone();
-        let is_same_inode = record.has_inode_of(&self.path);
-        let has_leftovers = has_pods || self.has_traces(record.is_of_this_boot());
+        let old = record.place.path().to_owned();
+        let is_same_inode = record.place.has_inode_of(&self.path);
+        let has_leftovers = has_pods || self.has_traces(record.place.is_of_this_boot());
         if is_same_file(&old, &self.path) {
             if !is_same_inode && !has_pods && users.has(Use::DeletedFiles, &self.path) {
                 return Finding::Moved(old);
@@ -135,11 +134,10 @@ impl DataDir {
     }
 
     fn has_traces(&self, is_same_boot: bool) -> bool {
-        let ownership = luthier_env::lock(&self.lock.ownership);
         let kernel = KERNEL_TRACES.iter().filter(|_| is_same_boot);
         kernel
             .chain(&DAEMON_TRACES)
-            .any(|name| ownership.owns(name) && self.join(name).exists())
+            .any(|name| self.files().owns(name) && self.join(name).exists())
     }
 
     /// Fails if a server or a node may not start in this place. `is_member` is whether other
@@ -215,7 +213,7 @@ impl DataDir {
     fn check_purged(&self, old: &Path) -> Result<(), Error> {
         let record = Record::read(&self.path)?;
         // An earlier start of this process has passed the check, so the pods are new ones.
-        if record.is_some_and(|now| now.describes(&self.path)) {
+        if record.is_some_and(|now| now.place.describes(&self.path)) {
             return Ok(());
         }
 

@@ -4,17 +4,14 @@
 //! starts, so that no driver comes first and no webhook can object.
 
 use super::store::failed;
-use crate::{
-    DataDir, Defaults, Error, ErrorKind,
-    data_dir::{Rival, node_name},
-    terms::QUOTA_BYTES,
-};
+use crate::{DataDir, Defaults, Error, ErrorKind, data_dir::node_name, terms::QUOTA_BYTES};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use luthier_apimachinery::{
     inherited::{Hold, LABEL, SNAPSHOT_APIS},
     local_path,
 };
+use luthier_directory::{Place, Rival};
 use luthier_env::message;
 use luthier_object::tree::Tree;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
@@ -108,7 +105,7 @@ async fn has_run_on_another_machine(store: &dyn Store, data: &DataDir) -> Result
 
     let id = own.text(&["status", "nodeInfo", "machineID"]);
     let uuid = own.text(&["status", "nodeInfo", "systemUUID"]);
-    Ok(DataDir::is_other_machine(&id, &uuid))
+    Ok(Place::is_other_machine(&id, &uuid))
 }
 
 async fn hold_all(

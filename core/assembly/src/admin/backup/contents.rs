@@ -1,14 +1,12 @@
 //! The verified contents of a backup of either version.
 
 use super::{
-    Backup, KEYS, SERVER_ENTRIES, SNAPSHOT_FILE, VOLUMES,
-    index::{self, Item, Line, Role, Summary, at},
-    invalid,
-    progress::Meter,
-    tree::{self, extract::is_vacant},
+    Backup, KEYS, SERVER_ENTRIES, SNAPSHOT_FILE, VOLUMES, invalid,
     volumes::{self, Place, Stored},
 };
 use crate::{Error, admin::Snapshot, machine::node_name, server::keys};
+use luthier_directory::backup::{INDEX_FILE, Index, Item, Role, Summary, error_at, is_vacant};
+use luthier_env::Env;
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -24,14 +22,14 @@ pub(super) struct Contents {
     pub(super) summary: Summary,
     pub(super) items: Vec<Item>,
     pub(super) snapshot: Option<Snapshot>,
-    /// Whether the index lists each file. In version 1, the files carry their own metadata.
-    pub(super) has_entries: bool,
+    /// Absent in version 1, whose files carry their own metadata.
+    pub(super) index: Option<Index>,
 }
 
 impl Contents {
-    pub(super) fn verify(backup: &Backup, meter: &mut Meter) -> Result<Self, Error> {
+    pub(super) fn verify(backup: &Backup, env: &Env) -> Result<Self, Error> {
         check_path(&backup.path)?;
-        let mut contents = Self::read(&backup.path, meter).map_err(|error| {
+        let mut contents = Self::read(backup, env).map_err(|error| {
             let path = backup.path.display();
             invalid(match error.kind() {
                 io::ErrorKind::PermissionDenied => {
@@ -42,7 +40,7 @@ impl Contents {
         })?;
         if contents.items.iter().any(|item| item.role == Role::Store) {
             let snapshot = Snapshot::read(backup.path.join(SNAPSHOT_FILE))?;
-            if !contents.has_entries {
+            if contents.index.is_none() {
                 let missing = volumes_missing_in_version_1(&backup.path, &snapshot)?;
                 contents.summary.omitted.extend(missing);
             }
@@ -51,41 +49,38 @@ impl Contents {
         Ok(contents)
     }
 
-    fn read(backup: &Path, meter: &mut Meter) -> io::Result<Self> {
+    fn read(backup: &Backup, env: &Env) -> io::Result<Self> {
         let mut start = Vec::new();
-        let file = File::open(backup.join(index::FILE)).map_err(at(Path::new(index::FILE)))?;
+        let file =
+            File::open(backup.path.join(INDEX_FILE)).map_err(error_at(Path::new(INDEX_FILE)))?;
         file.take(MAX_INDEX_1_BYTES).read_to_end(&mut start)?;
-        if let Some(names) = String::from_utf8_lossy(&start).strip_prefix(HEADER_1) {
-            return Self::read_version_1(backup, names);
+        if let Some(names) = String::from_utf8_lossy(&start).strip_prefix(HEADER_1)
+            && let Some(names) = names.strip_suffix('\n')
+            && let Some(contents) = Self::read_version_1(&backup.path, names)?
+        {
+            return Ok(contents);
         }
 
-        let mut contents = Self {
-            has_entries: true,
-            ..Self::default()
-        };
-        index::read(backup, |line| {
-            match line {
-                Line::Item(item) => contents.items.push(item),
-                Line::Summary(summary) => contents.summary = summary,
-                Line::Entry(_) => {}
-            }
-            Ok(())
-        })?;
-        tree::verify(backup, meter)?;
-        Ok(contents)
+        // This also reports a damaged index of version 1.
+        let index = backup.files.verify(env)?;
+        Ok(Self {
+            summary: index.summary.clone(),
+            items: index.items.clone(),
+            snapshot: None,
+            index: Some(index),
+        })
     }
 
-    fn read_version_1(backup: &Path, names: &str) -> io::Result<Self> {
+    /// Returns `None` if one of the names is unknown.
+    fn read_version_1(backup: &Path, names: &str) -> io::Result<Option<Self>> {
         let mut items = Vec::new();
-        for name in names
-            .strip_suffix('\n')
-            .ok_or_else(index::damaged)?
-            .split(' ')
-        {
+        for name in names.split(' ') {
             match name {
                 SNAPSHOT_FILE => items.push(Item::new(name, Role::Store)),
                 VOLUMES => {
-                    for entry in fs::read_dir(backup.join(name)).map_err(at(Path::new(name)))? {
+                    for entry in
+                        fs::read_dir(backup.join(name)).map_err(error_at(Path::new(name)))?
+                    {
                         items.push(Item::new(
                             Path::new(name).join(entry?.file_name()),
                             Role::Volume,
@@ -93,9 +88,9 @@ impl Contents {
                     }
                 }
                 _ if SERVER_ENTRIES.contains(&name) => items.push(Item::new(name, Role::Server)),
-                _ => return Err(index::damaged()),
+                _ => return Ok(None),
             }
-            fs::metadata(backup.join(name)).map_err(at(Path::new(name)))?;
+            fs::metadata(backup.join(name)).map_err(error_at(Path::new(name)))?;
         }
         if let Some(key) = keys::missing(&backup.join("pki")).first() {
             return Err(io::Error::other(format!("{key} is missing")));
@@ -113,7 +108,7 @@ impl Contents {
         contents.summary.omitted.push(
             "volumes outside storage, and disks mounted in it: version 1 has none".to_owned(),
         );
-        Ok(contents)
+        Ok(Some(contents))
     }
 }
 
@@ -130,7 +125,7 @@ fn check_path(path: &Path) -> Result<(), Error> {
             "{shown} does not exist: expected the directory of a backup"
         )));
     }
-    if path.join(index::FILE).exists() {
+    if path.join(INDEX_FILE).exists() {
         return Ok(());
     }
 
@@ -138,7 +133,7 @@ fn check_path(path: &Path) -> Result<(), Error> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let backups = entries
         .map(|entry| entry.path())
-        .filter(|dir| dir.join(index::FILE).is_file() && dir.join(KEYS).is_dir());
+        .filter(|dir| dir.join(INDEX_FILE).is_file() && dir.join(KEYS).is_dir());
     match backups.max() {
         Some(inner) => Err(invalid(format!(
             "{shown} is not a backup itself: name one inside it, such as {}",

@@ -1,7 +1,7 @@
 //! The owners of files as pods see them, where the disk shows others.
 
-use super::index::Entry;
 use crate::{DataDir, Error, remote::guard::POSITION_FILE};
+use luthier_directory::backup::Entry;
 use nix::unistd::{getegid, geteuid};
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 

@@ -3,14 +3,7 @@
 use super::{
     Backup, BackupReport, IMAGES, KEYS, VOLUMES,
     contents::Contents,
-    entry_names,
-    index::{self, Item, Line, Origin, Role, at},
-    invalid,
-    progress::Meter,
-    tree::{
-        extract::{Extraction, is_vacant},
-        pause,
-    },
+    entry_names, invalid, pause,
     volumes::{self, Place, Stored},
 };
 use crate::{
@@ -20,6 +13,7 @@ use crate::{
     machine::node_name,
     server::{keys, snapshot_file::file_error},
 };
+use luthier_directory::backup::{Item, Origin, Role, error_at, is_vacant, restore_unlisted};
 use luthier_env::Env;
 use std::{
     collections::BTreeMap,
@@ -63,8 +57,8 @@ pub(super) async fn run(
     }
 
     let locked = data.clone();
-    let copied = backup.blocking(env, move |backup, meter| {
-        let report = restore_files(backup, &contents, &locked, meter)?;
+    let copied = backup.blocking(env, move |backup, env| {
+        let report = restore_files(backup, &contents, &locked, env)?;
         Ok((report, contents.snapshot))
     });
     let (report, saved) = copied.await?;
@@ -106,7 +100,7 @@ fn restore_files(
     backup: &Backup,
     contents: &Contents,
     data: &DataDir,
-    meter: &mut Meter,
+    env: &Env,
 ) -> Result<BackupReport, Error> {
     let saved_dir = saved_dir(&backup.path, contents, data)?;
     let is_same_path = is_same_place(&saved_dir, data.path());
@@ -174,8 +168,8 @@ fn restore_files(
     if report.copied.contains(&VOLUMES) {
         prepare_for_volumes(data).map_err(failed)?;
     }
-    if contents.has_entries {
-        extract(&backup.path, &targets, meter).map_err(failed)?;
+    if let Some(index) = &contents.index {
+        index.restore(env, &targets).map_err(failed)?;
     } else {
         report.left_out = copy_version_1(&backup.path, &copied, data.path()).map_err(failed)?;
     }
@@ -193,7 +187,11 @@ fn restore_files(
 
 /// Returns the path that the saved server had, or an empty one if it is not known.
 fn saved_dir(backup: &Path, contents: &Contents, data: &DataDir) -> Result<PathBuf, Error> {
-    let Some(saved) = contents.snapshot.as_ref().filter(|_| !contents.has_entries) else {
+    let Some(saved) = contents
+        .snapshot
+        .as_ref()
+        .filter(|_| contents.index.is_none())
+    else {
         return Ok(contents.summary.data_dir.as_path().to_owned());
     };
 
@@ -241,50 +239,26 @@ fn prepare_for_volumes(data: &DataDir) -> io::Result<()> {
     // or the root of another user's disk, is not the restore's to close.
     let storage = data.join(VOLUMES);
     if storage.is_dir()
-        && is_vacant(&storage).map_err(at(&storage))?
+        && is_vacant(&storage).map_err(error_at(&storage))?
         && let Err(error) = fs::set_permissions(&storage, Permissions::from_mode(0o700))
         && error.kind() != io::ErrorKind::PermissionDenied
     {
-        return Err(at(&storage)(error));
+        return Err(error_at(&storage)(error));
     }
 
     // Without root, `down` looks for files of subordinate IDs only if this directory exists.
     let images = data.join(IMAGES);
     if !images.exists() {
-        create_private_dir(&images).map_err(at(&images))?;
+        create_private_dir(&images).map_err(error_at(&images))?;
     }
     Ok(())
-}
-
-fn extract(backup: &Path, targets: &Targets, meter: &mut Meter) -> io::Result<()> {
-    let mut current: Option<Extraction> = None;
-    index::read(backup, |line| match line {
-        Line::Item(item) => {
-            current.take().map_or(Ok(()), Extraction::finish)?;
-            if let Some(target) = targets.get(item.path.as_path()) {
-                meter.begin("restoring", item.path.as_path());
-                let begun = Extraction::begin(item.path.below(backup), target, item.role);
-                current = Some(begun.map_err(at(target))?);
-            }
-            Ok(())
-        }
-        Line::Entry(entry) => current
-            .as_mut()
-            .map_or(Ok(()), |item| item.add(entry, meter)),
-        Line::Summary(_) => Ok(()),
-    })?;
-    current.map_or(Ok(()), Extraction::finish)
 }
 
 /// Returns the number of files that were left out.
 fn copy_version_1(backup: &Path, items: &[Item], dir: &Path) -> io::Result<u64> {
     let mut left_out = 0;
     for item in items {
-        let target = item.path.below(dir);
-        let copy =
-            Extraction::begin(item.path.below(backup), &target, item.role).map_err(at(&target))?;
-        left_out += copy.add_unlisted().map_err(at(&target))?;
-        copy.finish()?;
+        left_out += restore_unlisted(item.path.below(backup), &item.path.below(dir), item.role)?;
     }
     Ok(left_out)
 }

@@ -1,13 +1,10 @@
 //! The steps of [`Backup::save`].
 
 use super::{
-    Backup, BackupReport, SNAPSHOT_FILE, VOLUMES,
-    index::{Bytes, Entry, Item, Line, Role, Summary, Writer},
-    invalid,
+    Backup, BackupReport, SNAPSHOT_FILE, VOLUMES, invalid,
     owners::PodOwners,
-    progress::Meter,
+    pause,
     sources::{Source, Sources},
-    tree::{self, capture::capture, system},
     volumes::{self, Stored},
 };
 use crate::{
@@ -17,13 +14,9 @@ use crate::{
     machine::node_name,
     server::{datastore::Choice, keys, snapshot_file::file_error},
 };
+use luthier_directory::backup::{Entry, Item, Role};
 use luthier_env::Env;
-use std::{
-    fs, io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
-    path::Path,
-    time::Duration,
-};
+use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path, time::Duration};
 
 /// The time that an external etcd gets to list the volumes.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,11 +79,10 @@ async fn fill(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Er
     };
 
     let dir = dir.canonicalize().map_err(|e| file_error(dir, &e))?;
-    let clock = env.clone();
     backup
-        .blocking(env, move |backup, meter| {
+        .blocking(env, move |backup, env| {
             let sources = find_sources(backup, &dir, external)?;
-            copy(backup, &clock, &dir, &sources, meter)
+            copy(backup, env, &dir, &sources)
         })
         .await
 }
@@ -126,93 +118,52 @@ fn find_sources(
     Ok(sources)
 }
 
-fn copy(
-    backup: &Backup,
-    env: &Env,
-    dir: &Path,
-    sources: &Sources,
-    meter: &mut Meter,
-) -> Result<BackupReport, Error> {
+fn copy(backup: &Backup, env: &Env, dir: &Path, sources: &Sources) -> Result<BackupReport, Error> {
     let unwritable = |e: io::Error| file_error(&backup.path, &e);
     let owners = PodOwners::of(dir)?;
-    let mut index = Writer::create(&backup.path).map_err(unwritable)?;
-    let mut items =
-        Vec::from_iter(add_snapshot(&backup.path, &mut index, meter).map_err(unwritable)?);
-    let mut summary = Summary {
-        data_dir: dir.into(),
-        defaults: Some(Defaults::of(dir)?.to_string()),
-        omitted: sources.omitted.clone(),
-        ..Summary::default()
-    };
+    let mut writer = backup.files.writer(env).map_err(unwritable)?;
+    if backup.may_pause {
+        writer = writer.with_pause(pause::during);
+    }
+    let snapshot = backup.path.join(SNAPSHOT_FILE);
+    if snapshot.try_exists().map_err(unwritable)? {
+        let item = Item::new(SNAPSHOT_FILE, Role::Store);
+        writer.add_written(&item).map_err(unwritable)?;
+    }
+
+    let summary = writer.summary_mut();
+    summary.data_dir = dir.into();
+    summary.defaults = Some(Defaults::of(dir)?.to_string());
+    summary.omitted.clone_from(&sources.omitted);
 
     for Source { item, path } in &sources.all {
         let name = item.path.as_path().display();
         if matches!(item.role, Role::Volume | Role::Image)
             && fs::symlink_metadata(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
         {
-            summary
+            writer
+                .summary_mut()
                 .omitted
                 .push(format!("{name}: it was deleted during the backup"));
             continue;
         }
 
-        index.add(&Line::Item(item.clone())).map_err(unwritable)?;
         // A link may lead to another directory in `storage`, under whose name the owners are.
         let inside = path
             .strip_prefix(dir)
             .ok()
             .filter(|inside| inside.starts_with(VOLUMES));
-        let add = |mut entry: Entry| {
-            owners.correct(inside.unwrap_or(item.path.as_path()), &mut entry);
-            index.add(&Line::Entry(entry))
-        };
-        let captured = capture(env, path, item, &backup.path, backup.may_pause, meter, add);
-        let captured = captured.map_err(|e| {
+        let inside = inside.unwrap_or(item.path.as_path());
+        let correct = |entry: &mut Entry| owners.correct(inside, entry);
+        writer.add_with(item, path, correct).map_err(|e| {
             invalid(format!(
                 "cannot copy {} to {}: {e}",
                 path.display(),
                 item.path.below(&backup.path).display()
             ))
         })?;
-
-        if !captured.is_consistent {
-            summary.changing.push(name.to_string());
-        }
-        if captured.left_out > 0 {
-            summary.left_out += captured.left_out;
-            summary.omitted.push(format!(
-                "a part of {name}: paths are too long, or were renamed"
-            ));
-        }
-        items.push(item.clone());
     }
 
-    let report = BackupReport::new(&summary, &items);
-    index.add(&Line::Summary(summary)).map_err(unwritable)?;
-    system::sync(&backup.path).map_err(unwritable)?;
-    index.commit().map_err(unwritable)?;
-    Ok(report)
-}
-
-/// Lists the snapshot in the index, if the backup has one.
-fn add_snapshot(backup: &Path, index: &mut Writer, meter: &mut Meter) -> io::Result<Option<Item>> {
-    let file = backup.join(SNAPSHOT_FILE);
-    if !file.try_exists()? {
-        return Ok(None);
-    }
-    let found = fs::metadata(&file)?;
-    let item = Item::new(SNAPSHOT_FILE, Role::Store);
-    meter.begin("computing the digest of", item.path.as_path());
-
-    index.add(&Line::Item(item.clone()))?;
-    index.add(&Line::Entry(Entry {
-        path: Bytes::default(),
-        content: tree::describe(&file, meter)?,
-        user: 0,
-        group: 0,
-        mode: found.mode(),
-        modified: (found.mtime(), found.mtime_nsec()),
-        attributes: Vec::new(),
-    }))?;
-    Ok(Some(item))
+    let index = writer.commit().map_err(unwritable)?;
+    Ok(BackupReport::new(&index.summary, &index.items))
 }

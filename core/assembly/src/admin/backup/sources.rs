@@ -1,16 +1,14 @@
 //! The list of what a backup copies, and of what it cannot hold.
 
 use super::{
-    IMAGES, SERVER_ENTRIES, VOLUMES,
-    index::{Item, Origin, Role},
-    invalid,
-    tree::extract::{STAGING, is_vacant},
+    IMAGES, KEYS, SERVER_ENTRIES, VOLUMES, invalid,
     volumes::{Place, Volume},
 };
 use crate::{
     DataDir, Error, data_dir::VolumeRoots, server::snapshot_file::file_error,
     terms::WITHOUT_VOLUMES,
 };
+use luthier_directory::backup::{Item, Origin, Role, STAGING, is_vacant};
 use luthier_env::message;
 use std::{
     fs, io,
@@ -44,7 +42,9 @@ impl Sources {
             } else if name.starts_with("node-") && path.exists() && !DataDir::has_own(dir, name) {
                 warn!("{name} is not saved, because it is not known to be Luthier's");
             } else if !is_vacant(&path).map_err(unreadable)? {
-                self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
+                let item = self.add(name, Role::Server, path.canonicalize().map_err(unreadable)?);
+                // A link to a key is of no use on another machine.
+                item.follows_links = name == KEYS;
             }
         }
         Ok(())

@@ -7,9 +7,9 @@ use super::{
     users::{Users, entries},
 };
 use crate::{
-    Error,
+    DataDir, Error,
     ErrorKind::DataDir as Kind,
-    data_dir::{LOCK_FILE, explain, ownership::Ownership, random_id, remove_file},
+    data_dir::{LOCK_FILE, explain, random_id, remove_file},
     terms::PURGE,
 };
 use luthier_env::{Message, message};
@@ -43,18 +43,19 @@ const WRITTEN_DIRS: [&str; 10] = [
     "store",
 ];
 
-/// Makes `dir` forget the original's pods, and returns its new ID. The ID changes last, so the next
+/// Makes `data` forget the original's pods, and returns its new ID. The ID changes last, so the next
 /// call completes an interrupted one.
 pub(super) fn separate(
-    dir: &Path,
+    data: &DataDir,
     mut record: Record,
     original: Original,
 ) -> Result<String, Error> {
+    let dir = data.path();
     check_nothing_shared(dir, &original.path)?;
     for renamed in renamed_from(&original.path, dir) {
         check_nothing_shared(dir, &renamed)?;
     }
-    forget_machine(dir)?;
+    forget_machine(data)?;
     info!(
         "{} is a copy of {}, so it gets an ID and pods of its own",
         dir.display(),
@@ -114,8 +115,10 @@ pub(crate) fn check_unshared(dir: &Path) -> Result<(), Error> {
 
     // A record that cannot be read is reported when the directory is opened.
     match Record::read(dir) {
-        Ok(Some(record)) if !record.has_inode_of(dir) && !is_same_file(&record.path, dir) => {
-            check_nothing_shared(dir, &record.path)
+        Ok(Some(record))
+            if !record.place.has_inode_of(dir) && !is_same_file(record.place.path(), dir) =>
+        {
+            check_nothing_shared(dir, record.place.path())
         }
         _ => Ok(()),
     }
@@ -128,7 +131,7 @@ pub(crate) fn is_hard_linked_copy(dir: &Path) -> bool {
         return false;
     }
     if let Ok(Some(record)) = Record::read(dir) {
-        return !record.has_inode_of(dir);
+        return !record.place.has_inode_of(dir);
     }
     let others = Users::survey().others(dir);
     others
@@ -167,17 +170,17 @@ fn replacement_remedy(original: &Path) -> Message {
     )
 }
 
-fn forget_machine(dir: &Path) -> Result<(), Error> {
-    let ownership = Ownership::read(dir)?;
+fn forget_machine(data: &DataDir) -> Result<(), Error> {
+    let dir = data.path();
 
     // Without the first file of each pair, the folder is not Luthier's.
-    if ownership.owns("docker/runtime.json") {
+    if data.files().owns("docker/runtime.json") {
         let containers = entries(&dir.join("docker/containers"));
         for container in containers.filter(|path| path.join("record.json").is_file()) {
             luthier_fstree::remove(&container).map_err(|e| explain(&container, &e))?;
         }
     }
-    if ownership.owns("cni/options") {
+    if data.files().owns("cni/options") {
         let files = entries(&dir.join("cni"));
         for attachment in files.filter(|path| is_attachment(path)) {
             remove_file(&attachment)?;
@@ -186,7 +189,7 @@ fn forget_machine(dir: &Path) -> Result<(), Error> {
 
     let records = MACHINE_RECORDS
         .iter()
-        .filter(|name| ownership.owns(name))
+        .filter(|name| data.files().owns(name))
         .map(|name| dir.join(name));
     records
         .filter(|file| file.is_file())

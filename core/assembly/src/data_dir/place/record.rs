@@ -3,17 +3,13 @@
 //! Earlier releases wrote none. Without it, or if it is damaged, the place is the one that the
 //! directory's pods name, or else the present one.
 
-use super::{
-    file_system::FileSystem,
-    is_same_file,
-    rival::{Machine, Rival},
-    users,
-};
+use super::users;
 use crate::{
     DataDir, Error,
     ErrorKind::DataDir as Kind,
     data_dir::{LOCK_FILE, explain, write_atomically},
 };
+use luthier_directory::{Place, Rival};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
@@ -30,12 +26,8 @@ const VERSION: u64 = 1;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u64,
-    pub(super) path: PathBuf,
-    inode: Inode,
-    #[serde(default)]
-    file_system: FileSystem,
-    boot_id: String,
-    machine: Option<Machine>,
+    #[serde(flatten)]
+    pub(super) place: Place,
     /// Set from the detection of a copy to its first start.
     pub(super) copy_of: Option<Original>,
     /// The time since the Unix epoch at which the directory began as a copy or a backup, if it did.
@@ -81,37 +73,15 @@ pub(super) struct Original {
     pub(super) id: String,
 }
 
-/// The attributes that a rename keeps and a copy does not. A device number changes with a reboot.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Inode {
-    number: u64,
-    /// Since the Unix epoch, if the file system records it. Numbers are reused.
-    created: Option<Duration>,
-}
-
-impl Inode {
-    fn of(dir: &Path) -> Result<Self, Error> {
-        let found = fs::metadata(dir).map_err(|e| explain(dir, &e))?;
-        let created = found.created().ok();
-        Ok(Self {
-            number: found.ino(),
-            created: created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()),
-        })
-    }
-}
-
 impl Record {
     /// Returns the record for a directory that has none.
     pub(super) fn assumed(dir: &Path, id: &str) -> Result<Self, Error> {
+        let known = users::path_known_to_pods(dir, id);
         // Either file may have been repaired from the other.
         let births = ["id", "id-copy"].map(|name| birth(&dir.join(name)));
         Ok(Self {
             version: VERSION,
-            path: users::path_known_to_pods(dir, id).unwrap_or_else(|| dir.to_owned()),
-            inode: Inode::of(dir)?,
-            file_system: FileSystem::of(dir),
-            boot_id: boot_id(),
-            machine: None,
+            place: Place::assumed(dir, known.as_deref().unwrap_or(dir))?,
             copy_of: None,
             derived_at: None,
             former_paths: BTreeSet::new(),
@@ -157,40 +127,15 @@ impl Record {
     }
 
     pub(super) fn make_home(&mut self, dir: &Path) -> Result<(), Error> {
-        if let Some(rival) = self.sign_of_rival(dir) {
+        if let Some(rival) = self.place.sign_of_rival(dir) {
             self.suspect(rival);
             self.heartbeats = Some(Inherited::All);
         }
 
-        self.former_paths.insert(self.path.clone());
+        self.former_paths.insert(self.place.path().to_owned());
         self.former_paths.remove(dir);
-        dir.clone_into(&mut self.path);
-
-        self.inode = Inode::of(dir)?;
-        self.file_system = FileSystem::of(dir);
-        self.boot_id = boot_id();
-        self.machine = Some(Machine::this());
+        self.place = Place::of(dir)?;
         Ok(())
-    }
-
-    /// Returns the evidence that `dir` is not the directory for which this record was written. A
-    /// copy may have its original's path, and a clone of a machine even its inode.
-    pub(super) fn sign_of_rival(&self, dir: &Path) -> Option<Rival> {
-        let has_same_inode = self.has_inode_of(dir);
-        let before = self.machine.as_ref();
-        let elsewhere = before.and_then(|it| it.sign_of_rival(&Machine::this(), has_same_inode));
-        elsewhere.or((!has_same_inode || self.may_be_cloned_to(dir)).then_some(Rival::Unlikely))
-    }
-
-    /// Returns whether `dir` may be on a clone of the recorded file system.
-    fn may_be_cloned_to(&self, dir: &Path) -> bool {
-        let is_same_boot = self.is_of_this_boot();
-        // After a reboot, a clone at another mount point looks like a rename.
-        let is_elsewhere = !is_same_boot && !is_same_file(&self.path, dir);
-        is_elsewhere
-            || self
-                .file_system
-                .differs_from(&FileSystem::of(dir), is_same_boot)
     }
 
     pub(super) fn suspect(&mut self, rival: Rival) {
@@ -211,18 +156,6 @@ impl Record {
         self.heartbeats = Some(Inherited::All);
         self.derived_at = Some(locked.duration_since(UNIX_EPOCH).unwrap_or_default());
         Ok(())
-    }
-
-    pub(super) fn describes(&self, dir: &Path) -> bool {
-        self.path == dir && self.has_inode_of(dir)
-    }
-
-    pub(super) fn has_inode_of(&self, dir: &Path) -> bool {
-        Inode::of(dir).is_ok_and(|inode| inode == self.inode)
-    }
-
-    pub(super) fn is_of_this_boot(&self) -> bool {
-        self.boot_id == boot_id()
     }
 }
 
@@ -247,10 +180,4 @@ pub(super) fn write_for_user(dir: &Path, name: &str, text: &str) -> Result<(), E
         lchown(&file, user, None).map_err(|e| explain(&file, &e))?;
     }
     Ok(())
-}
-
-/// Returns the kernel's random ID of this boot, or an empty text if it has none.
-pub(super) fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.unwrap_or_default().trim().to_owned()
 }

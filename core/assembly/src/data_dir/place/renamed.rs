@@ -39,5 +39,5 @@ fn was_at(dir: &Path, old: &Path) -> bool {
     };
     // The former paths of a copy include its original's.
     let has_moved_on = record.derived_at.is_none() && record.former_paths.contains(old);
-    record.has_inode_of(dir) && (record.path == old || has_moved_on)
+    record.place.has_inode_of(dir) && (record.place.path() == old || has_moved_on)
 }

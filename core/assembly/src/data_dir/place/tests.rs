@@ -39,6 +39,16 @@ impl Disk {
         luthier_fstree::copy(&self.at(from), &self.at(to)).unwrap();
     }
 
+    fn reboot(&self) {
+        let file = self.at("a").join(record::FILE);
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(
+            file,
+            text.replace(r#""boot_id":""#, r#""boot_id":"earlier"#),
+        )
+        .unwrap();
+    }
+
     #[expect(clippy::disallowed_methods, reason = "moves a directory")]
     fn rename(&self, from: &str, to: &str) {
         fs::rename(self.at(from), self.at(to)).unwrap();
@@ -112,9 +122,7 @@ fn moved_directory_starts_only_after_a_purge_under_its_old_id() {
 #[test]
 fn moved_directory_starts_after_a_reboot() {
     let disk = Disk::new();
-    let file = disk.at("a").join(record::FILE);
-    let text = fs::read_to_string(&file).unwrap();
-    fs::write(file, text.replace(&record::boot_id(), "earlier")).unwrap();
+    disk.reboot();
     disk.rename("a", "b");
 
     disk.open("b").check_start(true).unwrap();
@@ -335,9 +343,7 @@ fn copy_writes_to_an_outside_host_path_only_once_its_original_is_gone() {
 #[test]
 fn reboot_is_not_taken_for_a_copy() {
     let disk = Disk::new();
-    let file = disk.at("a").join(record::FILE);
-    let text = fs::read_to_string(&file).unwrap();
-    fs::write(file, text.replace(&record::boot_id(), "earlier")).unwrap();
+    disk.reboot();
 
     let data = disk.open("a");
 

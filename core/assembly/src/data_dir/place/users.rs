@@ -100,33 +100,12 @@ impl Users {
     }
 }
 
-/// Returns whether the process `pid` is known not to have the lock of `dir` open. The number in a
-/// lock is from its holder's PID namespace, and may be that of any other process in this one.
-pub(crate) fn lacks_lock(pid: i32, dir: &Path) -> bool {
-    // After a plain `unshare --pid`, `/proc` has the numbers of the outer namespace.
-    let own = std::process::id().to_string();
-    if !fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own)) {
-        return false;
-    }
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
-        return false;
-    };
-
-    let lock = dir.join(LOCK_FILE);
-    descriptors
-        .flatten()
-        .all(|descriptor| match fs::read_link(descriptor.path()) {
-            Ok(file) => !file.ends_with(LOCK_FILE) || !is_same_file(&descriptor.path(), &lock),
-            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-        })
-}
-
 /// Returns whether `dir` is a copy that is about to give up its original's ID.
 fn is_unsettled_copy(dir: &Path) -> bool {
     let Ok(Some(record)) = Record::read(dir) else {
         return false;
     };
-    !record.has_inode_of(dir) || record.copy_of.is_some_and(|of| has_id(dir, &of.id))
+    !record.place.has_inode_of(dir) || record.copy_of.is_some_and(|of| has_id(dir, &of.id))
 }
 
 /// Returns the path that the data directory had when the pods under `id` were started, if any run.

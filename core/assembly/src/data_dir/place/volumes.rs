@@ -47,14 +47,18 @@ impl VolumeRoots {
             is_derived: is_newly_restored(dir),
         };
         if let Some(record) = Record::read(dir)? {
-            let is_copy = !record.has_inode_of(dir) && !is_same_file(&record.path, dir);
+            let is_copy =
+                !record.place.has_inode_of(dir) && !is_same_file(record.place.path(), dir);
             let paths = record.storage_paths.iter();
             let own = paths.filter(|path| !is_copy || path.is_relative());
             roots.others = own.map(|path| dir.join(path)).collect();
             roots.link_targets = record.link_targets;
             roots.is_derived |= record.derived_at.is_some() || is_copy;
 
-            let homes = record.former_paths.into_iter().chain([record.path]);
+            let homes = record
+                .former_paths
+                .into_iter()
+                .chain([record.place.path().to_owned()]);
             roots
                 .relocated
                 .extend(homes.map(|home| (home, PathBuf::new())));

@@ -141,7 +141,8 @@ async fn directory_without_a_record_holds_its_volumes_if_its_node_is_another_mac
     fs::remove_file(dir.join("place.json")).unwrap();
 
     // A container may have neither ID, and then cannot compare them.
-    let expected = DataDir::is_other_machine("other", "other").then_some("old=usable");
+    let expected =
+        luthier_directory::Place::is_other_machine("other", "other").then_some("old=usable");
     assert_eq!(run(&dir, "own").await, expected.as_slice());
 }
 

@@ -5,7 +5,7 @@ use std::{fmt, panic::AssertUnwindSafe, path::Path, sync::Arc, time::Duration};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of a long operation of a [`Backup`](super::Backup).
+/// The state of a long operation on a backup.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct BackupProgress {
@@ -34,7 +34,7 @@ impl fmt::Debug for Observer {
 
 /// A counter of work that reports to an [`Observer`] at intervals.
 pub(super) struct Meter {
-    env: Env,
+    pub(super) env: Env,
     observer: Observer,
     reported_at: MonotonicTime,
     progress: BackupProgress,

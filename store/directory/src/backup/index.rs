@@ -14,7 +14,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-pub(super) const FILE: &str = "index";
+/// The name of the index in the directory of a backup.
+pub const INDEX_FILE: &str = "index";
 const HEADER: &[u8] = b"luthier-backup 2\n";
 const MAX_LINE_BYTES: u64 = 16 << 20;
 
@@ -29,19 +30,26 @@ pub(super) enum Line {
 
 /// A file or a tree that is restored whole or not at all.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Item {
+#[non_exhaustive]
+pub struct Item {
     /// Its path in the backup, and in a data directory.
-    pub(super) path: Bytes,
-    pub(super) role: Role,
+    pub path: Bytes,
+    /// The kind of its files.
+    pub role: Role,
     /// The path under which the node knew it, if it is a volume.
-    pub(super) origin: Option<Origin>,
+    pub origin: Option<Origin>,
     /// The fixed paths of the volumes in it, each with its path below the item.
-    pub(super) volumes: Vec<(Bytes, Bytes)>,
+    pub volumes: Vec<(Bytes, Bytes)>,
+    /// Whether a symbolic link to a file is saved as that file. The index does not record this.
+    #[serde(skip)]
+    pub follows_links: bool,
 }
 
+/// The path of a volume on the machine that saved it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Origin {
+#[non_exhaustive]
+pub enum Origin {
     /// The node has created it, and finds it by its last component.
     Provisioned(Bytes),
     /// An administrator has chosen the path.
@@ -49,50 +57,70 @@ pub(super) enum Origin {
 }
 
 impl Item {
-    pub(super) fn new(path: impl AsRef<Path>, role: Role) -> Self {
+    /// Creates an item with the relative `path` in the backup.
+    pub fn new(path: impl AsRef<Path>, role: Role) -> Self {
         Self {
             path: path.as_ref().into(),
             role,
             origin: None,
             volumes: Vec::new(),
+            follows_links: false,
         }
+    }
+
+    pub(super) fn has_valid_path(&self) -> bool {
+        self.path.stays_below() && !self.path.0.is_empty()
     }
 }
 
+/// The kind of an item's files. All but those of `Server` get their owners and attributes back.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Role {
+#[non_exhaustive]
+pub enum Role {
+    /// A snapshot of a store.
     Store,
     /// Files of the server itself, which belong to the user who restores them.
     Server,
+    /// A part of an image store, whose layers have the marks of overlayfs.
     Image,
+    /// Files that containers may write while they are copied.
     Volume,
 }
 
 /// The facts about a whole backup.
-#[derive(Debug, Default, Deserialize, Serialize)]
-pub(super) struct Summary {
-    pub(super) data_dir: Bytes,
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The path of the directory that was saved.
+    pub data_dir: Bytes,
     /// The release whose defaults apply. The directory may have had no record of it.
-    pub(super) defaults: Option<String>,
-    pub(super) left_out: u64,
-    pub(super) omitted: Vec<String>,
-    pub(super) changing: Vec<String>,
+    pub defaults: Option<String>,
+    /// The number of files whose path has more than 3,072 bytes, or was renamed during the copy.
+    pub left_out: u64,
+    /// The items that the backup lacks, wholly or in part, each with the reason.
+    pub omitted: Vec<String>,
+    /// The items that kept changing, so that their files are from different moments.
+    pub changing: Vec<String>,
 }
 
+/// The metadata of one file of an item.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Entry {
+pub struct Entry {
     /// The path below the item, which is empty for its root.
-    pub(super) path: Bytes,
+    pub path: Bytes,
     pub(super) content: Content,
-    pub(super) user: u32,
-    pub(super) group: u32,
+    /// The owner's ID. A restore without root takes 0 for its own user.
+    pub user: u32,
+    /// The group's ID, with the same rule.
+    pub group: u32,
     /// The type and the permissions, as in `st_mode`.
-    pub(super) mode: u32,
+    pub mode: u32,
     /// Seconds since 1970, and nanoseconds.
     pub(super) modified: (i64, i64),
+    /// The names and values of its extended attributes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) attributes: Vec<(Bytes, Bytes)>,
+    pub attributes: Vec<(Bytes, Bytes)>,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -113,23 +141,21 @@ pub(super) enum Content {
 /// A name or a value of any bytes, which is stored percent-encoded.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(try_from = "String")]
-pub(super) struct Bytes(OsString);
+pub struct Bytes(OsString);
 
 impl Bytes {
-    pub(super) fn as_path(&self) -> &Path {
+    /// Returns the bytes as a path.
+    pub fn as_path(&self) -> &Path {
         Path::new(&self.0)
     }
 
-    pub(super) fn as_slice(&self) -> &[u8] {
+    /// Returns the bytes.
+    pub fn as_slice(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Appends this path to `root`. Unlike `join`, it adds no slash for an empty one.
-    pub(super) fn below(&self, root: &Path) -> PathBuf {
+    pub fn below(&self, root: &Path) -> PathBuf {
         root.components()
             .chain(self.as_path().components())
             .collect()
@@ -191,7 +217,7 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn create(backup: &Path) -> io::Result<Self> {
-        let path = backup.join(FILE);
+        let path = backup.join(INDEX_FILE);
         let mut file = BufWriter::new(AtomicFile::create_unique(path.as_path())?);
         let mut digest = Context::new(&SHA256);
         file.write_all(HEADER)?;
@@ -223,7 +249,8 @@ impl Writer {
 /// Calls `visit` for each line. Damage may show only at the end, so read an index once before
 /// acting on it.
 pub(super) fn read(backup: &Path, mut visit: impl FnMut(Line) -> io::Result<()>) -> io::Result<()> {
-    let mut file = BufReader::new(File::open(backup.join(FILE))?);
+    let file = File::open(backup.join(INDEX_FILE)).map_err(at(Path::new(INDEX_FILE)))?;
+    let mut file = BufReader::new(file);
     if read_line(&mut file)? != HEADER {
         return Err(damaged());
     }
@@ -240,7 +267,7 @@ pub(super) fn read(backup: &Path, mut visit: impl FnMut(Line) -> io::Result<()>)
 
         let line: Line = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
         let is_valid = match &line {
-            Line::Item(item) => item.path.stays_below() && !item.path.is_empty(),
+            Line::Item(item) => item.has_valid_path(),
             Line::Entry(entry) => entry.path.stays_below(),
             Line::Summary(_) => true,
         };
@@ -262,11 +289,11 @@ fn last_line(digest: Context) -> String {
 }
 
 pub(super) fn damaged() -> io::Error {
-    io::Error::other(format!("{FILE} is damaged or of a newer version"))
+    io::Error::other(format!("{INDEX_FILE} is damaged or of a newer version"))
 }
 
-/// Returns a function that adds `path` to an error. A pod may have chosen it, so it is escaped.
-pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+/// Returns a function that adds `path` to an error. It is escaped, since a container may choose it.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| {
         let path = path.to_string_lossy();
         let path = path.escape_debug();

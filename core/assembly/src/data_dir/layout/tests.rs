@@ -1,6 +1,10 @@
-use super::*;
-use crate::data_dir::{remove_file, write_atomically};
-use std::os::unix::fs::PermissionsExt;
+use super::{KEYS, LAYOUT, Part};
+use crate::data_dir::{DataDir, remove_file, write_atomically};
+use luthier_directory::Directory;
+use luthier_fstree::names;
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path};
+
+const FILE: &str = "luthier-owned.json";
 
 /// Writes a file with the mode of Luthier's own.
 fn write(root: &Path, path: &str, text: &str) {
@@ -150,9 +154,8 @@ fn record_or_unrecorded_file_that_is_cut_short_or_zeroed_stops_no_start() {
                 path,
                 &(text[..length].to_owned() + &"\0".repeat(length % 2)),
             );
-            let mut ownership = Ownership::read(dir.path()).unwrap();
-            ownership.reserve(Part::Server).unwrap();
-            ownership.reserve(Part::Worker).unwrap();
+            Directory::check_reservable(dir.path(), Part::Server).unwrap();
+            Directory::check_reservable(dir.path(), Part::Worker).unwrap();
         }
     }
 }
@@ -218,7 +221,7 @@ fn file_beside_the_directory_of_a_pod_or_container_stays_and_one_inside_is_remov
         write(&path, "20260101/notes", "mine");
 
         assert_eq!(kept_by_removal(dir.path()), [tree]);
-        assert_eq!(Vec::from_iter(names(&path)), ["20260101"]);
+        assert_eq!(Vec::from_iter(names(&path).unwrap()), ["20260101"]);
     }
 }
 
@@ -244,7 +247,7 @@ fn folder_loses_the_entries_that_any_release_has_left_and_keeps_the_others() {
 
         assert_eq!(kept_by_removal(dir.path()).len(), 1, "{own}");
         assert!(folder.join(foreign).exists(), "{foreign}");
-        assert_eq!(names(&folder).count(), 1, "{own}");
+        assert_eq!(names(&folder).unwrap().len(), 1, "{own}");
     }
 }
 
@@ -263,7 +266,6 @@ fn keys_that_are_put_back_with_another_mode_stop_no_start() {
     data.reserve(Part::Server).unwrap();
 }
 
-#[cfg(feature = "rootless")]
 #[test]
 fn own_folder_that_keeps_a_users_file_can_be_used_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -271,9 +273,12 @@ fn own_folder_that_keeps_a_users_file_can_be_used_again() {
     write(dir.path(), "network/ipam/leases", "");
     write(dir.path(), "network/ipam/notes", "mine");
 
-    data.remove_own_files("network").unwrap();
+    data.files().remove_own_files("network").unwrap();
 
-    assert_eq!(Vec::from_iter(names(&data.join("network/ipam"))), ["notes"]);
+    assert_eq!(
+        Vec::from_iter(names(&data.join("network/ipam")).unwrap()),
+        ["notes"]
+    );
     data.reserve(Part::Network).unwrap();
-    assert!(data.is_foreign("network"));
+    assert!(data.files().is_foreign("network"));
 }

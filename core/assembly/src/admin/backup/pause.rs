@@ -37,13 +37,13 @@ const WATCHDOG: &str = r#"
 "#;
 
 /// Returns whether a running container has mounted the canonical path `directory`, or a part of it.
-pub(in crate::admin::backup) fn is_in_use(directory: &Path) -> io::Result<bool> {
+pub(super) fn is_in_use(directory: &Path) -> io::Result<bool> {
     Ok(!Volume::at(directory)?.running_processes()?.is_empty())
 }
 
 /// Calls `work` while the containers of the canonical path `directory` are stopped. They continue
 /// after [`MAX_PAUSE`] even if it has not returned.
-pub(super) fn during(directory: &Path, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+pub(super) fn during(directory: &Path, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
     let volume = Volume::at(directory)?;
     if volume.running_processes()?.is_empty() {
         return work();

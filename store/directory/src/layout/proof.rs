@@ -1,4 +1,4 @@
-//! The tests by which a file that no record lists is recognized as Luthier's.
+//! The tests by which a file that no record lists is recognized as the program's.
 
 use serde::de::IgnoredAny;
 use std::{fs::File, io::Read, os::unix::fs::FileTypeExt, path::Path};
@@ -8,11 +8,12 @@ const MIN_GENERATED_DIGITS: usize = 8;
 
 /// A name or a relative path. In its last name, `*` stands for any text, `%` for a number, `@` for
 /// a UUID or a hex ID, and `#` for eight or more hex digits and hyphens.
-pub(super) type Pattern = &'static str;
+pub type Pattern = &'static str;
 
-/// The evidence that Luthier made a file. One that was emptied or cut short still has it.
+/// The evidence that the program made a file. One that was emptied or cut short still has it.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Proof {
+#[non_exhaustive]
+pub enum Proof {
     /// A regular file with one of these beginnings.
     Begins(&'static [&'static str]),
     /// A JSON object that contains this text.
@@ -22,18 +23,20 @@ pub(super) enum Proof {
     /// A directory with an entry that fits one of these names.
     Holds(&'static [Pattern]),
     /// A directory for sockets or device nodes, with any entry. Those hold no data and count as
-    /// Luthier's, as do the entries with these names.
+    /// the program's, as do the entries with these names.
     SpecialFiles(&'static [Pattern]),
+    /// A Unix socket.
     Socket,
-    /// A weak proof, which counts only if one of these paths is Luthier's.
+    /// A weak proof, which counts only if one of these paths is the program's.
     Beside(&'static [Pattern], &'static Proof),
-    /// The store has its volume. This is slow, and is checked only before a volume is changed.
+    /// A tree whose content proves nothing, such as a volume. It counts once it is
+    /// [recorded](crate::Directory::record) or [recognized](super::Layout::recognize).
     Stored,
 }
 
 impl Proof {
     /// Returns whether the file at `path` has the proof. `is_owned` is called with other paths.
-    pub(super) fn holds(self, path: &Path, is_owned: &dyn Fn(Pattern) -> bool) -> bool {
+    pub(crate) fn holds(self, path: &Path, is_owned: &dyn Fn(Pattern) -> bool) -> bool {
         let has_text = |test: &dyn Fn(&str) -> bool| {
             beginning(path).is_some_and(|text| text.trim().is_empty() || test(&text))
         };
@@ -53,8 +56,8 @@ impl Proof {
         }
     }
 
-    /// Returns the names that Luthier gives to the entries of a directory with this proof.
-    pub(super) fn own_entries(self) -> Option<&'static [Pattern]> {
+    /// Returns the names that the program gives to the entries of a directory with this proof.
+    pub(crate) fn own_entries(self) -> Option<&'static [Pattern]> {
         match self {
             Self::Beside(_, proof) => proof.own_entries(),
             Self::Holds(all) | Self::SpecialFiles(all) => Some(all),
@@ -62,7 +65,7 @@ impl Proof {
         }
     }
 
-    pub(super) fn is_of_directory(self) -> bool {
+    pub(crate) fn is_of_directory(self) -> bool {
         match self {
             Self::Beside(_, proof) => proof.is_of_directory(),
             other => matches!(other, Self::Holds(_) | Self::SpecialFiles(_) | Self::Stored),
@@ -71,29 +74,42 @@ impl Proof {
 }
 
 /// Returns whether `text` begins with `start`, or was cut short inside it.
-pub(super) fn begins(text: &str, start: &str) -> bool {
+pub fn begins(text: &str, start: &str) -> bool {
     text.starts_with(start) || start.starts_with(text)
 }
 
 /// Returns whether `name` fits a [`Pattern`].
-pub(super) fn fits(pattern: &str, name: &str) -> bool {
+pub(crate) fn fits(pattern: &str, name: &str) -> bool {
     fits_bytes(pattern.as_bytes(), name.as_bytes())
 }
 
 /// Returns whether `name` fits one of `patterns`, or is the temporary name of a file that does.
-pub(super) fn is_own_entry(patterns: &[Pattern], name: &str) -> bool {
+pub(crate) fn is_own_entry(patterns: &[Pattern], name: &str) -> bool {
     let name = luthier_fstree::final_name(name);
     patterns.iter().any(|pattern| fits(pattern, name))
 }
 
-/// Returns the names in a directory. What cannot be listed is not Luthier's to touch.
-pub(super) fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {
+/// Returns the existing paths in `root` that fit a [`Pattern`].
+pub fn matching(root: &Path, pattern: &str) -> Vec<String> {
+    if !pattern.contains(['*', '#', '%', '@']) {
+        let exists = root.join(pattern).symlink_metadata().is_ok();
+        return Vec::from_iter(exists.then(|| pattern.to_owned()));
+    }
+    let (directory, last) = pattern.split_at(pattern.find('/').map_or(0, |at| at + 1));
+    names(&root.join(directory))
+        .filter(|name| fits(last, name))
+        .map(|name| format!("{directory}{name}"))
+        .collect()
+}
+
+/// Returns the names in a directory. What cannot be listed is not the program's to touch.
+fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {
     let found = luthier_fstree::names(directory).unwrap_or_default();
     found.into_iter().filter_map(|name| name.into_string().ok())
 }
 
 /// Returns the beginning of a regular file, without the zeros that a power cut leaves at its end.
-pub(super) fn beginning(path: &Path) -> Option<String> {
+pub fn beginning(path: &Path) -> Option<String> {
     let file = path.is_file().then(|| File::open(path))?.ok()?;
     let mut bytes = Vec::new();
     let length = file.take(MAX_TESTED_BYTES).read_to_end(&mut bytes).ok()?;

@@ -2,11 +2,11 @@
 
 use super::{copy_file, rename, system};
 use crate::{
-    admin::backup::{
-        index::{Content, Entry, Role, at, damaged},
+    backup::{
+        index::{self, Content, Entry, Line, Role, at, damaged},
         progress::Meter,
     },
-    data_dir::create_private_dir,
+    create_private_dir,
 };
 use luthier_fstree::attributes;
 use nix::{
@@ -18,6 +18,7 @@ use nix::{
     unistd::geteuid,
 };
 use std::{
+    collections::BTreeMap,
     ffi::{CStr, CString},
     fs::{self, File, Permissions},
     io::{self, ErrorKind},
@@ -26,7 +27,7 @@ use std::{
 };
 
 /// The name of an incomplete copy. A volume's own name may be too long for a suffix.
-pub(in crate::admin::backup) const STAGING: &str = "restoring.luthier.new";
+pub const STAGING: &str = "restoring.luthier.new";
 /// The ID that a user namespace shows for an owner that it does not map.
 const OVERFLOW_ID: u32 = 65_534;
 /// The marks of an opaque directory in a layer, for root and in a user namespace.
@@ -34,11 +35,50 @@ const OPAQUE: [&CStr; 2] = [c"trusted.overlay.opaque", c"user.overlay.opaque"];
 
 /// Returns whether `path` is missing, an empty directory or disk, or one that a restore has begun
 /// to fill.
-pub(in crate::admin::backup) fn is_vacant(path: &Path) -> io::Result<bool> {
+///
+/// # Errors
+/// Fails if `path` cannot be inspected.
+pub fn is_vacant(path: &Path) -> io::Result<bool> {
     Ok(luthier_fstree::is_vacant(path)? || path.join(STAGING).symlink_metadata().is_ok())
 }
 
-pub(in crate::admin::backup) struct Extraction {
+/// Restores a plain copy at `source`, which no index lists and whose files carry their own
+/// metadata. Returns the number of files that were left out.
+///
+/// # Errors
+/// Fails if a file cannot be read or written.
+pub fn restore_unlisted(source: PathBuf, target: &Path, role: Role) -> io::Result<u64> {
+    let copy = Extraction::begin(source, target, role).map_err(at(target))?;
+    let left_out = copy.add_unlisted().map_err(at(target))?;
+    copy.finish()?;
+    Ok(left_out)
+}
+
+pub(in crate::backup) fn extract(
+    backup: &Path,
+    targets: &BTreeMap<PathBuf, PathBuf>,
+    meter: &mut Meter,
+) -> io::Result<()> {
+    let mut current: Option<Extraction> = None;
+    index::read(backup, |line| match line {
+        Line::Item(item) => {
+            current.take().map_or(Ok(()), Extraction::finish)?;
+            if let Some(target) = targets.get(item.path.as_path()) {
+                meter.begin("restoring", item.path.as_path());
+                let begun = Extraction::begin(item.path.below(backup), target, item.role);
+                current = Some(begun.map_err(at(target))?);
+            }
+            Ok(())
+        }
+        Line::Entry(entry) => current
+            .as_mut()
+            .map_or(Ok(()), |item| item.add(entry, meter)),
+        Line::Summary(_) => Ok(()),
+    })?;
+    current.map_or(Ok(()), Extraction::finish)
+}
+
+struct Extraction {
     source: PathBuf,
     target: PathBuf,
     role: Role,
@@ -52,11 +92,7 @@ pub(in crate::admin::backup) struct Extraction {
 
 impl Extraction {
     /// Begins a copy to `target`. If that is a directory, it keeps the entries that it has.
-    pub(in crate::admin::backup) fn begin(
-        source: PathBuf,
-        target: &Path,
-        role: Role,
-    ) -> io::Result<Self> {
+    fn begin(source: PathBuf, target: &Path, role: Role) -> io::Result<Self> {
         // A directory that exists stays, since it may be a mount or a link.
         let parent = target
             .parent()
@@ -82,11 +118,7 @@ impl Extraction {
         })
     }
 
-    pub(in crate::admin::backup) fn add(
-        &mut self,
-        entry: Entry,
-        meter: &mut Meter,
-    ) -> io::Result<()> {
+    fn add(&mut self, entry: Entry, meter: &mut Meter) -> io::Result<()> {
         // Each parent is a directory that was created here, so no link leads out of the copy.
         let parent = entry.path.as_path().parent();
         while let Some(full) = self.open.pop_if(|last| Some(last.path.as_path()) != parent) {
@@ -107,7 +139,7 @@ impl Extraction {
     }
 
     /// Copies the source with the metadata of its own files, for an index that lists none.
-    pub(in crate::admin::backup) fn add_unlisted(&self) -> io::Result<u64> {
+    fn add_unlisted(&self) -> io::Result<u64> {
         if self.source.is_symlink() && self.role == Role::Volume {
             symlink(fs::read_link(&self.source)?, &self.root).map(|()| 0)
         } else if self.source.is_dir() {
@@ -117,7 +149,7 @@ impl Extraction {
         }
     }
 
-    pub(in crate::admin::backup) fn finish(self) -> io::Result<()> {
+    fn finish(self) -> io::Result<()> {
         self.move_into_place().map_err(at(&self.target))
     }
 

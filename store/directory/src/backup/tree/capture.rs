@@ -5,16 +5,16 @@
 //! for another pass, which copies only the files that have changed. Digests are computed after
 //! that. The listing and the spool are on disk, so memory does not grow with the tree.
 
-use super::{copy_file, describe, pause, rename, system};
+use super::{copy_file, describe, rename, system};
 use crate::{
-    admin::backup::{
-        KEYS,
+    backup::{
+        Pause,
         index::{Bytes, Content, Entry, Item, Role},
         progress::Meter,
     },
-    data_dir::create_private_dir,
+    create_private_dir,
 };
-use luthier_env::{Env, hex};
+use luthier_env::hex;
 use luthier_fstree::{Event, Next, attributes, walk_across_mounts};
 use nix::{fcntl::readlinkat, libc};
 use ring::digest::{Context, SHA256, digest};
@@ -29,7 +29,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SPOOL: &str = ".spool";
+pub(in crate::backup) const SPOOL: &str = ".spool";
 const LISTING: &str = "listing";
 /// The longest path below an item. It leaves a quarter of `PATH_MAX` for the item's own.
 const MAX_PATH_BYTES: usize = 3072;
@@ -44,28 +44,28 @@ const ATTRIBUTE_PREFIXES: [&str; 4] = [
 ];
 
 /// The outcome of [`capture`].
-pub(in crate::admin::backup) struct Captured {
+pub(in crate::backup) struct Captured {
     /// Whether the copy shows the tree at one moment.
-    pub(in crate::admin::backup) is_consistent: bool,
-    pub(in crate::admin::backup) left_out: u64,
+    pub(in crate::backup) is_consistent: bool,
+    pub(in crate::backup) left_out: u64,
 }
 
 /// Copies `source`, which is not followed if it is a link, to the path of `item` in `backup`.
-pub(in crate::admin::backup) fn capture(
-    env: &Env,
+pub(in crate::backup) fn capture(
     source: &Path,
     item: &Item,
     backup: &Path,
-    may_pause: bool,
+    pause: Pause,
     meter: &mut Meter,
     mut add: impl FnMut(Entry) -> io::Result<()>,
 ) -> io::Result<Captured> {
     let mut tree = Tree {
         source,
         name: item.path.as_path(),
+        follows_links: item.follows_links,
         spool: backup.join(SPOOL),
         backup: fs::metadata(backup)?,
-        recent_from: (env.wall().0 / 1_000_000_000).cast_signed() - TIME_STEP_SECONDS,
+        recent_from: (meter.env.wall().0 / 1_000_000_000).cast_signed() - TIME_STEP_SECONDS,
         meter,
     };
     create_private_dir(&tree.spool)?;
@@ -83,8 +83,8 @@ pub(in crate::admin::backup) fn capture(
             is_consistent = tree.is_unchanged(&copied)?;
             Ok(())
         };
-        if is_volume && may_pause {
-            pause::during(source, repeat)?;
+        if is_volume {
+            pause(source, &mut repeat)?;
         } else {
             repeat()?;
         }
@@ -101,6 +101,7 @@ pub(in crate::admin::backup) fn capture(
 struct Tree<'a> {
     source: &'a Path,
     name: &'a Path,
+    follows_links: bool,
     spool: PathBuf,
     backup: Metadata,
     /// The change time from which a file may differ from its copy although that time is the same.
@@ -154,8 +155,7 @@ impl Tree<'_> {
             walk_across_mounts(source, |event| match event {
                 Event::Found(entry) if entry.path().as_os_str().len() <= MAX_PATH_BYTES => {
                     let mut file = path_of(&entry.parent()).join(entry.name());
-                    // A link to a key is of no use on another machine.
-                    if self.name == Path::new(KEYS) && file.is_symlink() && file.is_file() {
+                    if self.follows_links && file.is_symlink() && file.is_file() {
                         file = file.canonicalize()?;
                     }
                     self.visit(&mut pass, &file, entry.path())

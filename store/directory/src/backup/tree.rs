@@ -1,11 +1,7 @@
 //! Copies of trees into and out of a backup. Every function blocks.
-//!
-//! A backup holds only directories and regular files, which belong to its user. All else is in the
-//! index, so any tool can carry a backup to any file system.
 
 pub(super) mod capture;
 pub(super) mod extract;
-pub(super) mod pause;
 pub(super) mod system;
 
 use super::{

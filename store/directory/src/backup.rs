@@ -1,0 +1,120 @@
+//! Backups of files and trees, with an index of their digests, owners and attributes.
+//!
+//! A backup is a directory with only folders and regular files, which belong to its user. All else
+//! is in the index, so any tool can carry it to any file system. Saving and restoring need Linux.
+//!
+//! ```
+//! use luthier_directory::backup::{Backup, Item, Role};
+//! use std::fs;
+//!
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> std::io::Result<()> {
+//! # let env = luthier_env::Env::real();
+//! # let temp = tempfile::tempdir()?;
+//! # let [volume, saved, restored] = ["a", "b", "c"].map(|name| temp.path().join(name));
+//! # fs::create_dir(&volume)?;
+//! fs::write(volume.join("table"), "row")?;
+//! let backup = Backup::at(&saved);
+//! let mut writer = backup.writer(&env)?;
+//! writer.add(&Item::new("db", Role::Volume), &volume)?;
+//! assert!(writer.commit()?.summary.changing.is_empty());
+//!
+//! let targets = [("db".into(), restored.clone())].into();
+//! backup.verify(&env)?.restore(&env, &targets)?;
+//! assert_eq!(fs::read(restored.join("table"))?, b"row");
+//!
+//! fs::write(saved.join("db/table"), "rot")?;
+//! assert!(backup.verify(&env).is_err());
+//! # Ok(()) }
+//! ```
+
+mod index;
+mod progress;
+mod tree;
+mod writer;
+
+pub use index::{Bytes, Entry, INDEX_FILE, Item, Origin, Role, Summary, at as error_at};
+pub use progress::BackupProgress;
+pub use tree::extract::{STAGING, is_vacant, restore_unlisted};
+pub use writer::{Pause, Writer};
+
+use index::Line;
+use luthier_env::Env;
+use progress::{Meter, Observer};
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+/// The directory of a backup.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    path: PathBuf,
+    observer: Observer,
+}
+
+/// The contents of a backup that has just been written or verified.
+#[derive(Debug)]
+pub struct Index {
+    /// The items, in the order in which they were saved.
+    pub items: Vec<Item>,
+    /// The facts about the whole backup.
+    pub summary: Summary,
+    backup: Backup,
+}
+
+impl Backup {
+    /// Refers to the backup in the directory `path`.
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            observer: Observer::new(|_| {}),
+        }
+    }
+
+    /// Calls `report` about once a second while files are read.
+    #[must_use]
+    pub fn with_progress(
+        mut self,
+        report: impl Fn(&BackupProgress) + Send + Sync + 'static,
+    ) -> Self {
+        self.observer = Observer::new(report);
+        self
+    }
+
+    /// Reads the whole backup, and compares it with its index. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails, naming the file, if one is missing, unreadable or changed.
+    pub fn verify(&self, env: &Env) -> io::Result<Index> {
+        let mut found = Index::empty(self);
+        index::read(&self.path, |line| {
+            match line {
+                Line::Item(item) => found.items.push(item),
+                Line::Summary(summary) => found.summary = summary,
+                Line::Entry(_) => {}
+            }
+            Ok(())
+        })?;
+        tree::verify(&self.path, &mut Meter::new(env, &self.observer))?;
+        Ok(found)
+    }
+}
+
+impl Index {
+    /// Copies each item whose path is a key of `targets` to the absolute path under that key.
+    ///
+    /// An item appears only once it is complete and synced. A target that is a directory keeps the
+    /// entries that it has, and a file is replaced: ask [`is_vacant`] first.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be copied or cannot get its owner. The call can then be repeated.
+    pub fn restore(&self, env: &Env, targets: &BTreeMap<PathBuf, PathBuf>) -> io::Result<()> {
+        let Backup { path, observer } = &self.backup;
+        tree::extract::extract(path, targets, &mut Meter::new(env, observer))
+    }
+
+    fn empty(backup: &Backup) -> Self {
+        Self {
+            items: Vec::new(),
+            summary: Summary::default(),
+            backup: backup.clone(),
+        }
+    }
+}

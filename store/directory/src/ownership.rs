@@ -1,0 +1,429 @@
+//! The record of the files in a data directory that are the program's.
+//!
+//! A file enters the record when it is found with its proof, and stays there even if it is damaged
+//! later. So a crash before the record is saved loses nothing, and a free path stays the user's to
+//! take. A part checks its paths before it starts, and a later write checks its own again.
+//!
+//! Many proofs are weak, and an empty file has them all. So once there is a record, a new file must
+//! also name Luthier in its content, or have the private mode with which the program creates files.
+//!
+//! Paths are relative, so the record holds for a moved or copied directory. Without a record, a
+//! directory that has been used is adopted by the proofs of the [layout](crate::layout).
+
+mod removal;
+#[cfg(test)]
+mod tests;
+
+use crate::{
+    Error, Lock,
+    layout::{Layout, Proof, beginning, matching, paths, proof::fits},
+    lock::{GATE_FILE, LOCK_FILE},
+};
+use luthier_env::{AtomicFile, lock};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, fchown},
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+const FILE: &str = "luthier-owned.json";
+const VERSION: u32 = 1;
+
+/// A locked directory that knows which of its files are the program's, by the [`Layout`] `L`.
+///
+/// The record of those files is `luthier-owned.json`. Methods take paths relative to the directory.
+/// The functions without `self` take whole paths, and need no lock.
+#[derive(Debug)]
+pub struct Directory<L: Layout> {
+    path: PathBuf,
+    /// Before the lock, because it is saved when it is dropped.
+    ownership: Mutex<Ownership<L>>,
+    _lock: Lock,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+struct Record {
+    version: u32,
+    owned: BTreeSet<String>,
+    /// The candidates that were there before the first use, and could pass for the program's.
+    foreign: BTreeSet<String>,
+}
+
+/// The record of an open directory. Dropping it records the new files.
+#[derive(Debug)]
+struct Ownership<L: Layout> {
+    root: PathBuf,
+    record: Record,
+    saved: Option<Record>,
+    /// The parts whose empty directories are the program's.
+    reserved: Vec<L>,
+    may_write: bool,
+}
+
+/// An existing file at a path of the layout.
+struct Candidate<L> {
+    path: String,
+    part: Option<L>,
+    proof: Proof,
+}
+
+impl<L: Layout> Candidate<L> {
+    fn is_of(&self, part: L) -> bool {
+        self.part.is_some_and(|own| part.includes(own))
+    }
+
+    /// Returns whether this is a regular file that is the program's neither by its mode nor by a
+    /// header.
+    fn is_look_alike(&self, root: &Path) -> bool {
+        let mut exempt = L::OF_ANY_MODE.iter().chain(&[GATE_FILE]);
+        if self.part == Some(L::BASE) || exempt.any(|pattern| fits(pattern, &self.path)) {
+            return false;
+        }
+
+        // The lock shows what `chmod -R`, or a file system without modes, makes of a private file.
+        let path = root.join(&self.path);
+        let shared_bits = |file: &Path| fs::metadata(file).map_or(0, |found| found.mode() & 0o077);
+        let added_bits = shared_bits(&path) & !shared_bits(&root.join(LOCK_FILE));
+        added_bits != 0
+            && beginning(&path)
+                .is_some_and(|text| !text.contains("luthier") && !text.contains("LUTH"))
+    }
+}
+
+impl<L: Layout> Directory<L> {
+    /// Creates the directory with mode 0700 if it is missing, locks it and reserves
+    /// [`Layout::BASE`].
+    ///
+    /// # Errors
+    /// Fails if it is locked or cannot be written, or as [`reserve`](Self::reserve).
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        let created = create_private_dir(path).and_then(|()| path.canonicalize());
+        let path = created.map_err(|e| Error::io(path, e))?;
+        let ownership = Ownership::read(&path)?;
+        Ok(Self {
+            _lock: Lock::acquire(&path)?,
+            ownership: Mutex::new(ownership.locked()?),
+            path,
+        })
+    }
+
+    /// Returns the directory's absolute path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns whether the directory at `path` has the entry `name`, and that is not a file of the
+    /// user's under one of the program's names. A folder counts unless all of its content is the
+    /// user's.
+    ///
+    /// Call it before you read a file of a directory that is not open. It changes nothing, and
+    /// blocks.
+    pub fn has_own(path: &Path, name: &str) -> bool {
+        let entry = path.join(name);
+        if is_vacant(&entry) || entry.symlink_metadata().is_err() {
+            return entry.exists();
+        }
+        let Ok(ownership) = Ownership::<L>::load(path) else {
+            // Opening the directory reports the fault.
+            return true;
+        };
+
+        // Before the first use only the content can decide, and there is no marker yet.
+        let Record { owned, foreign, .. } = &ownership.record;
+        let alike = foreign
+            .iter()
+            .filter(|_| ownership.saved.is_none() && name != L::MARKER);
+        ownership.owns(name)
+            || owned
+                .iter()
+                .chain(alike)
+                .any(|own| Path::new(own).starts_with(name))
+    }
+
+    /// Takes the paths of `part` for the program. Call it before that part starts.
+    ///
+    /// # Errors
+    /// Fails if a [foreign](Error::Foreign) file is at one of them.
+    pub fn reserve(&self, part: L) -> Result<(), Error> {
+        let mut ownership = lock(&self.ownership);
+        ownership.reserve(part)?;
+        ownership.save();
+        Ok(())
+    }
+
+    /// Records what has been created, and forgets what has been removed. Dropping does so too.
+    pub fn settle(&self) {
+        lock(&self.ownership).settle();
+    }
+
+    /// Records a tree that the program has created in a folder with [`Proof::Stored`].
+    pub fn record(&self, path: &str) {
+        let mut ownership = lock(&self.ownership);
+        ownership.record.owned.insert(path.to_owned());
+        ownership.save();
+    }
+
+    /// Returns whether `path` is recorded as the program's, or is in a folder that is.
+    pub fn owns(&self, path: &str) -> bool {
+        lock(&self.ownership).owns(path)
+    }
+
+    /// Returns whether there is something at `path`, and nothing of it is the program's.
+    pub fn is_foreign(&self, path: &str) -> bool {
+        let mut ownership = lock(&self.ownership);
+        ownership.adopt();
+
+        // A removal leaves a listed folder behind if the user has files in it.
+        let has_own_content = |own: &&String| {
+            let listed = L::PATHS.iter().find(|(pattern, ..)| pattern == own);
+            match listed {
+                Some((.., proof @ Proof::Holds(_))) => {
+                    proof.holds(&self.path.join(own.as_str()), &|_| true)
+                }
+                _ => true,
+            }
+        };
+        let mut owned = ownership.record.owned.iter().filter(has_own_content);
+        !is_vacant(&self.path.join(path)) && !owned.any(|own| Path::new(own).starts_with(path))
+    }
+
+    /// Checks that `part` could be reserved in the directory `root`, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`reserve`](Self::reserve).
+    pub fn check_reservable(root: &Path, part: L) -> Result<(), Error> {
+        Ownership::read(root)?.reserve(part)
+    }
+
+    /// [Atomically replaces](luthier_env::replace_file) a small file with a private one, unless it
+    /// already has `content`.
+    ///
+    /// # Errors
+    /// Fails if the file is [foreign](Error::Foreign) or cannot be written.
+    pub fn write_file(path: &Path, content: &[u8]) -> Result<(), Error> {
+        if fs::read(path).is_ok_and(|current| current == content) {
+            return Ok(()); // succeeds even on a full disk
+        }
+        Self::check_replaceable(path)?;
+        luthier_env::replace_file(path, content).map_err(|e| Error::io(path, e))
+    }
+
+    /// Removes a file, if it exists.
+    ///
+    /// # Errors
+    /// Fails if the file is [foreign](Error::Foreign) or cannot be removed.
+    pub fn remove_file(path: &Path) -> Result<(), Error> {
+        Self::check_replaceable(path)?;
+        match fs::remove_file(path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io(path, e)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a file that you are about to replace yourself. A path outside the layout passes.
+    ///
+    /// # Errors
+    /// Fails if the file is [foreign](Error::Foreign).
+    pub fn check_replaceable(path: &Path) -> Result<(), Error> {
+        let mut parents = path.ancestors().skip(1).take(2);
+        let Some(root) = parents.find(|dir| dir.join(FILE).exists()) else {
+            return Ok(());
+        };
+        let inside = path.strip_prefix(root).unwrap_or(path).to_string_lossy();
+        let is_candidate = paths::<L>().any(|(pattern, ..)| fits(pattern, &inside));
+        if !is_candidate || is_vacant(path) || Ownership::<L>::read(root)?.owns(&inside) {
+            return Ok(());
+        }
+        Err(Error::Foreign(path.to_owned()))
+    }
+}
+
+/// Creates a directory and its missing parents with mode 0700.
+///
+/// # Errors
+/// Returns any file system error.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}
+
+impl<L: Layout> Ownership<L> {
+    /// Reads or derives the record, and writes nothing. Fails if opening the directory would
+    /// overwrite a foreign file.
+    fn read(root: &Path) -> Result<Self, Error> {
+        let mut ownership = Self::load(root)?;
+        ownership.reserve(L::BASE)?;
+        Ok(ownership)
+    }
+
+    fn load(root: &Path) -> Result<Self, Error> {
+        let saved = read_record(&root.join(FILE))?;
+        let mut ownership = Self {
+            root: root.to_owned(),
+            record: saved.clone().unwrap_or_else(|| first_record::<L>(root)),
+            saved,
+            reserved: Vec::new(),
+            may_write: false,
+        };
+        ownership.settle();
+        Ok(ownership)
+    }
+
+    /// Returns whether `path` is the program's, or in a directory that is.
+    fn owns(&self, path: &str) -> bool {
+        let mut above = Path::new(path).ancestors().filter_map(Path::to_str);
+        above.any(|path| self.record.owned.contains(path))
+    }
+
+    /// Saves the record. Call it once the directory is locked.
+    fn locked(mut self) -> Result<Self, Error> {
+        // The previous holder of the lock may have changed it.
+        if read_record(&self.root.join(FILE))? != self.saved {
+            self = Self::read(&self.root)?;
+        }
+        self.may_write = true;
+        self.settle();
+        Ok(self)
+    }
+
+    fn reserve(&mut self, part: L) -> Result<(), Error> {
+        // Listed first, because a part that runs may create more files.
+        let mut taken = candidates::<L>(&self.root);
+        taken.retain(|c| c.is_of(part) && !is_vacant(&self.root.join(&c.path)));
+        self.adopt();
+        taken.retain(|c| !self.owns(&c.path) && !is_vacant(&self.root.join(&c.path)));
+        if let Some(found) = taken.first() {
+            return Err(Error::Foreign(self.root.join(&found.path)));
+        }
+
+        if !self.reserved.contains(&part) {
+            self.reserved.push(part);
+        }
+        Ok(())
+    }
+
+    /// Adds the candidates that have their proof.
+    fn adopt(&mut self) {
+        let Record { owned, foreign, .. } = &mut self.record;
+        for found in candidates::<L>(&self.root) {
+            if owned.contains(&found.path) || foreign.contains(&found.path) {
+                continue;
+            }
+            if self.saved.is_some() && found.is_look_alike(&self.root) {
+                continue;
+            }
+            let path = self.root.join(&found.path);
+            let is_reserved = self.reserved.iter().any(|part| found.is_of(*part));
+            let is_unfilled = is_reserved && found.proof.is_of_directory() && is_vacant(&path);
+            if is_unfilled
+                || found
+                    .proof
+                    .holds(&path, &|other| owned.iter().any(|own| fits(other, own)))
+            {
+                owned.insert(found.path);
+            }
+        }
+    }
+
+    fn settle(&mut self) {
+        let may_exist = |path: &String| {
+            let error = self
+                .root
+                .join(path)
+                .symlink_metadata()
+                .err()
+                .map(|e| e.kind());
+            !matches!(
+                error,
+                Some(io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+            )
+        };
+        self.record.owned.retain(may_exist);
+        self.record
+            .foreign
+            .retain(|path| !is_vacant(&self.root.join(path)));
+        self.adopt();
+        self.save();
+    }
+
+    /// A failure is not fatal: on a full disk, only a running server can free space.
+    fn save(&mut self) {
+        if !self.may_write || self.saved.as_ref() == Some(&self.record) {
+            return;
+        }
+        let path = self.root.join(FILE);
+        let written = AtomicFile::create(&path).and_then(|mut file| {
+            file.write_all(&serde_json::to_vec_pretty(&self.record)?)?;
+            // The directory's user must be able to read it after a command under sudo.
+            let user = fs::metadata(self.root.join(LOCK_FILE))?.uid();
+            if file.as_file().metadata()?.uid() != user {
+                fchown(file.as_file(), Some(user), None)?;
+            }
+            file.commit()
+        });
+        match written {
+            Ok(()) => self.saved = Some(self.record.clone()),
+            Err(error) => tracing::warn!("cannot update {}: {error}", path.display()),
+        }
+    }
+}
+
+impl<L: Layout> Drop for Ownership<L> {
+    fn drop(&mut self) {
+        // The directory may have been moved, deleted or replaced meanwhile.
+        let current = read_record(&self.root.join(FILE)).ok().flatten();
+        if self.may_write && current.is_some() && current == self.saved {
+            self.settle();
+        }
+    }
+}
+
+/// Returns `None` if the record is missing or damaged.
+fn read_record(path: &Path) -> Result<Option<Record>, Error> {
+    let bytes = match fs::read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|e| Error::io(path, e))?,
+    };
+    match serde_json::from_slice::<Record>(&bytes) {
+        Ok(record) if record.version == VERSION => Ok(Some(record)),
+        Ok(record) if record.version > VERSION => Err(Error::Newer(path.to_owned())),
+        _ if Proof::Json("\"owned\"").holds(path, &|_| false) => Ok(None),
+        _ => Err(Error::Foreign(path.to_owned())),
+    }
+}
+
+/// Returns the record for a directory that has none.
+fn first_record<L: Layout>(root: &Path) -> Record {
+    let mut alike = candidates::<L>(root);
+    alike.retain(|c| {
+        matches!(c.proof, Proof::Stored) || c.proof.holds(&root.join(&c.path), &|_| true)
+    });
+    let alike = Vec::from_iter(alike.into_iter().map(|c| (c.path, c.part)));
+    let found = L::classify(root, &alike);
+    Record {
+        version: VERSION,
+        owned: found.owned,
+        foreign: found.foreign,
+    }
+}
+
+fn candidates<L: Layout>(root: &Path) -> Vec<Candidate<L>> {
+    let mut found = Vec::new();
+    for (pattern, part, proof) in paths::<L>() {
+        let paths = matching(root, pattern).into_iter();
+        found.extend(paths.map(|path| Candidate { path, part, proof }));
+    }
+    found
+}
+
+/// Returns whether `path` is known to be vacant.
+fn is_vacant(path: &Path) -> bool {
+    luthier_fstree::is_vacant(path).unwrap_or(false)
+}
