@@ -1,16 +1,19 @@
 //! The directory in which a server or an agent keeps its identity.
 
 use crate::{Error, ErrorKind, Result, reader::Reader};
-use luthier_env::{Disk, DiskLock, Env, replace_disk_file};
+use luthier_directory::{Lock, Place};
+use luthier_env::{Disk, DiskLock, Env, RealDisk, replace_disk_file};
 use luthier_store_recovery::Witness;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     io::{self, Read},
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
 const FILE: &str = "identity.json";
+const PLACE_FILE: &str = "place.json";
 const POSITION_FILE: &str = "position";
 /// The version of the folder's files and, on a server, of the values in its store.
 const VERSION: u32 = 1;
@@ -35,24 +38,35 @@ pub struct Folder {
     name: String,
     pub(crate) disk: Arc<dyn Disk>,
     lock: Arc<DiskLock>,
+    /// The canonical path, unless the folder was opened as a [`Disk`].
+    directory: Option<PathBuf>,
 }
 
 impl Folder {
-    /// Locks `disk`, which errors call `name`.
+    /// Locks the directory `path`, which errors call `name`, and creates it if it is missing.
     ///
     /// `system` names your orchestrator, and must never change. The files of another system are
     /// refused, and a server's keys in the store begin with `system/`.
+    pub fn at(env: &Env, path: &Path, name: &str, system: &'static str) -> Result<Self> {
+        let unusable = |e| cannot_open(name, format!("{}: {e}", path.display()));
+        let disk = RealDisk::new(path).map_err(unusable)?;
+        let directory = path.canonicalize().map_err(unusable)?;
+        let lock = Lock::acquire(&directory).map_err(|e| cannot_open(name, e))?;
+        Ok(Self {
+            env: env.clone(),
+            system,
+            name: name.to_owned(),
+            disk: Arc::new(disk),
+            lock: Arc::new(DiskLock::new(lock)),
+            directory: Some(directory),
+        })
+    }
+
+    /// Locks any `disk`, such as a simulated one, as [`at`](Self::at) does. No copy is detected.
     pub fn open(env: &Env, disk: Arc<dyn Disk>, name: &str, system: &'static str) -> Result<Self> {
-        let lock = disk.lock().map_err(|mut cause| {
-            if cause.kind() == io::ErrorKind::WouldBlock {
-                cause = io::Error::other("another process uses it");
-            }
-            Error::new(
-                ErrorKind::Failed,
-                "open",
-                format!("the folder {name}"),
-                cause,
-            )
+        let lock = disk.lock().map_err(|cause| match cause.kind() {
+            io::ErrorKind::WouldBlock => cannot_open(name, "another process uses it"),
+            _ => cannot_open(name, cause),
         })?;
         Ok(Self {
             env: env.clone(),
@@ -60,7 +74,40 @@ impl Folder {
             name: name.to_owned(),
             disk,
             lock: Arc::new(lock),
+            directory: None,
         })
+    }
+
+    /// Records the folder's [`Place`] in `place.json`. Call it when an agent starts: a
+    /// [`Member`](crate::Member) does so itself.
+    ///
+    /// If `is_known`, other machines know its identity and would take a copy for its original. A
+    /// copy is then refused while the original is open on this machine.
+    pub fn claim_place(&self, is_known: bool) -> Result<()> {
+        let Some(directory) = &self.directory else {
+            return Ok(());
+        };
+        // Earlier releases wrote no record, and a damaged one must not stop a start.
+        let saved = read(&*self.disk, PLACE_FILE).unwrap_or_default();
+        if is_known
+            && let Ok(saved) = serde_json::from_slice::<Place>(&saved)
+            && let Some(original) = saved.locked_original(directory)
+        {
+            let why = format!(
+                "it is a copy of {}, which is in use, and their cluster would take both for one \
+                 member: stop the original for good, or join with an empty directory",
+                original.display()
+            );
+            return Err(cannot_open(&self.name, why));
+        }
+
+        let place = Place::of(directory).map_err(|e| cannot_open(&self.name, e))?;
+        let json = serde_json::to_vec(&place).map_err(io::Error::from);
+        if let Err(error) = json.and_then(|json| write(&*self.disk, PLACE_FILE, &json)) {
+            // Not fatal: on a full disk, only a running server can free space.
+            tracing::warn!(%error, "cannot write {}", self.path(PLACE_FILE));
+        }
+        Ok(())
     }
 
     /// Returns the saved identity, if any. One that does not decode is
@@ -138,6 +185,15 @@ impl Folder {
     fn error(&self, op: &'static str, cause: io::Error) -> Error {
         Error::new(ErrorKind::Failed, op, self.path(FILE), cause)
     }
+}
+
+fn cannot_open(name: &str, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    Error::new(
+        ErrorKind::Failed,
+        "open",
+        format!("the folder {name}"),
+        cause,
+    )
 }
 
 fn read(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {

@@ -7,7 +7,7 @@
 //!
 //! | Part | Job |
 //! |---|---|
-//! | [`Folder`] | locks a directory, and keeps a machine's identity in it |
+//! | [`Folder`] | locks a directory, and keeps a machine's identity and place in it |
 //! | [`Member`] | runs a server's Raft store, and refuses to start after a [`Loss`] |
 //! | [`Authority`] | issues and revokes tokens, and authenticates callers |
 //! | [`Roster`] | admits agents, renews their certificates and removes them |

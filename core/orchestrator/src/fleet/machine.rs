@@ -6,7 +6,13 @@ use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_membership::Folder;
 use luthier_store_raft::{TcpTransport, Tls, Transport};
-use std::{fmt::Debug, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    fmt::Debug,
+    io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -50,7 +56,11 @@ impl Machine {
 
     /// Locks the folder with the identity of a server or an agent.
     pub(super) fn folder(&self, name: &'static str) -> Result<Folder> {
-        Folder::open(&self.env, self.disk(name)?, name, "fleet").map_err(Error::membership)
+        let folder = match self.platform.directory() {
+            Some(directory) => Folder::at(&self.env, &directory.join(name), name, "fleet"),
+            None => Folder::open(&self.env, self.disk(name)?, name, "fleet"),
+        };
+        folder.map_err(Error::membership)
     }
 }
 
@@ -78,6 +88,10 @@ pub(super) type Listener = BoxStream<'static, io::Result<Socket>>;
 /// All that differs between a real machine and a simulated one.
 #[async_trait]
 pub(super) trait Platform: Debug + Send + Sync {
+    /// Returns the parent of the folders, if they are on the file system.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>>;
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
     async fn connect(&self, address: SocketAddr) -> io::Result<Socket>;
@@ -93,6 +107,10 @@ struct Real {
 
 #[async_trait]
 impl Platform for Real {
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
         let path = self.directory.join(folder);
         let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));

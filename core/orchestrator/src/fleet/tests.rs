@@ -2,6 +2,7 @@
 
 mod access;
 mod containers;
+mod copies;
 mod damage;
 mod lifecycle;
 mod network;

@@ -103,6 +103,7 @@ impl MemberBuilder {
     /// - [`Damaged`](ErrorKind::Damaged) if the identity or the store is.
     /// - [`Denied`](ErrorKind::Denied) if the folder has other keys than the cluster to join.
     /// - [`Invalid`](ErrorKind::Invalid) for a malformed schedule.
+    /// - [`Failed`](ErrorKind::Failed) for a [copy](Folder::claim_place) of a server with peers.
     pub fn prepare(self) -> Result<PreparedMember> {
         let env = &self.folder.env;
         let schedule = self
@@ -110,6 +111,9 @@ impl MemberBuilder {
             .as_ref()
             .map(|backups| Schedule::parse(env, &backups.cron))
             .transpose()?;
+        let has_peers = marks::get(&*self.folder.disk, marks::PEERS)?.is_some();
+        self.folder.claim_place(has_peers)?;
+
         let has_store = RaftStore::exists_on(&*self.disk).map_err(Error::opening)?;
         let mark = |name| marks::get(&*self.disk, name);
         let owner = mark(marks::CLUSTER)?.filter(|_| has_store);

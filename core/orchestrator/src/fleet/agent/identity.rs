@@ -219,7 +219,9 @@ impl Stored {
                 }
             }
         };
-        if stored.admission.is_none() {
+        let has_joined = stored.admission.is_some();
+        folder.claim_place(has_joined).map_err(Error::membership)?;
+        if !has_joined {
             folder.forget_position().map_err(Error::membership)?;
         }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::{
     io,
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -203,6 +203,10 @@ struct OnDisk {
 
 #[async_trait::async_trait]
 impl Platform for OnDisk {
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
         Ok(Arc::new(RealDisk::new(self.directory.join(folder))?))
     }
