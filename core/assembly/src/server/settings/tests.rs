@@ -154,6 +154,8 @@ async fn refusal_carries_the_setting_whose_change_gets_past_it() {
         let options = options(flags);
         let error = cluster.start_with(server, &options).await.unwrap_err();
         assert_eq!(error.setting(), setting, "{error}");
+        let remedy = setting.map_or(crate::terms::SERVICE_CIDR, Setting::change);
+        assert_eq!(error.remedies().last(), Some(&remedy.into()), "{error}");
     }
 }
 
