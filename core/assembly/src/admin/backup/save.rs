@@ -15,7 +15,7 @@ use crate::{
     server::{datastore::Choice, keys, snapshot_file::file_error},
 };
 use luthier_directory::backup::{Entry, Item, Role};
-use luthier_env::Env;
+use luthier_env::{Env, message};
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path, time::Duration};
 
 /// The time that an external etcd gets to list the volumes.
@@ -156,7 +156,7 @@ fn copy(backup: &Backup, env: &Env, dir: &Path, sources: &Sources) -> Result<Bac
         let inside = inside.unwrap_or(item.path.as_path());
         let correct = |entry: &mut Entry| owners.correct(inside, entry);
         writer.add_with(item, path, correct).map_err(|e| {
-            invalid(format!(
+            invalid(message!(
                 "cannot copy {} to {}: {e}",
                 path.display(),
                 item.path.below(&backup.path).display()
