@@ -16,7 +16,7 @@ use crate::{
 };
 use luthier_env::{Env, message};
 use luthier_macros::compiled_once;
-use luthier_store::{KeyRange, RangeRequest, Revision, State, StoreStatus};
+use luthier_store::{KeyRange, RangeRequest, State, StoreStatus};
 use luthier_store_etcd::snapshot;
 use luthier_store_raft::{Options, RaftStore};
 use luthier_store_recovery::Position;
@@ -197,17 +197,13 @@ pub(super) fn mark_restored(data: &DataDir) -> Result<(), Error> {
     write_atomically(&data.join(TAKEOVER_FILE), "")
 }
 
-/// Returns the newest revision that an earlier server in `data` has recorded, or 0.
-fn seen_revision(env: &Env, data: &DataDir) -> Revision {
-    let position = ClusterGuard::saved_in(env, data.path()).position();
-    let revision = position.and_then(|text| Some(Position::parse(&text)?.revision));
-    Revision(revision.unwrap_or(0))
-}
-
 /// Returns whether an earlier server in `data` has served the cluster of `state`.
 fn has_served(env: &Env, data: &DataDir, state: &State) -> bool {
     // Earlier releases recorded no position, and a restore removes it.
-    let Some(position) = ClusterGuard::saved_in(env, data.path()).position() else {
+    let Some(position) = ClusterGuard::saved_in(env, data.path())
+        .witness()
+        .position()
+    else {
         let traces = [CLUSTER_ID_FILE, "kubeconfig"];
         return traces
             .iter()
@@ -232,7 +228,9 @@ fn has_key_below(state: &State, prefix: &'static str) -> bool {
 async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, Error> {
     check_vacant(&data)?;
     let mut state = saved.state;
-    let seen = seen_revision(env, &data);
+    let seen = ClusterGuard::saved_in(env, data.path())
+        .witness()
+        .revision();
     if has_key_below(&state, "/registry/") && !saved.is_bumped {
         state.skip_to_unused_revision(env, seen);
     } else {

@@ -86,10 +86,8 @@ impl ClusterGuard {
         }))
     }
 
-    /// Returns the newest position that was seen.
-    #[cfg(feature = "server")]
-    pub(crate) fn position(&self) -> Option<String> {
-        self.0.witness.position()
+    pub(crate) fn witness(&self) -> &Witness {
+        &self.0.witness
     }
 
     async fn send(self, inner: Client, mut request: Request<Body>) -> kube::Result<Response<Body>> {
@@ -99,7 +97,7 @@ impl ClusterGuard {
         // A node reports each pod that it takes on. Its heartbeats are not worth a write to disk.
         let is_report = !request.method().is_safe() && !path.contains("/leases");
 
-        let seen = self.0.witness.position();
+        let seen = self.witness().position();
         let seen = seen.and_then(|text| HeaderValue::try_from(text).ok());
         let seen = seen.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(HEADER, seen);
@@ -135,10 +133,10 @@ impl ClusterGuard {
 
     fn advance(&self, position: &str, is_report: bool) -> kube::Result<()> {
         // A response from before a restore may only be late. Its server checks the next request.
-        if self.0.witness.advance(position, is_report) != Err(Mismatch::OtherCluster) {
+        if self.witness().advance(position, is_report) != Err(Mismatch::OtherCluster) {
             return Ok(());
         }
-        let seen = self.0.witness.position().unwrap_or_default();
+        let seen = self.witness().position().unwrap_or_default();
         let own = Position::parse(&seen).map_or("", |seen| seen.cluster);
         let cause = format!("the server belongs to another cluster than {own}");
         Err(kube::Error::Service(cause.into()))
@@ -147,7 +145,7 @@ impl ClusterGuard {
     /// Writes the file, unless it is current. A failure is reported by the health check. Blocks.
     #[cfg(feature = "server")]
     pub(crate) fn save(&self) {
-        self.0.witness.save();
+        self.witness().save();
     }
 
     fn refusal(&self, fault: Fault, cause: String) -> kube::Error {

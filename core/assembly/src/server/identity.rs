@@ -13,7 +13,7 @@ use crate::{
     terms::DATASTORE_ENDPOINTS,
 };
 use kube::Client;
-use luthier_apiserver::timelines::{self, Mismatch};
+use luthier_apiserver::timelines::{self, Mismatch, Start};
 use luthier_env::{Env, Message, message};
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
@@ -135,42 +135,17 @@ impl Remembered {
         }
 
         let guard = ClusterGuard::saved_in(env, self.data.path());
-        if let Some(position) = guard.position() {
-            self.check_history(env, store, &position).await?;
-        }
-
-        let begun = if self.is_restored {
-            timelines::begin_after_restore(env, store).await
-        } else {
-            timelines::begin(env, store).await
-        };
-        match begun {
-            Ok(()) => remove_file(&self.data.join(RESTORED_FILE))?,
-            // Not fatal: only a running server can free space.
-            Err(error) if *error.kind() == luthier_store::ErrorKind::NoSpace => warn!(
-                "cannot record this start in the store: {error}. After a restore, free some space \
-                 and restart, or agents do not accept this server"
-            ),
-            Err(error) => return Err(Error::caused(ErrorKind::Store, &error)),
-        }
-        Ok(guard)
-    }
-
-    /// Rejects a store that lacks what this server has seen, before any controller acts on it.
-    async fn check_history(
-        &self,
-        env: &Env,
-        store: &dyn Store,
-        position: &str,
-    ) -> Result<(), Error> {
-        let mismatch = timelines::verify(env, store, position).await;
-        match mismatch.map_err(|e| Error::caused(ErrorKind::Store, &e))? {
-            None => Ok(()),
-            Some(Mismatch::WentBack) if self.is_restored => Ok(()),
-            Some(Mismatch::WentBack) => {
+        let seen = guard.witness().position().unwrap_or_default();
+        let start = timelines::start(env, store, &seen, self.is_restored).await;
+        match start.map_err(|e| Error::caused(ErrorKind::Store, &e))? {
+            Start::Recorded => remove_file(&self.data.join(RESTORED_FILE)).map(|()| guard),
+            Start::Unrecorded => Ok(guard),
+            Start::Refused(Mismatch::WentBack) => {
                 Err(self.changed(Fault::WentBack, "it went back in time without a restore"))
             }
-            Some(_) => Err(self.changed(Fault::OtherCluster, "it belongs to another cluster")),
+            Start::Refused(_) => {
+                Err(self.changed(Fault::OtherCluster, "it belongs to another cluster"))
+            }
         }
     }
 

@@ -46,8 +46,7 @@ pub(crate) async fn open(
     if data.has_store() {
         options.cluster = recorded_cluster(&record);
     } else {
-        let has_peers = |network: &Network| network.join.iter().any(|at| *at != network.address);
-        if record.exists() && !network.as_ref().is_some_and(has_peers) {
+        if record.exists() && !network.as_ref().is_some_and(Network::joins_others) {
             return Err(Error::message(
                 ErrorKind::Store,
                 message!(
