@@ -1,6 +1,6 @@
 //! The certificates in the data directory of a server or an agent.
 
-use crate::{Error, ErrorKind, data_dir::explain, join::expiry, published::AUTHORITY};
+use crate::{Error, ErrorKind, data_dir::explain, published::AUTHORITY};
 use luthier_env::{WallTime, error_chain};
 use luthier_pki::Validity;
 use std::{fs, path::Path};
@@ -98,7 +98,7 @@ pub fn certificates(dir: impl AsRef<Path>) -> Result<Vec<CertificateInfo>, Error
         let validity = Validity::of_pem(&String::from_utf8_lossy(&pem)).ok();
         let renew_at = validity.filter(|_| file != AUTHORITY).map(|validity| {
             if is_agent_client {
-                expiry::early_renewal(validity)
+                validity.renew_early_at()
             } else {
                 validity.renew_at()
             }

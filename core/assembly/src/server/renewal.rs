@@ -5,10 +5,10 @@ use crate::{
     Error,
     data_dir::{check_replaceable, explain},
     https::{Pki, certificate_error},
-    join::expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+    join::expiry::{self, ROTATE_FILE},
 };
 use luthier_env::{Env, Impact, WallTime, error_chain};
-use luthier_pki::{PkiDir, Validity};
+use luthier_pki::{PkiDir, RenewalTimer, Validity};
 use std::{
     fs, io,
     net::SocketAddr,
@@ -118,10 +118,10 @@ impl Renewal {
                 Ok(()) => renewing.passed(),
                 Err(error) => {
                     renewing.failed(error_chain(&error));
-                    env.sleep(RETRY_INTERVAL).await;
+                    env.sleep(RenewalTimer::RETRY_INTERVAL).await;
                 }
             }
-            env.sleep(CHECK_INTERVAL).await;
+            env.sleep(RenewalTimer::CHECK_INTERVAL).await;
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
     data_dir::write_atomically,
     join::{
         check_authority,
-        expiry::{self, CHECK_INTERVAL, RETRY_INTERVAL, ROTATE_FILE},
+        expiry::{self, ROTATE_FILE},
         server_list,
     },
     machine::{Latest, RECORD_FILE, Survey},
@@ -20,8 +20,8 @@ use crate::{
 };
 use futures::future::select_ok;
 use kube::Client;
-use luthier_env::{Backoff, Cancel, Check, Env, Impact, Message, WallTime, error_chain, message};
-use luthier_pki::{ServerIdentity, Validity};
+use luthier_env::{Cancel, Check, Env, Impact, Message, WallTime, error_chain, message};
+use luthier_pki::{RenewalTimer, ServerIdentity, Validity};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
@@ -36,9 +36,6 @@ use tokio::net::TcpStream;
 /// Delay between attempts to reach the server at the first start.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest delay between renewals while each new certificate is due at once, as it is when this
-/// machine's clock is ahead or the CA is about to expire.
-const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(600);
 /// Time limit for reading the cluster's settings: a node must start its pods even if the API is
 /// down.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -269,15 +266,15 @@ impl Renewal {
             renewed.ok()
         };
         let request = self.join.folder.join(ROTATE_FILE);
-        let mut backoff = Backoff::new(RETRY_INTERVAL, MAX_RENEWAL_DELAY);
+        let mut timer = RenewalTimer::new(env);
         loop {
             let is_forced = expiry::is_requested(&request);
-            let is_due = |validity| is_forced || expiry::early_renewal(validity) <= env.wall();
+            let is_due = |validity: Validity| is_forced || validity.renew_early_at() <= env.wall();
             let renewed = self.join.renew_if(env, &self.joined, is_due).await;
             let valid_from = renewed
                 .as_ref()
                 .map_or(WallTime(0), |validity| validity.from);
-            let client_due = report(&client, renewed.map(expiry::early_renewal));
+            let client_due = report(&client, renewed.map(|validity| validity.renew_early_at()));
             let renewed = self.renew_serving(env, serving, is_forced).await;
             let serving_due = report(&server, renewed.inspect(|_| installed.cancel()));
             let RenewalFailures {
@@ -287,22 +284,16 @@ impl Renewal {
             of_client.fetch_add(client_due.is_none().into(), Ordering::Relaxed);
             of_serving.fetch_add(serving_due.is_none().into(), Ordering::Relaxed);
 
-            let Some(due) = client_due.zip(serving_due).map(|(a, b)| a.min(b)) else {
-                env.sleep(RETRY_INTERVAL).await;
-                continue;
-            };
-            if is_forced && let Err(error) = std::fs::remove_file(&request) {
-                warn!("cannot remove {}: {error}", request.display());
-                env.sleep(MAX_RENEWAL_DELAY).await;
+            if let Some((client_due, serving_due)) = client_due.zip(serving_due) {
+                if is_forced && let Err(error) = std::fs::remove_file(&request) {
+                    warn!("cannot remove {}: {error}", request.display());
+                    env.sleep(RenewalTimer::MAX_REPEAT_DELAY).await;
+                }
+                timer.succeeded(valid_from..client_due.min(serving_due));
+            } else {
+                timer.failed();
             }
-            if !(valid_from..due).contains(&env.wall()) {
-                env.sleep(backoff.next_delay()).await;
-                continue;
-            }
-            backoff.reset();
-            while (valid_from..due).contains(&env.wall()) && !expiry::is_requested(&request) {
-                env.sleep(CHECK_INTERVAL).await;
-            }
+            timer.wait(|| expiry::is_requested(&request)).await;
         }
     }
 

@@ -8,13 +8,12 @@ use super::{
 use crate::{
     ClusterGuard, ClusterNetwork, ControlPlane, DataDir, DataDirSource, Error,
     https::{ChangingIdentity, Pki, certificate_error},
-    join::expiry::RETRY_INTERVAL,
     machine::{Latest, Survey},
     terms::{DATA_DIR, LISTEN_ADDRESS, NODE_ADDRESS},
 };
 use luthier_apiserver::{ApiServer, Identity};
 use luthier_env::{Env, Impact, error_chain, message};
-use luthier_pki::CertificateTemplate;
+use luthier_pki::{CertificateTemplate, RenewalTimer};
 use std::net::{IpAddr, SocketAddr};
 
 impl ControlPlane {
@@ -183,7 +182,7 @@ pub(super) async fn follow_addresses(
         let current = addresses.get();
         if let Err(error) = serving.set_addresses(&current) {
             check.failed(error_chain(&error));
-            env.sleep(RETRY_INTERVAL).await;
+            env.sleep(RenewalTimer::RETRY_INTERVAL).await;
         } else {
             check.passed();
             addresses.other_than(&current).await;
