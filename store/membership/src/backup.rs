@@ -1,9 +1,10 @@
 //! Backups of a cluster: snapshot files whose first chunk is a [`Header`] with the keys.
 
 use crate::{
-    Authority, Error, ErrorKind, Folder, Keys, Result, Series,
+    Authority, Error, ErrorKind, Folder, Keys, Result, Schedule, Series,
     identity::{Identity, Stage},
     reader::Reader,
+    write_snapshot,
 };
 use futures::{StreamExt, lock::Mutex, stream};
 use luthier_env::{Disk, Env};
@@ -66,8 +67,8 @@ impl Backups {
     pub fn on(disk: Arc<dyn Disk>) -> Self {
         Self {
             disk,
-            cron: "0 */12 * * *".to_owned(),
-            retention: 5,
+            cron: Schedule::DEFAULT_CRON.to_owned(),
+            retention: Series::DEFAULT_RETENTION,
         }
     }
 
@@ -243,19 +244,19 @@ impl Saver {
             let Some((history, revision)) = history else {
                 return disk.remove(&partial_name(&newest));
             };
-            for old in series.obsolete(&*disk, &newest)? {
-                let saved = Header::read(&*disk, &old)
+            series.prune(&*disk, &newest, |old| {
+                let saved = Header::read(&*disk, old)
                     .ok()
                     .and_then(|header| header.position);
                 let saved = saved.as_deref().and_then(Position::parse);
                 // After a rollback, a complete backup may be the only copy of the lost writes.
-                if time_of(&old).is_none()
+                if time_of(old).is_none()
                     || saved.is_none_or(|saved| history.includes(&saved, revision.0))
                 {
-                    disk.remove(&old)?;
+                    disk.remove(old)?;
                 }
-            }
-            Ok(())
+                Ok(())
+            })
         });
         if let Ok(Err(error)) = tidied.await
             && error.kind() != io::ErrorKind::NotFound
@@ -281,7 +282,7 @@ impl Saver {
             keys: self.authority.keys().clone(),
             position,
         })?;
-        let mut parts =
+        let parts =
             snapshot::write(&self.env, stream::iter([Ok(header.into())]).chain(chunks)).boxed();
 
         let partial = partial_name(&name);
@@ -290,22 +291,11 @@ impl Saver {
             let partial = partial.clone();
             move || disk.create(&partial)
         });
-        let mut file = created.await??;
-        while let Some(part) = parts.next().await {
-            let part = part?;
-            let append = move || file.write(file.len()?, &part).map(|()| file);
-            file = self.env.blocking(append).await??;
-        }
+        let file = created.await??;
+        write_snapshot(&self.env, parts, file).await?;
 
-        let commit = move || -> Result<(), Cause> {
-            file.sync()?;
-            // Only the checksum: loading the backup would take as much memory as a second store.
-            snapshot::read(BufReader::new(Reader::open(&*disk, &partial)?))
-                .try_for_each(|chunk| chunk.map(drop))?;
-            disk.rename(&partial, &name)?;
-            Ok(disk.sync()?)
-        };
-        self.env.blocking(commit).await?
+        let commit = move || disk.rename(&partial, &name).and_then(|()| disk.sync());
+        Ok(self.env.blocking(commit).await??)
     }
 }
 

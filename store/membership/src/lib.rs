@@ -13,6 +13,7 @@
 //! | [`Roster`] | admits agents, renews their certificates and removes them |
 //! | [`Backups`] | saves the store and the keys on a [`Schedule`], and restores them |
 //! | [`directory`] | guards a real directory's files, and backs up trees |
+//! | [`Series`], [`write_snapshot`] | name, write and prune snapshot files in a layout of your own |
 //! | [`recovery`] | lets a client fail over, and refuse a server that has lost data |
 //!
 //! ```
@@ -85,5 +86,5 @@ pub use luthier_store_recovery as recovery;
 pub use member::{Member, MemberBuilder, PreparedMember};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};
 pub use schedule::Schedule;
-pub use series::Series;
+pub use series::{Series, write_snapshot};
 pub use tokens::generate_token;

@@ -11,7 +11,10 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn open(disk: &dyn Disk, name: &str) -> io::Result<Self> {
-        let file = disk.open(name)?;
+        Self::new(disk.open(name)?)
+    }
+
+    pub(crate) fn new(file: Box<dyn DiskFile>) -> io::Result<Self> {
         Ok(Self {
             length: file.len()?,
             file,

@@ -15,6 +15,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Schedule(cron::Schedule);
 
 impl Schedule {
+    /// The default schedule, which is every 12 hours.
+    pub const DEFAULT_CRON: &str = "0 */12 * * *";
+
     /// Parses five fields, such as `0 */12 * * *`, or a form such as `@daily` or `@every 1h`.
     ///
     /// # Errors

@@ -1,9 +1,44 @@
-//! The names and the retention of one server's snapshot files.
+//! The writing, the names and the retention of one server's snapshot files.
 
-use crate::reader::Reader;
-use luthier_env::{Disk, WallTime};
+use crate::{Error, ErrorKind, Result, reader::Reader};
+use bytes::Bytes;
+use futures::{StreamExt, stream::BoxStream};
+use luthier_env::{Disk, DiskFile, Env, WallTime};
 use luthier_store_recovery::snapshot;
-use std::io;
+use std::io::{self, BufReader};
+
+/// Writes the `parts` of an [encoded](snapshot::write) snapshot to an empty `file`, and syncs and
+/// verifies it. Give the file its name only after that.
+///
+/// # Errors
+/// [`Unavailable`](ErrorKind::Unavailable) if a part is an error, [`Failed`](ErrorKind::Failed) if
+/// the file cannot be written, and [`Damaged`](ErrorKind::Damaged) if it is no whole snapshot.
+pub async fn write_snapshot(
+    env: &Env,
+    mut parts: BoxStream<'_, luthier_store::Result<Bytes>>,
+    mut file: Box<dyn DiskFile>,
+) -> Result<()> {
+    while let Some(part) = parts.next().await {
+        let part = part.map_err(|e| Error::new(ErrorKind::Unavailable, "read", "the store", e))?;
+        let written = env.blocking(move || file.write(file.len()?, &part).map(|()| file));
+        file = written.await.map_err(unwritable)?.map_err(unwritable)?;
+    }
+    env.blocking(move || verify(file))
+        .await
+        .map_err(unwritable)?
+}
+
+/// Verifies only the checksum: loading the snapshot would take as much memory as a second store.
+fn verify(mut file: Box<dyn DiskFile>) -> Result<()> {
+    file.sync().map_err(unwritable)?;
+    snapshot::read(BufReader::new(Reader::new(file).map_err(unwritable)?))
+        .try_for_each(|chunk| chunk.map(drop))
+        .map_err(|e| Error::new(ErrorKind::Damaged, "verify", "the file", e))
+}
+
+fn unwritable(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::new(ErrorKind::Failed, "write", "the file", cause)
+}
 
 /// The [snapshot] files of one server, in a directory that may have other files too.
 ///
@@ -16,6 +51,9 @@ pub struct Series {
 }
 
 impl Series {
+    /// The number of files that a server keeps by default.
+    pub const DEFAULT_RETENTION: usize = 5;
+
     /// Creates a series that keeps `retention` files, or all if that is 0.
     pub fn new(prefix: impl Into<String>, retention: usize) -> Self {
         Self {
@@ -29,12 +67,26 @@ impl Series {
         format!("{}{}", self.prefix, time.0 / 1_000_000_000)
     }
 
-    /// Returns the files to remove once `newest` is saved: the oldest beyond the retention, and
-    /// those that were interrupted. `newest` stays, whatever time is in its name. Blocks.
+    /// Calls `remove` for each file that `newest` makes obsolete: the oldest beyond the retention,
+    /// and those that were interrupted. `newest` stays, whatever time is in its name. Blocks.
     ///
     /// # Errors
-    /// Fails if the directory cannot be listed.
-    pub fn obsolete(&self, disk: &dyn Disk, newest: &str) -> io::Result<Vec<String>> {
+    /// Returns the first error, after it has tried all files. Do not save again because of it, since
+    /// that would fill the directory.
+    pub fn prune(
+        &self,
+        disk: &dyn Disk,
+        newest: &str,
+        remove: impl Fn(&str) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut result = Ok(());
+        for name in self.obsolete(disk, newest)? {
+            result = result.and(remove(&name));
+        }
+        result
+    }
+
+    fn obsolete(&self, disk: &dyn Disk, newest: &str) -> io::Result<Vec<String>> {
         let mut obsolete = Vec::new();
         let mut older = Vec::new();
         for name in disk.list()? {

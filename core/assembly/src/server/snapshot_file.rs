@@ -11,10 +11,11 @@ use crate::{
 };
 use futures::{StreamExt, stream};
 use luthier_env::{AtomicFile, Env, WallTime, message};
-use luthier_store_etcd::snapshot;
+use luthier_membership::{self as membership, write_snapshot};
+use luthier_store_recovery::snapshot;
 use std::{
     fs::{self, File},
-    io::{self, BufReader, Seek, Write},
+    io,
     path::{Path, PathBuf},
     time::UNIX_EPOCH,
 };
@@ -51,7 +52,7 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         return Err(Error::message(ErrorKind::Snapshot, text));
     }
     let stopped;
-    let mut parts = if DataDir::is_locked(dir) {
+    let parts = if DataDir::is_locked(dir) {
         socket::snapshot(env, dir).await?
     } else {
         stopped = check(env, dir).await?;
@@ -59,30 +60,19 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
     };
     let unwritable = |e: io::Error| file_error(file, &e);
     // Named after the snapshot, so that retention recognizes what a killed process has left.
-    let mut partial = AtomicFile::create_unique(file).map_err(unwritable)?;
-    while let Some(part) = parts.next().await {
-        let part = part.map_err(failed(ErrorKind::Snapshot, "save"))?;
-        let written = env.blocking(move || partial.write_all(&part).map(|()| partial));
-        let written = written.await.map_err(failed(ErrorKind::Snapshot, "save"))?;
-        partial = written.map_err(unwritable)?;
-    }
-    let file = file.to_owned();
-    let committed = env.blocking(move || commit(partial, &file));
+    let partial = AtomicFile::create_unique(file).map_err(unwritable)?;
+    let handle = partial.as_file().try_clone().map_err(unwritable)?;
+    let written = write_snapshot(env, parts, Box::new(handle)).await;
+    written.map_err(|e| match e.kind() {
+        membership::ErrorKind::Damaged => corrupt(file, &*e.into_source()),
+        membership::ErrorKind::Failed => unwritable(io::Error::other(e.into_source())),
+        _ => Error::caused(ErrorKind::Snapshot, &*e.into_source()),
+    })?;
+
+    let committed = env.blocking(move || partial.commit()).await;
     committed
-        .await
         .map_err(failed(ErrorKind::Snapshot, "save"))?
-}
-
-/// Verifies `partial`, and makes it `file`.
-fn commit(partial: AtomicFile, file: &Path) -> Result<(), Error> {
-    let unwritable = |e: io::Error| file_error(file, &e);
-    partial.as_file().rewind().map_err(unwritable)?;
-
-    // Verify only the checksum: loading the snapshot would take as much memory as a second store.
-    let reader = BufReader::new(partial.as_file());
-    let verified = snapshot::read(reader).try_for_each(|chunk| chunk.map(drop));
-    verified.map_err(|e| corrupt(file, &e))?;
-    partial.commit().map_err(unwritable)
+        .map_err(unwritable)
 }
 
 pub(crate) fn file_error(file: &Path, error: &io::Error) -> Error {

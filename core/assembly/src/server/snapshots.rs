@@ -33,8 +33,8 @@ pub struct SnapshotSchedule {
 impl Default for SnapshotSchedule {
     fn default() -> Self {
         Self {
-            cron: "0 */12 * * *".to_owned(),
-            retention: 5,
+            cron: Schedule::DEFAULT_CRON.to_owned(),
+            retention: Series::DEFAULT_RETENTION,
             dir: None,
         }
     }
@@ -146,14 +146,9 @@ impl Snapshotter {
     }
 
     fn prune(&self, newest: &str) -> io::Result<()> {
-        let mut result = Ok(());
-        for name in self
-            .series
-            .obsolete(&RealDisk::read_only(&self.dir), newest)?
-        {
-            result = result.and(fs::remove_file(self.dir.join(name)));
-        }
-        result
+        let remove = |name: &str| fs::remove_file(self.dir.join(name));
+        self.series
+            .prune(&RealDisk::read_only(&self.dir), newest, remove)
     }
 }
 
