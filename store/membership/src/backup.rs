@@ -7,6 +7,7 @@ use crate::{
     write_snapshot,
 };
 use futures::{StreamExt, lock::Mutex, stream};
+use luthier_apimachinery::duration;
 use luthier_env::{Disk, Env};
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
@@ -33,7 +34,7 @@ type Cause = Box<dyn std::error::Error + Send + Sync>;
 #[must_use]
 pub struct Backups {
     disk: Arc<dyn Disk>,
-    pub(crate) cron: String,
+    cron: String,
     retention: usize,
 }
 
@@ -72,7 +73,7 @@ impl Backups {
         }
     }
 
-    /// Sets the [schedule](crate::Schedule::parse).
+    /// Sets the [schedule](Schedule::parse). A server refuses an interval below a second.
     pub fn with_cron(mut self, cron: impl Into<String>) -> Self {
         self.cron = cron.into();
         self
@@ -111,6 +112,19 @@ impl Backups {
         let read = env.blocking(move || Backup::read(&*disk, &file)).await;
         let read = read.unwrap_or_else(|panic| Err(panic.into()));
         read.map_err(|e| Error::new(ErrorKind::Failed, "read", format!("the backup {name}"), e))
+    }
+
+    /// robfig/cron, and with it [`Schedule`], takes `@every 0s` for every second. Whoever means
+    /// "never" by it would soon have no backup but those of the last seconds.
+    pub(crate) fn schedule(&self, env: &Env) -> Result<Schedule> {
+        if let Some((_, interval)) = self.cron.split_once("@every ")
+            && duration::parse(interval.trim()).is_ok_and(|interval| interval.as_secs() < 1)
+        {
+            let subject = format!("the schedule {:?}", self.cron);
+            let why = "expected an interval of at least 1s";
+            return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
+        }
+        Schedule::parse(env, &self.cron)
     }
 }
 

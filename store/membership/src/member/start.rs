@@ -109,7 +109,7 @@ impl MemberBuilder {
         let schedule = self
             .backups
             .as_ref()
-            .map(|backups| Schedule::parse(env, &backups.cron))
+            .map(|backups| backups.schedule(env))
             .transpose()?;
         let has_peers = marks::get(&*self.folder.disk, marks::PEERS)?.is_some();
         self.folder.claim_place(has_peers)?;

@@ -381,3 +381,17 @@ fn server_with_peers_does_not_accept_a_store_from_before_they_joined() {
         assert_fails(accepting.start().await, Failed, "may have a newer one");
     });
 }
+
+#[test]
+fn backup_interval_below_a_second_is_refused() {
+    on_site(async |site| {
+        let server = |cron| {
+            site.server(1)
+                .with_backups(site.backups.clone().with_cron(cron))
+        };
+        for cron in ["@every 0s", "@every -1h", "@every 999ms"] {
+            assert_fails(server(cron).start().await, Invalid, "at least 1s");
+        }
+        server("@every 1s").start().await.unwrap();
+    });
+}
