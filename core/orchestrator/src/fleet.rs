@@ -80,6 +80,7 @@ mod server;
 #[cfg(feature = "simulated")]
 mod simulated;
 mod status;
+pub mod terms;
 #[cfg(test)]
 mod tests;
 mod work;

@@ -1,5 +1,7 @@
 //! The error of a fleet's operations.
 
+use super::terms::{ACCEPT_LOSS, JOIN, RESTORE, RESTORE_KEYS};
+use luthier_env::{Message, Remedy, message};
 use luthier_membership::Loss;
 use serde::{Deserialize, Serialize};
 use std::{error::Error as StdError, fmt, sync::Arc};
@@ -83,7 +85,7 @@ impl Error {
             Theirs::Lost(loss) => (Some(loss), remedy(loss)),
             Theirs::Damaged => (
                 None,
-                format!("To recover, move {} away, and start again", error.subject()),
+                message!("To recover, move {} away, and start again", error.subject()),
             ),
             _ => {
                 return Self {
@@ -95,7 +97,7 @@ impl Error {
                 };
             }
         };
-        let why = format!("{}. {remedy}", error.reason());
+        let why = message!("{}. {remedy}", error.reason());
         Self {
             loss,
             ..Self::new(kind, error.op(), error.subject(), why)
@@ -105,6 +107,11 @@ impl Error {
     /// Returns what a server has lost, if it refused to start for that reason.
     pub fn loss(&self) -> Option<Loss> {
         self.loss
+    }
+
+    /// Returns the [settings and operations](super::terms) that the error and its causes name.
+    pub fn remedies(&self) -> Vec<Remedy> {
+        Message::from_error(self).remedies().to_vec()
     }
 
     /// Returns the category of the error.
@@ -128,20 +135,20 @@ impl Error {
     }
 }
 
-fn remedy(loss: Loss) -> String {
+fn remedy(loss: Loss) -> Message {
     let (stale, restore, price) = match loss {
         Loss::Keys => (
             "`server` (or of `store`, if that is the foreign one)",
-            "restore_keys",
+            RESTORE_KEYS,
             "locks out all tokens and machines",
         ),
-        _ => ("`store`", "restore", "stops the work that it lacks"),
+        _ => ("`store`", RESTORE, "stops the work that it lacks"),
     };
-    format!(
-        "To recover, move what is left of the folder {stale} away, and then start with `with_join` \
-         if the fleet has other servers, or else pass a backup to `Server::{restore}`. Only if there \
-         is neither, move nothing and start once with `with_accepted_loss(Loss::{loss:?})`, which \
-         {price}"
+    message!(
+        "To recover, move what is left of the folder {stale} away, and then start with {JOIN} \
+         if the fleet has other servers, or else pass a backup to {restore}. Only if there \
+         is neither, move nothing and start once with {}, which {price}",
+        ACCEPT_LOSS.with(format!("{loss:?}"))
     )
 }
 

@@ -25,7 +25,7 @@ use luthier_net_linux::{
 };
 use luthier_net_node::{NetworkOptions, NodeNetwork};
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
-use taken_ranges::{WithRemedies, add_remedy};
+use taken_ranges::{WithRemedies, with_remedy};
 
 const SERVICE_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Subdirectory of [`DIRECTORY`] in which the policy loop records the running pods.
@@ -60,20 +60,20 @@ pub(super) async fn start(
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
     let opened = open(cx, id, options(cx, kind, id)?).await;
-    let opened = match opened.map_err(add_remedy) {
+    let opened = match opened {
         Ok(opened) => opened,
         Err(e) if inherited || matches!(e.kind, luthier_net::ErrorKind::Corrupt(_)) => {
             return Err(Error::message(
                 ErrorKind::Network,
-                message!("{e}; {PURGE} removes the network"),
+                message!("{}; {PURGE} removes the network", with_remedy(&e)),
             ));
         }
         Err(e) if cx.settings.network.is_none() => {
-            return Ok(Err(e.to_string()));
+            return Ok(Err(with_remedy(&e).to_string()));
         }
         Err(e) => {
             purge(&cx.env, &cx.data).await?;
-            return Err(kind_error(kind, ErrorKind::Network, &e));
+            return Err(kind_error(kind, ErrorKind::Network, &with_remedy(&e)));
         }
     };
     let mut network = match add_loops(cx, kind, &opened, addresses, conditions, runner).await {

@@ -250,6 +250,8 @@ fn earlier_folder_without_a_store_joins_its_seeds_or_keeps_its_keys_on_request()
         // A founder that had served and then lost its store would have left the same file.
         let refusal = site.server(3).start().await.unwrap_err();
         assert_eq!(refusal.loss(), Some(Loss::Store));
+        let accept = crate::fleet::terms::ACCEPT_LOSS.with("Store");
+        assert_eq!(refusal.remedies().last(), Some(&accept));
         let accepting = site.server(3).with_accepted_loss(Loss::Store);
         let founder = accepting.start().await.unwrap();
         assert_eq!(founder.token(Role::Agent), first.token(Role::Agent));

@@ -5,7 +5,7 @@
 use crate::terms::{
     CHANGE_CLUSTER_CIDR, CHANGE_SERVICE_CIDR, CLUSTER_CIDR, CLUSTER_DNS, PURGE, SERVICE_CIDR,
 };
-use luthier_env::message;
+use luthier_env::{Message, message};
 use luthier_net::{
     Error, ErrorKind, NetworkPlugin, NetworkWrapper, NodeRanges, Result, TakenRange,
 };
@@ -36,7 +36,25 @@ impl NetworkWrapper for WithRemedies {
 }
 
 /// Appends the remedy if `error` is about a taken range. Any other error is returned as it is.
-pub(super) fn add_remedy(mut error: Error) -> Error {
+fn add_remedy(mut error: Error) -> Error {
+    if let Some(remedy) = remedy(&error) {
+        error.kind = match &error.kind {
+            ErrorKind::NotReady(why) => ErrorKind::NotReady(format!("{why}. {remedy}")),
+            taken => ErrorKind::Failed(format!("{taken}. {remedy}")),
+        };
+    }
+    error
+}
+
+/// Returns the text of `error`, with the remedy if it is about a taken range.
+pub(super) fn with_remedy(error: &Error) -> Message {
+    match remedy(error) {
+        Some(remedy) => message!("{error}. {remedy}"),
+        None => Message::new(error),
+    }
+}
+
+fn remedy(error: &Error) -> Option<Message> {
     let change = match error.taken_range() {
         Some(TakenRange::Pods) => {
             message!(
@@ -48,18 +66,13 @@ pub(super) fn add_remedy(mut error: Error) -> Error {
             message!("start a server with another {SERVICE_CIDR} and {CHANGE_SERVICE_CIDR}")
         }
         Some(TakenRange::DnsAddress) => message!("choose another address with {CLUSTER_DNS}"),
-        _ => return error,
+        _ => return None,
     };
 
-    let remedy = format!(
+    Some(message!(
         "If a leftover cluster has it, use {PURGE} on that cluster's data directory. Otherwise \
          {change}"
-    );
-    error.kind = match &error.kind {
-        ErrorKind::NotReady(why) => ErrorKind::NotReady(format!("{why}. {remedy}")),
-        taken => ErrorKind::Failed(format!("{taken}. {remedy}")),
-    };
-    error
+    ))
 }
 
 #[cfg(test)]

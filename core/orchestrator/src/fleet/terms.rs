@@ -1,0 +1,8 @@
+//! The settings and operations that a fleet's [errors](super::Error::remedies) name.
+
+luthier_env::terms! {
+    ACCEPT_LOSS = "`with_accepted_loss(Loss::{0})`";
+    JOIN = "`with_join`";
+    RESTORE = "`Server::restore`";
+    RESTORE_KEYS = "`Server::restore_keys`";
+}
