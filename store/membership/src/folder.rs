@@ -13,6 +13,7 @@ use std::{
 };
 
 const FILE: &str = "identity.json";
+const IN_USE: &str = "another process uses it";
 const PLACE_FILE: &str = "place.json";
 const POSITION_FILE: &str = "position";
 /// The version of the folder's files and, on a server, of the values in its store.
@@ -51,23 +52,27 @@ impl Folder {
         let unusable = |e| cannot_open(name, format!("{}: {e}", path.display()));
         let disk = RealDisk::new(path).map_err(unusable)?;
         let directory = path.canonicalize().map_err(unusable)?;
-        let lock = Lock::acquire(&directory).map_err(|e| cannot_open(name, e))?;
+        let lock = match Lock::acquire(&directory) {
+            Ok(lock) => DiskLock::new(lock),
+            Err(held @ luthier_directory::Error::Locked(_, Some(_))) => {
+                return Err(cannot_open(name, format!("{IN_USE}: {held}")));
+            }
+            // A full disk may have no room for the PID, and only a running server can free space.
+            Err(_) => lock_disk(&disk, name)?,
+        };
         Ok(Self {
             env: env.clone(),
             system,
             name: name.to_owned(),
             disk: Arc::new(disk),
-            lock: Arc::new(DiskLock::new(lock)),
+            lock: Arc::new(lock),
             directory: Some(directory),
         })
     }
 
     /// Locks any `disk`, such as a simulated one, as [`at`](Self::at) does. No copy is detected.
     pub fn open(env: &Env, disk: Arc<dyn Disk>, name: &str, system: &'static str) -> Result<Self> {
-        let lock = disk.lock().map_err(|cause| match cause.kind() {
-            io::ErrorKind::WouldBlock => cannot_open(name, "another process uses it"),
-            _ => cannot_open(name, cause),
-        })?;
+        let lock = lock_disk(&*disk, name)?;
         Ok(Self {
             env: env.clone(),
             system,
@@ -185,6 +190,13 @@ impl Folder {
     fn error(&self, op: &'static str, cause: io::Error) -> Error {
         Error::new(ErrorKind::Failed, op, self.path(FILE), cause)
     }
+}
+
+fn lock_disk(disk: &dyn Disk, name: &str) -> Result<DiskLock> {
+    disk.lock().map_err(|cause| match cause.kind() {
+        io::ErrorKind::WouldBlock => cannot_open(name, IN_USE),
+        _ => cannot_open(name, cause),
+    })
 }
 
 fn cannot_open(name: &str, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
