@@ -1,6 +1,6 @@
 //! The pace at which a machine renews its certificates.
 
-use luthier_env::{Backoff, Env, MonotonicTime, WallTime};
+use luthier_env::{Backoff, Env, MonotonicTime, Rng, WallTime};
 use std::{ops::Range, time::Duration};
 
 /// The timer of a loop that renews certificates over any protocol.
@@ -15,6 +15,7 @@ pub struct RenewalTimer {
     fresh: Range<WallTime>,
     not_before: MonotonicTime,
     retries: Backoff,
+    jitter: Option<Rng>,
     repeats: Backoff,
 }
 
@@ -35,14 +36,20 @@ impl RenewalTimer {
             fresh: WallTime(0)..WallTime(0),
             not_before: env.now(),
             retries: Backoff::new(Self::RETRY_INTERVAL, Self::RETRY_INTERVAL),
+            jitter: None,
             repeats: Backoff::new(Self::RETRY_INTERVAL, Self::MAX_REPEAT_DELAY),
         }
     }
 
-    /// Sets the delays after failures.
+    /// Sets the delays after failures. They get jitter, so that machines do not retry together.
     #[must_use]
     pub fn with_retries(self, retries: Backoff) -> Self {
-        Self { retries, ..self }
+        let jitter = Some(self.env.rng("renewal back-off"));
+        Self {
+            retries,
+            jitter,
+            ..self
+        }
     }
 
     /// Returns whether it is time for an attempt.
@@ -72,7 +79,11 @@ impl RenewalTimer {
     /// Records a failed attempt.
     pub fn failed(&mut self) {
         self.fresh = WallTime(0)..WallTime(0);
-        self.not_before = self.env.now() + self.retries.next_delay();
+        let delay = match &mut self.jitter {
+            Some(rng) => self.retries.next_with_jitter(rng),
+            None => self.retries.next_delay(),
+        };
+        self.not_before = self.env.now() + delay;
     }
 }
 
