@@ -321,7 +321,9 @@ impl<L: Layout> Ownership<L> {
             }
             let path = self.root.join(&found.path);
             let is_reserved = self.reserved.iter().any(|part| found.is_of(*part));
-            let is_unfilled = is_reserved && found.proof.is_of_directory() && is_vacant(&path);
+            // A stored tree is removed whole, with whatever its user puts in it later.
+            let is_folder = found.proof.is_of_directory() && !matches!(found.proof, Proof::Stored);
+            let is_unfilled = is_reserved && is_folder && is_vacant(&path);
             if is_unfilled
                 || found
                     .proof
