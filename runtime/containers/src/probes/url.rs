@@ -152,12 +152,12 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn no_location_panics_or_breaks_the_request_line(location: String) {
-                if let Ok(url) = base().join(&location) {
-                    prop_assert!(url.target.parse::<hyper::Uri>().is_ok());
-    prop_assert!(url.target.bytes().all(|byte| byte.is_ascii_graphic()));
-                }
+        #[test]
+        fn no_location_panics_or_breaks_the_request_line(location: String) {
+            if let Ok(url) = base().join(&location) {
+                prop_assert!(url.target.parse::<hyper::Uri>().is_ok());
+                prop_assert!(url.target.bytes().all(|byte| byte.is_ascii_graphic()));
             }
         }
+    }
 }
