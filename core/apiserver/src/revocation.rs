@@ -12,7 +12,7 @@ use crate::{
     request::Identity,
     storage::{Object, Scope, Storage, View, key_of},
 };
-use luthier_object::status::{Result, Status};
+use luthier_object::status::{Cause, Result, Status};
 use luthier_pki::{Generation, Revocation, SigningRequest, Subject};
 use std::{sync::Arc, time::Duration};
 
@@ -102,7 +102,8 @@ impl NodeCertificate {
             "this certificate of node {node} is revoked. To join again, stop the agent, remove \
              pki/node-{node} from its data directory, and start it with a valid token"
         );
-        Err(Status::new(401, "Unauthorized", message))
+        let cause = Cause::new("CertificateRevoked", "", "");
+        Err(Status::new(401, "Unauthorized", message).with_cause(cause))
     }
 }
 

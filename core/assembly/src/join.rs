@@ -352,7 +352,8 @@ impl Join {
             other => return Error::new(ErrorKind::Join, other),
         };
         // The response to a revoked certificate has the remedy.
-        if status.code != 401 || status.message.contains("is revoked") {
+        let mut causes = status.details.iter().flat_map(|details| &details.causes);
+        if status.code != 401 || causes.any(|cause| cause.reason == "CertificateRevoked") {
             return Error::new(ErrorKind::Join, *status);
         }
         // As in `run`, the token is used only without a current certificate.

@@ -124,14 +124,10 @@ pub(super) fn store(start: &Start<'_>) -> Findings {
     let Err(error) = &start.recorded else {
         return Ok(Vec::new());
     };
-    let message = luthier::env::error_chain(error);
-    Ok(vec![match message.split_once(". To recover, ") {
-        Some((cause, remedy)) => Problem::new(cause, remedy),
-        None => Problem::new(
-            message,
-            "see \"Disaster recovery\" in docs/operate/store.md",
-        ),
-    }])
+    Ok(vec![Problem::new(
+        luthier::env::error_chain(error),
+        "see \"Disaster recovery\" in docs/operate/store.md",
+    )])
 }
 
 /// Checks the certificates that a start cannot renew: the CA's, and an agent's own.
