@@ -29,6 +29,9 @@
 
 mod index;
 mod progress;
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests;
 mod tree;
 mod writer;
 
@@ -40,7 +43,11 @@ pub use writer::{Pause, Writer};
 use index::Line;
 use luthier_env::Env;
 use progress::{Meter, Observer};
-use std::{collections::BTreeMap, io, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+};
 
 /// The directory of a backup.
 #[derive(Clone, Debug)]
@@ -57,6 +64,8 @@ pub struct Index {
     /// The facts about the whole backup.
     pub summary: Summary,
     backup: Backup,
+    /// The line with the digest of the index.
+    last_line: String,
 }
 
 impl Backup {
@@ -84,7 +93,7 @@ impl Backup {
     /// Fails, naming the file, if one is missing, unreadable or changed.
     pub fn verify(&self, env: &Env) -> io::Result<Index> {
         let mut found = Index::empty(self);
-        index::read(&self.path, |line| {
+        found.last_line = index::read(&self.path, |line| {
             match line {
                 Line::Item(item) => found.items.push(item),
                 Line::Summary(summary) => found.summary = summary,
@@ -100,13 +109,33 @@ impl Backup {
 impl Index {
     /// Copies each item whose path is a key of `targets` to the absolute path under that key.
     ///
-    /// An item appears only once it is complete and synced. A target that is a directory keeps the
-    /// entries that it has, and a file is replaced: ask [`is_vacant`] first.
+    /// An item appears only once it is complete, matches its digests and is synced. Nothing is
+    /// replaced: a target that is a directory keeps each entry that it has, and gets only the
+    /// missing ones. For an exact copy, ask [`is_vacant`] first.
     ///
     /// # Errors
-    /// Fails if a file cannot be copied or cannot get its owner. The call can then be repeated.
+    /// Fails without a change if a key is no item's path, or the index has changed. Also fails if a
+    /// target is a file with other content, or if a file is damaged, cannot be copied or cannot
+    /// get its owner. The call can then be repeated.
     pub fn restore(&self, env: &Env, targets: &BTreeMap<PathBuf, PathBuf>) -> io::Result<()> {
         let Backup { path, observer } = &self.backup;
+        let mut unknown = BTreeSet::from_iter(targets.keys().cloned());
+        let last_line = index::read(path, |line| {
+            if let Line::Item(item) = line {
+                unknown.remove(item.path.as_path());
+            }
+            Ok(())
+        })?;
+        if last_line != self.last_line {
+            return Err(error_at(path)(io::Error::other(
+                "another backup has taken its place",
+            )));
+        }
+        if let Some(key) = unknown.first() {
+            let text = format!("{} has no item {key:?}", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        }
+
         tree::extract::extract(path, targets, &mut Meter::new(env, observer))
     }
 
@@ -115,6 +144,7 @@ impl Index {
             items: Vec::new(),
             summary: Summary::default(),
             backup: backup.clone(),
+            last_line: String::new(),
         }
     }
 }

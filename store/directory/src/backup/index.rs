@@ -80,7 +80,7 @@ impl Item {
 pub enum Role {
     /// A snapshot of a store.
     Store,
-    /// Files of the server itself, which belong to the user who restores them.
+    /// Ordinary files of the program itself, which belong to the user who restores them.
     Server,
     /// A part of an image store, whose layers have the marks of overlayfs.
     Image,
@@ -237,20 +237,26 @@ impl Writer {
         self.file.write_all(&bytes)
     }
 
-    pub(super) fn commit(mut self) -> io::Result<()> {
-        self.file.write_all(last_line(self.digest).as_bytes())?;
+    /// Returns the last line.
+    pub(super) fn commit(mut self) -> io::Result<String> {
+        let last = last_line(self.digest);
+        self.file.write_all(last.as_bytes())?;
         self.file
             .into_inner()
             .map_err(io::IntoInnerError::into_error)?
-            .commit()
+            .commit()?;
+        Ok(last)
     }
 }
 
 /// Calls `visit` for each line. Damage may show only at the end, so read an index once before
-/// acting on it.
-pub(super) fn read(backup: &Path, mut visit: impl FnMut(Line) -> io::Result<()>) -> io::Result<()> {
-    let file = File::open(backup.join(INDEX_FILE)).map_err(at(Path::new(INDEX_FILE)))?;
-    let mut file = BufReader::new(file);
+/// acting on it. Returns the last line.
+pub(super) fn read(
+    backup: &Path,
+    mut visit: impl FnMut(Line) -> io::Result<()>,
+) -> io::Result<String> {
+    let path = backup.join(INDEX_FILE);
+    let mut file = BufReader::new(File::open(&path).map_err(at(&path))?);
     if read_line(&mut file)? != HEADER {
         return Err(damaged());
     }
@@ -260,8 +266,9 @@ pub(super) fn read(backup: &Path, mut visit: impl FnMut(Line) -> io::Result<()>)
     loop {
         let bytes = read_line(&mut file)?;
         if file.fill_buf()?.is_empty() {
-            let is_whole = bytes == last_line(digest).as_bytes();
-            return if is_whole { Ok(()) } else { Err(damaged()) };
+            let last = last_line(digest);
+            let is_whole = bytes == last.as_bytes();
+            return if is_whole { Ok(last) } else { Err(damaged()) };
         }
         digest.update(&bytes);
 

@@ -40,7 +40,8 @@ pub(super) fn verify(backup: &Path, meter: &mut Meter) -> io::Result<()> {
             Line::Entry(_) | Line::Summary(_) => {}
         }
         Ok(())
-    })
+    })?;
+    Ok(())
 }
 
 /// Returns the size and digest of a file that does not change.
@@ -48,11 +49,20 @@ pub(super) fn verify(backup: &Path, meter: &mut Meter) -> io::Result<()> {
 /// The digest is the SHA-256 of each block that is not all zeros, after its offset. So holes take
 /// no time, and a tool that fills them does not change it.
 pub(super) fn describe(path: &Path, meter: &mut Meter) -> io::Result<Content> {
+    meter.add_file();
+    read_content(path, |bytes| meter.add_bytes(bytes))
+}
+
+/// Compares a file with its entry. Progress is reported, but the file is not counted again.
+fn has_content(path: &Path, content: &Content, meter: &mut Meter) -> io::Result<bool> {
+    Ok(read_content(path, |_| meter.add_bytes(0))? == *content)
+}
+
+fn read_content(path: &Path, mut count: impl FnMut(u64)) -> io::Result<Content> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() {
         return Err(io::Error::other("expected a regular file"));
     }
-    meter.add_file();
 
     let file = File::open(path)?;
     let size = metadata.len();
@@ -63,7 +73,7 @@ pub(super) fn describe(path: &Path, meter: &mut Meter) -> io::Result<Content> {
         offset = data - data % BLOCK_BYTES as u64;
         let part = &mut buffer[..(size - offset).min(BUFFER_BYTES) as usize];
         file.read_exact_at(part, offset)?;
-        meter.add_bytes(part.len() as u64);
+        count(part.len() as u64);
 
         for block in part.chunks(BLOCK_BYTES) {
             if *block != [0u8; BLOCK_BYTES][..block.len()] {

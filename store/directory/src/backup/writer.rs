@@ -20,14 +20,15 @@ pub type Pause = fn(&Path, &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>
 /// A backup that is being written. Its directory is no backup until [`commit`](Self::commit).
 ///
 /// # Guarantees
-/// Each item is saved as it was at one moment, or named in [`Summary::changing`].
+/// - Each item is saved as it was at one moment, or named in [`Summary::changing`].
+/// - No file that the directory already has is replaced or deleted.
 ///
 /// # Assumptions
 /// No item's path is, or is inside, that of another.
 ///
 /// # Errors
-/// A method fails if a file cannot be read or written, or if an item's path leaves the backup or is
-/// `index` or `.spool`. Drop the writer then, and remove the directory.
+/// A method fails if a file cannot be read or written, or if an item's path leaves the backup, is
+/// taken, or is `index` or `.spool`. Drop the writer then, and begin again in a new directory.
 pub struct Writer {
     lines: index::Writer,
     index: Index,
@@ -39,12 +40,11 @@ impl Backup {
     /// Begins to write the backup, and creates its directory with mode 0700 if it is missing.
     ///
     /// # Errors
-    /// Fails if the directory has a backup, or cannot be written.
+    /// Fails if the directory has a backup or another `index` or `.spool`, or cannot be written.
     pub fn writer(&self, env: &Env) -> io::Result<Writer> {
-        create_private_dir(&self.path)?;
-        if self.path.join(INDEX_FILE).try_exists()? {
-            return Err(at(&self.path)(io::ErrorKind::AlreadyExists.into()));
-        }
+        create_private_dir(&self.path).map_err(at(&self.path))?;
+        check_free(&self.path.join(INDEX_FILE))?;
+        check_free(&self.path.join(SPOOL))?;
         Ok(Writer {
             lines: index::Writer::create(&self.path)?,
             index: Index::empty(self),
@@ -85,6 +85,8 @@ impl Writer {
             self.lines.add(&Line::Entry(entry))
         };
         let backup = &self.index.backup.path;
+        check_free(&item.path.below(backup))?;
+        check_free(&backup.join(SPOOL))?;
         let captured = capture(source, item, backup, self.pause, &mut self.meter, add)?;
 
         let name = item.path.as_path().display();
@@ -105,7 +107,7 @@ impl Writer {
     pub fn add_written(&mut self, item: &Item) -> io::Result<()> {
         self.begin(item)?;
         let file = item.path.below(&self.index.backup.path);
-        let found = fs::metadata(&file)?;
+        let found = fs::metadata(&file).map_err(at(&file))?;
         self.meter
             .begin("computing the digest of", item.path.as_path());
 
@@ -124,7 +126,8 @@ impl Writer {
     pub fn commit(mut self) -> io::Result<Index> {
         self.lines.add(&Line::Summary(self.index.summary.clone()))?;
         system::sync(&self.index.backup.path)?;
-        self.lines.commit()?;
+        check_free(&self.index.backup.path.join(INDEX_FILE))?;
+        self.index.last_line = self.lines.commit()?;
         Ok(self.index)
     }
 
@@ -141,5 +144,16 @@ impl Writer {
 impl fmt::Debug for Writer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Writer").field(&self.index).finish()
+    }
+}
+
+fn check_free(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(at(path)(error)),
+        Ok(_) => Err(at(path)(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "it exists, and a backup replaces nothing: name a new directory",
+        ))),
     }
 }

@@ -1,6 +1,6 @@
 //! The restore of one item, which appears at its path only once it is complete and synced.
 
-use super::{copy_file, rename, system};
+use super::{copy_file, has_content, rename, system};
 use crate::{
     backup::{
         index::{self, Content, Entry, Line, Role, at, damaged},
@@ -46,7 +46,7 @@ pub fn is_vacant(path: &Path) -> io::Result<bool> {
 /// metadata. Returns the number of files that were left out.
 ///
 /// # Errors
-/// Fails if a file cannot be read or written.
+/// Fails if `target` is a file, or if a file cannot be read or written.
 pub fn restore_unlisted(source: PathBuf, target: &Path, role: Role) -> io::Result<u64> {
     let copy = Extraction::begin(source, target, role).map_err(at(target))?;
     let left_out = copy.add_unlisted().map_err(at(target))?;
@@ -88,6 +88,8 @@ struct Extraction {
     root: PathBuf,
     /// The directories from the root to the last entry. They get their metadata when they are full.
     open: Vec<Entry>,
+    /// Whether the item is a file that the target equals, as after an interrupted restore.
+    is_present: bool,
 }
 
 impl Extraction {
@@ -115,6 +117,7 @@ impl Extraction {
             staging,
             root,
             open: Vec::new(),
+            is_present: false,
         })
     }
 
@@ -127,6 +130,11 @@ impl Extraction {
         }
         if parent.is_some() && self.open.is_empty() {
             return Err(damaged());
+        }
+
+        if parent.is_none() && self.target.is_file() {
+            self.is_present =
+                has_content(&self.target, &entry.content, meter).map_err(at(&self.target))?;
         }
 
         meter.add_file();
@@ -161,8 +169,14 @@ impl Extraction {
 
         if self.target.is_dir() && !self.root.is_symlink() {
             self.fill_target()?;
-        } else {
+        } else if self.target.symlink_metadata().is_err() {
             rename(&self.root, &self.target)?;
+        } else if !self.is_present && !is_same_link(&self.root, &self.target) {
+            luthier_fstree::remove(&self.staging)?;
+            return Err(io::Error::new(
+                ErrorKind::AlreadyExists,
+                "it exists, and a restore replaces nothing: move it away",
+            ));
         }
         luthier_fstree::remove(&self.staging)?;
         File::open(self.staging.parent().unwrap_or(&self.target))?.sync_all()
@@ -204,7 +218,14 @@ impl Extraction {
                 return fs::hard_link(first, path);
             }
             Content::File { size, .. } => {
-                copy_file(&entry.path.below(&self.source), *size, &path, meter)?;
+                let source = entry.path.below(&self.source);
+                fs::metadata(&source).map_err(at(&source))?;
+                copy_file(&source, *size, &path, meter)?;
+                if !has_content(&path, &entry.content, meter)? {
+                    return Err(at(&source)(io::Error::other(
+                        "its digest differs from the index",
+                    )));
+                }
             }
             Content::Symlink(target) => symlink(target.as_path(), &path)?,
             Content::Special(device) => system::create_special(&path, entry.mode, *device)?,
@@ -249,6 +270,10 @@ impl Extraction {
             io::Error::new(e.kind(), text)
         })
     }
+}
+
+fn is_same_link(a: &Path, b: &Path) -> bool {
+    fs::read_link(a).is_ok_and(|a| fs::read_link(b).is_ok_and(|b| a == b))
 }
 
 fn set_owner(path: &Path, entry: &Entry) -> io::Result<()> {

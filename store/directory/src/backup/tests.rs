@@ -1,0 +1,121 @@
+//! Backups among a user's files, and backups that change after their verification.
+
+use super::*;
+use std::fs;
+
+struct Lab(tempfile::TempDir);
+
+impl Lab {
+    fn new() -> Self {
+        let lab = Self(tempfile::tempdir().unwrap());
+        lab.write("data/scores", "1");
+        lab.write("data/world/chunk", "abc");
+        lab
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    fn save(&self) -> io::Result<Index> {
+        let mut writer = Backup::at(self.path("saved")).writer(&Env::real())?;
+        for name in ["scores", "world"] {
+            writer.add(
+                &Item::new(name, Role::Server),
+                &self.path("data").join(name),
+            )?;
+        }
+        writer.commit()
+    }
+
+    fn verify(&self) -> io::Result<Index> {
+        Backup::at(self.path("saved")).verify(&Env::real())
+    }
+
+    fn restore(&self, index: &Index, names: &[&str]) -> io::Result<()> {
+        let new = self.path("new");
+        let targets = names.iter().map(|name| (name.into(), new.join(name)));
+        index.restore(&Env::real(), &targets.collect())
+    }
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: io::Result<T>, text: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
+}
+
+#[tokio::test]
+async fn save_replaces_and_deletes_nothing() {
+    for name in ["scores", "world/chunk", ".spool/mine", "index"] {
+        let lab = Lab::new();
+        let name = format!("saved/{name}");
+        lab.write(&name, "mine");
+
+        assert_fails(lab.save(), "name a new directory");
+        assert_eq!(lab.read(&name), "mine");
+    }
+}
+
+#[tokio::test]
+async fn missing_backup_and_second_save_are_reported_with_the_path() {
+    let lab = Lab::new();
+    assert_fails(lab.verify(), "saved/index is missing");
+    lab.save().unwrap();
+    assert_fails(lab.save(), "saved/index: it exists");
+}
+
+#[tokio::test]
+async fn restore_can_be_repeated_and_replaces_nothing() {
+    let lab = Lab::new();
+    let index = lab.save().unwrap();
+    lab.restore(&index, &["scores", "world"]).unwrap();
+    lab.write("new/world/chunk", "newer");
+    lab.restore(&index, &["scores", "world"]).unwrap();
+    lab.write("new/scores", "2");
+
+    assert_fails(lab.restore(&index, &["scores"]), "move it away");
+    let unlisted = restore_unlisted(
+        lab.path("data/scores"),
+        &lab.path("new/scores"),
+        Role::Server,
+    );
+    assert_fails(unlisted, "move it away");
+    assert_eq!(lab.read("new/scores"), "2");
+    assert_eq!(lab.read("new/world/chunk"), "newer");
+}
+
+#[tokio::test]
+async fn unknown_item_is_refused_before_any_change() {
+    let lab = Lab::new();
+    let index = lab.save().unwrap();
+
+    assert_fails(lab.restore(&index, &["scores", "wrld"]), "wrld");
+    assert!(!lab.path("new").exists());
+}
+
+#[tokio::test]
+async fn change_after_the_verification_is_not_restored() {
+    let lab = Lab::new();
+    lab.save().unwrap();
+    let index = lab.verify().unwrap();
+
+    for damaged in ["rot", ""] {
+        lab.write("saved/world/chunk", damaged);
+        assert_fails(lab.restore(&index, &["world"]), "saved/world/chunk");
+    }
+    fs::remove_dir_all(lab.path("saved")).unwrap();
+    lab.write("data/scores", "2");
+    lab.save().unwrap();
+    assert_fails(lab.restore(&index, &["world"]), "another backup");
+    assert!(!lab.path("new/world").exists());
+}
