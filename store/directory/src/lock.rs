@@ -1,6 +1,6 @@
 //! The lock of a directory, which names the process that holds it.
 
-use crate::{Error, place::is_same_file};
+use crate::{Error, layout::beginning, place::is_same_file};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -32,11 +32,18 @@ impl Lock {
     /// The name of the locked file.
     pub const FILE: &str = LOCK_FILE;
 
-    /// Locks the directory at `path`, and records the PID of this process.
+    /// Locks the directory at `path`, and records the PID of this process. A file `lock` with other
+    /// text than a number is locked and not changed, so its holder is unknown.
     ///
     /// # Errors
     /// Fails if the directory is [locked](Error::Locked), is missing or cannot be written.
     pub fn acquire(path: &Path) -> Result<Self, Error> {
+        let text = beginning(&path.join(LOCK_FILE)).unwrap_or_default();
+        Self::take(path, text.bytes().all(|b| b.is_ascii_digit() || b == b'\n'))
+    }
+
+    /// Locks the directory, and records the PID only if the file `is_own`.
+    pub(crate) fn take(path: &Path, is_own: bool) -> Result<Self, Error> {
         let open = |name| {
             let mut options = OpenOptions::new();
             options.read(true).write(true).create(true).truncate(false);
@@ -57,10 +64,12 @@ impl Lock {
             Err((_, e)) => return Err(Error::io(path, e.into())),
         };
 
-        let pid = format!("{}\n", std::process::id());
-        lock.write_all(pid.as_bytes())
-            .and_then(|()| lock.set_len(pid.len() as u64))
-            .map_err(|e| Error::io(path, e))?;
+        if is_own {
+            let pid = format!("{}\n", std::process::id());
+            lock.write_all(pid.as_bytes())
+                .and_then(|()| lock.set_len(pid.len() as u64))
+                .map_err(|e| Error::io(path, e))?;
+        }
         Ok(Self { _file: lock })
     }
 
@@ -118,6 +127,18 @@ fn lacks_lock(pid: i32, dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn users_file_under_the_locks_name_keeps_its_text() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(LOCK_FILE);
+        fs::write(&file, "mine").unwrap();
+
+        let _lock = Lock::acquire(dir.path()).unwrap();
+
+        assert!(Lock::is_held(dir.path()));
+        assert_eq!(fs::read(file).unwrap(), b"mine");
+    }
 
     #[test]
     fn lock_without_a_usable_pid_is_held_but_names_no_process() {

@@ -106,7 +106,7 @@ impl<L: Layout> Directory<L> {
         let path = created.map_err(|e| Error::io(path, e))?;
         let ownership = Ownership::read(&path)?;
         Ok(Self {
-            _lock: Lock::acquire(&path)?,
+            _lock: Lock::take(&path, true)?,
             ownership: Mutex::new(ownership.locked()?),
             path,
         })
