@@ -305,7 +305,7 @@ impl From<DirectoryError> for Error {
             DirectoryError::Locked(..) => {
                 message!("{error}: stop it, or choose another directory with {DATA_DIR}")
             }
-            DirectoryError::Foreign(_) => {
+            DirectoryError::Foreign(..) => {
                 message!("{error}, or choose another directory with {DATA_DIR}")
             }
             _ => message!("{error}"),

@@ -13,8 +13,8 @@ pub enum Error {
     Io(PathBuf, io::Error),
     /// It is locked, by the process with this ID if that is known.
     Locked(PathBuf, Option<u32>),
-    /// It is at a path that the program needs, and is not the program's.
-    Foreign(PathBuf),
+    /// It is at a path that the program of this name needs, and is not the program's.
+    Foreign(PathBuf, &'static str),
     /// A later release has written it.
     Newer(PathBuf),
     /// It is a mount point inside a directory that was to be removed.
@@ -35,10 +35,13 @@ impl fmt::Display for Error {
                 return write!(f, "{} is in use by process {pid}", path.display());
             }
             Self::Locked(path, None) => (path, "is in use by another process"),
-            Self::Foreign(path) => (
-                path,
-                "is not known to be Luthier's, and Luthier needs that path: move it away",
-            ),
+            Self::Foreign(path, name) => {
+                return write!(
+                    f,
+                    "{} is not known to be {name}'s, and {name} needs that path: move it away",
+                    path.display()
+                );
+            }
             Self::Newer(path) => (path, "is of a newer version: use the release that wrote it"),
             Self::Mounted(path) => (
                 path,

@@ -22,6 +22,8 @@ pub const HEX: Proof = Proof::Content(|text| {
 /// is found with its [`Proof`], and stays so even if it is damaged later. An empty file has every
 /// proof, so a new file must also have mode 0600, or the word `luthier` in its beginning.
 pub trait Layout: Copy + Debug + PartialEq + 'static {
+    /// The name of the program in errors.
+    const PROGRAM: &'static str;
     /// The paths, with at most one `/`, each with the part that would replace a file there. Each
     /// comes after those that its proof names. The files of the lock need no entry.
     const PATHS: &'static [(Pattern, Self, Proof)];

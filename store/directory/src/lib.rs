@@ -21,6 +21,7 @@
 //! }
 //!
 //! impl Layout for Part {
+//!     const PROGRAM: &str = "Pool";
 //!     const BASE: Self = Self::Server;
 //!     const PATHS: &[(&str, Self, Proof)] = &[
 //!         ("jobs", Self::Server, Proof::Begins(&["pool-jobs"])),
@@ -38,7 +39,7 @@
 //!
 //! // A user's file stops the part that needs its path, and outlives the directory's removal.
 //! fs::write(path.join("logs"), "my notes")?;
-//! assert!(matches!(data.reserve(Part::Agent), Err(Error::Foreign(_))));
+//! assert!(matches!(data.reserve(Part::Agent), Err(Error::Foreign(..))));
 //! assert_eq!(data.remove()?, [Path::new("logs")]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

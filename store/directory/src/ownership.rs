@@ -239,7 +239,7 @@ impl<L: Layout> Directory<L> {
         if !is_candidate || is_vacant(path) || Ownership::<L>::read(root)?.owns(&inside) {
             return Ok(());
         }
-        Err(Error::Foreign(path.to_owned()))
+        Err(Error::Foreign(path.to_owned(), L::PROGRAM))
     }
 }
 
@@ -264,7 +264,7 @@ impl<L: Layout> Ownership<L> {
     }
 
     fn load(root: &Path) -> Result<Self, Error> {
-        let saved = read_record(&root.join(FILE))?;
+        let saved = read_record::<L>(&root.join(FILE))?;
         let mut ownership = Self {
             root: root.to_owned(),
             record: saved.clone().unwrap_or_else(|| first_record::<L>(root)),
@@ -285,7 +285,7 @@ impl<L: Layout> Ownership<L> {
     /// Saves the record. Call it once the directory is locked.
     fn locked(mut self) -> Result<Self, Error> {
         // The previous holder of the lock may have changed it.
-        if read_record(&self.root.join(FILE))? != self.saved {
+        if read_record::<L>(&self.root.join(FILE))? != self.saved {
             self = Self::read(&self.root)?;
         }
         self.may_write = true;
@@ -300,7 +300,7 @@ impl<L: Layout> Ownership<L> {
         self.adopt();
         taken.retain(|c| !self.owns(&c.path) && !is_vacant(&self.root.join(&c.path)));
         if let Some(found) = taken.first() {
-            return Err(Error::Foreign(self.root.join(&found.path)));
+            return Err(Error::Foreign(self.root.join(&found.path), L::PROGRAM));
         }
 
         if !self.reserved.contains(&part) {
@@ -380,7 +380,7 @@ impl<L: Layout> Ownership<L> {
 impl<L: Layout> Drop for Ownership<L> {
     fn drop(&mut self) {
         // The directory may have been moved, deleted or replaced meanwhile.
-        let current = read_record(&self.root.join(FILE)).ok().flatten();
+        let current = read_record::<L>(&self.root.join(FILE)).ok().flatten();
         if self.may_write && current.is_some() && current == self.saved {
             self.settle();
         }
@@ -388,7 +388,7 @@ impl<L: Layout> Drop for Ownership<L> {
 }
 
 /// Returns `None` if the record is missing or damaged.
-fn read_record(path: &Path) -> Result<Option<Record>, Error> {
+fn read_record<L: Layout>(path: &Path) -> Result<Option<Record>, Error> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|e| Error::io(path, e))?,
@@ -397,7 +397,7 @@ fn read_record(path: &Path) -> Result<Option<Record>, Error> {
         Ok(record) if record.version == VERSION => Ok(Some(record)),
         Ok(record) if record.version > VERSION => Err(Error::Newer(path.to_owned())),
         _ if Proof::Json("\"owned\"").holds(path, &|_| false) => Ok(None),
-        _ => Err(Error::Foreign(path.to_owned())),
+        _ => Err(Error::Foreign(path.to_owned(), L::PROGRAM)),
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) enum Part {
 }
 
 impl Layout for Part {
+    const PROGRAM: &'static str = "Luthier";
     const PATHS: &'static [(Pattern, Self, Proof)] = LAYOUT;
     const BASE: Self = Directory;
     const OF_ANY_MODE: &'static [Pattern] = OF_ANY_MODE;

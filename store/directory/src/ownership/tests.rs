@@ -6,6 +6,7 @@ use super::*;
 struct Pool;
 
 impl Layout for Pool {
+    const PROGRAM: &'static str = "Pool";
     const BASE: Self = Self;
     const PATHS: &'static [(&'static str, Self, Proof)] = &[
         ("job-%", Self, Proof::Begins(&["pool"])),
@@ -20,7 +21,11 @@ fn file_from_before_the_first_use_is_foreign_despite_its_proof() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("job-1"), "pool").unwrap();
 
-    assert!(matches!(Data::open(dir.path()), Err(Error::Foreign(_))));
+    let error = Data::open(dir.path()).unwrap_err().to_string();
+    assert!(
+        error.contains("Pool's, and Pool needs that path"),
+        "{error}"
+    );
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 }
 
