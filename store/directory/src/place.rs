@@ -21,7 +21,7 @@ use std::{
 /// Save it in the directory at each start, and compare the saved one at the next.
 ///
 /// ```
-/// use luthier_directory::{Lock, Place};
+/// use luthier_directory::{Lock, Place, Rival};
 ///
 /// # let temps = [tempfile::tempdir()?, tempfile::tempdir()?];
 /// # let [original, copy] = temps.each_ref().map(|temp| temp.path());
@@ -30,7 +30,7 @@ use std::{
 /// assert_eq!(saved.sign_of_rival(original), None);
 ///
 /// // A copy has its original's record.
-/// assert!(saved.sign_of_rival(copy).is_some());
+/// assert_eq!(saved.sign_of_rival(copy), Some(Rival::Unlikely));
 /// assert_eq!(saved.locked_original(copy), Some(original));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -98,6 +98,9 @@ impl Place {
 
     /// Returns the evidence that `dir` is not the directory for which this record was written. A
     /// copy may have its original's path, and a clone of a machine even its inode.
+    ///
+    /// It does not look for the original, and so never returns [`Rival::Likely`]. Ask
+    /// [`locked_original`](Self::locked_original) first.
     pub fn sign_of_rival(&self, dir: &Path) -> Option<Rival> {
         let has_same_inode = self.has_inode_of(dir);
         let before = self.machine.as_ref();

@@ -13,11 +13,11 @@ const PERMANENT_ADDRESS: &str = "0";
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rival {
-    /// The directory looks moved, but a copy whose original is idle or hidden would look the same.
+    /// The directory looks moved, but a copy would look the same until its original is found.
     Unlikely,
     /// The original is out of sight, and so is not known to be gone.
     Possible,
-    /// The original is on this machine.
+    /// The caller has found the original on this machine, as with [`Place::locked_original`].
     Likely,
 }
 
