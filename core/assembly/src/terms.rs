@@ -46,6 +46,7 @@ luthier_env::terms! {
     DATASTORE_CA = "`with_ca_file`";
     DATASTORE_CERTIFICATE = "`with_client_certificate`";
     DATASTORE_ENDPOINTS = "the endpoints";
+    DATASTORE_MEMORY = "`Datastore::Memory`";
     DATASTORE_RAFT = "`Datastore::Raft`";
     HTTPS_ENDPOINT = "an https endpoint of etcd";
     PASS_DATASTORE = "pass it to `with_datastore`";
@@ -140,4 +141,16 @@ luthier_env::terms! {
     ETCD_PEER_TLS = "a peer URL requires `EtcdPeers::with_tls`";
     ETCD_PEER_URL = "`EtcdPeers::new`";
     ETCD_TLS = "`with_tls`";
+}
+
+/// Formats `path` as one word of a shell command, with quotes only if it needs them.
+///
+/// [`RESTORE`] has its directory as `{0}`, and in this form as `{1}`.
+pub fn shell_word(path: &std::path::Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+:,@%".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
 }

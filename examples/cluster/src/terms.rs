@@ -48,20 +48,21 @@ const TEXTS: &[(Term, &str)] = &[
     (DATASTORE_CA, "--datastore-cafile"),
     (DATASTORE_CERTIFICATE, "--datastore-certfile"),
     (DATASTORE_ENDPOINTS, "--datastore-endpoint"),
+    (DATASTORE_MEMORY, "--store memory"),
     (DATASTORE_RAFT, "--store raft"),
     (HTTPS_ENDPOINT, "--datastore-endpoint: https"),
     (PASS_DATASTORE, "pass its --datastore-endpoint"),
     (PASS_STORE, "run that program"),
     (QUOTA_BYTES, "--quota-backend-bytes"),
     (RAFT_STORE, "--store raft"),
-    (REMOVE_DATASTORE, "the flags select another datastore. Remove them"),
+    (REMOVE_DATASTORE, "{0} selects another datastore. Remove that flag"),
     (UNUSABLE_ENDPOINTS, "--datastore-endpoint"),
 
     // Backups and snapshots.
     (BUMP_REVISION, "--bump-revision"),
-    (RESTORE, "run `luthier backup restore BACKUP --data-dir {0}`, or pick a file \
-        from `luthier snapshot list` and run `luthier snapshot restore FILE \
-        --data-dir {0} --bump-revision 1000000000`"),
+    (RESTORE, "run `luthier backup restore BACKUP --data-dir {1}`, or pick a file \
+        from `luthier snapshot list --data-dir {1}` and run `luthier snapshot restore FILE \
+        --data-dir {1} --bump-revision 1000000000`"),
     (SAVE_BACKUP, "`luthier backup save`"),
     (SNAPSHOTS_REQUIRE_RAFT, "the --etcd-snapshot flags require --store raft"),
     (SNAPSHOT_CRON, "--etcd-snapshot-schedule-cron"),
@@ -211,6 +212,27 @@ mod tests {
                 assert_eq!(error.kind(), incomplete, "{line}: {error}");
             }
         }
+    }
+
+    #[test]
+    fn each_command_of_a_restore_has_the_directory_as_one_word() {
+        install();
+        for (dir, word) in [
+            ("/a/b-1", "/a/b-1"),
+            ("/a b", "'/a b'"),
+            ("/$a's", r"'/$a'\''s'"),
+        ] {
+            let text = RESTORE.with(dir).with(shell_word(dir.as_ref())).to_string();
+            let flag = format!("--data-dir {word}");
+            assert_eq!(text.matches(&flag).count(), 3, "{text}");
+        }
+    }
+
+    #[test]
+    fn other_datastore_is_refused_with_its_flag() {
+        install();
+        let text = REMOVE_DATASTORE.with(DATASTORE_MEMORY).to_string();
+        assert!(text.starts_with("--store memory selects"), "{text}");
     }
 
     #[test]

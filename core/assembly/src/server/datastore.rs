@@ -4,7 +4,10 @@ use super::{ExternalEtcd, Options, Setting};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, write_atomically},
-    terms::{DATASTORE_RAFT, PASS_DATASTORE, PASS_STORE, REMOVE_DATASTORE},
+    terms::{
+        CLUSTER_INIT, DATASTORE, DATASTORE_MEMORY, DATASTORE_RAFT, JOIN, PASS_DATASTORE,
+        PASS_STORE, REMOVE_DATASTORE,
+    },
 };
 use luthier_env::message;
 use serde::{Deserialize, Serialize};
@@ -81,11 +84,19 @@ impl Choice {
         if options.changes.contains(&Setting::Datastore) {
             return Ok(requested.unwrap_or(Self::Raft));
         }
+        let remove = match &requested {
+            Some(Self::Custom) => REMOVE_DATASTORE.with("`with_store`"),
+            Some(Self::Etcd(_)) => REMOVE_DATASTORE.with(DATASTORE),
+            Some(Self::Memory) => REMOVE_DATASTORE.with(DATASTORE_MEMORY),
+            _ if options.datastore.is_some() => REMOVE_DATASTORE.with(DATASTORE_RAFT),
+            _ if options.join.is_some() => REMOVE_DATASTORE.with(JOIN),
+            _ => REMOVE_DATASTORE.with(CLUSTER_INIT),
+        };
         let refuse = |old: &str| {
             Err(Error::conflict(
                 Setting::Datastore,
                 message!(
-                    "this server keeps its state in {old}, but {REMOVE_DATASTORE}; or to switch \
+                    "this server keeps its state in {old}, but {remove}; or to switch \
                      without copying any data, {}",
                     Setting::Datastore.how_to_change()
                 ),

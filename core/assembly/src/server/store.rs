@@ -3,7 +3,7 @@
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
-    terms::{JOIN_BY_INVITATION, REJOIN, RESTORE, STOP_SERVER},
+    terms::{JOIN_BY_INVITATION, REJOIN, RESTORE, STOP_SERVER, shell_word},
 };
 use luthier_env::{Env, Message, RealDisk, error_chain, message};
 use luthier_macros::compiled_once;
@@ -100,7 +100,7 @@ pub(crate) async fn open(
 /// Returns the sentences that follow the report of a damaged or lost store in `dir`.
 pub(super) fn remedy(dir: &Path) -> Message {
     let join = message!("start with {JOIN_BY_INVITATION}");
-    let restore = RESTORE.with(dir.display());
+    let restore = RESTORE.with(dir.display()).with(shell_word(dir));
     let store = dir.join("store");
     let first = if store.exists() {
         format!("To recover, move {} away. ", store.display())
