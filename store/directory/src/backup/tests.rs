@@ -113,7 +113,7 @@ async fn change_after_the_verification_is_not_restored() {
         lab.write("saved/world/chunk", damaged);
         assert_fails(lab.restore(&index, &["world"]), "saved/world/chunk");
     }
-    fs::remove_dir_all(lab.path("saved")).unwrap();
+    luthier_fstree::remove(lab.path("saved")).unwrap();
     lab.write("data/scores", "2");
     lab.save().unwrap();
     assert_fails(lab.restore(&index, &["world"]), "another backup");
