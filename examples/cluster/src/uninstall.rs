@@ -55,7 +55,7 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
 fn announce_kept_data(path: &Path) {
     announce(&format!(
         "the data is kept: `luthier uninstall --remove-data --data-dir {}` deletes it",
-        path.display()
+        luthier::terms::shell_word(path)
     ));
 
     let is_server = DataDir::has_own(path, kubeconfig::FILE_NAME);

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
         )),
         Err(why) => tracing::warn!("{why}; `luthier console` tries again"),
     }
-    let config = kubeconfig_path(&cluster);
+    let config = luthier::terms::shell_word(kubeconfig_path(&cluster).as_ref());
     announce(&format!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     ));
