@@ -4,9 +4,13 @@ pub(crate) mod proof;
 
 pub use proof::{Pattern, Proof, beginning, begins, matching};
 
-use crate::lock::{GATE_FILE, LOCK_FILE};
 use std::{collections::BTreeSet, fmt::Debug, io, path::Path};
 
+/// The file whose lock is the directory's. It has the PID of the last process that locked it.
+pub(crate) const LOCK_FILE: &str = "lock";
+/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So no process reads the PID
+/// of an earlier holder, and a process that only tests the lock does not make another's start fail.
+pub(crate) const GATE_FILE: &str = "lock-gate";
 /// The name of a file that is being written, in any folder of a layout.
 pub const TEMPORARY: Pattern = "*.luthier.new";
 /// The proof of a file with a number, a hex ID or a UUID.

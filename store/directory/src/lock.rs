@@ -1,6 +1,10 @@
 //! The lock of a directory, which names the process that holds it.
 
-use crate::{Error, layout::beginning, place::is_same_file};
+use crate::{
+    Error,
+    layout::{GATE_FILE, LOCK_FILE, beginning},
+};
+use luthier_fstree::is_same_file;
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -11,12 +15,6 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::Path,
 };
-
-/// The file whose lock is the directory's. It has the PID of the last process that locked it.
-pub(crate) const LOCK_FILE: &str = "lock";
-/// The file that is locked for a moment around each use of [`LOCK_FILE`]. So no process reads the PID
-/// of an earlier holder, and a process that only tests the lock does not make another's start fail.
-pub(crate) const GATE_FILE: &str = "lock-gate";
 
 /// The exclusive lock of a directory, which is released when this is dropped or its process ends.
 ///
@@ -119,7 +117,10 @@ fn lacks_lock(pid: i32, dir: &Path) -> bool {
     descriptors
         .flatten()
         .all(|descriptor| match fs::read_link(descriptor.path()) {
-            Ok(file) => !file.ends_with(LOCK_FILE) || !is_same_file(&descriptor.path(), &lock),
+            Ok(file) => {
+                !file.ends_with(LOCK_FILE)
+                    || !is_same_file(&descriptor.path(), &lock).unwrap_or(false)
+            }
             Err(error) => error.kind() == std::io::ErrorKind::NotFound,
         })
 }

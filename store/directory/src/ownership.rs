@@ -16,8 +16,7 @@ mod tests;
 
 use crate::{
     Error, Lock,
-    layout::{Layout, Proof, beginning, matching, paths, proof::fits},
-    lock::{GATE_FILE, LOCK_FILE},
+    layout::{GATE_FILE, LOCK_FILE, Layout, Proof, beginning, matching, paths, proof::fits},
 };
 use luthier_env::{AtomicFile, lock};
 use serde::{Deserialize, Serialize};
