@@ -82,6 +82,8 @@ pub struct Containers {
     fleet_network: Option<super::AgentNetwork>,
     /// The addresses of the runs whose start this value has completed.
     started: Arc<Mutex<BTreeMap<String, Vec<IpAddr>>>>,
+    /// The runtime's explanations of the exits in the last list.
+    exit_causes: Arc<Mutex<BTreeMap<String, String>>>,
     collected: Arc<OnceCell<()>>,
     credentials: Option<Arc<Credentials>>,
     logs: Option<Arc<Logs>>,
@@ -107,6 +109,7 @@ impl Containers {
             #[cfg(feature = "network")]
             fleet_network: None,
             started: Arc::default(),
+            exit_causes: Arc::default(),
             collected: Arc::default(),
             credentials: None,
             logs: None,
@@ -283,12 +286,31 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         self.collect_garbage().await?;
         let mut pods = self.runtime.views().await?;
         pods.retain(is_own);
+        let causes = pods
+            .iter()
+            .filter_map(|p| Some((p.pod_uid.clone(), exit_cause(p)?)));
+        *lock(&self.exit_causes) = causes.collect();
+
         let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
         Ok(states.collect())
     }
 
     fn exit_message(&self, id: &str) -> Option<String> {
-        self.probes.as_ref()?.verdicts.cause_of_failure(id)
+        let of_probe = self
+            .probes
+            .as_ref()
+            .and_then(|it| it.verdicts.cause_of_failure(id));
+        of_probe.or_else(|| lock(&self.exit_causes).get(id).cloned())
+    }
+}
+
+/// Returns what the runtime knows of an exit beyond its code.
+fn exit_cause(pod: &PodStatus) -> Option<String> {
+    let exit = pod.containers.first()?.state.exit()?;
+    match (exit.reason.as_str(), exit.message.as_str()) {
+        ("" | "Completed" | "Error", "") => None,
+        (reason, "") => Some(reason.to_owned()),
+        (reason, message) => Some(format!("{reason}: {message}")),
     }
 }
 
