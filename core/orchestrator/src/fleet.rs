@@ -21,7 +21,12 @@
 //!   it has exited or its agent has confirmed that it stopped. So [`Work::runs`] counts every
 //!   repetition, and [`Work::unconfirmed`] names every agent on which an earlier run may be alive.
 //! - Two runs of [exclusive](Spec::is_exclusive) work never overlap. This relies on no clock.
-//! - Work keeps running while its agent restarts, and while no server is reachable.
+//! - Work keeps running while its agent restarts, and while no server is reachable. No run moves
+//!   while most agents are silent, and an agent that returns keeps those that nobody has replaced.
+//! - A run takes its room until it has exited or stopped. Waiting work is tried by priority and
+//!   then by age, under any leader.
+//! - A spec is stored and passed on byte for byte. One that does not decode, or whose code panics,
+//!   affects only its own work.
 //! - A server that has lost data stops no work, unless it is [restored](Server::restore) or its
 //!   [`Loss`] is accepted.
 //!
@@ -29,9 +34,9 @@
 //! - Work that has exited is not started again, and a spec cannot be changed.
 //! - Every client may do all that [`Client`] offers.
 //! - A restore forgets the runs since its backup. They stop when their agents reach a server, and
-//!   until then may overlap with others, even of exclusive work.
+//!   until then may overlap with others, even of exclusive work, and take room that counts as free.
 //! - Specs are stored unencrypted. An agent declares its own labels and capacity.
-//! - A work's room is free as soon as it is deleted or preempted, while it may still be stopping.
+//! - Work that fits goes ahead of earlier work that does not, unless that can preempt.
 //!
 //! # Health checks
 //!
@@ -39,6 +44,7 @@
 //! |---|---|---|
 //! | `servers` | an agent or a joining server reaches no server | unready |
 //! | `driver` | the driver cannot list its runs. The agent then gets no new work. | unhealthy |
+//! | `agents` | the leader finds most agents silent | advisory |
 //! | `run` | a run cannot be started, stopped or reported | advisory |
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
@@ -54,14 +60,15 @@
 //! | A spec as JSON | 64 KiB | It is rejected |
 //! | A greeting; a request; a response | 1 KiB; 128 KiB; 16 MiB | The connection is closed |
 //! | Handshakes of a server | 128, for 5 s each | The oldest is closed |
-//! | Authenticated connections of a server | 16,384, idle for 60 s | A new one is refused |
+//! | Authenticated connections of a server | 16,384 of clients and as many of agents, idle for 60 s | A new one is refused |
 //! | Requests in flight from a client, or reports from an agent | 4 | Further ones wait |
 //! | Connecting to one server; its response | 3 s; 5 s | The next server is tried |
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
+//! | Work without an agent | 100,000, by [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
-//! | Starts in progress on an agent | 8 | Further ones wait |
-//! | A driver's `start` or `stop`; its `list` | 10 min; 1 min | It is dropped, and retried within 30 s |
+//! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
+//! | A driver's `start` or `stop`; its `list` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
@@ -79,6 +86,7 @@ mod protocol;
 mod server;
 #[cfg(feature = "simulated")]
 mod simulated;
+mod spec;
 mod status;
 pub mod terms;
 #[cfg(test)]

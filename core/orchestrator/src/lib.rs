@@ -39,6 +39,7 @@ mod election;
 mod fencing;
 #[cfg(feature = "fleet")]
 pub mod fleet;
+mod json;
 mod leased_key;
 mod mirror;
 mod scheduling;
@@ -52,11 +53,24 @@ pub use scheduling::{Host, SchedulingLoop, Workload};
 
 use luthier_env::Env;
 use luthier_store::{Error, ErrorKind, Result};
-use std::time::Duration;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
+
+/// Calls the user's code `what`, and turns its panic into a message.
+fn guarded<T>(what: &str, call: impl FnOnce() -> T) -> std::result::Result<T, String> {
+    catch_unwind(AssertUnwindSafe(call))
+        .map_err(|panic| format!("{what} panicked: {}", luthier_core::panic_message(&*panic)))
+}
 
 /// Encodes the value of `key` as JSON.
 fn encode(key: &str, value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|cause| {
+    encode_text(key, value).map(String::into_bytes)
+}
+
+fn encode_text(key: &str, value: &impl serde::Serialize) -> Result<String> {
+    serde_json::to_string(value).map_err(|cause| {
         let error = Error::new(ErrorKind::Invalid, "encode");
         error.with_subject(key).with_source(cause)
     })

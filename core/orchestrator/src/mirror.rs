@@ -2,7 +2,7 @@
 
 mod reflector;
 
-use super::{FencedStore, encode};
+use super::{FencedStore, encode, encode_text, guarded, json};
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
 use luthier_env::{CancelOnDrop, Env};
@@ -42,15 +42,6 @@ impl<T> Record<T> {
     /// keys.
     pub fn unchanged(&self) -> Compare {
         Compare::modified(self.kv.key.clone(), self.kv.modified)
-    }
-
-    /// Returns the operation that replaces the value and keeps the lease.
-    pub(super) fn replace(&self, value: &T) -> Result<Put>
-    where
-        T: Serialize,
-    {
-        let put = Put::new(self.kv.key.clone(), encode(&self.name, value)?);
-        Ok(put.with_lease(self.kv.lease))
     }
 }
 
@@ -109,6 +100,8 @@ struct Shared<T> {
     prefix: String,
     cache: Arc<MemoryCache<String, Record<T>>>,
     relists: Arc<Relists>,
+    /// It lets a write decode without a bound on `T`.
+    decode: fn(&[u8]) -> std::result::Result<T, String>,
     stop: CancelOnDrop,
 }
 
@@ -168,6 +161,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> MirrorBuilder<T> {
             prefix: self.prefix,
             cache: Arc::new(self.cache),
             relists: Arc::default(),
+            decode,
             stop: CancelOnDrop::default(),
         };
         let reflector = Reflector::new(
@@ -282,11 +276,40 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     ///
     /// Returns the new revision, or `None` on a conflict. A loop that watches the mirror can ignore
     /// a conflict, because the other write causes another reconcile.
+    ///
+    /// Stored fields that `T` does not know are kept at any depth, so an older program does not
+    /// erase those of a newer one.
+    ///
+    /// # Caveats
+    /// An item of a list loses its unknown fields if one update changes both the item and the
+    /// length of the list. All are dropped if the result would not decode to `value`, as when a
+    /// field is stored under an alias.
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
-        let put = seen.replace(value)?;
+        let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))
             .await
     }
+
+    /// Returns the operation that replaces the value, and keeps the lease and unknown fields.
+    pub(super) fn replace(&self, seen: &Record<T>, value: &T) -> Result<Put> {
+        let after = encode_text(&seen.name, value)?;
+        let stored = String::from_utf8_lossy(&seen.kv.value);
+        let before = encode_text(&seen.name, &seen.value).ok();
+        let merged = before.map(|before| json::merge(&stored, &before, &after));
+
+        let meaning = |text: &str| {
+            let value = (self.shared.decode)(text.as_bytes()).ok()?;
+            Some(json::unordered(&serde_json::to_value(value).ok()?))
+        };
+        let merged = merged.filter(|merged| {
+            *merged != after && meaning(merged).is_some_and(|it| Some(it) == meaning(&after))
+        });
+        Ok(Put::new(seen.kv.key.clone(), merged.unwrap_or(after)).with_lease(seen.kv.lease))
+    }
+}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> std::result::Result<T, String> {
+    guarded("decoding", || serde_json::from_slice(json))?.map_err(|cause| cause.to_string())
 }
 
 impl<T: Send + Sync + 'static> Cache<String, Record<T>> for Mirror<T> {

@@ -1,13 +1,15 @@
 //! The control loop around a scheduler: it applies changes, decides, and writes the bindings.
 
+mod backlog;
 mod planner;
+mod rooms;
 
 use super::{Mirror, Record};
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{Check, Env, Impact, error_chain, lock};
-use luthier_sched::{NodeInfo, PodInfo, Scheduler};
+use luthier_sched::{NodeInfo, PodInfo, Resources, Scheduler};
 use luthier_store::{
     Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,
 };
@@ -43,8 +45,22 @@ pub trait Host: Send + Sync + 'static {
     fn describe(&self, node: NodeInfo) -> NodeInfo;
 }
 
-/// A [`ControlLoop`] that binds workloads to hosts, with a [`Scheduler`] and its
-/// [`Queue`](luthier_sched::Queue).
+/// The facts about a workload on which the planner decides.
+pub(crate) struct Demand {
+    /// Its description, or the reason why there is none.
+    pub(crate) pod: std::result::Result<PodInfo, String>,
+    /// The room that it takes if there is no description.
+    pub(crate) last_requests: Option<Resources>,
+    /// The hosts on which an earlier run still takes room.
+    pub(crate) stopping_on: Vec<String>,
+    /// The hosts that could not start it. With any, it moves as soon as another has room.
+    pub(crate) avoided: Vec<String>,
+}
+
+/// Returns the demand of the workload of a name, or `None` if it neither takes nor needs room.
+pub(crate) type Supervisor<W> = fn(&W, &str) -> Option<Demand>;
+
+/// A [`ControlLoop`] that binds workloads to hosts with a [`Scheduler`].
 ///
 /// ```
 /// use luthier_core::{Options, Runner};
@@ -95,14 +111,17 @@ pub trait Host: Send + Sync + 'static {
 /// accounts for every binding of the previous leader.
 ///
 /// # Guarantees
-/// - Workloads are tried by priority. One that fits nowhere is tried again when a change may help.
+/// - Workloads are tried by priority and then in the order of their creation, under any leader. One
+///   that fits nowhere keeps its place, and is tried again when a change may help.
 /// - A binding is applied only if the workload is unchanged and the host still exists.
 /// - A failed binding is released and retried after a backoff. One whose outcome is unknown keeps
 ///   its room, and is repeated until the outcome is known.
 /// - A workload whose host was deleted becomes pending again.
 /// - A preemption makes the victims pending and binds the preemptor, in one transaction.
 /// - A scheduler that panics or makes an invalid decision affects only that workload, which fails
-///   the health check `binding`.
+///   the health check `binding`. So does a panic of [`Workload::describe`]. If that workload is
+///   bound and its requests were never known, it takes all CPU and memory of its host.
+/// - Writes keep the fields that `W` does not know, as [`Mirror::update`] does.
 ///
 /// # Assumptions
 /// Both mirrors are of the same store, and no other loop schedules these workloads.
@@ -158,6 +177,14 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         }
     }
 
+    /// Schedules workloads whose runs are tracked until they have stopped. A preemptor is then bound
+    /// only after its victims have, and the caller unbinds the workloads of missing hosts.
+    #[cfg(feature = "fleet")]
+    pub(crate) fn supervised(self, supervisor: Supervisor<W>) -> Self {
+        lock(&self.state).planner.supervisor = Some(supervisor);
+        self
+    }
+
     /// Applies the changes of the mirrors, and turns the next decisions into unsettled writes.
     /// Returns whether there was anything to decide.
     fn plan(&self, env: &Env) -> bool {
@@ -203,7 +230,9 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
             txn = txn.when(Compare::new(key, CompareOp::Equal, created));
         }
         for (seen, value) in &write.updates {
-            txn = txn.when(seen.unchanged()).then(seen.replace(value)?);
+            txn = txn
+                .when(seen.unchanged())
+                .then(self.workloads.replace(seen, value)?);
         }
         Ok(txn)
     }
@@ -236,8 +265,11 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
                 match result {
                     Ok(response) if response.succeeded => {
                         latest = latest.max(response.revision);
-                        state.planner.applied(env.now(), write);
-                        state.failing.remove(write.name());
+                        state.planner.applied(write);
+                        if write.host.is_some() {
+                            state.failing.remove(write.name());
+                        }
+                        log(write);
                     }
                     Ok(_) => {
                         // The conflict may be with an earlier attempt of this write.
@@ -262,6 +294,23 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
             lock(&self.state).stale = was_stale;
         }
         unknown
+    }
+}
+
+fn log<W: Workload>(write: &Write<W>) {
+    for (seen, value) in &write.updates {
+        let workload = seen.name();
+        match (seen.host(), value.host()) {
+            (None, Some(host)) => tracing::info!(workload, host, "bound"),
+            (Some(from), Some(host)) => {
+                tracing::info!(workload, from, host, "moved after failed starts");
+            }
+            (Some(host), None) if workload == write.name() => {
+                tracing::warn!(workload, host, "unbound from a missing host");
+            }
+            (Some(host), None) => tracing::info!(workload, host, by = write.name(), "preempted"),
+            (None, None) => {}
+        }
     }
 }
 

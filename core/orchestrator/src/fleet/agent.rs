@@ -20,8 +20,8 @@ use super::{
 };
 use luthier_env::{Impact, error_chain};
 use luthier_sched::Resources;
-use runs::Runs;
-use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc};
+use runs::{ACTION_TIMEOUT, Runs};
+use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc, time::Duration};
 
 /// An agent of a fleet, which runs work of the type `W` through a [`Driver`].
 ///
@@ -40,6 +40,7 @@ pub struct Agent<W> {
     name: String,
     offer: Offer,
     driver: Arc<dyn Driver<W>>,
+    start_timeout: Duration,
     #[cfg(feature = "network")]
     network: Option<AgentNetwork>,
 }
@@ -52,6 +53,7 @@ impl<W: Spec> Agent<W> {
             name: name.to_owned(),
             offer: Offer::new(&capacity),
             driver: Arc::new(driver),
+            start_timeout: ACTION_TIMEOUT,
             #[cfg(feature = "network")]
             network: None,
         }
@@ -60,6 +62,13 @@ impl<W: Spec> Agent<W> {
     /// Adds a label, which the constraints of a [`Spec`] can select.
     pub fn with_label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.offer.labels.insert(key.into(), value.into());
+        self
+    }
+
+    /// Sets the time after which a call of [`Driver::start`] is dropped and counts as failed. The
+    /// default is 10 minutes.
+    pub fn with_start_timeout(mut self, timeout: Duration) -> Self {
+        self.start_timeout = timeout;
         self
     }
 
@@ -91,7 +100,12 @@ impl<W: Spec> Agent<W> {
 
         let (mut identity, connection) =
             identity::Identity::connect(&self.machine, &self.name, seeds, &token).await?;
-        let runs = Runs::new(connection.sibling(), identity.process, self.driver.clone());
+        let runs = Runs::new(
+            connection.sibling(),
+            identity.process,
+            self.driver.clone(),
+            self.start_timeout,
+        );
 
         #[cfg(feature = "network")]
         let process = identity.process;

@@ -5,6 +5,7 @@ use super::{
     error::{Error, ErrorKind, Result},
     machine::Machine,
     protocol::{Request, check_name, check_spec},
+    spec::{self, Json},
     work::{Spec, Work},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -58,9 +59,11 @@ impl<W: Spec> Client<W> {
     /// digits and inner hyphens.
     ///
     /// # Errors
-    /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted.
+    /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted, and
+    /// [`Unavailable`](ErrorKind::Unavailable) while the
+    /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
     pub async fn create(&self, name: &str, spec: &W) -> Result<()> {
-        let spec = serde_json::to_value(spec);
+        let spec = serde_json::value::to_raw_value(spec);
         let spec = spec.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?;
         check_spec(name, &spec)?;
         let name = checked(name)?;
@@ -68,21 +71,31 @@ impl<W: Spec> Client<W> {
     }
 
     /// Returns the work called `name`, if any.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if its spec does not decode as `W`.
     pub async fn get(&self, name: &str) -> Result<Option<Work<W>>> {
-        let name = checked(name)?;
-        self.call(Request::Get { name }).await
+        self.get_json(name).await?.map(decode).transpose()
     }
 
     /// Returns all work, sorted by name. It is read in pages, which are not one snapshot.
+    ///
+    /// Work whose spec does not decode as `W` is left out, with a warning in the log.
     pub async fn list(&self) -> Result<Vec<Work<W>>> {
-        let mut all: Vec<Work<W>> = vec![];
+        let mut all = vec![];
+        let mut after = String::new();
         loop {
-            let after = all.last().map(|w| w.name.clone()).unwrap_or_default();
-            let page: Vec<Work<W>> = self.call(Request::List { after }).await?;
-            if page.is_empty() {
+            let page: Vec<Work<Json>> = self.call(Request::List { after }).await?;
+            let Some(last) = page.last() else {
                 return Ok(all);
+            };
+            after = last.name.clone();
+            for work in page {
+                match decode(work) {
+                    Ok(work) => all.push(work),
+                    Err(error) => tracing::warn!(?error, "a work is left out of the list"),
+                }
             }
-            all.extend(page);
         }
     }
 
@@ -108,7 +121,7 @@ impl<W: Spec> Client<W> {
     /// Deletes work, if it exists. It keeps its name, and is listed, until its runs have stopped.
     pub async fn delete(&self, name: &str) -> Result<()> {
         // With the UID, a repeated request cannot hit later work of the same name.
-        let Some(Work { name, uid, .. }) = self.get(name).await? else {
+        let Some(Work { name, uid, .. }) = self.get_json(name).await? else {
             return Ok(());
         };
         self.call(Request::Delete { name, uid }).await
@@ -135,6 +148,11 @@ impl<W: Spec> Client<W> {
         self.call(Request::Leader).await
     }
 
+    async fn get_json(&self, name: &str) -> Result<Option<Work<Json>>> {
+        let name = checked(name)?;
+        self.call(Request::Get { name }).await
+    }
+
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
         let env = &self.connection.machine.env;
         let mut last = request.error(ErrorKind::Unavailable, "no server responded");
@@ -150,6 +168,21 @@ impl<W: Spec> Client<W> {
         let result = env.timeout(CALL_TIMEOUT, attempts).await;
         result.unwrap_or(Err(last))
     }
+}
+
+fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
+    let spec = spec::decode(&work.spec);
+    Ok(Work {
+        spec: spec.map_err(|cause| Error::new(ErrorKind::Invalid, "get", &work.name, cause))?,
+        name: work.name,
+        uid: work.uid,
+        agent: work.agent,
+        state: work.state,
+        message: work.message,
+        runs: work.runs,
+        unconfirmed: work.unconfirmed,
+        is_deleting: work.is_deleting,
+    })
 }
 
 fn checked(name: &str) -> Result<String> {

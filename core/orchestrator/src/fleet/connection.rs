@@ -3,9 +3,12 @@
 use super::{
     error::{Error, ErrorKind, Result},
     machine::{Machine, Socket},
-    protocol::{Greeting, MAX_RESPONSE_BYTES, Request, Response, VERSION, receive, send},
+    protocol::{
+        EXCHANGE_TIMEOUT, Greeting, MAX_RESPONSE_BYTES, Request, Response, VERSION, receive, send,
+    },
+    spec::Json,
 };
-use luthier_env::{Impact, error_chain, lock};
+use luthier_env::{Impact, MonotonicTime, error_chain, lock};
 use luthier_macros::compiled_once;
 use luthier_membership::{
     recovery::{KnownServers, Mismatch, Witness},
@@ -13,7 +16,6 @@ use luthier_membership::{
 };
 use luthier_pki::{JoinToken, ServerIdentity, Validity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
 use std::{
     io,
     net::SocketAddr,
@@ -37,7 +39,8 @@ pub(super) struct Connection {
     servers: Arc<Mutex<Servers>>,
     witness: Witness,
     shown: Option<ServerIdentity>,
-    idle: Mutex<Vec<(Ends, TlsStream<Socket>)>>,
+    /// The open streams, each with the time of its last response.
+    idle: Mutex<Vec<(Ends, MonotonicTime, TlsStream<Socket>)>>,
     in_flight: Semaphore,
 }
 
@@ -149,11 +152,11 @@ impl Connection {
     /// Sends `request` to one server after the other, until one serves or rejects it.
     pub(super) async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let value = self.call_untyped(request).await?;
-        serde_json::from_value(value).map_err(|e| request.error(ErrorKind::Invalid, e))
+        serde_json::from_str(value.get()).map_err(|e| request.error(ErrorKind::Invalid, e))
     }
 
     #[compiled_once]
-    async fn call_untyped(&self, request: &Request) -> Result<Value> {
+    async fn call_untyped(&self, request: &Request) -> Result<Json> {
         let _permit = self.in_flight.acquire().await;
         let mut failures = vec![];
         let mut kind = ErrorKind::Denied;
@@ -187,23 +190,39 @@ impl Connection {
         &self,
         address: SocketAddr,
         request: &Request,
-    ) -> io::Result<Result<Value, (ErrorKind, String)>> {
+    ) -> io::Result<Result<Json, (ErrorKind, String)>> {
         let ends = (
             address,
             self.shown.as_ref().and_then(ServerIdentity::validity),
         );
-        let mut stream = match self.take_idle(ends) {
-            Some(stream) => stream,
-            None => {
-                let (stream, welcome) = self.within(CONNECT_TIMEOUT, self.greet(address)).await?;
-                if welcome.result.is_err() {
-                    return Ok(welcome.result);
+        let mut idle = self.take_idle(ends);
+        let (stream, response) = loop {
+            let is_reused = idle.is_some();
+            let mut stream = match idle.take() {
+                Some(stream) => stream,
+                None => {
+                    let (stream, welcome) =
+                        self.within(CONNECT_TIMEOUT, self.greet(address)).await?;
+                    if welcome.result.is_err() {
+                        return Ok(welcome.result);
+                    }
+                    stream
                 }
-                stream
+            };
+            let error = match self
+                .within(RESPONSE_TIMEOUT, exchange(&mut stream, request))
+                .await
+            {
+                Ok(response) => break (stream, response),
+                Err(error) => error,
+            };
+
+            // A server that has restarted has closed them all, and accepts a new one at once.
+            lock(&self.idle).retain(|(own, ..)| *own != ends);
+            if !is_reused || error.kind() == io::ErrorKind::TimedOut {
+                return Err(error);
             }
         };
-        let response = self.within(RESPONSE_TIMEOUT, exchange(&mut stream, request));
-        let response = response.await?;
 
         // An agent reports each run that it takes on. Its heartbeats are not worth a write to disk.
         let is_report = matches!(request, Request::Report { .. });
@@ -218,15 +237,18 @@ impl Connection {
         self.learn(&response.servers);
         // Its certificate may have expired by the server's clock, which a new handshake reveals.
         if !matches!(response.result, Err((ErrorKind::Unavailable, _))) {
-            lock(&self.idle).push((ends, stream));
+            lock(&self.idle).push((ends, self.machine.env.now(), stream));
         }
         Ok(response.result)
     }
 
     fn take_idle(&self, ends: Ends) -> Option<TlsStream<Socket>> {
         let mut idle = lock(&self.idle);
-        idle.retain(|(own, _)| *own == ends);
-        idle.pop().map(|(_, stream)| stream)
+        let now = self.machine.env.now();
+        idle.retain(|(own, used, _)| {
+            *own == ends && now + RESPONSE_TIMEOUT < *used + EXCHANGE_TIMEOUT
+        });
+        idle.pop().map(|(.., stream)| stream)
     }
 
     #[compiled_once]
@@ -251,7 +273,12 @@ impl Connection {
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let result = self.machine.env.timeout(limit, work).await;
-        result.unwrap_or_else(|_| Err(io::Error::other(format!("no response in {limit:?}"))))
+        result.unwrap_or_else(|_| {
+            Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no response in {limit:?}"),
+            ))
+        })
     }
 }
 

@@ -17,10 +17,14 @@ pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// # Guarantees
 /// Calls of `start` and `stop` for one run do not overlap. Those for different runs do, and so
-/// does `list`. A call that fails is repeated after 1 to 30 s.
+/// does `list`. A call that fails or panics is repeated after 1 to 30 s. After three failed starts,
+/// the work moves if another agent has room.
 ///
 /// # Assumptions
-/// Only one agent uses the driver: it stops every listed run that the servers do not know.
+/// - Dropping the future of `start` ends the start, or `stop` ends what is left of it. It is dropped
+///   at its [timeout](super::Agent::with_start_timeout), and 10 s after the run became unwanted.
+/// - No method blocks its thread.
+/// - Only one agent uses the driver: it stops every listed run that the servers do not know.
 #[async_trait]
 pub trait Driver<W>: Send + Sync + 'static {
     /// Starts the run `id`, or completes a start that was interrupted. It must not start a run

@@ -7,6 +7,7 @@
 use super::{
     error::{Error, ErrorKind, Result},
     network::{Advertisement, Cursor},
+    spec::Json,
     status::Observation,
 };
 use crate::Host;
@@ -14,7 +15,6 @@ pub(super) use luthier_membership::Process;
 use luthier_membership::Role;
 use luthier_sched::{NodeInfo, Resources};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -24,6 +24,8 @@ pub(super) const MAX_REQUEST_BYTES: usize = 128 << 10;
 pub(super) const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// The longest time for which a server holds a heartbeat while the agent's runs stay the same.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for one request and its response, including the server's wait for it.
+pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MAX_SPEC_BYTES: usize = 64 << 10;
 const MAX_WORK_PER_AGENT: i64 = 1024;
@@ -42,7 +44,7 @@ pub(super) struct Greeting {
 pub(super) enum Request {
     Create {
         name: String,
-        spec: Value,
+        spec: Json,
     },
     Get {
         name: String,
@@ -105,7 +107,7 @@ pub(super) enum Request {
 pub(super) struct Response {
     /// The addresses of all servers, so that a caller can fail over to ones that it was not given.
     pub(super) servers: Vec<SocketAddr>,
-    pub(super) result: Result<Value, (ErrorKind, String)>,
+    pub(super) result: Result<Json, (ErrorKind, String)>,
     /// The server's position in the fleet's history, if the request has succeeded.
     pub(super) position: Option<String>,
 }
@@ -235,8 +237,8 @@ pub(super) fn check_name(name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, "use", subject, why))
 }
 
-pub(super) fn check_spec(name: &str, spec: &Value) -> Result<()> {
-    let bytes = spec.to_string().len();
+pub(super) fn check_spec(name: &str, spec: &Json) -> Result<()> {
+    let bytes = spec.get().len();
     if bytes <= MAX_SPEC_BYTES {
         return Ok(());
     }

@@ -2,8 +2,9 @@
 
 mod agents;
 mod api;
-mod cleanup;
+mod eviction;
 mod listener;
+mod liveness;
 mod membership;
 mod network;
 mod records;
@@ -20,7 +21,7 @@ use super::{
 use crate::{Mirror, SchedulingLoop, StoreElector};
 use agents::Agents;
 use api::Api;
-use cleanup::Cleanup;
+use eviction::Eviction;
 use listener::Gate;
 use luthier_core::{Leadership, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
@@ -28,12 +29,13 @@ use luthier_membership::{Backup, Backups, Loss, Member, Role};
 use luthier_sched::{Scheduler, plugins};
 use luthier_store_raft::RaftStore;
 use membership::{Joined, Membership, cannot_listen};
-use records::{AGENTS, BY_AGENT, HOSTS, LEADER, WORK};
+use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, LEADER, WORK};
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 
 const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest lets an agent give up on one silent server, and reach the next.
 const AGENT_TIMEOUT_SECONDS: RangeInclusive<u64> = 10..=86_400;
+const DEFAULT_BACKLOG_LIMIT: usize = 100_000;
 const LEADER_TTL: Duration = Duration::from_secs(6);
 
 /// A running server of a fleet. Dropping it stops it without waiting.
@@ -54,6 +56,7 @@ pub struct ServerBuilder<W> {
     address: String,
     membership: Membership,
     agent_timeout: Duration,
+    backlog_limit: usize,
     network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
 }
@@ -69,6 +72,7 @@ impl Server {
             address: address.to_owned(),
             membership: Membership::default(),
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
+            backlog_limit: DEFAULT_BACKLOG_LIMIT,
             network: None,
             add_scheduler: adding(plugins::kubernetes),
         }
@@ -203,10 +207,17 @@ impl<W: Spec> ServerBuilder<W> {
         self
     }
 
-    /// Sets the silence after which an agent's work moves, from 10 s to a day. The default is 15 s.
-    /// Give all servers the same.
+    /// Sets the silence after which an agent gets no work, from 10 s to a day. Its runs move 5 s
+    /// later, unless most agents are silent. The default is 15 s. Give all servers the same.
     pub fn with_agent_timeout(mut self, timeout: Duration) -> Self {
         self.agent_timeout = timeout;
+        self
+    }
+
+    /// Sets the number of works without an agent at which this server refuses to create more. The
+    /// default is 100,000. Concurrent requests can exceed it slightly.
+    pub fn with_backlog_limit(mut self, works: usize) -> Self {
+        self.backlog_limit = works;
         self
     }
 
@@ -257,6 +268,9 @@ impl<W: Spec> ServerBuilder<W> {
 
         let work = Mirror::<Entry<W>>::builder(env, store.clone(), WORK)
             .with_index(BY_AGENT, |entry| entry.status.agents())
+            .with_index(BACKLOG, |entry| {
+                Vec::from_iter(entry.status.is_unbound().then(String::new))
+            })
             .start();
         let agents = Agents {
             store: store.clone(),
@@ -270,11 +284,20 @@ impl<W: Spec> ServerBuilder<W> {
             agents,
             network: network::Network::new(env, store.clone(), work.clone()),
             work: work.clone(),
+            backlog_limit: self.backlog_limit,
         };
         let gate = Gate::new(env, &tls, authority, store.clone(), Arc::new(api));
 
         let stop = CancelOnDrop::default();
-        let terms = schedule(env, &store, address, work, self.add_scheduler, &stop.0)?;
+        let terms = schedule(
+            env,
+            &store,
+            address,
+            work,
+            self.add_scheduler,
+            self.agent_timeout,
+            &stop.0,
+        )?;
         let serving = env.spawn("fleet API", gate.serve(sockets, stop.0.clone()));
         Ok(Server {
             member,
@@ -287,7 +310,8 @@ impl<W: Spec> ServerBuilder<W> {
 
 fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) -> AddScheduler<W> {
     Box::new(move |runner, work, hosts| {
-        runner.add(SchedulingLoop::new(new(), work, hosts), Options::default());
+        let scheduling = SchedulingLoop::new(new(), work, hosts).supervised(Entry::demand);
+        runner.add(scheduling, Options::default());
     })
 }
 
@@ -298,6 +322,7 @@ fn schedule<W: Spec>(
     address: SocketAddr,
     work: Mirror<Entry<W>>,
     add_scheduler: AddScheduler<W>,
+    agent_timeout: Duration,
     stop: &Cancel,
 ) -> Result<Task<()>> {
     let elector = StoreElector::new(env, store.clone(), LEADER, address.to_string());
@@ -309,11 +334,14 @@ fn schedule<W: Spec>(
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
         add_scheduler(&mut runner, work.fenced(term), hosts.clone());
-        let cleanup = Cleanup {
-            work: work.fenced(term),
-            agents: agents.clone(),
-        };
-        runner.add(cleanup, Options::default());
+        let eviction = Eviction::new(
+            &own,
+            work.fenced(term),
+            hosts.clone(),
+            agents.clone(),
+            agent_timeout,
+        );
+        runner.add(eviction, Options::default());
         runner
     };
     let terms = lead(env.clone(), elector, stop.clone(), loops);

@@ -2,21 +2,37 @@
 //!
 //! An agent starts or stops a run only on a [`Verdict`], which a server derives from the current
 //! status and stores first. Caches and late messages can therefore delay a run, but not repeat it.
+//!
+//! Two rules follow Nomad's job specification. An agent that returns keeps a run that nobody has
+//! replaced (`disconnect`). Work whose attempts on one agent are used up goes to one that it has
+//! not tried (`reschedule`).
 
-use super::work::{Spec, State, Work};
-use crate::Workload;
+use super::{
+    spec::{self, Json, Needs},
+    work::{Spec, State, Work},
+};
+use crate::{Workload, scheduling::Demand};
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
-use std::{fmt, net::IpAddr};
+use std::{fmt, marker::PhantomData, net::IpAddr};
 
 const MAX_ADDRESSES: usize = 16;
 pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
+/// The failed starts of a run after which the work moves, if another agent has room.
+const FAILURES_TO_MOVE: u32 = 3;
+/// The failed starts of a run after which the agents that failed earlier get another chance.
+const FAILURES_TO_RETURN: u32 = 20;
+const MAX_AVOIDED_AGENTS: usize = 64;
 
 /// A work as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Entry<W> {
-    pub(super) spec: W,
+    pub(super) spec: Json,
     pub(super) status: Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    needs: Option<Needs>,
+    #[serde(skip)]
+    spec_type: PhantomData<fn() -> W>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +47,12 @@ pub(super) struct Status {
     /// At most one for each agent, because an agent with a stray gets no new run of this work.
     strays: Vec<Stray>,
     is_deleting: bool,
+    /// The failed starts of the current run.
+    #[serde(default)]
+    failures: u32,
+    /// The agents that the work has left because they could not start it, since it last ran.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    failed_on: Vec<String>,
 }
 
 /// A run that is no longer wanted, and may still be alive.
@@ -39,6 +61,20 @@ struct Stray {
     agent: String,
     run: u64,
     stamp: Stamp,
+    /// It is set for as long as the run can be taken back, which a verdict to stop ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    doubt: Option<Doubt>,
+    /// The cause of the last failure to stop it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure: Option<String>,
+}
+
+/// A reason to give up a run that its agent can still refute.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Doubt {
+    /// The agent fell silent while the run had this state.
+    Silent(State),
+    CannotStart,
 }
 
 /// The position of a report among all reports under one agent's name.
@@ -55,6 +91,8 @@ pub(super) enum Observation {
     /// The state in the driver's list, which is pending if the run is not listed.
     Listed(State),
     StartFailed(String),
+    /// A server of an earlier release rejects this.
+    StopFailed(String),
     Stopped,
 }
 
@@ -97,7 +135,7 @@ impl Observation {
     pub(super) fn bounded(mut self) -> Self {
         match &mut self {
             Self::Listed(State::Running(addresses)) => addresses.truncate(MAX_ADDRESSES),
-            Self::StartFailed(text) => *text = bounded_message(text),
+            Self::StartFailed(text) | Self::StopFailed(text) => *text = bounded_message(text),
             _ => {}
         }
         self
@@ -122,6 +160,54 @@ impl<W> Work<W> {
 }
 
 impl<W: Spec> Entry<W> {
+    pub(super) fn new(name: &str, spec: Json) -> Self {
+        Self {
+            // The scheduler meets the same error, and makes it the message.
+            needs: spec::read(&spec, |spec: W| Needs::of(name, &spec)).ok(),
+            spec,
+            status: Status::default(),
+            spec_type: PhantomData,
+        }
+    }
+
+    /// Returns the room that the work takes and needs, if any.
+    pub(super) fn demand(&self, name: &str) -> Option<Demand> {
+        let status = &self.status;
+        if self.is_finished() && status.strays.is_empty() {
+            return None;
+        }
+        let mut pod = spec::read(&self.spec, |spec: W| spec.describe(PodInfo::new(name)));
+        if self.host().is_none() && self.awaits_stray() {
+            // It could not use the room that it would take, perhaps from healthy work.
+            pod = pod.map(|pod| pod.with_gate("earlier-run"));
+        }
+
+        let mut avoided = vec![];
+        if status.failures >= FAILURES_TO_MOVE {
+            avoided.extend(status.failed_on.iter().chain(&status.agent).cloned());
+        }
+        Some(Demand {
+            pod,
+            last_requests: self.needs.as_ref().map(Needs::requests),
+            stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
+            avoided,
+        })
+    }
+
+    /// Returns whether this version of the spec's type, or the one that stored it, forbids overlaps.
+    fn is_exclusive(&self) -> bool {
+        let stored = self.needs.as_ref().map(|needs| needs.is_exclusive);
+        stored == Some(true)
+            || spec::read(&self.spec, |spec: W| spec.is_exclusive()).unwrap_or(stored.is_none())
+    }
+
+    /// Returns whether the next run must wait for the end of an earlier one.
+    fn awaits_stray(&self) -> bool {
+        let mut strays = self.status.strays();
+        self.status.state == State::Pending
+            && strays.any(|(agent, _)| self.host() == Some(agent) || self.is_exclusive())
+    }
+
     /// Returns the number of the run that `agent` should have.
     pub(super) fn wanted_run(&self, agent: &str) -> Option<u64> {
         let status = &self.status;
@@ -131,8 +217,7 @@ impl<W: Spec> Entry<W> {
         if status.state != State::Pending {
             return Some(status.runs);
         }
-        let must_wait = |stray: &Stray| self.spec.is_exclusive() || stray.agent == agent;
-        (!status.strays.iter().any(must_wait)).then_some(status.runs + 1)
+        (!self.awaits_stray()).then_some(status.runs + 1)
     }
 
     /// Applies a report of `agent`. The verdict holds once the changed status is stored.
@@ -142,7 +227,11 @@ impl<W: Spec> Entry<W> {
         run: u64,
         stamp: Stamp,
         observation: Observation,
-    ) -> Verdict<W> {
+    ) -> Verdict<Json> {
+        if let Observation::Listed(listed) = &observation {
+            self.status.take_back(agent, run, listed);
+        }
+
         let is_wanted = self.wanted_run(agent) == Some(run);
         let status = &mut self.status;
         let listed = match observation {
@@ -151,11 +240,18 @@ impl<W: Spec> Entry<W> {
                 status.strays.retain(|stray| !ends(stray));
                 return Verdict::Stop;
             }
+            Observation::StopFailed(cause) => {
+                if let Some(at) = status.find_stray(agent, run) {
+                    status.strays[at].failure = Some(cause);
+                }
+                return Verdict::Stop;
+            }
             _ if !is_wanted => return Verdict::Stop,
             // The agent has given up on this report, and sent a later one.
             _ if stamp < status.stamp => return Verdict::Keep,
             Observation::StartFailed(message) => {
                 status.message = message;
+                status.count_failure(stamp);
                 return Verdict::Keep;
             }
             Observation::Listed(listed) => listed,
@@ -168,7 +264,7 @@ impl<W: Spec> Entry<W> {
             _ => false,
         };
         if listed == State::Pending && !may_be_absent {
-            status.bind(None);
+            status.bind(None, None);
             return Verdict::Stop;
         }
 
@@ -185,16 +281,25 @@ impl<W: Spec> Entry<W> {
             status.stamp = stamp;
         }
         status.message.clear();
+        status.failures = 0;
+        status.failed_on.clear();
         match status.state {
             State::Exited(_) => Verdict::Stop,
             _ => Verdict::Keep,
         }
     }
 
-    pub(super) fn into_work(self, name: String, uid: u64) -> Work<W> {
-        let mut status = self.status.clone();
-        let unconfirmed: Vec<_> = status.strays.drain(..).map(|s| s.agent).collect();
-        if self.host().is_some_and(|a| self.wanted_run(a).is_none()) && !self.is_finished() {
+    pub(super) fn into_work(self, name: String, uid: u64) -> Work<Json> {
+        let is_waiting = self.awaits_stray() && !self.is_finished();
+        let mut status = self.status;
+        let unconfirmed = Vec::from_iter(status.strays.iter().map(|s| s.agent.clone()));
+        let stuck = status
+            .strays
+            .iter()
+            .find_map(|s| Some((&s.agent, s.failure.as_ref()?)));
+        if let Some((agent, cause)) = stuck.filter(|_| status.state == State::Pending) {
+            status.message = bounded_message(&format!("cannot stop the run on {agent}: {cause}"));
+        } else if is_waiting {
             let agents = unconfirmed.join(", ");
             status.message = format!("waiting for the end of an earlier run on {agents}");
         }
@@ -240,13 +345,42 @@ impl Status {
         }
     }
 
-    /// Stops waiting for an agent that was removed.
+    /// Returns whether `agent` has the current run, or is to start the next.
+    pub(super) fn is_bound_to(&self, agent: &str) -> bool {
+        self.agent.as_deref() == Some(agent) && !self.has_exited()
+    }
+
+    /// Returns whether the work waits for an agent.
+    pub(super) fn is_unbound(&self) -> bool {
+        self.agent.is_none() && !self.is_deleting
+    }
+
+    /// Leaves a silent agent if no run has begun there, or if it counts as lost.
+    pub(super) fn leave_silent(&mut self, agent: &str, is_lost: bool) {
+        if self.is_bound_to(agent) && (is_lost || self.state == State::Pending) {
+            self.bind(None, Some(Doubt::Silent(self.state.clone())));
+        }
+    }
+
+    /// Leaves an agent that can start nothing, unless the run may be healthy.
+    pub(super) fn leave_failing(&mut self, agent: &str) {
+        if self.is_bound_to(agent) && (self.state == State::Pending || self.failures > 0) {
+            self.bind(None, Some(Doubt::CannotStart));
+        }
+    }
+
+    /// Leaves an agent that was removed, and stops waiting for it.
     pub(super) fn forget(&mut self, agent: &str) {
+        if self.is_bound_to(agent) {
+            self.bind(None, None);
+        }
         self.strays.retain(|stray| stray.agent != agent);
     }
 
     pub(super) fn delete(&mut self) {
-        self.bind(None);
+        if !self.has_exited() {
+            self.bind(None, None);
+        }
         self.is_deleting = true;
     }
 
@@ -263,26 +397,65 @@ impl Status {
         matches!(self.state, State::Exited(_))
     }
 
+    fn find_stray(&self, agent: &str, run: u64) -> Option<usize> {
+        self.strays().position(|stray| stray == (agent, run))
+    }
+
+    /// Makes a stray the current run again, if the report refutes its doubt and no other has begun.
+    fn take_back(&mut self, agent: &str, run: u64, listed: &State) {
+        let is_latest = run == self.runs && !self.is_deleting;
+        let Some(at) = self.find_stray(agent, run).filter(|_| is_latest) else {
+            return;
+        };
+        self.state = match (self.strays[at].doubt.take(), listed) {
+            (Some(Doubt::Silent(state)), _) => state,
+            (Some(Doubt::CannotStart), State::Running(_) | State::Exited(_)) => State::Starting,
+            _ => return,
+        };
+        let stray = self.strays.remove(at);
+        self.agent = Some(stray.agent);
+        self.stamp = stray.stamp;
+        self.message.clear();
+    }
+
+    fn count_failure(&mut self, stamp: Stamp) {
+        // A report may arrive twice, and a run that is alive may only have failed to be adopted.
+        if stamp == self.stamp
+            || self.state != State::Starting
+            || self.failures == FAILURES_TO_RETURN
+        {
+            return;
+        }
+        self.stamp = stamp;
+        self.failures += 1;
+        if self.failures == FAILURES_TO_RETURN {
+            self.failed_on.clear();
+        }
+    }
+
     /// Gives up the current run, and binds the next one to `agent`.
-    fn bind(&mut self, agent: Option<String>) {
+    fn bind(&mut self, agent: Option<String>, doubt: Option<Doubt>) {
         let may_be_alive = matches!(self.state, State::Starting | State::Running(_));
         if let Some(agent) = self.agent.take().filter(|_| may_be_alive) {
             self.strays.push(Stray {
                 agent,
                 run: self.runs,
                 stamp: self.stamp,
+                doubt,
+                failure: None,
             });
         }
         self.agent = agent;
         self.state = State::Pending;
         self.stamp = Stamp::default();
+        self.failures = 0;
         self.message.clear();
     }
 }
 
 impl<W: Spec> Workload for Entry<W> {
     fn describe(&self, pod: PodInfo) -> PodInfo {
-        self.spec.describe(pod)
+        spec::read(&self.spec, |spec: W| spec.describe(pod.clone())).unwrap_or(pod)
     }
 
     fn host(&self) -> Option<&str> {
@@ -290,7 +463,14 @@ impl<W: Spec> Workload for Entry<W> {
     }
 
     fn set_host(&mut self, host: Option<String>) {
-        self.status.bind(host);
+        // Only failed starts move work straight from one agent to another.
+        let status = &mut self.status;
+        let Some(left) = status.agent.clone().filter(|_| host.is_some()) else {
+            return status.bind(host, None);
+        };
+        status.failed_on.insert(0, left);
+        status.failed_on.truncate(MAX_AVOIDED_AGENTS);
+        status.bind(host, Some(Doubt::CannotStart));
     }
 
     fn is_finished(&self) -> bool {
@@ -303,82 +483,4 @@ impl<W: Spec> Workload for Entry<W> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{Observation::*, *};
-
-    /// The spec is whether the work is exclusive.
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Job(bool);
-
-    impl Spec for Job {
-        fn describe(&self, pod: PodInfo) -> PodInfo {
-            pod
-        }
-
-        fn is_exclusive(&self) -> bool {
-            self.0
-        }
-    }
-
-    fn at(epoch: u64, sequence: u64) -> Stamp {
-        Stamp { epoch, sequence }
-    }
-
-    /// Returns work whose first run the agent `a` may start.
-    fn claimed(is_exclusive: bool) -> Entry<Job> {
-        let mut entry = Entry {
-            spec: Job(is_exclusive),
-            status: Status::default(),
-        };
-        entry.set_host(Some("a".into()));
-        let verdict = entry.observe("a", 1, at(1, 5), Listed(State::Pending));
-        assert_eq!(verdict, Verdict::Start(Job(is_exclusive)));
-        entry
-    }
-
-    #[test]
-    fn late_report_of_absence_does_not_restart_a_run() {
-        let mut entry = claimed(false);
-        entry.observe("a", 1, at(1, 7), Listed(State::Running(vec![])));
-        let before = entry.status.clone();
-        entry.observe("a", 1, at(1, 6), Listed(State::Pending));
-        assert_eq!(entry.status, before);
-    }
-
-    #[test]
-    fn absent_run_is_repeated_under_its_id_only_by_the_process_that_claimed_it() {
-        let mut entry = claimed(false);
-        let again = entry.observe("a", 1, at(1, 6), Listed(State::Pending));
-        assert_eq!(again, Verdict::Start(Job(false)));
-
-        let rebooted = entry.observe("a", 1, at(2, 1), Listed(State::Pending));
-        assert_eq!(rebooted, Verdict::Stop);
-        entry.set_host(Some("a".into()));
-        assert_eq!(entry.wanted_run("a"), None);
-        entry.observe("a", 1, at(2, 2), Stopped);
-        assert_eq!(entry.wanted_run("a"), Some(2));
-    }
-
-    #[test]
-    fn exclusive_work_waits_for_a_confirmation_that_follows_the_claim() {
-        let mut entry = claimed(true);
-        entry.set_host(Some("b".into()));
-        entry.observe("a", 1, at(1, 4), Stopped);
-        entry.observe("b", 1, at(9, 9), Stopped);
-        let early = entry.observe("b", 2, at(9, 10), Listed(State::Pending));
-        assert_eq!(early, Verdict::Stop);
-
-        entry.observe("a", 1, at(1, 6), Stopped);
-        assert_eq!(entry.wanted_run("b"), Some(2));
-    }
-
-    #[test]
-    fn entry_of_the_first_format_decodes() {
-        let stored = r#"{"spec":true,"status":{"agent":"b","state":{"Running":["10.0.0.2"]},
-            "message":"","runs":2,"stamp":{"epoch":4,"sequence":1},"is_deleting":false,
-            "strays":[{"agent":"a","run":1,"stamp":{"epoch":3,"sequence":2}}]}}"#;
-        let entry: Entry<Job> = serde_json::from_str(stored).unwrap();
-        assert_eq!(entry.wanted_run("b"), Some(2));
-        assert_eq!(entry.into_work("w".into(), 1).unconfirmed, ["a"]);
-    }
-}
+mod tests;

@@ -6,7 +6,10 @@ use std::net::IpAddr;
 
 /// The description of one unit of work, such as a container or a virtual machine.
 ///
-/// It is stored as JSON, so a later version of the type must still decode the earlier ones.
+/// It is stored as JSON, so a later version of the type must still decode the earlier ones. An
+/// earlier version leaves the JSON unchanged, but acts only on the fields that it knows.
+///
+/// Servers call its methods often, so they must return quickly and must not block.
 pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Adds the work's requests, priority and constraints to `pod`, which has its name.
     fn describe(&self, pod: PodInfo) -> PodInfo;
@@ -14,7 +17,7 @@ pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns whether two runs of the work must never overlap. The default is `false`.
     ///
     /// Other work starts elsewhere as soon as its agent is lost. Exclusive work waits until that
-    /// agent has returned and stopped it, or is [removed](super::Client::remove_agent).
+    /// agent has returned, or is [removed](super::Client::remove_agent).
     fn is_exclusive(&self) -> bool {
         false
     }
@@ -49,7 +52,7 @@ pub struct Work<W> {
     pub agent: Option<String>,
     /// The last reported state of its run on that agent.
     pub state: State,
-    /// The reason why it does not run yet or why its driver has ended it, or an empty string.
+    /// The reason why it does not run yet, has ended or cannot be stopped, or an empty string.
     pub message: String,
     /// The number of runs that agents were allowed to start.
     pub runs: u64,

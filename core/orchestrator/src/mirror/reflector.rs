@@ -1,6 +1,6 @@
 //! The task that fills a mirror: it lists a prefix, watches it, and starts again after a failure.
 
-use super::Record;
+use super::{Record, decode};
 use crate::within;
 use futures::StreamExt;
 use luthier_core::{Cache, MemoryCache};
@@ -209,7 +209,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
             // A relist shows no deletion for a key that was created again.
             self.cache.remove(&name);
         }
-        match serde_json::from_slice(&kv.value) {
+        match decode(&kv.value) {
             Ok(value) => {
                 if let Some(check) = self.undecodable.remove(&kv.key[..]) {
                     check.passed();

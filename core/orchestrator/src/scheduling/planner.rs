@@ -1,43 +1,60 @@
-//! The scheduling loop's state machine. It keeps the snapshot and the queue, and does no I/O.
+//! The scheduling loop's state machine. It keeps the snapshot and the backlog, and does no I/O.
 
-use super::{Host, Workload};
-use crate::Record;
-use luthier_core::{Delta, panic_message};
+use super::{
+    Demand, Host, Supervisor, Workload,
+    backlog::Backlog,
+    rooms::{Rooms, Use},
+};
+use crate::{Record, guarded};
+use luthier_core::Delta;
 use luthier_env::MonotonicTime;
 use luthier_sched::{
-    Decision, Event, ExtenderResponse, NodeId, NodeInfo, PodInfo, PodUid, Queue, Rejection,
-    Scheduler, Snapshot,
+    Decision, Event, ExtenderResponse, NodeInfo, PodInfo, PodUid, Rejection, Resources, Scheduler,
 };
 use luthier_store::Revision;
-use std::{
-    collections::BTreeMap,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The number of decisions in one plan, whose writes are sent concurrently.
-const MAX_PLAN_DECISIONS: usize = 64;
+/// The number of writes in one plan, which are sent concurrently. Refusals are not bounded, or a
+/// long backlog that is woken often would keep the workloads behind it from being tried.
+const MAX_PLAN_WRITES: usize = 64;
 /// The delay before a workload whose host is gone is unbound again after a failure.
 const UNBIND_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The interval between searches for workloads that have been unschedulable for too long.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
+/// An amount that fills any host, and of which thousands can be summed.
+const UNKNOWN_REQUEST: i64 = 1 << 45;
 
 pub(super) struct Planner<W> {
-    scheduler: Box<dyn Scheduler>,
-    cluster: Snapshot,
-    queue: Queue,
-    /// The unfinished workloads. A pod's UID is the name of its record.
-    records: BTreeMap<PodUid, Arc<Record<W>>>,
-    /// The workloads in the snapshot: those that are bound, or are being bound.
-    placed: BTreeMap<PodUid, (Arc<PodInfo>, NodeId)>,
+    pub(super) supervisor: Option<Supervisor<W>>,
+    rooms: Rooms,
+    backlog: Backlog,
+    /// The workloads that take or need room. A pod's UID is the name of its record.
+    known: BTreeMap<PodUid, Known<W>>,
+    /// The preemptors whose victims are stopping. A new leader finds the same victims again.
+    claims: BTreeMap<PodUid, Claim>,
     /// The workloads that may be bound to a missing host, each with the time to unbind it.
     orphans: BTreeMap<PodUid, MonotonicTime>,
-    /// The workloads that were tried while there was no host, each with the time it was queued.
-    hostless: BTreeMap<PodUid, MonotonicTime>,
     /// The revision at which each host was created.
     hosts: BTreeMap<String, Revision>,
-    flushed_at: MonotonicTime,
+}
+
+struct Known<W> {
+    record: Arc<Record<W>>,
+    /// The reason why it has no description.
+    fault: Option<String>,
+    stopping_on: Vec<String>,
+    avoided: Vec<String>,
+}
+
+struct Claim {
+    host: String,
+    /// The UIDs of the rooms that must become free.
+    awaited: Vec<PodUid>,
+}
+
+/// A valid decision of the scheduler.
+enum Choice {
+    Bind(String),
+    Preempt(String, Vec<PodUid>, Rejection),
+    Wait(Rejection),
 }
 
 /// The results of some decisions.
@@ -55,8 +72,8 @@ pub(super) struct Write<W> {
     pub(super) updates: Vec<(Arc<Record<W>>, W)>,
     /// A host and the revision at which it must have been created, or 0 if it must not exist.
     pub(super) host: Option<(String, Revision)>,
-    /// The subject's pod, if the write binds it.
-    reserved: Option<Arc<PodInfo>>,
+    /// The subject's pod and the room that was taken for it, if the write binds it.
+    reserved: Option<(Arc<PodInfo>, Use)>,
 }
 
 impl<W> Write<W> {
@@ -68,40 +85,31 @@ impl<W> Write<W> {
 impl<W: Workload> Planner<W> {
     pub(super) fn new(scheduler: Box<dyn Scheduler>) -> Self {
         Self {
-            scheduler,
-            cluster: Snapshot::default(),
-            queue: Queue::default(),
-            records: BTreeMap::new(),
-            placed: BTreeMap::new(),
+            supervisor: None,
+            rooms: Rooms::new(scheduler),
+            backlog: Backlog::default(),
+            known: BTreeMap::new(),
+            claims: BTreeMap::new(),
             orphans: BTreeMap::new(),
-            hostless: BTreeMap::new(),
             hosts: BTreeMap::new(),
-            flushed_at: MonotonicTime::default(),
         }
     }
 
     pub(super) fn host_changed<H: Host>(&mut self, now: MonotonicTime, delta: Delta<Record<H>>) {
-        let info = |name: &str| self.cluster.info(self.cluster.node(name)?).cloned();
-        let event = match delta {
+        let cluster = &mut self.rooms.cluster;
+        let info = |name: &str| cluster.info(cluster.node(name)?).cloned();
+        let (record, event) = match delta {
             Delta::Upsert { new: record, .. } => {
-                let mut new = record.value().describe(NodeInfo::new(record.name()));
-                new.name = record.name().into();
-                let (old, new) = (info(record.name()), Arc::new(new));
+                let (old, new) = (info(record.name()), Arc::new(describe_host(&record)));
                 self.hosts
                     .insert(record.name().to_owned(), record.kv.created);
                 if old.as_ref() == Some(&new) {
                     return;
                 }
-                self.cluster.set_node(new.clone());
-                // The queue would let these sit out a backoff, whatever their priority.
-                for (uid, queued_at) in std::mem::take(&mut self.hostless) {
-                    if let Some(pod) = self.queue.remove(&uid) {
-                        self.queue.put(queued_at, pod, &*self.scheduler);
-                    }
-                }
+                cluster.set_node(new.clone());
                 match old {
-                    Some(old) => Event::NodeChanged { old, new },
-                    None => Event::NodeAdded(new),
+                    Some(old) => (record, Event::NodeChanged { old, new }),
+                    None => (record, Event::NodeAdded(new)),
                 }
             }
             Delta::Delete(record) => {
@@ -109,66 +117,89 @@ impl<W: Workload> Planner<W> {
                     return;
                 };
                 self.hosts.remove(record.name());
-                let node = self.cluster.remove_node(record.name());
-                let pods = node.iter().flat_map(|node| self.cluster.pods(*node));
-                self.orphans.extend(pods.map(|pod| (pod.uid.clone(), now)));
-                Event::NodeRemoved(old)
+                let node = cluster.remove_node(record.name());
+                if self.supervisor.is_none() {
+                    let pods = node.iter().flat_map(|node| cluster.pods(*node));
+                    self.orphans.extend(pods.map(|pod| (pod.uid.clone(), now)));
+                }
+                (record, Event::NodeRemoved(old))
             }
             _ => return,
         };
-        self.queue.event(now, event, &*self.scheduler);
+        self.reopen_claims(record.name());
+        self.claims.retain(|_, claim| claim.host != record.name());
+        self.notify(&event);
     }
 
     pub(super) fn workload_changed(&mut self, now: MonotonicTime, delta: Delta<Record<W>>) {
-        let record = match delta {
-            Delta::Upsert { new, .. } if !new.is_finished() => new,
-            Delta::Upsert { new: gone, .. } | Delta::Delete(gone) => {
-                let uid = PodUid(gone.name().into());
-                self.records.remove(&uid);
-                self.hostless.remove(&uid);
-                self.orphans.remove(&uid);
-                self.queue.remove(&uid);
-                return self.release(now, &uid);
-            }
+        let (demand, record) = match delta {
+            Delta::Upsert { new, .. } => (
+                self.supervisor.unwrap_or(plain_demand)(new.value(), new.name()),
+                new,
+            ),
+            Delta::Delete(gone) => (None, gone),
             _ => return,
         };
-        let pod = record.value().describe(PodInfo::new(record.name()));
-        let pod = Arc::new(pod.with_uid(record.name()));
-        self.records.insert(pod.uid.clone(), record.clone());
-        self.orphans.remove(&pod.uid);
-        let Some(host) = record.host() else {
-            self.release(now, &pod.uid);
-            return self.queue.put(now, pod, &*self.scheduler);
-        };
-        self.queue.remove(&pod.uid);
-        if !self.hosts.contains_key(host) {
-            self.orphans.insert(pod.uid.clone(), now);
+        let uid = PodUid(record.name().into());
+        let is_active = demand.is_some() && !record.is_finished();
+        let host = record.host().filter(|_| is_active);
+
+        // Free the rooms that it has left.
+        let former = self.known.remove(&uid);
+        for left in former.iter().flat_map(|former| &former.stopping_on) {
+            if !demand
+                .as_ref()
+                .is_some_and(|it| it.stopping_on.contains(left))
+            {
+                self.release(&Use::Stopping(left.clone()).uid(&uid));
+            }
         }
-        let event = match self.placed.get(&pod.uid).cloned() {
-            Some((old, node)) if self.cluster.name(node) == host => {
-                if old == pod {
-                    return;
-                }
-                self.scheduler.release(&pod.uid, node, &mut self.cluster);
-                Event::PodResized {
-                    old,
-                    new: pod.clone(),
-                }
-            }
-            _ => {
-                self.release(now, &pod.uid);
-                Event::PodPlaced(pod.clone())
-            }
+        if self.rooms.host(&uid) != host {
+            self.release(&uid);
+        }
+        self.orphans.remove(&uid);
+        let Some(demand) = demand else {
+            return self.dequeue(&uid);
         };
-        let node = self.cluster.slot(host);
-        self.reserve(&pod, node);
-        self.queue.event(now, event, &*self.scheduler);
+
+        let (pod, fault) = match demand.pod {
+            Ok(pod) => (pod, None),
+            Err(fault) => (self.stand_in(&uid, demand.last_requests), Some(fault)),
+        };
+        let pod = Arc::new(pod.with_uid(record.name()));
+        for host in &demand.stopping_on {
+            self.occupy(&pod, Use::Stopping(host.clone()), host);
+        }
+        if let Some(host) = host {
+            self.occupy(&pod, Use::Bound, host);
+            if self.supervisor.is_none() && !self.hosts.contains_key(host) {
+                self.orphans.insert(uid.clone(), now);
+            }
+        }
+
+        let seeks_host = host.is_none() || (!demand.avoided.is_empty() && fault.is_none());
+        let is_unchanged = self.backlog.get(&uid) == Some(&pod)
+            && former.is_some_and(|it| {
+                it.avoided == demand.avoided && it.record.kv.created == record.kv.created
+            });
+        if !is_active || !seeks_host || !pod.gates.is_empty() {
+            self.dequeue(&uid);
+        } else if !is_unchanged {
+            self.backlog.put(pod, record.kv.created);
+        }
+        let known = Known {
+            record,
+            fault,
+            stopping_on: demand.stopping_on,
+            avoided: demand.avoided,
+        };
+        self.known.insert(uid, known);
     }
 
-    /// Returns whether the workload is pending, or bound to a missing host.
+    /// Returns whether the workload waits for a host, or is bound to a missing one.
     pub(super) fn needs_host(&self, name: &str) -> bool {
         let uid = PodUid(name.into());
-        self.queue.state(&uid).is_some() || self.orphans.contains_key(&uid)
+        self.backlog.get(&uid).is_some() || self.orphans.contains_key(&uid)
     }
 
     /// Makes the next decisions, if any are due. Each write must end with
@@ -184,77 +215,75 @@ impl<W: Workload> Planner<W> {
             // They may have a higher priority than the workloads that are pending now.
             return Some(plan);
         }
-        self.queue.flush_backoff(now);
-        if now - self.flushed_at >= FLUSH_INTERVAL {
-            self.queue.flush_unschedulable(now);
-            self.flushed_at = now;
-        }
-        for decided in 0..MAX_PLAN_DECISIONS {
-            let Some(attempt) = self.queue.pop() else {
-                return (decided > 0).then_some(plan);
-            };
-            let pod = &attempt.pod;
-            if self.hosts.is_empty() {
-                self.hostless.insert(pod.uid.clone(), attempt.added);
-            }
-            let decide = AssertUnwindSafe(|| self.decide(now, pod, &mut plan));
-            let result = catch_unwind(decide).unwrap_or_else(|panic| {
-                Err(format!(
-                    "the scheduler panicked: {}",
-                    panic_message(&*panic)
-                ))
-            });
-            if let Err(cause) = result {
-                self.queue.failed(now, &pod.uid);
+
+        let mut next = Some(self.backlog.pop(now)?);
+        while let Some(pod) = next {
+            // Its own claim must not stand in its way.
+            let claimed = self.rooms.free(&Use::Claimed.uid(&pod.uid));
+            let result = guarded("the scheduler", || self.decide(now, &pod, &mut plan));
+            if let Err(cause) = result.and_then(|decided| decided) {
+                self.backlog.failed(now, &pod.uid);
+                let explained = guarded("the workload", || self.explain(&pod.uid, &cause));
+                plan.writes.extend(explained.unwrap_or_default());
                 plan.errors.push((pod.uid.0.to_string(), cause));
             }
-            // Victims stay in the snapshot until their changes are delivered.
-            if plan
-                .writes
-                .last()
-                .is_some_and(|write| write.updates.len() > 1)
+            if let Some(old) = claimed
+                && self.rooms.get(&old.pod.uid).map(|new| new.node) != Some(old.node)
             {
+                // This may wake workloads that have a write in this plan.
+                self.notify(&Event::PodRemoved(old.pod));
                 break;
             }
+
+            // Victims stay in the snapshot until their changes are delivered.
+            let has_victims = plan
+                .writes
+                .last()
+                .is_some_and(|write| write.updates.len() > 1);
+            if has_victims || plan.writes.len() >= MAX_PLAN_WRITES {
+                break;
+            }
+            next = self.backlog.pop(now);
         }
         Some(plan)
     }
 
-    pub(super) fn applied(&mut self, now: MonotonicTime, write: &Write<W>) {
-        if let Some(pod) = &write.reserved {
-            self.queue.remove(&pod.uid);
-            self.queue
-                .event(now, Event::PodPlaced(pod.clone()), &*self.scheduler);
+    pub(super) fn applied(&mut self, write: &Write<W>) {
+        if let Some((pod, _)) = &write.reserved {
+            self.backlog.remove(&pod.uid);
+            self.notify(&Event::PodPlaced(pod.clone()));
         }
     }
 
     pub(super) fn failed(&mut self, now: MonotonicTime, write: &Write<W>) {
-        if let Some(pod) = &write.reserved {
-            self.release(now, &pod.uid);
-            self.queue.failed(now, &pod.uid);
+        if let Some((pod, usage)) = &write.reserved {
+            self.release(&usage.uid(&pod.uid));
         }
+        self.backlog.failed(now, &PodUid(write.name().into()));
     }
 
     /// Returns the time until a plan is due without any change, if one ever is.
     pub(super) fn idle(&self, now: MonotonicTime) -> Option<Duration> {
-        let waiting = self.queue.pending().unschedulable > 0;
-        let flush = waiting.then(|| self.flushed_at + FLUSH_INTERVAL);
-        let times = self.orphans.values().copied().chain(flush);
-        let due = times.chain(self.queue.next_backoff_expiry()).min()?;
+        let due = self
+            .orphans
+            .values()
+            .copied()
+            .chain(self.backlog.next_due())
+            .min()?;
         Some(due.max(now) - now)
     }
 
     fn unbind_orphans(&mut self, now: MonotonicTime) -> Vec<Write<W>> {
         let mut writes = vec![];
         self.orphans.retain(|uid, due| {
-            let record = self.records.get(uid);
+            let record = self.known.get(uid).map(|known| &known.record);
             let host = record.and_then(|record| record.host());
             let (Some(record), Some(host)) =
                 (record, host.filter(|h| !self.hosts.contains_key(*h)))
             else {
                 return false;
             };
-            if *due <= now && writes.len() < MAX_PLAN_DECISIONS {
+            if *due <= now && writes.len() < MAX_PLAN_WRITES {
                 *due = now + UNBIND_RETRY_DELAY;
                 writes.push(Write {
                     updates: vec![with_host(record, None)],
@@ -274,80 +303,257 @@ impl<W: Workload> Planner<W> {
         pod: &Arc<PodInfo>,
         plan: &mut Plan<W>,
     ) -> Result<(), String> {
-        let decision = self
-            .scheduler
-            .schedule(std::slice::from_ref(pod), &self.cluster);
-        let invalid = || format!("the scheduler made an invalid decision: {decision:?}");
-        let (node, victims) = match &decision {
-            Decision::Bind(node) => (*node, &[][..]),
-            Decision::Group(nodes) if nodes.len() == 1 => (nodes[0], &[][..]),
-            Decision::Preempt { node, victims, .. } if !victims.is_empty() => (*node, &victims[..]),
-            Decision::Wait(why) => {
-                self.refuse(now, pod, why.clone(), plan);
-                return Ok(());
+        let claim = self.claims.remove(&pod.uid);
+        let is_moving = self.known[&pod.uid].record.host().is_some();
+        match self.choose(pod)? {
+            Choice::Bind(host) => {
+                let usage = if is_moving { Use::Claimed } else { Use::Bound };
+                plan.writes.push(self.bind(pod, usage, host, &[]));
             }
-            Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => {
-                let cause = "the scheduler asked for an extender, which this loop does not call";
-                let refusal = ExtenderResponse::Refused(cause.to_owned());
-                self.scheduler.resume(*ticket, refusal, &self.cluster);
-                return Err(cause.to_owned());
+            Choice::Preempt(host, victims, _) if self.supervisor.is_none() => {
+                plan.writes.push(self.bind(pod, Use::Bound, host, &victims));
             }
-            _ => return Err(invalid()),
-        };
-        let host = self
-            .cluster
-            .info(node)
-            .ok_or_else(invalid)?
-            .name
-            .to_string();
-        let mut updates = vec![with_host(&self.records[&pod.uid], Some(host.clone()))];
-        for victim in victims {
-            match self.placed.get(victim) {
-                Some((info, at)) if *at == node && info.priority < pod.priority => {
-                    updates.push(with_host(&self.records[victim], None));
+            // A workload that fails to start may fail everywhere, so it displaces nothing.
+            Choice::Preempt(host, victims, why) if !is_moving => {
+                self.backlog.refused(now, &pod.uid, &why);
+                plan.refused.push(pod.uid.0.to_string());
+                plan.writes.extend(self.claim(pod, claim, host, &victims));
+            }
+            Choice::Preempt(_, _, why) | Choice::Wait(why) => {
+                if self.backlog.refused(now, &pod.uid, &why) || claim.is_some() {
+                    plan.refused.push(pod.uid.0.to_string());
+                    plan.writes.extend(self.explain(&pod.uid, &why.to_string()));
                 }
-                _ => return Err(invalid()),
             }
         }
-        let created = self.hosts[&host];
-        self.reserve(pod, node);
-        plan.writes.push(Write {
-            updates,
-            host: Some((host, created)),
-            reserved: Some(pod.clone()),
-        });
         Ok(())
     }
 
-    fn refuse(&mut self, now: MonotonicTime, pod: &PodInfo, why: Rejection, plan: &mut Plan<W>) {
-        let record = self.records[&pod.uid].clone();
-        let mut value = record.value().clone();
-        value.set_unschedulable(&why.to_string());
-        self.queue.refused(now, &pod.uid, why, &*self.scheduler);
-        plan.refused.push(record.name().to_owned());
+    /// Asks the scheduler, and checks its decision.
+    fn choose(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, String> {
+        let known = &self.known[&pod.uid];
+        if let Some(fault) = &known.fault {
+            return Err(fault.clone());
+        }
+        // A scheduler may ignore constraints, but cannot choose a host that it does not see.
+        let mut narrowed = None;
+        for host in &known.avoided {
+            narrowed
+                .get_or_insert_with(|| self.rooms.cluster.fork())
+                .remove_node(host);
+        }
+        let cluster = narrowed.as_ref().unwrap_or(&self.rooms.cluster);
+
+        let decision = self
+            .rooms
+            .scheduler
+            .schedule(std::slice::from_ref(pod), cluster);
+        let invalid = || format!("the scheduler made an invalid decision: {decision:?}");
+        let name = |node| {
+            cluster
+                .info(node)
+                .map(|info| info.name.to_string())
+                .ok_or_else(invalid)
+        };
+        match &decision {
+            Decision::Bind(node) => name(*node).map(Choice::Bind),
+            Decision::Group(nodes) if nodes.len() == 1 => name(nodes[0]).map(Choice::Bind),
+            Decision::Preempt { node, victims, why } => {
+                let may_yield = |victim| {
+                    let room = self.rooms.get(victim);
+                    room.is_some_and(|room| room.node == *node && room.pod.priority < pod.priority)
+                };
+                if victims.is_empty() || !victims.iter().all(may_yield) {
+                    return Err(invalid());
+                }
+                Ok(Choice::Preempt(name(*node)?, victims.clone(), why.clone()))
+            }
+            Decision::Wait(why) => Ok(Choice::Wait(why.clone())),
+            Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => {
+                let cause = "the scheduler asked for an extender, which this loop does not call";
+                let refusal = ExtenderResponse::Refused(cause.to_owned());
+                self.rooms.scheduler.resume(*ticket, refusal, cluster);
+                Err(cause.to_owned())
+            }
+            _ => Err(invalid()),
+        }
+    }
+
+    fn bind(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        usage: Use,
+        host: String,
+        victims: &[PodUid],
+    ) -> Write<W> {
+        let mut updates = vec![with_host(&self.known[&pod.uid].record, Some(host.clone()))];
+        updates.extend(
+            victims
+                .iter()
+                .map(|uid| with_host(&self.known[uid].record, None)),
+        );
+        let created = self.hosts[&host];
+        self.rooms.take(pod, usage.clone(), &host);
+        Write {
+            updates,
+            host: Some((host, created)),
+            reserved: Some((pod.clone(), usage)),
+        }
+    }
+
+    /// Keeps room for `pod` while its victims stop, as a nomination does in kube-scheduler. Returns
+    /// the write that unbinds them.
+    fn claim(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        former: Option<Claim>,
+        host: String,
+        victims: &[PodUid],
+    ) -> Option<Write<W>> {
+        // It gets no further victims while earlier ones are stopping.
+        let former = former.filter(|claim| {
+            claim
+                .awaited
+                .iter()
+                .any(|uid| self.rooms.get(uid).is_some())
+        });
+        let (mut claim, victims) = match former {
+            Some(claim) => (claim, &[][..]),
+            None => (
+                Claim {
+                    host,
+                    awaited: vec![],
+                },
+                victims,
+            ),
+        };
+
+        let mut unbound = vec![];
+        let mut may_fit_now = false;
+        for victim in victims {
+            let Some(room) = self.rooms.get(victim) else {
+                continue;
+            };
+            let owner = room.owner.clone();
+            claim
+                .awaited
+                .push(Use::Stopping(claim.host.clone()).uid(&owner));
+            match room.usage {
+                Use::Bound => unbound.push(with_host(&self.known[&owner].record, None)),
+                Use::Stopping(_) => {}
+                Use::Claimed => {
+                    self.rooms.free(victim);
+                    self.claims.remove(&owner);
+                    self.backlog.wake(&owner);
+                    may_fit_now = true;
+                }
+            }
+        }
+
+        let host = claim.host.clone();
+        self.rooms.take(pod, Use::Claimed, &host);
+        self.claims.insert(pod.uid.clone(), claim);
+
+        let reason = format!("waiting for other work to stop on {host}");
+        if unbound.is_empty() && may_fit_now {
+            self.backlog.wake(&pod.uid);
+            return None;
+        }
+        if unbound.is_empty() {
+            return self.explain(&pod.uid, &reason);
+        }
+        unbound.insert(0, with_reason(&self.known[&pod.uid].record, &reason));
+        let created = self.hosts[&host];
+        Some(Write {
+            updates: unbound,
+            host: Some((host, created)),
+            reserved: None,
+        })
+    }
+
+    /// Returns the write that records why a workload is pending, if that changes it.
+    fn explain(&self, uid: &PodUid, reason: &str) -> Option<Write<W>> {
+        let (record, value) = with_reason(&self.known[uid].record, reason);
         let json = |value: &W| serde_json::to_vec(value).unwrap_or_default();
-        if json(&value) != json(record.value()) {
-            plan.writes.push(Write {
-                updates: vec![(record, value)],
-                host: None,
-                reserved: None,
-            });
+        (record.host().is_none() && json(&value) != json(record.value())).then(|| Write {
+            updates: vec![(record, value)],
+            host: None,
+            reserved: None,
+        })
+    }
+
+    /// Returns the pod of a workload without a description. Nothing preempts it, because it could
+    /// not be placed again.
+    fn stand_in(&self, uid: &PodUid, requests: Option<Resources>) -> PodInfo {
+        let requests = requests
+            .or_else(|| Some(self.rooms.get(uid)?.pod.requests.clone()))
+            .unwrap_or_else(|| Resources::new(UNKNOWN_REQUEST, UNKNOWN_REQUEST));
+        PodInfo::new(uid.0.clone())
+            .with_requests(requests)
+            .with_priority(i32::MAX)
+    }
+
+    fn dequeue(&mut self, uid: &PodUid) {
+        self.backlog.remove(uid);
+        self.claims.remove(uid);
+        self.release(&Use::Claimed.uid(uid));
+    }
+
+    fn occupy(&mut self, pod: &Arc<PodInfo>, usage: Use, host: &str) {
+        if let Some(event) = self.rooms.take(pod, usage, host) {
+            self.notify(&event);
         }
     }
 
-    fn reserve(&mut self, pod: &Arc<PodInfo>, node: NodeId) {
-        self.scheduler.reserve(pod, node, &mut self.cluster);
-        self.placed.insert(pod.uid.clone(), (pod.clone(), node));
-    }
-
-    /// Frees a workload's room, and requeues those that may fit as a result.
-    fn release(&mut self, now: MonotonicTime, uid: &PodUid) {
-        if let Some((pod, node)) = self.placed.remove(uid) {
-            self.scheduler.release(uid, node, &mut self.cluster);
-            self.queue
-                .event(now, Event::PodRemoved(pod), &*self.scheduler);
+    /// Frees a room, and wakes the workloads that may fit as a result.
+    fn release(&mut self, uid: &PodUid) {
+        let host = self.rooms.host(uid).map(str::to_owned);
+        if let Some((host, room)) = host.zip(self.rooms.free(uid)) {
+            self.reopen_claims(&host);
+            self.notify(&Event::PodRemoved(room.pod));
         }
     }
+
+    /// Makes the preemptors of `host` compete again, so that its room goes by rank.
+    fn reopen_claims(&mut self, host: &str) {
+        for (uid, _) in self.claims.iter().filter(|(_, claim)| claim.host == host) {
+            if let Some(room) = self.rooms.free(&Use::Claimed.uid(uid)) {
+                self.backlog.wake(uid);
+                self.backlog
+                    .event(&Event::PodRemoved(room.pod), &*self.rooms.scheduler);
+            }
+        }
+    }
+
+    fn notify(&mut self, event: &Event) {
+        self.backlog.event(event, &*self.rooms.scheduler);
+    }
+}
+
+fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
+    (!workload.is_finished()).then(|| Demand {
+        pod: guarded("describe", || workload.describe(PodInfo::new(name))),
+        last_requests: None,
+        stopping_on: vec![],
+        avoided: vec![],
+    })
+}
+
+fn describe_host<H: Host>(record: &Record<H>) -> NodeInfo {
+    let host = record.name();
+    let described = guarded("describe", || record.value().describe(NodeInfo::new(host)));
+    let mut node = described.unwrap_or_else(|cause| {
+        tracing::error!(host, cause, "the host gets no new workloads");
+        NodeInfo::new(host).with_allocatable(Resources::new(0, 0).with_pods(0))
+    });
+    node.name = host.into();
+    node
+}
+
+fn with_reason<W: Workload>(record: &Arc<Record<W>>, reason: &str) -> (Arc<Record<W>>, W) {
+    let mut value = record.value().clone();
+    value.set_unschedulable(reason);
+    (record.clone(), value)
 }
 
 fn with_host<W: Workload>(record: &Arc<Record<W>>, host: Option<String>) -> (Arc<Record<W>>, W) {

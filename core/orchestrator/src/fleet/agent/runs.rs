@@ -5,14 +5,19 @@ use crate::fleet::{
     driver::{Driver, DriverError},
     error::{Error, ErrorKind, Result},
     protocol::{Process, Request},
+    spec::{self, Json},
     status::{Observation, Verdict, bounded_message},
     work::{Spec, State},
 };
+use crate::guarded;
 use futures::{FutureExt, future::join_all};
+use luthier_core::panic_message;
 use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
+    panic::AssertUnwindSafe,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -25,11 +30,15 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause in which the ends of several steps are collected for one list.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(50);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The time after which a run is reported although nothing about it has changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_STARTS_IN_FLIGHT: usize = 8;
+/// The time after which a start ceases to count as in flight, so that hung ones block no others.
+const SLOW_START: Duration = Duration::from_secs(30);
+/// The time that an unwanted start gets to return, so that only slow ones are interrupted.
+const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 pub(super) struct Runs<W> {
     env: Env,
@@ -39,6 +48,9 @@ pub(super) struct Runs<W> {
     /// Whether each run is wanted, as of the last heartbeat.
     assigned: Mutex<BTreeMap<String, bool>>,
     changed: Notify,
+    /// Wakes the starts in progress when `assigned` changes.
+    reassigned: Notify,
+    start_timeout: Duration,
     sequence: AtomicU64,
     starts: Semaphore,
     is_driver_failing: AtomicBool,
@@ -65,11 +77,18 @@ enum Progress {
     Acted,
 }
 
+enum Start {
+    Returned,
+    /// A server has decided meanwhile that the run must stop.
+    Unwanted,
+}
+
 impl<W: Spec> Runs<W> {
     pub(super) fn new(
         connection: Connection,
         process: Process,
         driver: Arc<dyn Driver<W>>,
+        start_timeout: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
             env: connection.machine.env.clone(),
@@ -78,6 +97,8 @@ impl<W: Spec> Runs<W> {
             driver,
             assigned: Mutex::default(),
             changed: Notify::new(),
+            reassigned: Notify::new(),
+            start_timeout,
             sequence: AtomicU64::new(1),
             starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
             is_driver_failing: AtomicBool::new(false),
@@ -86,6 +107,7 @@ impl<W: Spec> Runs<W> {
 
     pub(super) fn assign(&self, runs: BTreeMap<String, bool>) {
         *lock(&self.assigned) = runs;
+        self.reassigned.notify_waiters();
         self.changed.notify_one();
     }
 
@@ -165,24 +187,34 @@ impl<W: Spec> Runs<W> {
     async fn step(&self, id: &str, state: State) -> Result<Progress> {
         match self.report(id, Observation::Listed(state)).await? {
             Verdict::Keep => return Ok(Progress::Settled),
-            Verdict::Start(spec) => {
-                if let Err(error) = self.start(id, &spec).await {
-                    let cause = error.cause();
-                    self.report(id, Observation::StartFailed(cause)).await?;
+            Verdict::Start(spec) => match self.start(id, &spec).await {
+                Ok(Start::Returned) => return Ok(Progress::Acted),
+                Ok(Start::Unwanted) => {}
+                Err(error) => {
+                    self.report(id, Observation::StartFailed(error.cause()))
+                        .await?;
                     return Err(error);
                 }
-            }
-            Verdict::Stop => {
-                self.stop(id).await?;
-                self.report(id, Observation::Stopped).await?;
-            }
+            },
+            Verdict::Stop => {}
         }
+
+        if let Err(error) = self.stop(id).await {
+            // The driver's error matters more than the report's, and the next step repeats both.
+            let _ = self
+                .report(id, Observation::StopFailed(error.cause()))
+                .await;
+            return Err(error);
+        }
+        self.report(id, Observation::Stopped).await?;
         Ok(Progress::Acted)
     }
 
-    async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<W>> {
+    async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
         let exit_message = match observation {
-            Observation::Listed(State::Exited(_)) => self.driver.exit_message(id),
+            Observation::Listed(State::Exited(_)) => {
+                guarded("the driver", || self.driver.exit_message(id)).unwrap_or_else(Some)
+            }
             _ => None,
         };
         let report = Request::Report {
@@ -195,19 +227,57 @@ impl<W: Spec> Runs<W> {
         self.connection.call(&report).await
     }
 
-    async fn start(&self, id: &str, spec: &W) -> Result<()> {
-        let _permit = self.starts.acquire().await;
-        let start = self.driver.start(id, spec);
-        self.drive("start", id, ACTION_TIMEOUT, start).await
+    async fn start(&self, id: &str, spec: &Json) -> Result<Start> {
+        let spec = spec::decode::<W>(spec);
+        let spec = spec.map_err(|cause| Error::new(ErrorKind::Invalid, "start", id, cause))?;
+        let mut unwanted = pin!(self.unwanted(id));
+        let permit = luthier_env::select! {
+            () = &mut unwanted => return Ok(Start::Unwanted),
+            permit = self.starts.acquire() => permit,
+        };
+        let hold_permit = async {
+            self.env.sleep(SLOW_START).await;
+            drop(permit);
+            std::future::pending::<Infallible>().await
+        };
+
+        let start = async { self.driver.start(id, &spec).await };
+        let mut start = pin!(self.drive("start", id, self.start_timeout, start));
+        luthier_env::select! {
+            result = &mut start => return result.map(|()| Start::Returned),
+            never = hold_permit => match never {},
+            () = unwanted => {}
+        }
+        // The run is stopped whatever the result.
+        let _ = self.env.timeout(CANCEL_GRACE, start).await;
+        Ok(Start::Unwanted)
+    }
+
+    /// Waits for the verdict to stop a run that is starting. The assignments only prompt the report.
+    async fn unwanted(&self, id: &str) {
+        let mut delay = Duration::ZERO;
+        loop {
+            let reassigned = self.reassigned.notified();
+            if lock(&self.assigned).get(id) == Some(&true) {
+                reassigned.await;
+                continue;
+            }
+            // The assignments may be older than the verdict to start.
+            self.env.sleep(delay.max(MIN_LIST_INTERVAL)).await;
+            if let Ok(Verdict::Stop) = self.report(id, Observation::Listed(State::Starting)).await {
+                return;
+            }
+            delay = BACKOFF.after(Some(delay));
+        }
     }
 
     async fn stop(&self, id: &str) -> Result<()> {
-        let stop = self.driver.stop(id);
+        let stop = async { self.driver.stop(id).await };
         self.drive("stop", id, ACTION_TIMEOUT, stop).await
     }
 
     async fn list(&self) -> Result<BTreeMap<String, State>> {
-        let list = self.driver.list();
+        let list = async { self.driver.list().await };
         self.drive("list", "the runs", LIST_TIMEOUT, list).await
     }
 
@@ -218,6 +288,11 @@ impl<W: Spec> Runs<W> {
         limit: Duration,
         call: impl Future<Output = Result<T, DriverError>>,
     ) -> Result<T> {
+        let call = AssertUnwindSafe(call).catch_unwind().map(|result| {
+            result.unwrap_or_else(|panic| {
+                Err(format!("the driver panicked: {}", panic_message(&*panic)).into())
+            })
+        });
         let result = self.env.timeout(limit, call).await;
         let late = |_| Err(format!("the driver did not return in {limit:?}").into());
         let result = result.unwrap_or_else(late);
@@ -241,7 +316,8 @@ impl Tracked {
         let panicked = |e| Err(Error::new(ErrorKind::Failed, "drive", id, e));
         let result = ended.unwrap_or_else(panicked);
 
-        if matches!(result, Ok(Progress::Settled)) {
+        // A run that was taken back may be given up again before the assignments show either.
+        if matches!(result, Ok(Progress::Settled)) && self.is_wanted == Some(true) {
             self.retry_delay = Duration::ZERO;
             self.due = env.now() + RESYNC_INTERVAL;
         } else {

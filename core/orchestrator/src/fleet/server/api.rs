@@ -4,14 +4,15 @@ use super::{
     agents::Agents,
     listener::Handler,
     network::Network,
-    records::{BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
+    records::{BACKLOG, BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
 };
 use crate::{
     Mirror,
     fleet::{
         error::{Error, ErrorKind, Result},
         protocol::{Assignments, HEARTBEAT_INTERVAL, Request, check_name, check_spec},
-        status::{Entry, Observation, RunId, Stamp, Status, Verdict},
+        spec::{self, Json},
+        status::{Entry, Observation, RunId, Stamp, Verdict},
         work::{Spec, Work},
     },
 };
@@ -23,7 +24,6 @@ use luthier_membership::{AgentId, Authority, Caller, Permit, Role};
 use luthier_store::{Compare, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt, Txn};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
-use serde_json::Value;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// With the bound on a spec, this keeps a page below the bound on a response.
@@ -36,6 +36,7 @@ pub(super) struct Api<W> {
     pub(super) agents: Agents,
     pub(super) network: Network<W>,
     pub(super) work: Mirror<Entry<W>>,
+    pub(super) backlog_limit: usize,
 }
 
 #[async_trait]
@@ -43,7 +44,9 @@ impl<W: Spec> Handler for Api<W> {
     fn validate(&self, request: &Request) -> Result<()> {
         match request {
             Request::Create { name, spec } => {
-                check_spec(name, &json(decode_spec::<W>(name, spec)?)?)?;
+                check_spec(name, spec)?;
+                spec::decode::<W>(spec)
+                    .map_err(|cause| request.error(ErrorKind::Invalid, cause))?;
                 check_name(name)
             }
             Request::Get { name }
@@ -56,7 +59,7 @@ impl<W: Spec> Handler for Api<W> {
         }
     }
 
-    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value> {
+    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json> {
         use Caller::{Agent, Token};
         match (caller, request) {
             (Token(Role::Client), Request::Create { name, spec }) => {
@@ -154,16 +157,17 @@ impl<W: Spec> Handler for Api<W> {
 }
 
 impl<W: Spec> Api<W> {
-    async fn create(&self, name: &str, spec: &Value) -> Result<()> {
-        let entry = Entry {
-            spec: decode_spec::<W>(name, spec)?,
-            status: Status::default(),
-        };
-        let spec = json(&entry.spec)?;
-
+    async fn create(&self, name: &str, spec: &Json) -> Result<()> {
+        let entry = Entry::new(name, spec.clone());
         let existing: Entry<W> = loop {
             if let Some(kv) = self.read(name).await? {
                 break decode(&kv)?;
+            }
+            if self.work.count(BACKLOG, "") >= self.backlog_limit {
+                let limit = self.backlog_limit;
+                let why =
+                    format!("the backlog is at its limit of {limit} works that wait for an agent");
+                return Err(Error::new(ErrorKind::Unavailable, "create", name, why));
             }
             if self.write(Txn::new(), name, Revision(0), &entry).await? {
                 return Ok(());
@@ -171,7 +175,7 @@ impl<W: Spec> Api<W> {
         };
         let why = if existing.status.is_deleting() {
             "work of this name is being deleted"
-        } else if json(&existing.spec)? != spec {
+        } else if !spec::is_same::<W>(&existing.spec, spec) {
             "work of this name exists with another spec"
         } else {
             return Ok(());
@@ -179,11 +183,18 @@ impl<W: Spec> Api<W> {
         Err(Error::new(ErrorKind::Exists, "create", name, why))
     }
 
-    async fn page(&self, after: &str) -> Result<Vec<Work<W>>> {
-        let keys = KeyRange::prefix(WORK).after(format!("{WORK}{after}").as_bytes());
-        let request = RangeRequest::new(keys).with_limit(PAGE_ENTRIES);
-        let found = self.store.range(request).await.map_err(Error::store)?;
-        found.kvs.iter().map(work_of).collect()
+    async fn page(&self, after: &str) -> Result<Vec<Work<Json>>> {
+        let mut keys = KeyRange::prefix(WORK).after(format!("{WORK}{after}").as_bytes());
+        loop {
+            let request = RangeRequest::new(keys).with_limit(PAGE_ENTRIES);
+            let found = self.store.range(request).await.map_err(Error::store)?;
+            // The mirror's health check reports a value that is no entry.
+            let page = Vec::from_iter(found.kvs.iter().flat_map(work_of::<W>));
+            match found.kvs.last() {
+                Some(last) if page.is_empty() => keys = KeyRange::prefix(WORK).after(&last.key),
+                _ => return Ok(page),
+            }
+        }
     }
 
     async fn delete(&self, name: &str, uid: u64) -> Result<()> {
@@ -205,7 +216,7 @@ impl<W: Spec> Api<W> {
         id: &str,
         observation: &Observation,
         exit_message: &str,
-    ) -> Result<Option<Verdict<W>>> {
+    ) -> Result<Option<Verdict<Json>>> {
         // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
         let Some(id) = RunId::parse(id).filter(|id| check_name(id.name).is_ok()) else {
             return Ok(Some(Verdict::Stop));
@@ -225,6 +236,16 @@ impl<W: Spec> Api<W> {
         entry.status.explain_exit(&before, exit_message);
         let is_stored = entry.status == before
             || (self.write(permit.txn(), id.name, kv.modified, &entry)).await?;
+        if is_stored {
+            let agent = permit.name;
+            match (before.is_bound_to(agent), entry.status.is_bound_to(agent)) {
+                (false, true) => tracing::info!(run = %id, agent, "the run is taken back"),
+                (true, false) => {
+                    tracing::info!(run = %id, agent, ?observation, "the run has ended");
+                }
+                _ => {}
+            }
+        }
         Ok(is_stored.then_some(verdict))
     }
 
@@ -276,15 +297,12 @@ impl<W: Spec> Api<W> {
     }
 }
 
-fn decode_spec<W: Spec>(name: &str, spec: &Value) -> Result<W> {
-    W::deserialize(spec).map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))
-}
-
-fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<W>> {
+fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
     let entry: Entry<W> = decode(kv)?;
     Ok(entry.into_work(name_of(WORK, kv), kv.created.0))
 }
 
-fn json(value: impl Serialize) -> Result<Value> {
-    serde_json::to_value(value).map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
+fn json(value: impl Serialize) -> Result<Json> {
+    serde_json::value::to_raw_value(&value)
+        .map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
 }

@@ -4,16 +4,17 @@ use crate::fleet::{
     error::{Error, ErrorKind, Result},
     machine::{Listener, Socket},
     protocol::{
-        Greeting, MAX_GREETING_BYTES, MAX_REQUEST_BYTES, Request, Response, VERSION, receive, send,
+        EXCHANGE_TIMEOUT, Greeting, MAX_GREETING_BYTES, MAX_REQUEST_BYTES, Request, Response,
+        VERSION, receive, send,
     },
+    spec::Json,
 };
 use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
-use luthier_membership::{Authority, Caller, Session};
+use luthier_membership::{Authority, Caller, Role, Session};
 use luthier_store_raft::{RaftStore, Tls};
-use serde_json::Value;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio_rustls::{TlsAcceptor, rustls::pki_types::CertificateDer, server::TlsStream};
@@ -23,8 +24,6 @@ use tokio_rustls::{TlsAcceptor, rustls::pki_types::CertificateDer, server::TlsSt
 const MAX_HANDSHAKES: usize = 128;
 const MAX_CONNECTIONS: usize = 16_384;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for one request and its response, including the wait for it.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[async_trait]
@@ -32,7 +31,7 @@ pub(super) trait Handler: Send + Sync {
     /// Rejects a token holder's request that is malformed whatever the store has.
     fn validate(&self, request: &Request) -> Result<()>;
 
-    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Value>;
+    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json>;
 }
 
 pub(super) struct Gate {
@@ -42,6 +41,8 @@ pub(super) struct Gate {
     store: Arc<RaftStore>,
     handler: Arc<dyn Handler>,
     connections: Semaphore,
+    /// Clients are counted apart, so that a flood of them keeps no agent out.
+    client_connections: Semaphore,
 }
 
 impl Gate {
@@ -59,6 +60,7 @@ impl Gate {
             store,
             handler,
             connections: Semaphore::new(MAX_CONNECTIONS),
+            client_connections: Semaphore::new(MAX_CONNECTIONS),
         })
     }
 
@@ -129,7 +131,7 @@ impl Gate {
         let welcome = Response {
             servers: vec![],
             position: None,
-            result: admitted.as_ref().map(|_| Value::Null).map_err(refusal),
+            result: admitted.as_ref().map(|_| Json::default()).map_err(refusal),
         };
         send(&mut stream, &welcome).await?;
         let (session, seat) = admitted.map_err(|e| io::Error::other(error_chain(&e)))?;
@@ -154,14 +156,18 @@ impl Gate {
             .open_session(bearer, leaf, greeting.position.as_deref())
             .await;
         let session = session.map_err(Error::membership)?;
-        let seat = self.connections.try_acquire().map_err(|_| {
-            let why = format!("the server has {MAX_CONNECTIONS} connections");
+        let (seats, callers) = match session.role() {
+            Some(Role::Client) => (&self.client_connections, "clients"),
+            _ => (&self.connections, "agents"),
+        };
+        let seat = seats.try_acquire().map_err(|_| {
+            let why = format!("the server has {MAX_CONNECTIONS} connections of {callers}");
             refused(ErrorKind::Unavailable, why)
         })?;
         Ok((session, seat))
     }
 
-    async fn handle(&self, session: &Session, request: &Request) -> Result<Value> {
+    async fn handle(&self, session: &Session, request: &Request) -> Result<Json> {
         // This comes first, because it needs no quorum.
         if let Some(role) = session.role() {
             if request.role() != Some(role) {

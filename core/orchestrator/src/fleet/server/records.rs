@@ -8,7 +8,7 @@ use crate::{
     },
 };
 use luthier_store::{Delete, KeyRange, KeyValue, Op, Put};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
 /// The prefix of each [`Entry`]. The revision that created one is the work's UID.
 pub(super) const WORK: &str = "fleet/work/";
@@ -19,6 +19,8 @@ pub(super) const HOSTS: &str = "fleet/hosts/";
 pub(super) const LEADER: &str = "fleet/leader";
 /// The index of work by the agents that have a run of it.
 pub(super) const BY_AGENT: &str = "agent";
+/// The index of the work that waits for an agent, whose only value is empty.
+pub(super) const BACKLOG: &str = "backlog";
 
 /// An agent's claim to its name. Only the roster reads its content.
 pub(super) type Registration = serde::de::IgnoredAny;
@@ -35,7 +37,7 @@ pub(super) fn name_of(prefix: &str, kv: &KeyValue) -> String {
 }
 
 /// Returns the operation that stores `entry`, or deletes it once it is gone.
-pub(super) fn write_entry<W: Serialize>(name: &str, entry: &Entry<W>) -> luthier_store::Result<Op> {
+pub(super) fn write_entry<W>(name: &str, entry: &Entry<W>) -> luthier_store::Result<Op> {
     let key = format!("{WORK}{name}");
     if entry.status.is_gone() {
         return Ok(Delete::new(KeyRange::one(key)).into());

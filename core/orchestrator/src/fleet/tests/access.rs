@@ -245,7 +245,8 @@ fn malformed_and_oversized_input_is_rejected_with_its_cause() {
 
         // The server does not rely on the client's checks.
         let raw = connection(&world, Role::Client);
-        let create = async |name: &str, spec| {
+        let create = async |name: &str, spec: serde_json::Value| {
+            let spec = serde_json::value::to_raw_value(&spec).unwrap();
             let name = name.to_owned();
             raw.call::<()>(&Request::Create { name, spec }).await
         };

@@ -102,10 +102,10 @@ fn exclusive_work_waits_for_a_lost_agent_while_other_work_moves_and_names_it() {
         assert_fails(again, ErrorKind::Exists, "being deleted");
 
         world.sim.network.rejoin("a");
-        world.until("db", is_running).await;
+        assert_eq!(world.until("db", is_running).await.runs, 1);
         world.until("web", |w| w.unconfirmed.is_empty()).await;
         world.sim.env.sleep(Duration::from_secs(5)).await;
-        assert_eq!((a.sandboxes().await, b.sandboxes().await), (0, 2));
+        assert_eq!((a.sandboxes().await, b.sandboxes().await), (1, 1));
     });
 }
 

@@ -210,7 +210,7 @@ fn server_without_a_quorum_gives_each_refusal_that_is_certain() {
 
         let create = Request::Create {
             name: "web".to_owned(),
-            spec: 7.into(),
+            spec: serde_json::value::to_raw_value(&7).unwrap(),
         };
         let unknown = first.token(Role::Client).replace(".client.", ".abcdef.");
         for (token, kind, text) in [

@@ -1,0 +1,157 @@
+//! The loop that takes work from agents that are lost, failing or removed.
+
+use super::{
+    liveness::{Liveness, Presence},
+    records::{AGENTS, BY_AGENT, HOSTS, Registration, write_entry},
+};
+use crate::{
+    Mirror, Record, Workload,
+    fleet::{protocol::Offer, status::Entry, work::Spec},
+};
+use async_trait::async_trait;
+use futures::future::try_join_all;
+use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+use luthier_env::{Check, Env, Impact, lock};
+use luthier_store::{Compare, Error, Result, Txn};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+const MAX_WRITES_IN_FLIGHT: usize = 64;
+
+#[derive(Clone)]
+pub(super) struct Eviction<W> {
+    env: Env,
+    work: Mirror<Entry<W>>,
+    hosts: Mirror<Offer>,
+    agents: Mirror<Registration>,
+    liveness: Arc<Mutex<Liveness>>,
+    check: Arc<Check>,
+}
+
+impl<W: Spec> Eviction<W> {
+    pub(super) fn new(
+        env: &Env,
+        work: Mirror<Entry<W>>,
+        hosts: Mirror<Offer>,
+        agents: Mirror<Registration>,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            env: env.clone(),
+            work,
+            hosts,
+            agents,
+            liveness: Arc::new(Mutex::new(Liveness::new(env.now(), timeout))),
+            check: Arc::new(env.check("agents", "the heartbeats", Impact::Advisory)),
+        }
+    }
+
+    /// Records the presence of `agent`. Returns it, and the time for which its runs must stay.
+    fn observe(&self, agent: &str) -> (Presence, Option<Duration>) {
+        let mut liveness = lock(&self.liveness);
+        let presence = match self.hosts.get(agent) {
+            Some(offer) if offer.is_failing => Presence::Failing,
+            Some(_) => Presence::Live,
+            None if self.agents.get(agent).is_none() => Presence::Removed,
+            None => {
+                let entries = self.work.by_index(BY_AGENT, agent);
+                let has_work = entries.iter().any(|entry| entry.status.is_bound_to(agent));
+                Presence::Silent { has_work }
+            }
+        };
+        liveness.observe(self.env.now(), agent, presence);
+        (presence, liveness.patience(self.env.now(), agent))
+    }
+
+    async fn evict(
+        &self,
+        seen: &Record<Entry<W>>,
+        agent: &str,
+        presence: Presence,
+        is_lost: bool,
+    ) -> Result<()> {
+        // A mirror may only be late, so the store checks that the key is missing.
+        let without = |prefix| Txn::new().when(Compare::version(format!("{prefix}{agent}"), 0));
+        let mut entry = seen.value().clone();
+        let (txn, cause) = match presence {
+            Presence::Live => return Ok(()),
+            Presence::Failing => {
+                entry.status.leave_failing(agent);
+                (Txn::new(), "can start nothing")
+            }
+            Presence::Silent { .. } => {
+                entry.status.leave_silent(agent, is_lost);
+                (without(HOSTS), "is silent")
+            }
+            Presence::Removed => {
+                entry.status.forget(agent);
+                (without(AGENTS), "was removed")
+            }
+        };
+        if entry.status == seen.status {
+            return Ok(());
+        }
+
+        // After a conflict, the other write causes another reconcile.
+        let work = seen.name();
+        let txn = txn.when(seen.unchanged()).then(write_entry(work, &entry)?);
+        if self.work.store.txn(txn).await?.succeeded && entry.host() != seen.host() {
+            tracing::warn!(work, agent, "the work leaves its agent, which {cause}");
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl<W: Spec> ControlLoop for Eviction<W> {
+    /// The name of an agent.
+    type Key = String;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "eviction"
+    }
+
+    fn sources(&self, sources: &mut Sources<String>) {
+        let this = self.clone();
+        sources
+            .watch(&self.work, |entry: &Record<Entry<W>>| entry.status.agents())
+            .watch(&self.agents, |agent: &Record<Registration>| {
+                vec![agent.name().to_owned()]
+            })
+            .watch(&self.hosts, move |host: &Record<Offer>| {
+                // The count of silent agents must not wait behind the writes of a reconcile.
+                this.observe(host.name());
+                vec![host.name().to_owned()]
+            });
+    }
+
+    async fn reconcile(&self, _: &Ctx, agent: &String) -> Result<Next> {
+        // Work that the agent takes back after this read conflicts with the write.
+        let is_healthy = self.hosts.get(agent).is_some_and(|offer| !offer.is_failing);
+        let entries = if is_healthy {
+            vec![]
+        } else {
+            self.work.by_index(BY_AGENT, agent)
+        };
+        let (presence, patience) = self.observe(agent);
+
+        if lock(&self.liveness).is_disrupted() {
+            self.check.failed(
+                "most agents are silent, so their work stays; remove those that are gone for good",
+            );
+        } else {
+            self.check.passed();
+        }
+
+        for batch in entries.chunks(MAX_WRITES_IN_FLIGHT) {
+            let writes = batch
+                .iter()
+                .map(|seen| self.evict(seen, agent, presence, patience.is_none()));
+            try_join_all(writes).await?;
+        }
+        Ok(patience.map_or(Next::Done, Next::After))
+    }
+}

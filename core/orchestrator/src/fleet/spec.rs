@@ -1,0 +1,126 @@
+//! A spec as its client sent it. Another version of the user's type may not decode it, or only a
+//! part of it, so it is never encoded again.
+
+use super::work::Spec;
+use crate::{
+    guarded,
+    json::{merge, unordered},
+};
+use luthier_sched::{PodInfo, Resources};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, value::RawValue};
+use std::collections::BTreeMap;
+
+/// JSON that is passed on unchanged.
+pub(super) type Json = Box<RawValue>;
+
+/// The demands of a spec when it was created, for the servers that cannot read them from it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Needs {
+    cpu: i64,
+    memory: i64,
+    storage: i64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    others: BTreeMap<String, i64>,
+    pub(super) is_exclusive: bool,
+}
+
+impl Needs {
+    pub(super) fn of(name: &str, spec: &impl Spec) -> Self {
+        let requests = spec.describe(PodInfo::new(name)).requests;
+        let others = requests.others.iter();
+        Self {
+            cpu: requests.cpu,
+            memory: requests.memory,
+            storage: requests.ephemeral_storage,
+            others: others.map(|(name, n)| (name.to_string(), *n)).collect(),
+            is_exclusive: spec.is_exclusive(),
+        }
+    }
+
+    pub(super) fn requests(&self) -> Resources {
+        let mut requests =
+            Resources::new(self.cpu, self.memory).with_ephemeral_storage(self.storage);
+        for (name, amount) in &self.others {
+            requests = requests.with(name.as_str(), *amount);
+        }
+        requests
+    }
+}
+
+/// Decodes `spec` and applies `read`. The error, which covers panics, is a work's message.
+pub(super) fn read<W: Spec, T>(spec: &RawValue, read: impl FnOnce(W) -> T) -> Result<T, String> {
+    let result = guarded("the spec's code", || {
+        serde_json::from_str(spec.get()).map(read)
+    })?;
+    result.map_err(|cause| format!("this version of the program cannot decode the spec: {cause}"))
+}
+
+pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, String> {
+    read(spec, |spec| spec)
+}
+
+/// Returns whether two specs differ at most in omitted defaults and in the order of sets.
+pub(super) fn is_same<W: Spec>(a: &RawValue, b: &RawValue) -> bool {
+    let with_defaults = |spec: &RawValue| {
+        let known = serde_json::to_string(&serde_json::from_str::<W>(spec.get())?)?;
+        serde_json::from_str::<Value>(&merge(spec.get(), &known, &known))
+    };
+    let known = |spec: &Value| serde_json::to_value(W::deserialize(spec)?).map(|it| unordered(&it));
+    let compare = || -> serde_json::Result<bool> {
+        let (a, b) = (with_defaults(a)?, with_defaults(b)?);
+        // JSON does not show which arrays are sets, but only a set drops repeated items.
+        Ok(unordered(&a) == unordered(&b) && known(&join_reordered(&a, &b))? == known(&a)?)
+    };
+    a.get() == b.get() || matches!(guarded("the spec's code", compare), Ok(Ok(true)))
+}
+
+/// Concatenates the arrays that differ in order between two otherwise equal values.
+fn join_reordered(a: &Value, b: &Value) -> Value {
+    match (a, b) {
+        (Value::Array(a), Value::Array(b))
+            if a.iter().map(unordered).eq(b.iter().map(unordered)) =>
+        {
+            a.iter().zip(b).map(|(a, b)| join_reordered(a, b)).collect()
+        }
+        (Value::Array(a), Value::Array(b)) => a.iter().chain(b).cloned().collect(),
+        (Value::Object(a), b) => a
+            .iter()
+            .map(|(name, a)| (name.clone(), join_reordered(a, &b[name])))
+            .collect(),
+        _ => a.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Job {
+        tags: BTreeSet<u8>,
+        args: Vec<u8>,
+    }
+
+    impl Spec for Job {
+        fn describe(&self, pod: PodInfo) -> PodInfo {
+            pod
+        }
+    }
+
+    #[test]
+    fn specs_are_the_same_apart_from_defaults_and_the_order_of_sets() {
+        for (a, b, expected) in [
+            (r#"{"tags":[1,2]}"#, r#"{"tags":[2,1]}"#, true),
+            (r#"{"args":[]}"#, "{}", true),
+            (r#"{"tags":[1,2]}"#, r#"{"tags":[1]}"#, false),
+            (r#"{"args":[1,2]}"#, r#"{"args":[2,1]}"#, false),
+            (r#"{"new":1}"#, r#"{"new":2}"#, false),
+        ] {
+            let [a, b] = [a, b].map(|text| serde_json::from_str(text).unwrap());
+            assert_eq!(is_same::<Job>(a, b), expected, "{a} and {b}");
+        }
+    }
+}

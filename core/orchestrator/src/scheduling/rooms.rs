@@ -1,0 +1,98 @@
+//! The scheduler's snapshot, and the reason for which each pod in it takes room.
+
+use luthier_sched::{Event, NodeId, PodInfo, PodUid, Scheduler, Snapshot};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The way in which a workload takes room.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Use {
+    /// It is bound, or is being bound.
+    Bound,
+    /// An earlier run has not stopped on this host.
+    Stopping(String),
+    /// The room is kept for it, while its victims stop or it moves there.
+    Claimed,
+}
+
+impl Use {
+    /// Returns the UID in the snapshot, where one workload may have several pods.
+    pub(super) fn uid(&self, owner: &PodUid) -> PodUid {
+        match self {
+            Self::Bound => owner.clone(),
+            Self::Stopping(host) => PodUid(format!("{}\0stopping on {host}", owner.0).into()),
+            Self::Claimed => PodUid(format!("{}\0claim", owner.0).into()),
+        }
+    }
+}
+
+pub(super) struct Room {
+    pub(super) owner: PodUid,
+    pub(super) usage: Use,
+    pub(super) pod: Arc<PodInfo>,
+    pub(super) node: NodeId,
+}
+
+pub(super) struct Rooms {
+    pub(super) scheduler: Box<dyn Scheduler>,
+    pub(super) cluster: Snapshot,
+    taken: BTreeMap<PodUid, Room>,
+}
+
+impl Rooms {
+    pub(super) fn new(scheduler: Box<dyn Scheduler>) -> Self {
+        Self {
+            scheduler,
+            cluster: Snapshot::default(),
+            taken: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn get(&self, uid: &PodUid) -> Option<&Room> {
+        self.taken.get(uid)
+    }
+
+    pub(super) fn host(&self, uid: &PodUid) -> Option<&str> {
+        self.get(uid).map(|room| self.cluster.name(room.node))
+    }
+
+    /// Takes or resizes a room on `host`. Returns the change, if there is one.
+    pub(super) fn take(&mut self, pod: &Arc<PodInfo>, usage: Use, host: &str) -> Option<Event> {
+        let owner = pod.uid.clone();
+        let copy = || PodInfo::clone(pod).with_uid(usage.uid(&owner).0);
+        let pod = match usage {
+            Use::Bound => pod.clone(),
+            // A preemptor then prefers it to any healthy victim.
+            Use::Stopping(_) => Arc::new(copy().with_priority(i32::MIN).with_terminating(true)),
+            Use::Claimed => Arc::new(copy()),
+        };
+        if self.host(&pod.uid) == Some(host) && self.taken[&pod.uid].pod == pod {
+            return None;
+        }
+
+        let event = match self.free(&pod.uid) {
+            Some(old) => Event::PodResized {
+                old: old.pod,
+                new: pod.clone(),
+            },
+            None => Event::PodPlaced(pod.clone()),
+        };
+        let node = self.cluster.slot(host);
+        self.scheduler.reserve(&pod, node, &mut self.cluster);
+        self.taken.insert(
+            pod.uid.clone(),
+            Room {
+                owner,
+                usage,
+                pod,
+                node,
+            },
+        );
+        Some(event)
+    }
+
+    pub(super) fn free(&mut self, uid: &PodUid) -> Option<Room> {
+        let room = self.taken.remove(uid)?;
+        self.scheduler.release(uid, room.node, &mut self.cluster);
+        Some(room)
+    }
+}
