@@ -226,6 +226,11 @@ impl Transport for Peers {
 
 #[cfg(test)]
 impl SimulatedMachines {
+    /// Gives the machine `name` empty disks.
+    pub(super) fn erase_disks(&self, name: &str) {
+        lock(&lock(&self.machines)[name].disks).clear();
+    }
+
     /// Makes every later write to the disks of the machine `name` fail.
     pub(super) fn fail_disks(&self, name: &str, kind: io::ErrorKind) {
         let disks = lock(&self.machines)[name].disks.clone();

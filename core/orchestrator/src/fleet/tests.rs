@@ -5,10 +5,14 @@ mod containers;
 mod copies;
 mod damage;
 mod lifecycle;
+mod model;
 mod network;
+mod placement;
 mod recovery;
 mod renewal;
+mod seeds;
 mod site;
+mod specs;
 mod upgrade;
 
 use super::*;
@@ -124,6 +128,7 @@ impl Host {
     fn new(env: &Env) -> Self {
         let program = |container: &ContainerConfig| match container.image.as_str() {
             "batch" => Program::new().with_exit(Duration::from_secs(5), 3),
+            "typo" => Program::new().with_cannot_run("no such command"),
             _ => Program::new(),
         };
         let runtime = Simulated::new(env.clone()).with_network(NetworkOwner::Agent);
