@@ -53,6 +53,8 @@ pub(crate) struct Demand {
     pub(crate) last_requests: Option<Resources>,
     /// The hosts on which an earlier run still takes room.
     pub(crate) stopping_on: Vec<String>,
+    /// Those of them that have failed to stop it.
+    pub(crate) stuck_on: Vec<String>,
     /// The hosts that could not start it. With any, it moves as soon as another has room.
     pub(crate) avoided: Vec<String>,
 }

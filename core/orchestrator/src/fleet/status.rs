@@ -186,10 +186,12 @@ impl<W: Spec> Entry<W> {
         if status.failures >= FAILURES_TO_MOVE {
             avoided.extend(status.failed_on.iter().chain(&status.agent).cloned());
         }
+        let stuck = status.strays.iter().filter(|s| s.failure.is_some());
         Some(Demand {
             pod,
             last_requests: self.needs.as_ref().map(Needs::requests),
             stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
+            stuck_on: stuck.map(|s| s.agent.clone()).collect(),
             avoided,
         })
     }

@@ -168,7 +168,16 @@ impl<W: Workload> Planner<W> {
         };
         let pod = Arc::new(pod.with_uid(record.name()));
         for host in &demand.stopping_on {
-            self.occupy(&pod, Use::Stopping(host.clone()), host);
+            // A preemptor prefers it to any healthy victim, unless it may never stop.
+            let is_stuck = demand.stuck_on.contains(host);
+            let priority = if is_stuck { i32::MAX } else { i32::MIN };
+            let run = PodInfo::clone(&pod)
+                .with_priority(priority)
+                .with_terminating(true);
+            self.occupy(&Arc::new(run), Use::Stopping(host.clone()), host);
+            if is_stuck {
+                self.reopen_claims(host);
+            }
         }
         if let Some(host) = host {
             self.occupy(&pod, Use::Bound, host);
@@ -412,10 +421,8 @@ impl<W: Workload> Planner<W> {
     ) -> Option<Write<W>> {
         // It gets no further victims while earlier ones are stopping.
         let former = former.filter(|claim| {
-            claim
-                .awaited
-                .iter()
-                .any(|uid| self.rooms.get(uid).is_some())
+            let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
+            rooms.any(|room| room.pod.priority < pod.priority)
         });
         let (mut claim, victims) = match former {
             Some(claim) => (claim, &[][..]),
@@ -535,6 +542,7 @@ fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
         pod: guarded("describe", || workload.describe(PodInfo::new(name))),
         last_requests: None,
         stopping_on: vec![],
+        stuck_on: vec![],
         avoided: vec![],
     })
 }

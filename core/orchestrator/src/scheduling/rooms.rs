@@ -58,12 +58,9 @@ impl Rooms {
     /// Takes or resizes a room on `host`. Returns the change, if there is one.
     pub(super) fn take(&mut self, pod: &Arc<PodInfo>, usage: Use, host: &str) -> Option<Event> {
         let owner = pod.uid.clone();
-        let copy = || PodInfo::clone(pod).with_uid(usage.uid(&owner).0);
         let pod = match usage {
             Use::Bound => pod.clone(),
-            // A preemptor then prefers it to any healthy victim.
-            Use::Stopping(_) => Arc::new(copy().with_priority(i32::MIN).with_terminating(true)),
-            Use::Claimed => Arc::new(copy()),
+            _ => Arc::new(PodInfo::clone(pod).with_uid(usage.uid(&owner).0)),
         };
         if self.host(&pod.uid) == Some(host) && self.taken[&pod.uid].pod == pod {
             return None;

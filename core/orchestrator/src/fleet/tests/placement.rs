@@ -208,3 +208,15 @@ fn closed_connections_delay_no_call() {
         }
     });
 }
+
+#[test]
+fn preemptor_finds_another_victim_if_the_first_cannot_be_stopped() {
+    model(1, async |m| {
+        m.agent("a", 2);
+        m.run("stuck", |t| (t.priority, t.panics_in) = (-2, "stop".into()))
+            .await;
+        m.run("other", |t| t.priority = -1).await;
+        m.within(5, m.run("urgent", |t| t.may_preempt = true)).await;
+        assert_eq!(m.get("stuck").await.unconfirmed, ["a"]);
+    });
+}
