@@ -10,6 +10,7 @@ mod network;
 mod placement;
 mod recovery;
 mod renewal;
+mod schedulers;
 mod seeds;
 mod site;
 mod specs;

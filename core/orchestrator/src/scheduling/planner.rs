@@ -317,16 +317,17 @@ impl<W: Workload> Planner<W> {
         match self.choose(pod)? {
             Choice::Bind(host) => {
                 let usage = if is_moving { Use::Claimed } else { Use::Bound };
-                plan.writes.push(self.bind(pod, usage, host, &[]));
+                plan.writes.push(self.bind(pod, usage, host, &[])?);
             }
             Choice::Preempt(host, victims, _) if self.supervisor.is_none() => {
-                plan.writes.push(self.bind(pod, Use::Bound, host, &victims));
+                plan.writes
+                    .push(self.bind(pod, Use::Bound, host, &victims)?);
             }
             // A workload that fails to start may fail everywhere, so it displaces nothing.
             Choice::Preempt(host, victims, why) if !is_moving => {
                 self.backlog.refused(now, &pod.uid, &why);
                 plan.refused.push(pod.uid.0.to_string());
-                plan.writes.extend(self.claim(pod, claim, host, &victims));
+                plan.writes.extend(self.claim(pod, claim, host, &victims)?);
             }
             Choice::Preempt(_, _, why) | Choice::Wait(why) => {
                 if self.backlog.refused(now, &pod.uid, &why) || claim.is_some() {
@@ -394,7 +395,7 @@ impl<W: Workload> Planner<W> {
         usage: Use,
         host: String,
         victims: &[PodUid],
-    ) -> Write<W> {
+    ) -> Result<Write<W>, String> {
         let mut updates = vec![with_host(&self.known[&pod.uid].record, Some(host.clone()))];
         updates.extend(
             victims
@@ -402,12 +403,12 @@ impl<W: Workload> Planner<W> {
                 .map(|uid| with_host(&self.known[uid].record, None)),
         );
         let created = self.hosts[&host];
-        self.rooms.take(pod, usage.clone(), &host);
-        Write {
+        self.rooms.reserve(pod, usage.clone(), &host)?;
+        Ok(Write {
             updates,
             host: Some((host, created)),
             reserved: Some((pod.clone(), usage)),
-        }
+        })
     }
 
     /// Keeps room for `pod` while its victims stop, as a nomination does in kube-scheduler. Returns
@@ -418,7 +419,7 @@ impl<W: Workload> Planner<W> {
         former: Option<Claim>,
         host: String,
         victims: &[PodUid],
-    ) -> Option<Write<W>> {
+    ) -> Result<Option<Write<W>>, String> {
         // It gets no further victims while earlier ones are stopping.
         let former = former.filter(|claim| {
             let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
@@ -458,24 +459,24 @@ impl<W: Workload> Planner<W> {
         }
 
         let host = claim.host.clone();
-        self.rooms.take(pod, Use::Claimed, &host);
+        self.rooms.reserve(pod, Use::Claimed, &host)?;
         self.claims.insert(pod.uid.clone(), claim);
 
         let reason = format!("waiting for other work to stop on {host}");
         if unbound.is_empty() && may_fit_now {
             self.backlog.wake(&pod.uid);
-            return None;
+            return Ok(None);
         }
         if unbound.is_empty() {
-            return self.explain(&pod.uid, &reason);
+            return Ok(self.explain(&pod.uid, &reason));
         }
         unbound.insert(0, with_reason(&self.known[&pod.uid].record, &reason));
         let created = self.hosts[&host];
-        Some(Write {
+        Ok(Some(Write {
             updates: unbound,
             host: Some((host, created)),
             reserved: None,
-        })
+        }))
     }
 
     /// Returns the write that records why a workload is pending, if that changes it.

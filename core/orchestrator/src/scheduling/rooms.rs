@@ -1,5 +1,6 @@
 //! The scheduler's snapshot, and the reason for which each pod in it takes room.
 
+use crate::guarded;
 use luthier_sched::{Event, NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,6 +31,8 @@ pub(super) struct Room {
     pub(super) usage: Use,
     pub(super) pod: Arc<PodInfo>,
     pub(super) node: NodeId,
+    /// The panic of the scheduler's `reserve`. The pod is in the snapshot nevertheless.
+    fault: Option<String>,
 }
 
 pub(super) struct Rooms {
@@ -74,7 +77,14 @@ impl Rooms {
             None => Event::PodPlaced(pod.clone()),
         };
         let node = self.cluster.slot(host);
-        self.scheduler.reserve(&pod, node, &mut self.cluster);
+        let reserve = || self.scheduler.reserve(&pod, node, &mut self.cluster);
+        let fault = guarded("the scheduler", reserve).err();
+        if let Some(cause) = &fault {
+            tracing::error!(workload = &*owner.0, host, cause, "cannot reserve room");
+            if !self.cluster.pods(node).iter().any(|it| it.uid == pod.uid) {
+                self.cluster.place(&pod, node);
+            }
+        }
         self.taken.insert(
             pod.uid.clone(),
             Room {
@@ -82,14 +92,35 @@ impl Rooms {
                 usage,
                 pod,
                 node,
+                fault,
             },
         );
         Some(event)
     }
 
+    /// Takes a room that no run uses yet. Takes none if the scheduler panics.
+    pub(super) fn reserve(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        usage: Use,
+        host: &str,
+    ) -> Result<(), String> {
+        let uid = usage.uid(&pod.uid);
+        self.take(pod, usage, host);
+        let Some(fault) = self.taken[&uid].fault.clone() else {
+            return Ok(());
+        };
+        self.free(&uid);
+        Err(fault)
+    }
+
     pub(super) fn free(&mut self, uid: &PodUid) -> Option<Room> {
         let room = self.taken.remove(uid)?;
-        self.scheduler.release(uid, room.node, &mut self.cluster);
+        let release = || self.scheduler.release(uid, room.node, &mut self.cluster);
+        if let Err(cause) = guarded("the scheduler", release) {
+            tracing::error!(workload = &*room.owner.0, cause, "cannot release room");
+            self.cluster.remove_pod(uid, room.node);
+        }
         Some(room)
     }
 }
