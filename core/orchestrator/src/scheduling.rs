@@ -132,6 +132,8 @@ pub(crate) type Supervisor<W> = fn(&W, &str) -> Option<Demand>;
 /// - A host sees a preemptor together with its victims' removal, and must stop them first if they
 ///   cannot overlap. [`without_preemption`](luthier_sched::Framework::without_preemption) and
 ///   [`with_never_preempt`](PodInfo::with_never_preempt) turn preemption off.
+/// - Of many waiting workloads that differ only in name, a change retries the first few, and more
+///   while those fit. The rest follow within 10 s, which delays a scheduler that decides by name.
 /// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
 ///   and fails the check `binding`.
 pub struct SchedulingLoop<W, H> {

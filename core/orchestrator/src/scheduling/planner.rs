@@ -194,7 +194,7 @@ impl<W: Workload> Planner<W> {
         if !is_active || !seeks_host || !pod.gates.is_empty() {
             self.dequeue(&uid);
         } else if !is_unchanged {
-            self.backlog.put(pod, record.kv.created);
+            self.backlog.put(pod, record.kv.created, &demand.avoided);
         }
         let known = Known {
             record,
@@ -314,7 +314,11 @@ impl<W: Workload> Planner<W> {
     ) -> Result<(), String> {
         let claim = self.claims.remove(&pod.uid);
         let is_moving = self.known[&pod.uid].record.host().is_some();
-        match self.choose(pod)? {
+        let choice = self.choose(pod)?;
+        if !matches!(choice, Choice::Wait(_)) {
+            self.backlog.wake_next(&pod.uid);
+        }
+        match choice {
             Choice::Bind(host) => {
                 let usage = if is_moving { Use::Claimed } else { Use::Bound };
                 plan.writes.push(self.bind(pod, usage, host, &[])?);
