@@ -2,7 +2,8 @@
 //!
 //! - While most agents are silent, the fault is more likely the servers', so none is lost. When that
 //!   ends, the rest get a whole timeout. Source: `ComputeZoneState` and `handleDisruption` in
-//!   Kubernetes' `pkg/controller/nodelifecycle/node_lifecycle_controller.go`.
+//!   Kubernetes' `pkg/controller/nodelifecycle/node_lifecycle_controller.go`, which needs all nodes
+//!   silent, or at least three and 55%.
 //! - A new leader gives them a whole timeout too. Source: `markNodesUnknown` in SwarmKit's
 //!   dispatcher.
 
@@ -13,7 +14,8 @@ use std::{
 };
 
 /// The wait after the end of a lease. Agents that were cut off together lose theirs up to a
-/// heartbeat apart, and the first must not look like the only one.
+/// heartbeat apart, and the first must not look like the only one. A shorter lease cannot make up
+/// for it, because a leader of an earlier release moves work as soon as that ends.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 /// The time for which an agent without work counts as silent. It may be turned off for good.
 const MAX_IDLE_SILENCE: Duration = Duration::from_secs(300);
