@@ -1,5 +1,7 @@
 //! The scheduling loop's state machine. It keeps the snapshot and the backlog, and does no I/O.
 
+mod decisions;
+
 use super::{
     Demand, Host, Supervisor, Workload,
     backlog::Backlog,
@@ -8,9 +10,7 @@ use super::{
 use crate::{Record, guarded};
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
-use luthier_sched::{
-    Decision, Event, ExtenderResponse, NodeInfo, PodInfo, PodUid, Rejection, Resources, Scheduler,
-};
+use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
 use luthier_store::Revision;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -48,13 +48,6 @@ struct Claim {
     host: String,
     /// The UIDs of the rooms that must become free.
     awaited: Vec<PodUid>,
-}
-
-/// A valid decision of the scheduler.
-enum Choice {
-    Bind(String),
-    Preempt(String, Vec<PodUid>, Rejection),
-    Wait(Rejection),
 }
 
 /// The results of some decisions.
@@ -305,195 +298,6 @@ impl<W: Workload> Planner<W> {
         writes
     }
 
-    /// Schedules one pod, and adds the result to `plan`.
-    fn decide(
-        &mut self,
-        now: MonotonicTime,
-        pod: &Arc<PodInfo>,
-        plan: &mut Plan<W>,
-    ) -> Result<(), String> {
-        let claim = self.claims.remove(&pod.uid);
-        let is_moving = self.known[&pod.uid].record.host().is_some();
-        let choice = self.choose(pod)?;
-        if !matches!(choice, Choice::Wait(_)) {
-            self.backlog.wake_next(&pod.uid);
-        }
-        match choice {
-            Choice::Bind(host) => {
-                let usage = if is_moving { Use::Claimed } else { Use::Bound };
-                plan.writes.push(self.bind(pod, usage, host, &[])?);
-            }
-            Choice::Preempt(host, victims, _) if self.supervisor.is_none() => {
-                plan.writes
-                    .push(self.bind(pod, Use::Bound, host, &victims)?);
-            }
-            // A workload that fails to start may fail everywhere, so it displaces nothing.
-            Choice::Preempt(host, victims, why) if !is_moving => {
-                self.backlog.refused(now, &pod.uid, &why);
-                plan.refused.push(pod.uid.0.to_string());
-                plan.writes.extend(self.claim(pod, claim, host, &victims)?);
-            }
-            Choice::Preempt(_, _, why) | Choice::Wait(why) => {
-                if self.backlog.refused(now, &pod.uid, &why) || claim.is_some() {
-                    plan.refused.push(pod.uid.0.to_string());
-                    plan.writes.extend(self.explain(&pod.uid, &why.to_string()));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Asks the scheduler, and checks its decision.
-    fn choose(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, String> {
-        let known = &self.known[&pod.uid];
-        if let Some(fault) = &known.fault {
-            return Err(fault.clone());
-        }
-        // A scheduler may ignore constraints, but cannot choose a host that it does not see.
-        let mut narrowed = None;
-        for host in &known.avoided {
-            narrowed
-                .get_or_insert_with(|| self.rooms.cluster.fork())
-                .remove_node(host);
-        }
-        let cluster = narrowed.as_ref().unwrap_or(&self.rooms.cluster);
-
-        let decision = self
-            .rooms
-            .scheduler
-            .schedule(std::slice::from_ref(pod), cluster);
-        let invalid = || format!("the scheduler made an invalid decision: {decision:?}");
-        let name = |node| {
-            cluster
-                .info(node)
-                .map(|info| info.name.to_string())
-                .ok_or_else(invalid)
-        };
-        match &decision {
-            Decision::Bind(node) => name(*node).map(Choice::Bind),
-            Decision::Group(nodes) if nodes.len() == 1 => name(nodes[0]).map(Choice::Bind),
-            Decision::Preempt { node, victims, why } => {
-                let may_yield = |victim| {
-                    let room = self.rooms.get(victim);
-                    room.is_some_and(|room| room.node == *node && room.pod.priority < pod.priority)
-                };
-                if victims.is_empty() || !victims.iter().all(may_yield) {
-                    return Err(invalid());
-                }
-                Ok(Choice::Preempt(name(*node)?, victims.clone(), why.clone()))
-            }
-            Decision::Wait(why) => Ok(Choice::Wait(why.clone())),
-            Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => {
-                let cause = "the scheduler asked for an extender, which this loop does not call";
-                let refusal = ExtenderResponse::Refused(cause.to_owned());
-                self.rooms.scheduler.resume(*ticket, refusal, cluster);
-                Err(cause.to_owned())
-            }
-            _ => Err(invalid()),
-        }
-    }
-
-    fn bind(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        usage: Use,
-        host: String,
-        victims: &[PodUid],
-    ) -> Result<Write<W>, String> {
-        let mut updates = vec![with_host(&self.known[&pod.uid].record, Some(host.clone()))];
-        updates.extend(
-            victims
-                .iter()
-                .map(|uid| with_host(&self.known[uid].record, None)),
-        );
-        let created = self.hosts[&host];
-        self.rooms.reserve(pod, usage.clone(), &host)?;
-        Ok(Write {
-            updates,
-            host: Some((host, created)),
-            reserved: Some((pod.clone(), usage)),
-        })
-    }
-
-    /// Keeps room for `pod` while its victims stop, as a nomination does in kube-scheduler. Returns
-    /// the write that unbinds them.
-    fn claim(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        former: Option<Claim>,
-        host: String,
-        victims: &[PodUid],
-    ) -> Result<Option<Write<W>>, String> {
-        // It gets no further victims while earlier ones are stopping.
-        let former = former.filter(|claim| {
-            let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
-            rooms.any(|room| room.pod.priority < pod.priority)
-        });
-        let (mut claim, victims) = match former {
-            Some(claim) => (claim, &[][..]),
-            None => (
-                Claim {
-                    host,
-                    awaited: vec![],
-                },
-                victims,
-            ),
-        };
-
-        let mut unbound = vec![];
-        let mut may_fit_now = false;
-        for victim in victims {
-            let Some(room) = self.rooms.get(victim) else {
-                continue;
-            };
-            let owner = room.owner.clone();
-            claim
-                .awaited
-                .push(Use::Stopping(claim.host.clone()).uid(&owner));
-            match room.usage {
-                Use::Bound => unbound.push(with_host(&self.known[&owner].record, None)),
-                Use::Stopping(_) => {}
-                Use::Claimed => {
-                    self.rooms.free(victim);
-                    self.claims.remove(&owner);
-                    self.backlog.wake(&owner);
-                    may_fit_now = true;
-                }
-            }
-        }
-
-        let host = claim.host.clone();
-        self.rooms.reserve(pod, Use::Claimed, &host)?;
-        self.claims.insert(pod.uid.clone(), claim);
-
-        let reason = format!("waiting for other work to stop on {host}");
-        if unbound.is_empty() && may_fit_now {
-            self.backlog.wake(&pod.uid);
-            return Ok(None);
-        }
-        if unbound.is_empty() {
-            return Ok(self.explain(&pod.uid, &reason));
-        }
-        unbound.insert(0, with_reason(&self.known[&pod.uid].record, &reason));
-        let created = self.hosts[&host];
-        Ok(Some(Write {
-            updates: unbound,
-            host: Some((host, created)),
-            reserved: None,
-        }))
-    }
-
-    /// Returns the write that records why a workload is pending, if that changes it.
-    fn explain(&self, uid: &PodUid, reason: &str) -> Option<Write<W>> {
-        let (record, value) = with_reason(&self.known[uid].record, reason);
-        let json = |value: &W| serde_json::to_vec(value).unwrap_or_default();
-        (record.host().is_none() && json(&value) != json(record.value())).then(|| Write {
-            updates: vec![(record, value)],
-            host: None,
-            reserved: None,
-        })
-    }
-
     /// Returns the pod of a workload without a description. Nothing preempts it, because it could
     /// not be placed again.
     fn stand_in(&self, uid: &PodUid, requests: Option<Resources>) -> PodInfo {
@@ -561,12 +365,6 @@ fn describe_host<H: Host>(record: &Record<H>) -> NodeInfo {
     });
     node.name = host.into();
     node
-}
-
-fn with_reason<W: Workload>(record: &Arc<Record<W>>, reason: &str) -> (Arc<Record<W>>, W) {
-    let mut value = record.value().clone();
-    value.set_unschedulable(reason);
-    (record.clone(), value)
 }
 
 fn with_host<W: Workload>(record: &Arc<Record<W>>, host: Option<String>) -> (Arc<Record<W>>, W) {
