@@ -65,7 +65,7 @@
 //! | Connecting to one server; its response | 3 s; 5 s | The next server is tried |
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
-//! | Work without an agent | 100,000, by [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
+//! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
 //! | A driver's `start` or `stop`; its `list` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |

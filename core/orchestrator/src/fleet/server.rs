@@ -35,7 +35,6 @@ use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest lets an agent give up on one silent server, and reach the next.
 const AGENT_TIMEOUT_SECONDS: RangeInclusive<u64> = 10..=86_400;
-const DEFAULT_BACKLOG_LIMIT: usize = 100_000;
 const LEADER_TTL: Duration = Duration::from_secs(6);
 
 /// A running server of a fleet. Dropping it stops it without waiting.
@@ -56,7 +55,7 @@ pub struct ServerBuilder<W> {
     address: String,
     membership: Membership,
     agent_timeout: Duration,
-    backlog_limit: usize,
+    backlog_limit: Option<usize>,
     network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
 }
@@ -72,7 +71,7 @@ impl Server {
             address: address.to_owned(),
             membership: Membership::default(),
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
-            backlog_limit: DEFAULT_BACKLOG_LIMIT,
+            backlog_limit: None,
             network: None,
             add_scheduler: adding(plugins::kubernetes),
         }
@@ -215,9 +214,9 @@ impl<W: Spec> ServerBuilder<W> {
     }
 
     /// Sets the number of works without an agent at which this server refuses to create more. The
-    /// default is 100,000. Concurrent requests can exceed it slightly.
+    /// default is no limit. Concurrent requests can exceed it slightly.
     pub fn with_backlog_limit(mut self, works: usize) -> Self {
-        self.backlog_limit = works;
+        self.backlog_limit = Some(works);
         self
     }
 
@@ -357,5 +356,12 @@ impl fmt::Debug for Server {
 impl<W> fmt::Debug for ServerBuilder<W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ServerBuilder({})", self.address)
+    }
+}
+
+#[cfg(test)]
+impl<W> ServerBuilder<W> {
+    pub(super) fn backlog_limit(&self) -> Option<usize> {
+        self.backlog_limit
     }
 }

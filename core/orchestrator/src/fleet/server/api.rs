@@ -36,7 +36,7 @@ pub(super) struct Api<W> {
     pub(super) agents: Agents,
     pub(super) network: Network<W>,
     pub(super) work: Mirror<Entry<W>>,
-    pub(super) backlog_limit: usize,
+    pub(super) backlog_limit: Option<usize>,
 }
 
 #[async_trait]
@@ -163,8 +163,9 @@ impl<W: Spec> Api<W> {
             if let Some(kv) = self.read(name).await? {
                 break decode(&kv)?;
             }
-            if self.work.count(BACKLOG, "") >= self.backlog_limit {
-                let limit = self.backlog_limit;
+            if let Some(limit) = self.backlog_limit
+                && self.work.count(BACKLOG, "") >= limit
+            {
                 let why =
                     format!("the backlog is at its limit of {limit} works that wait for an agent");
                 return Err(Error::new(ErrorKind::Unavailable, "create", name, why));

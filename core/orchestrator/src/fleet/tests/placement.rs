@@ -177,6 +177,14 @@ fn backlog_is_served_by_priority_and_age_under_any_leader() {
 }
 
 #[test]
+fn backlog_has_no_limit_by_default() {
+    model(1, async |m| {
+        let builder = Server::builder::<Task>(&m.machines.boot("s2"), FIRST);
+        assert_eq!(builder.backlog_limit(), None);
+    });
+}
+
+#[test]
 fn full_backlog_refuses_new_work_until_some_is_placed() {
     model(1, async |mut m| {
         m.roll_back(|server| server.with_backlog_limit(1)).await;
