@@ -206,8 +206,11 @@ impl<W: Spec> ServerBuilder<W> {
         self
     }
 
-    /// Sets the silence after which an agent gets no work, from 10 s to a day. Its runs move 5 s
-    /// later, unless most agents are silent. The default is 15 s. Give all servers the same.
+    /// Sets the silence after which an agent's work moves, from 10 s to a day. The default is 15 s.
+    /// Give all servers the same.
+    ///
+    /// No run moves while most agents are silent. If the leader cannot rule out that they are about
+    /// to be, it waits up to 5 s longer.
     pub fn with_agent_timeout(mut self, timeout: Duration) -> Self {
         self.agent_timeout = timeout;
         self
@@ -329,12 +332,13 @@ fn schedule<W: Spec>(
     let hosts = Mirror::start(env, store.clone(), HOSTS);
     let agents = Mirror::start(env, store.clone(), AGENTS);
 
-    let own = env.clone();
+    let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
         add_scheduler(&mut runner, work.fenced(term), hosts.clone());
         let eviction = Eviction::new(
             &own,
+            store.clone(),
             work.fenced(term),
             hosts.clone(),
             agents.clone(),

@@ -1,7 +1,7 @@
 //! The loop that takes work from agents that are lost, failing or removed.
 
 use super::{
-    liveness::{Liveness, Presence},
+    liveness::{Liveness, Presence, Survey},
     records::{AGENTS, BY_AGENT, HOSTS, Registration, write_entry},
 };
 use crate::{
@@ -12,38 +12,55 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Check, Env, Impact, lock};
-use luthier_store::{Compare, Error, Result, Txn};
+use luthier_store::{Compare, Error, ErrorKind, Lease, Result, Store, Txn};
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 const MAX_WRITES_IN_FLIGHT: usize = 64;
+const MAX_READS_IN_FLIGHT: usize = 256;
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// An election dates from when it is noticed, so an old one must not be left for a survey to find.
+const RAFT_TERM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct Eviction<W> {
     env: Env,
+    store: Arc<dyn Store>,
     work: Mirror<Entry<W>>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
     liveness: Arc<Mutex<Liveness>>,
+    /// Held during a survey, so that other reconciles wait for its result.
+    surveying: Arc<futures::lock::Mutex<()>>,
     check: Arc<Check>,
 }
 
 impl<W: Spec> Eviction<W> {
     pub(super) fn new(
         env: &Env,
+        store: Arc<dyn Store>,
         work: Mirror<Entry<W>>,
         hosts: Mirror<Offer>,
         agents: Mirror<Registration>,
         timeout: Duration,
     ) -> Self {
+        let liveness = Arc::new(Mutex::new(Liveness::new(env.now(), timeout)));
+        let term_poll = poll_raft_term(
+            env.clone(),
+            Arc::downgrade(&store),
+            Arc::downgrade(&liveness),
+        );
+        env.spawn("fleet Raft term", term_poll).detach();
         Self {
             env: env.clone(),
+            store,
             work,
             hosts,
             agents,
-            liveness: Arc::new(Mutex::new(Liveness::new(env.now(), timeout))),
+            liveness,
+            surveying: Arc::default(),
             check: Arc::new(env.check("agents", "the heartbeats", Impact::Advisory)),
         }
     }
@@ -63,6 +80,50 @@ impl<W: Spec> Eviction<W> {
         };
         liveness.observe(self.env.now(), agent, presence);
         (presence, liveness.patience(self.env.now(), agent))
+    }
+
+    /// Surveys the leases of the live agents, if that could shorten the wait for `agent`.
+    async fn look_ahead(&self, agent: &str) {
+        let _surveying = self.surveying.lock().await;
+        let Some(mut survey) = lock(&self.liveness).survey(self.env.now(), agent) else {
+            return;
+        };
+        let reads = self.read_leases(&mut survey);
+        match self.env.timeout(SURVEY_TIMEOUT, reads).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "failed to read the agents' leases"),
+            Err(_) => tracing::warn!("reading the agents' leases timed out"),
+        }
+
+        let mut liveness = lock(&self.liveness);
+        liveness.observe_raft_term(self.env.now(), raft_term(&*self.store));
+        liveness.conclude(self.env.now(), survey);
+    }
+
+    async fn read_leases(&self, survey: &mut Survey) -> Result<()> {
+        loop {
+            let agents = survey.next_batch(MAX_READS_IN_FLIGHT);
+            if agents.is_empty() {
+                return Ok(());
+            }
+            let asked = self.env.now();
+            let leases = try_join_all(agents.iter().map(|agent| self.lease(agent))).await?;
+            for (agent, lease) in agents.into_iter().zip(leases) {
+                if let Some(lease) = lease {
+                    survey.record(agent, lease.ttl, asked + lease.remaining);
+                }
+            }
+        }
+    }
+
+    async fn lease(&self, agent: &str) -> Result<Option<Lease>> {
+        let Some((leases, offer)) = self.store.leases().zip(self.hosts.get(agent)) else {
+            return Ok(None);
+        };
+        match leases.lease(offer.kv.lease).await {
+            Err(error) if matches!(error.kind(), ErrorKind::LeaseNotFound) => Ok(None),
+            found => found.map(Some),
+        }
     }
 
     async fn evict(
@@ -104,6 +165,19 @@ impl<W: Spec> Eviction<W> {
     }
 }
 
+/// Reports the Raft term until the loop is dropped. It does not keep the store open.
+async fn poll_raft_term(env: Env, store: Weak<dyn Store>, liveness: Weak<Mutex<Liveness>>) {
+    while let Some((store, liveness)) = store.upgrade().zip(liveness.upgrade()) {
+        lock(&liveness).observe_raft_term(env.now(), raft_term(&*store));
+        drop((store, liveness));
+        env.sleep(RAFT_TERM_POLL_INTERVAL).await;
+    }
+}
+
+fn raft_term(store: &dyn Store) -> u64 {
+    store.membership().map_or(0, |membership| membership.term())
+}
+
 #[async_trait]
 impl<W: Spec> ControlLoop for Eviction<W> {
     /// The name of an agent.
@@ -129,6 +203,10 @@ impl<W: Spec> ControlLoop for Eviction<W> {
     }
 
     async fn reconcile(&self, _: &Ctx, agent: &String) -> Result<Next> {
+        if let (_, Some(_)) = self.observe(agent) {
+            self.look_ahead(agent).await;
+        }
+
         // Work that the agent takes back after this read conflicts with the write.
         let is_healthy = self.hosts.get(agent).is_some_and(|offer| !offer.is_failing);
         let entries = if is_healthy {

@@ -25,6 +25,21 @@ fn nothing_moves_while_most_agents_are_silent_or_returning() {
 }
 
 #[test]
+fn work_moves_at_the_default_agent_timeout() {
+    model(1, async |m| {
+        m.agent("a", 1);
+        m.run("web", |_| {}).await;
+        m.agent("b", 1);
+        m.sleep(30).await;
+        m.sim.network.isolate("a");
+        m.sleep(12).await;
+        assert_eq!(m.get("web").await.agent.unwrap(), "a");
+        m.sleep(4).await;
+        assert_eq!(m.get("web").await.agent.unwrap(), "b");
+    });
+}
+
+#[test]
 fn lost_agent_keeps_unreplaced_runs_and_records_their_exits() {
     for has_crashed in [false, true] {
         model(1, async move |m| {
