@@ -42,6 +42,8 @@ pub mod fleet;
 mod json;
 mod leased_key;
 mod mirror;
+mod panics;
+mod requests;
 mod scheduling;
 mod session;
 
@@ -51,40 +53,4 @@ pub use leased_key::LeasedKey;
 pub use mirror::{Mirror, MirrorBuilder, Record};
 pub use scheduling::{Host, SchedulingLoop, Workload};
 
-use luthier_env::Env;
-use luthier_store::{Error, ErrorKind, Result};
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    time::Duration,
-};
-
-/// Calls the user's code `what`, and turns its panic into a message.
-fn guarded<T>(what: &str, call: impl FnOnce() -> T) -> std::result::Result<T, String> {
-    catch_unwind(AssertUnwindSafe(call))
-        .map_err(|panic| format!("{what} panicked: {}", luthier_core::panic_message(&*panic)))
-}
-
-/// Encodes the value of `key` as JSON.
-fn encode(key: &str, value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    encode_text(key, value).map(String::into_bytes)
-}
-
-fn encode_text(key: &str, value: &impl serde::Serialize) -> Result<String> {
-    serde_json::to_string(value).map_err(|cause| {
-        let error = Error::new(ErrorKind::Invalid, "encode");
-        error.with_subject(key).with_source(cause)
-    })
-}
-
-/// Awaits the requests of the operation `op` for at most `limit`.
-async fn within<T>(
-    env: &Env,
-    limit: Duration,
-    op: &'static str,
-    requests: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    env.timeout(limit, requests).await.unwrap_or_else(|_| {
-        let error = Error::new(ErrorKind::Indeterminate, op);
-        Err(error.with_source(format!("no response from the store in {limit:?}")))
-    })
-}
+use requests::{encode, encode_text, within};

@@ -2,7 +2,7 @@
 
 mod reflector;
 
-use super::{FencedStore, encode, encode_text, guarded, json};
+use super::{FencedStore, encode, encode_text, json, panics::guarded};
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
 use luthier_env::{CancelOnDrop, Env};
@@ -309,7 +309,9 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
 }
 
 fn decode<T: DeserializeOwned>(json: &[u8]) -> std::result::Result<T, String> {
-    guarded("decoding", || serde_json::from_slice(json))?.map_err(|cause| cause.to_string())
+    let decoded =
+        guarded("decoding", || serde_json::from_slice(json)).map_err(|e| e.to_string())?;
+    decoded.map_err(|cause| cause.to_string())
 }
 
 impl<T: Send + Sync + 'static> Cache<String, Record<T>> for Mirror<T> {

@@ -3,13 +3,13 @@
 
 use super::work::Spec;
 use crate::{
-    guarded,
     json::{merge, unordered},
+    panics::{Panicked, guarded},
 };
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 /// JSON that is passed on unchanged.
 pub(super) type Json = Box<RawValue>;
@@ -48,15 +48,37 @@ impl Needs {
     }
 }
 
-/// Decodes `spec` and applies `read`. The error, which covers panics, is a work's message.
-pub(super) fn read<W: Spec, T>(spec: &RawValue, read: impl FnOnce(W) -> T) -> Result<T, String> {
-    let result = guarded("the spec's code", || {
-        serde_json::from_str(spec.get()).map(read)
-    })?;
-    result.map_err(|cause| format!("this version of the program cannot decode the spec: {cause}"))
+/// The reason why a spec cannot be read. Its text is a work's message, so it includes the cause.
+#[derive(Debug)]
+pub(super) enum SpecError {
+    Undecodable(serde_json::Error),
+    Panicked(Panicked),
 }
 
-pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, String> {
+impl fmt::Display for SpecError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Undecodable(cause) => write!(
+                f,
+                "this version of the program cannot decode the spec: {cause}"
+            ),
+            Self::Panicked(panic) => panic.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for SpecError {}
+
+/// Decodes `spec` and applies `read`.
+pub(super) fn read<W: Spec, T>(spec: &RawValue, read: impl FnOnce(W) -> T) -> Result<T, SpecError> {
+    let result = guarded("the spec's code", || {
+        serde_json::from_str(spec.get()).map(read)
+    })
+    .map_err(SpecError::Panicked)?;
+    result.map_err(SpecError::Undecodable)
+}
+
+pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, SpecError> {
     read(spec, |spec| spec)
 }
 

@@ -188,7 +188,7 @@ impl<W: Spec> Entry<W> {
         }
         let stuck = status.strays.iter().filter(|s| s.failure.is_some());
         Some(Demand {
-            pod,
+            pod: pod.map_err(|e| e.to_string()),
             last_requests: self.needs.as_ref().map(Needs::requests),
             stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
             stuck_on: stuck.map(|s| s.agent.clone()).collect(),

@@ -7,7 +7,7 @@
 //! that is not refused again wakes the next, so freed room costs the same behind any length. A
 //! scheduler may decide by name, so the rest are tried too, but at most once in [`SWEEP_DELAY`].
 
-use crate::guarded;
+use crate::panics::guarded;
 use luthier_env::{Backoff, MonotonicTime};
 use luthier_sched::{Event, PodInfo, PodUid, Rejection, Scheduler};
 use luthier_store::Revision;

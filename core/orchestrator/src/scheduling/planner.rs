@@ -7,7 +7,7 @@ use super::{
     backlog::Backlog,
     rooms::{Rooms, Use},
 };
-use crate::{Record, guarded};
+use crate::{Record, panics::guarded};
 use luthier_core::Delta;
 use luthier_env::MonotonicTime;
 use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
@@ -223,7 +223,7 @@ impl<W: Workload> Planner<W> {
             // Its own claim must not stand in its way.
             let claimed = self.rooms.free(&Use::Claimed.uid(&pod.uid));
             let result = guarded("the scheduler", || self.decide(now, &pod, &mut plan));
-            if let Err(cause) = result.and_then(|decided| decided) {
+            if let Err(cause) = result.unwrap_or_else(|panic| Err(panic.to_string())) {
                 self.backlog.failed(now, &pod.uid);
                 let explained = guarded("the workload", || self.explain(&pod.uid, &cause));
                 plan.writes.extend(explained.unwrap_or_default());
@@ -348,7 +348,8 @@ impl<W: Workload> Planner<W> {
 
 fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
     (!workload.is_finished()).then(|| Demand {
-        pod: guarded("describe", || workload.describe(PodInfo::new(name))),
+        pod: guarded("describe", || workload.describe(PodInfo::new(name)))
+            .map_err(|e| e.to_string()),
         last_requests: None,
         stopping_on: vec![],
         stuck_on: vec![],
@@ -360,7 +361,7 @@ fn describe_host<H: Host>(record: &Record<H>) -> NodeInfo {
     let host = record.name();
     let described = guarded("describe", || record.value().describe(NodeInfo::new(host)));
     let mut node = described.unwrap_or_else(|cause| {
-        tracing::error!(host, cause, "the host gets no new workloads");
+        tracing::error!(host, %cause, "the host gets no new workloads");
         NodeInfo::new(host).with_allocatable(Resources::new(0, 0).with_pods(0))
     });
     node.name = host.into();

@@ -1,6 +1,6 @@
 //! The scheduler's snapshot, and the reason for which each pod in it takes room.
 
-use crate::guarded;
+use crate::panics::guarded;
 use luthier_sched::{Event, NodeId, PodInfo, PodUid, Scheduler, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -78,7 +78,9 @@ impl Rooms {
         };
         let node = self.cluster.slot(host);
         let reserve = || self.scheduler.reserve(&pod, node, &mut self.cluster);
-        let fault = guarded("the scheduler", reserve).err();
+        let fault = guarded("the scheduler", reserve)
+            .err()
+            .map(|e| e.to_string());
         if let Some(cause) = &fault {
             tracing::error!(workload = &*owner.0, host, cause, "cannot reserve room");
             if !self.cluster.pods(node).iter().any(|it| it.uid == pod.uid) {
@@ -118,7 +120,7 @@ impl Rooms {
         let room = self.taken.remove(uid)?;
         let release = || self.scheduler.release(uid, room.node, &mut self.cluster);
         if let Err(cause) = guarded("the scheduler", release) {
-            tracing::error!(workload = &*room.owner.0, cause, "cannot release room");
+            tracing::error!(workload = &*room.owner.0, %cause, "cannot release room");
             self.cluster.remove_pod(uid, room.node);
         }
         Some(room)

@@ -9,7 +9,7 @@ use crate::fleet::{
     status::{Observation, Verdict, bounded_message},
     work::{Spec, State},
 };
-use crate::guarded;
+use crate::panics::guarded;
 use futures::{FutureExt, future::join_all};
 use luthier_core::panic_message;
 use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
@@ -213,7 +213,8 @@ impl<W: Spec> Runs<W> {
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
         let exit_message = match observation {
             Observation::Listed(State::Exited(_)) => {
-                guarded("the driver", || self.driver.exit_message(id)).unwrap_or_else(Some)
+                guarded("the driver", || self.driver.exit_message(id))
+                    .unwrap_or_else(|panic| Some(panic.to_string()))
             }
             _ => None,
         };
