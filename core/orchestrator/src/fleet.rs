@@ -89,6 +89,8 @@ mod simulated;
 mod spec;
 mod status;
 pub mod terms;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod work;

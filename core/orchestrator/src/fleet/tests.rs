@@ -2,6 +2,7 @@
 
 mod access;
 mod containers;
+mod contract;
 mod copies;
 mod damage;
 mod lifecycle;
