@@ -62,7 +62,7 @@
 //! | Handshakes of a server | 128, for 5 s each | The oldest is closed |
 //! | Authenticated connections of a server | 16,384 of clients and as many of agents, idle for 60 s | A new one is refused |
 //! | Requests in flight from a client, or reports from an agent | 4 | Further ones wait |
-//! | Connecting to one server; its response | 3 s; 5 s | The next server is tried |
+//! | Resolving and connecting to one server; its response | 3 s; 5 s | The next server is tried |
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
@@ -74,6 +74,7 @@
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
 //! | The store | 2 GiB | Writes fail |
 
+mod address;
 mod agent;
 mod client;
 mod connection;

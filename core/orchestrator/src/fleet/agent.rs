@@ -79,7 +79,7 @@ impl<W: Spec> Agent<W> {
         self
     }
 
-    /// Joins the fleet of `servers`, one or more `IP:PORT` separated by commas, with its
+    /// Joins the fleet of `servers`, a list of `HOST:PORT` separated by commas, with its
     /// [agent token](super::Role::Agent), and serves it. It outlasts any outage of the servers.
     /// Dropping the future leaves the runs alive.
     ///

@@ -41,7 +41,7 @@ pub struct AgentStatus {
 }
 
 impl<W: Spec> Client<W> {
-    /// Creates a client of `servers`, one or more `IP:PORT` separated by commas. It connects at its
+    /// Creates a client of `servers`, a list of `HOST:PORT` separated by commas. It connects at its
     /// first call.
     ///
     /// # Errors

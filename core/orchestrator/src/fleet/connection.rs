@@ -1,6 +1,7 @@
 //! Requests to whichever server responds.
 
 use super::{
+    address::Address,
     error::{Error, ErrorKind, Result},
     machine::{Machine, Socket},
     protocol::{
@@ -17,6 +18,7 @@ use luthier_membership::{
 use luthier_pki::{JoinToken, ServerIdentity, Validity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
+    collections::BTreeMap,
     io,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -25,7 +27,7 @@ use std::{
 use tokio::sync::Semaphore;
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::client::Resumption};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUESTS_IN_FLIGHT: usize = 4;
 /// The pause after all servers have failed.
@@ -45,37 +47,42 @@ pub(super) struct Connection {
 }
 
 /// The server of a stream, and the period of the certificate that was shown to it.
-type Ends = (SocketAddr, Option<Validity>);
+type Ends = (Address, Option<Validity>);
 
 struct Servers {
-    known: KnownServers<SocketAddr>,
+    known: KnownServers<Address>,
     /// The one to try first.
-    current: Option<SocketAddr>,
+    current: Option<Address>,
+    /// For each host name that has failed, the number of its IP addresses to pass over.
+    turns: BTreeMap<Address, usize>,
 }
 
 impl Servers {
-    fn order(&self) -> Vec<SocketAddr> {
+    fn order(&self) -> Vec<Address> {
         let mut order = self.known.all();
-        let first = order.iter().position(|one| Some(*one) == self.current);
+        let first = order
+            .iter()
+            .position(|one| Some(one) == self.current.as_ref());
         order.rotate_left(first.unwrap_or(0));
         order
     }
 
     fn pass_over(&mut self) {
-        self.current = self.order().get(1).copied();
+        self.current = self.order().get(1).cloned();
+    }
+
+    fn turn(&self, address: &Address) -> usize {
+        self.turns.get(address).copied().unwrap_or(0)
     }
 }
 
 impl Connection {
     /// Trusts the CA that `token` pins, and authenticates with the token.
-    pub(super) fn new(
-        machine: &Machine,
-        seeds: Vec<SocketAddr>,
-        token: &JoinToken,
-    ) -> Result<Self> {
+    pub(super) fn new(machine: &Machine, seeds: Vec<Address>, token: &JoinToken) -> Result<Self> {
         let servers = Servers {
             known: KnownServers::new(seeds),
             current: None,
+            turns: BTreeMap::new(),
         };
         Ok(Self {
             machine: machine.clone(),
@@ -117,14 +124,16 @@ impl Connection {
         })
     }
 
-    /// Returns the known addresses.
+    /// Returns the known IP addresses.
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
-        lock(&self.servers).known.all()
+        let known = lock(&self.servers).known.all();
+        known.iter().filter_map(Address::as_ip).collect()
     }
 
     /// Replaces the known addresses with `listed` and the seeds.
     pub(super) fn learn(&self, listed: &[SocketAddr]) {
-        lock(&self.servers).known.replace(listed);
+        let listed = Vec::from_iter(listed.iter().copied().map(Address::Ip));
+        lock(&self.servers).known.replace(&listed);
     }
 
     /// Makes the next request start with another server.
@@ -162,7 +171,8 @@ impl Connection {
         let mut kind = ErrorKind::Denied;
         let order = lock(&self.servers).order();
         for address in order {
-            let cause = match self.call_at(address, request).await {
+            let turn = lock(&self.servers).turn(&address);
+            let cause = match self.call_at(&address, request).await {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err((ErrorKind::Unavailable, cause))) => {
                     kind = ErrorKind::Unavailable;
@@ -182,27 +192,30 @@ impl Connection {
             if servers.order().first() == Some(&address) {
                 servers.pass_over();
             }
+            if let Address::Name(..) = address {
+                servers.turns.insert(address, turn.wrapping_add(1));
+            }
         }
         Err(request.error(kind, failures.join("; ")))
     }
 
     async fn call_at(
         &self,
-        address: SocketAddr,
+        address: &Address,
         request: &Request,
     ) -> io::Result<Result<Json, (ErrorKind, String)>> {
         let ends = (
-            address,
+            address.clone(),
             self.shown.as_ref().and_then(ServerIdentity::validity),
         );
-        let mut idle = self.take_idle(ends);
+        let mut idle = self.take_idle(&ends);
         let (stream, response) = loop {
             let is_reused = idle.is_some();
             let mut stream = match idle.take() {
                 Some(stream) => stream,
                 None => {
                     let (stream, welcome) =
-                        self.within(CONNECT_TIMEOUT, self.greet(address)).await?;
+                        self.within(CONNECT_TIMEOUT, self.reach(address)).await?;
                     if welcome.result.is_err() {
                         return Ok(welcome.result);
                     }
@@ -242,13 +255,33 @@ impl Connection {
         Ok(response.result)
     }
 
-    fn take_idle(&self, ends: Ends) -> Option<TlsStream<Socket>> {
+    fn take_idle(&self, ends: &Ends) -> Option<TlsStream<Socket>> {
         let mut idle = lock(&self.idle);
         let now = self.machine.env.now();
         idle.retain(|(own, used, _)| {
-            *own == ends && now + RESPONSE_TIMEOUT < *used + EXCHANGE_TIMEOUT
+            own == ends && now + RESPONSE_TIMEOUT < *used + EXCHANGE_TIMEOUT
         });
         idle.pop().map(|(.., stream)| stream)
+    }
+
+    /// Resolves `address`, and greets the first server of the fleet that it leads to.
+    async fn reach(&self, address: &Address) -> io::Result<(TlsStream<Socket>, Response)> {
+        let found = address.resolve(&self.machine).await?;
+        // A silent server uses up the timeout, so it must not be the first each time.
+        let first = lock(&self.servers).turn(address) % found.len().max(1);
+
+        let mut errors = vec![];
+        for one in found[first..].iter().chain(&found[..first]) {
+            match self.greet(*one).await {
+                Ok(greeted) => return Ok(greeted),
+                Err(error) => errors.push(error),
+            }
+        }
+        // A refusal by TLS is final, so it is returned only if no server may just be down.
+        let error = errors
+            .into_iter()
+            .min_by_key(|e| explain_tls_error(e).is_some());
+        Err(error.unwrap_or_else(|| io::Error::other("the name has no address")))
     }
 
     #[compiled_once]
@@ -323,17 +356,6 @@ pub(super) fn check_same_fleet(token: &JoinToken, authority: &str) -> Result<()>
 }
 
 /// Parses addresses that are separated by commas. The result is not empty.
-pub(super) fn parse_addresses(list: &str) -> Result<Vec<SocketAddr>> {
-    list.split(',').map(parse_address).collect()
-}
-
-/// Parses the address of a server.
-pub(super) fn parse_address(text: &str) -> Result<SocketAddr> {
-    let is_usable = |a: &SocketAddr| (1..u16::MAX).contains(&a.port()) && !a.ip().is_unspecified();
-    text.trim().parse().ok().filter(is_usable).ok_or_else(|| {
-        let why = "expected the IP address of a server and a port from 1 to 65534, such as \
-                   10.0.0.1:7000";
-        let subject = format!("the address {text:?}");
-        Error::new(ErrorKind::Invalid, "use", subject, why)
-    })
+pub(super) fn parse_addresses(list: &str) -> Result<Vec<Address>> {
+    list.split(',').map(str::parse).collect()
 }

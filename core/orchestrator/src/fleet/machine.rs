@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, lookup_host},
 };
 
 /// The place where a server, an agent or a client runs: an [`Env`], a directory and sockets.
@@ -93,6 +93,11 @@ pub(super) trait Platform: Debug + Send + Sync {
         None
     }
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>>;
+    /// Returns whether an address belongs to an interface, so that binding another can serve it.
+    fn has_interfaces(&self) -> bool {
+        false
+    }
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
     async fn connect(&self, address: SocketAddr) -> io::Result<Socket>;
     /// Listens for the messages of Raft.
@@ -109,6 +114,14 @@ struct Real {
 impl Platform for Real {
     fn directory(&self) -> Option<&Path> {
         Some(&self.directory)
+    }
+
+    fn has_interfaces(&self) -> bool {
+        true
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        Ok(lookup_host((host, port)).await?.collect())
     }
 
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {

@@ -10,7 +10,8 @@ mod network;
 mod records;
 
 use super::{
-    connection::{check_same_fleet, parse_address, parse_token},
+    address::{parse_advertised, parse_bound},
+    connection::{check_same_fleet, parse_token},
     error::{Error, ErrorKind, Result},
     machine::{Machine, PeerPort},
     network::NetworkSettings,
@@ -53,6 +54,7 @@ pub struct Server {
 pub struct ServerBuilder<W> {
     machine: Machine,
     address: String,
+    bound: Option<String>,
     membership: Membership,
     agent_timeout: Duration,
     backlog_limit: Option<usize>,
@@ -63,12 +65,13 @@ pub struct ServerBuilder<W> {
 type AddScheduler<W> = Box<dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>) + Send + Sync>;
 
 impl Server {
-    /// Returns the settings of a server at `address`, an `IP:PORT` of the machine that all others
-    /// can reach. Raft uses the next port.
+    /// Returns the settings of a server at `address`, an `IP:PORT` that all others can reach. Raft
+    /// uses the next port. The server binds both, unless [`listen`](ServerBuilder::listen) is set.
     pub fn builder<W: Spec>(machine: &Machine, address: &str) -> ServerBuilder<W> {
         ServerBuilder {
             machine: machine.clone(),
             address: address.to_owned(),
+            bound: None,
             membership: Membership::default(),
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
             backlog_limit: None,
@@ -175,7 +178,16 @@ impl Server {
 }
 
 impl<W: Spec> ServerBuilder<W> {
-    /// Joins the fleet of `servers`, one or more `IP:PORT` separated by commas, with its
+    /// Binds `address`, an `IP:PORT` such as `0.0.0.0:7000`, and the next port for Raft. The server
+    /// still advertises the address of [`Server::builder`], whose two ports must lead to these.
+    ///
+    /// A simulated machine checks `address`, and is reached only at the advertised one.
+    pub fn listen(mut self, address: &str) -> Self {
+        self.bound = Some(address.to_owned());
+        self
+    }
+
+    /// Joins the fleet of `servers`, a list of `HOST:PORT` separated by commas, with its
     /// [server token](Role::Server). Without this, an empty directory starts a new fleet.
     pub fn with_join(mut self, servers: &str, token: &str) -> Self {
         self.membership.join = Some((servers.to_owned(), token.to_owned()));
@@ -241,7 +253,11 @@ impl<W: Spec> ServerBuilder<W> {
     ///   has [lost](Error::loss) a part of its state.
     pub async fn start(self) -> Result<Server> {
         let env = &self.machine.env;
-        let address = parse_address(&self.address)?;
+        let address = parse_advertised(&self.address)?;
+        let bound = match self.bound.as_deref().map(parse_bound).transpose()? {
+            Some(bound) if self.machine.platform.has_interfaces() => bound,
+            _ => address,
+        };
         let layout = self.network.as_ref().map(|it| it.layout(address.ip()));
         let layout = layout.transpose()?;
         if !AGENT_TIMEOUT_SECONDS.contains(&self.agent_timeout.as_secs()) {
@@ -251,11 +267,11 @@ impl<W: Spec> ServerBuilder<W> {
         }
 
         let folder = self.machine.folder("server")?;
-        let sockets = self.machine.platform.listen(address).await;
-        let sockets = sockets.map_err(|e| cannot_listen(address, e))?;
+        let sockets = self.machine.platform.listen(bound).await;
+        let sockets = sockets.map_err(|e| cannot_listen(bound, e))?;
         let Joined { member, tls, peers } = self
             .membership
-            .start(&self.machine, folder, address)
+            .start(&self.machine, folder, address, bound)
             .await?;
         let store = member.store().clone();
         let authority = member.authority().clone();

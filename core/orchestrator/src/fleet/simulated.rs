@@ -26,6 +26,7 @@ const BACKLOG_CONNECTIONS: usize = 1024;
 ///
 /// Their disks are in memory. All their traffic crosses [`Sim::network`] under the machines' names,
 /// so its partitions, delays and losses apply. A machine can listen on any free address.
+/// Its name is a host name for the addresses that it has listened on.
 ///
 /// # Caveats
 /// The messages of Raft are not encrypted; all others use TLS as on a real machine. The CA's key is
@@ -116,6 +117,12 @@ impl Platform for Simulated {
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
         let disk = lock(&self.disks).entry(folder).or_default().clone();
         Ok(Arc::new(disk))
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let ports = lock(&self.ports);
+        let own = ports.streams.iter().filter(|(_, (owner, _))| owner == host);
+        Ok(own.map(|(at, _)| SocketAddr::new(at.ip(), port)).collect())
     }
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {

@@ -1,6 +1,7 @@
 //! Tests of whole fleets in the simulator.
 
 mod access;
+mod addresses;
 mod containers;
 mod contract;
 mod copies;

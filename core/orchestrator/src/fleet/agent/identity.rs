@@ -1,6 +1,7 @@
 //! The requests by which an agent gets its certificate and renews it.
 
 use crate::fleet::{
+    address::Address,
     connection::{Connection, check_same_fleet},
     error::{Error, ErrorKind, Result},
     machine::Machine,
@@ -55,7 +56,7 @@ impl Identity {
     pub(in crate::fleet) async fn connect(
         machine: &Machine,
         name: &str,
-        seeds: Vec<SocketAddr>,
+        seeds: Vec<Address>,
         token: &JoinToken,
     ) -> Result<(Self, Connection)> {
         let env = &machine.env;

@@ -1,7 +1,8 @@
 //! The start of a server's [`Member`], over the fleet's protocol and ports.
 
 use crate::fleet::{
-    connection::{Connection, check_same_fleet, parse_address, parse_addresses, parse_token},
+    address::{Address, peer_address},
+    connection::{CONNECT_TIMEOUT, Connection, check_same_fleet, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
     machine::{Machine, PeerPort},
     protocol::Request,
@@ -36,18 +37,19 @@ impl Membership {
         machine: &Machine,
         folder: Folder,
         address: SocketAddr,
+        bound: SocketAddr,
     ) -> Result<Joined> {
         let prepared = self.prepare(machine, folder).await?;
         let mut seeds = Vec::new();
         for seed in prepared.seeds() {
-            seeds.push(peer_address(parse_address(seed)?).to_string());
+            seeds.extend(peer_seeds(machine, seed.parse()?).await);
         }
 
         let tls = prepared.tls().clone();
-        let own = peer_address(address);
+        let own = peer_address(bound);
         let peers = machine.platform.peers(own, tls.clone()).await;
         let peers = peers.map_err(|e| cannot_listen(own, e))?;
-        let network = Network::new(peers.clone(), own.to_string())
+        let network = Network::new(peers.clone(), peer_address(address).to_string())
             .with_client_urls([address.to_string()])
             .with_join(seeds);
 
@@ -83,15 +85,31 @@ impl Membership {
                 }
             };
             check_same_fleet(&token, keys.certificate())?;
-            builder = builder.with_join(keys, seeds.iter().map(SocketAddr::to_string).collect());
+            builder = builder.with_join(keys, seeds.iter().map(Address::to_string).collect());
         }
         builder.prepare().map_err(Error::membership)
     }
 }
 
-fn peer_address(mut address: SocketAddr) -> SocketAddr {
-    address.set_port(address.port().saturating_add(1));
-    address
+/// Returns the addresses at which Raft asks `seed` for membership.
+///
+/// Its transport resolves a name at each connection, but uses only the first address that accepts,
+/// which may be this server's. So it also gets all that the name has now.
+async fn peer_seeds(machine: &Machine, seed: Address) -> Vec<String> {
+    let peer = seed.peer();
+    let mut seeds = vec![peer.to_string()];
+    if let Address::Name(..) = peer {
+        let found = machine.env.timeout(CONNECT_TIMEOUT, peer.resolve(machine));
+        match found
+            .await
+            .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+        {
+            Ok(found) => seeds.extend(found.iter().map(SocketAddr::to_string)),
+            // A server that is a member already needs no seed.
+            Err(error) => tracing::warn!(%peer, %error, "cannot resolve a server's name"),
+        }
+    }
+    seeds
 }
 
 pub(super) fn cannot_listen(address: SocketAddr, cause: std::io::Error) -> Error {

@@ -211,6 +211,10 @@ impl Platform for OnDisk {
         Ok(Arc::new(RealDisk::new(self.directory.join(folder))?))
     }
 
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        self.sockets.resolve(host, port).await
+    }
+
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         self.sockets.listen(address).await
     }
