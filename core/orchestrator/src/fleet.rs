@@ -8,6 +8,7 @@
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
 //! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
 //! | [`Client`] | creates, reads and deletes work |
+//! | [`Watch`] | follows the work or the agents, as a source for a control loop |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
 //! `docs/sdk/orchestrator.md` has a program, and `examples/fleet` runs real containers.
@@ -48,6 +49,7 @@
 //! | `run` | a run cannot be started, stopped or reported | advisory |
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
+//! | `watch` | a [`Watch`] reaches no server, or has ended | unhealthy |
 //! | `accept` | a server cannot accept connections | advisory |
 //! | `snapshots` | a server cannot save its scheduled backup | advisory |
 //! | `certificates` | an agent cannot renew its key, or join again | advisory |
@@ -63,6 +65,7 @@
 //! | Authenticated connections of a server | 16,384 of clients and as many of agents, idle for 60 s | A new one is refused |
 //! | Requests in flight from a client, or reports from an agent | 4 | Further ones wait |
 //! | Resolving and connecting to one server; its response | 3 s; 5 s | The next server is tried |
+//! | Calls of [`Client::until`] that wait on a server, for one client | 64 | Further ones read four times a second |
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
@@ -99,7 +102,7 @@ mod work;
 pub use agent::Agent;
 #[cfg(feature = "network")]
 pub use agent::AgentNetwork;
-pub use client::{AgentStatus, Client};
+pub use client::{AgentStatus, Client, Watch};
 pub use containers::{ContainerSpec, Containers, LogSettings};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};

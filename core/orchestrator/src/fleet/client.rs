@@ -1,18 +1,28 @@
 //! The typed client.
 
+mod watch;
+
+pub use watch::Watch;
+
 use super::{
     connection::{Connection, RETRY_DELAY, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
     machine::Machine,
-    protocol::{Request, check_name, check_spec},
+    protocol::{Offer, Page, Request, Sighting, Topic, check_name, check_spec},
     spec::{self, Json},
     work::{Spec, Work},
 };
+use luthier_core::MemoryCache;
+use luthier_sched::Resources;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
+use watch::Item;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Each wait on a server takes a connection.
+const MAX_WAITS: usize = 64;
 
 /// A client of a fleet whose work has the type `W`. Clones share its connections.
 ///
@@ -26,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// and as [`Invalid`](ErrorKind::Invalid) for a malformed name or a spec of another type.
 pub struct Client<W> {
     connection: Arc<Connection>,
+    waits: Arc<Semaphore>,
     spec: PhantomData<fn() -> W>,
 }
 
@@ -38,6 +49,50 @@ pub struct AgentStatus {
     /// Whether it has sent a heartbeat within the
     /// [timeout](super::ServerBuilder::with_agent_timeout).
     pub is_live: bool,
+    /// Its [labels](super::Agent::with_label). They are known only while it is live.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// The rest of its offer.
+    #[serde(default)]
+    offer: Offer,
+}
+
+impl AgentStatus {
+    pub(super) fn new(name: &str, offer: Option<Offer>) -> Self {
+        let is_live = offer.is_some();
+        let mut offer = offer.unwrap_or_default();
+        Self {
+            name: name.to_owned(),
+            is_live,
+            labels: std::mem::take(&mut offer.labels),
+            offer,
+        }
+    }
+
+    /// Returns the resources that it offers, used or not. They are zero unless it is live.
+    pub fn capacity(&self) -> Resources {
+        self.offer.capacity()
+    }
+}
+
+impl Item for AgentStatus {
+    const TOPIC: Topic = Topic::Agents;
+
+    fn decode(name: &str, json: &Json) -> Result<Self> {
+        parse(name, json)
+    }
+}
+
+impl<W: Spec> Item for Work<W> {
+    const TOPIC: Topic = Topic::Work;
+
+    fn decode(name: &str, json: &Json) -> Result<Self> {
+        decode(parse(name, json)?)
+    }
+
+    fn replaces(&self, old: &Self) -> bool {
+        self.uid != old.uid
+    }
 }
 
 impl<W: Spec> Client<W> {
@@ -51,6 +106,7 @@ impl<W: Spec> Client<W> {
         let connection = Connection::new(machine, servers, &parse_token(token)?)?;
         Ok(Self {
             connection: Arc::new(connection),
+            waits: Arc::new(Semaphore::new(MAX_WAITS)),
             spec: PhantomData,
         })
     }
@@ -99,7 +155,27 @@ impl<W: Spec> Client<W> {
         }
     }
 
-    /// Reads the work called `name` four times a second, until `condition` holds for it.
+    /// Starts to follow all work, in a task of the client's machine. The index `agent` has the work
+    /// that is bound to each agent, including that which has exited there.
+    ///
+    /// Work whose spec does not decode as `W` is left out, with a warning in the log.
+    pub fn watch(&self) -> Watch<Work<W>> {
+        let by_agent = |work: &Work<W>| Vec::from_iter(work.agent.clone());
+        watch::start(
+            self.connection.clone(),
+            MemoryCache::new().with_lazy_index("agent", by_agent),
+        )
+    }
+
+    /// Starts to follow the agents that have joined, in a task of the client's machine.
+    pub fn watch_agents(&self) -> Watch<AgentStatus> {
+        watch::start(self.connection.clone(), MemoryCache::new())
+    }
+
+    /// Waits until `condition` holds for the work called `name`. It is tested when the work changes,
+    /// and every 2 s. A state that passes quickly may be skipped.
+    ///
+    /// Beyond 64 concurrent waits, or with a server that has no watches, it reads four times a second.
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) if there is no such work, or once it has disappeared.
@@ -109,12 +185,17 @@ impl<W: Spec> Client<W> {
         mut condition: impl FnMut(&Work<W>) -> bool,
     ) -> Result<Work<W>> {
         let missing = || Error::new(ErrorKind::NotFound, "wait for", name, "no such work");
+        let mut last: Option<(u64, Work<W>)> = None;
         loop {
-            let work = self.get(name).await?.ok_or_else(missing)?;
-            if condition(&work) {
+            let seen = last.as_ref().map(|(revision, _)| *revision);
+            match self.wait(name, seen).await? {
+                Sighting::Changed(revision, work) => last = Some((revision, decode(*work)?)),
+                Sighting::Unchanged => {}
+                Sighting::Missing => return Err(missing()),
+            }
+            if let Some((_, work)) = last.take_if(|(_, work)| condition(work)) {
                 return Ok(work);
             }
-            self.connection.machine.env.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -129,7 +210,28 @@ impl<W: Spec> Client<W> {
 
     /// Returns the agents that have joined, sorted by name.
     pub async fn agents(&self) -> Result<Vec<AgentStatus>> {
-        self.call(Request::Agents).await
+        let mut all = vec![];
+        let mut bookmark = None;
+        loop {
+            let topic = Topic::Agents;
+            let page: Page = match self.call(Request::Watch { topic, bookmark }).await {
+                // The server is of an earlier release.
+                Err(error) if *error.kind() == ErrorKind::Invalid => {
+                    return self.call(Request::Agents).await;
+                }
+                page => page?,
+            };
+            if page.is_first {
+                all.clear();
+            }
+            for (name, json) in page.items {
+                all.extend(json.map(|json| parse(&name, &json)).transpose()?);
+            }
+            if page.bookmark.listing_after.is_none() {
+                return Ok(all);
+            }
+            bookmark = Some(page.bookmark);
+        }
     }
 
     /// Revokes an agent's certificate, frees its name and moves its work. It succeeds if there is
@@ -146,6 +248,24 @@ impl<W: Spec> Client<W> {
     /// Returns the address of the server that schedules, or `None` during an election.
     pub async fn leader(&self) -> Result<Option<String>> {
         self.call(Request::Leader).await
+    }
+
+    async fn wait(&self, name: &str, seen: Option<u64>) -> Result<Sighting> {
+        if let Ok(_permit) = self.waits.try_acquire() {
+            let name = checked(name)?;
+            match self.call(Request::Wait { name, seen }).await {
+                // The server is of an earlier release.
+                Err(error) if *error.kind() == ErrorKind::Invalid => {}
+                result => return result,
+            }
+        }
+        if seen.is_some() {
+            self.connection.machine.env.sleep(POLL_INTERVAL).await;
+        }
+        let work = self.get_json(name).await?;
+        Ok(work.map_or(Sighting::Missing, |work| {
+            Sighting::Changed(0, Box::new(work))
+        }))
     }
 
     async fn get_json(&self, name: &str) -> Result<Option<Work<Json>>> {
@@ -185,6 +305,10 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
     })
 }
 
+fn parse<T: DeserializeOwned>(name: &str, json: &Json) -> Result<T> {
+    serde_json::from_str(json.get()).map_err(|e| Error::new(ErrorKind::Invalid, "decode", name, e))
+}
+
 fn checked(name: &str) -> Result<String> {
     check_name(name).map(|()| name.to_owned())
 }
@@ -193,6 +317,7 @@ impl<W> Clone for Client<W> {
     fn clone(&self) -> Self {
         Self {
             connection: self.connection.clone(),
+            waits: self.waits.clone(),
             spec: PhantomData,
         }
     }

@@ -137,7 +137,6 @@ impl Connection {
     }
 
     /// Makes the next request start with another server.
-    #[cfg(feature = "network")]
     pub(super) fn pass_over(&self) {
         lock(&self.servers).pass_over();
     }
@@ -166,7 +165,7 @@ impl Connection {
 
     #[compiled_once]
     async fn call_untyped(&self, request: &Request) -> Result<Json> {
-        let _permit = self.in_flight.acquire().await;
+        let _permit = (self.in_flight.acquire().await.ok()).filter(|_| !request.is_held());
         let mut failures = vec![];
         let mut kind = ErrorKind::Denied;
         let order = lock(&self.servers).order();

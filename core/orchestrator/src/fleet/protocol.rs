@@ -9,6 +9,7 @@ use super::{
     network::{Advertisement, Cursor},
     spec::Json,
     status::Observation,
+    work::Work,
 };
 use crate::Host;
 pub(super) use luthier_membership::Process;
@@ -56,6 +57,16 @@ pub(super) enum Request {
     Delete {
         name: String,
         uid: u64,
+    },
+    /// Returns a [`Sighting`], after a wait if the work is at the revision `seen`.
+    Wait {
+        name: String,
+        seen: Option<u64>,
+    },
+    /// Returns a [`Page`], after a wait if nothing has changed.
+    Watch {
+        topic: Topic,
+        bookmark: Option<Bookmark>,
     },
     Agents,
     RemoveAgent {
@@ -112,6 +123,49 @@ pub(super) struct Response {
     pub(super) position: Option<String>,
 }
 
+#[derive(Serialize, Deserialize)]
+pub(super) enum Sighting {
+    /// The work, and the revision of its last change.
+    Changed(u64, Box<Work<Json>>),
+    Unchanged,
+    Missing,
+}
+
+#[derive(Copy, Clone, Serialize, Deserialize)]
+pub(super) enum Topic {
+    Work,
+    Agents,
+}
+
+impl Topic {
+    pub(super) fn subject(self) -> &'static str {
+        match self {
+            Self::Work => "the work",
+            Self::Agents => "the agents",
+        }
+    }
+}
+
+/// The point up to which a caller has read a topic.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Bookmark {
+    /// The time of the store's last restore. Revisions from before it mean nothing.
+    pub(super) restored_at: u64,
+    pub(super) revision: u64,
+    /// The last name, while the list at `revision` is incomplete.
+    pub(super) listing_after: Option<String>,
+}
+
+/// A part of a list, or of the changes after it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Page {
+    /// Whether it begins a list, which replaces all that the caller knows.
+    pub(super) is_first: bool,
+    /// Each item after its name, or `None` if it was removed.
+    pub(super) items: Vec<(String, Option<Json>)>,
+    pub(super) bookmark: Bookmark,
+}
+
 /// The runs that an agent should report on.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Assignments {
@@ -121,7 +175,7 @@ pub(super) struct Assignments {
 }
 
 /// The capacity and labels of an agent. They are stored under its lease.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offer {
     cpu: i64,
     memory: i64,
@@ -146,13 +200,30 @@ impl Request {
         }
     }
 
+    /// Returns whether it is a client's wait for a change, which does not count as in flight.
+    pub(super) fn is_held(&self) -> bool {
+        matches!(
+            self,
+            Self::Wait { seen: Some(_), .. }
+                | Self::Watch {
+                    bookmark: Some(_),
+                    ..
+                }
+        )
+    }
+
     /// Returns the operation and its object, for an error.
     pub(super) fn describe(&self) -> (&'static str, &str) {
         match self {
             Self::Create { name, .. } => ("create", name),
-            Self::Get { name } => ("get", name),
+            Self::Get { name } | Self::Wait { name, .. } => ("get", name),
             Self::List { .. } => ("list", "the work"),
             Self::Delete { name, .. } => ("delete", name),
+            Self::Watch {
+                topic,
+                bookmark: None,
+            } => ("list", topic.subject()),
+            Self::Watch { topic, .. } => ("watch", topic.subject()),
             Self::Agents => ("list", "the agents"),
             Self::RemoveAgent { name } => ("remove", name),
             Self::Leader => ("get", "the leader"),
@@ -188,6 +259,16 @@ impl Offer {
         }
     }
 
+    pub(super) fn capacity(&self) -> Resources {
+        let mut capacity = Resources::new(self.cpu, self.memory)
+            .with_ephemeral_storage(self.storage)
+            .with_pods(self.work);
+        for (name, amount) in &self.others {
+            capacity = capacity.with(name.as_str(), *amount);
+        }
+        capacity
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         let amounts = [self.cpu, self.memory, self.storage, self.work];
         let texts = self.labels.iter().flat_map(|(key, value)| [key, value]);
@@ -211,14 +292,7 @@ impl Host for Offer {
     fn describe(&self, node: NodeInfo) -> NodeInfo {
         // The contract of a scheduler covers room, and not the flag `unschedulable`.
         let slots = if self.is_failing { 0 } else { self.work };
-        let mut capacity = Resources::new(self.cpu, self.memory)
-            .with_ephemeral_storage(self.storage)
-            .with_pods(slots);
-        for (name, amount) in &self.others {
-            capacity = capacity.with(name.as_str(), *amount);
-        }
-
-        let mut node = node.with_allocatable(capacity);
+        let mut node = node.with_allocatable(self.capacity().with_pods(slots));
         for (key, value) in &self.labels {
             node = node.with_label(key.as_str(), value.as_str());
         }

@@ -8,6 +8,7 @@ mod liveness;
 mod membership;
 mod network;
 mod records;
+mod watch;
 
 use super::{
     address::{parse_advertised, parse_bound},

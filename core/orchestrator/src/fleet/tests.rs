@@ -17,6 +17,7 @@ mod seeds;
 mod site;
 mod specs;
 mod upgrade;
+mod watches;
 
 use super::*;
 use luthier_env::Env;

@@ -1,6 +1,6 @@
 //! The leases of agents.
 
-use super::records::{AGENTS, HOSTS, name_of};
+use super::records::{AGENTS, HOSTS, decode, name_of};
 use crate::{
     encode,
     fleet::{
@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use luthier_membership::{AgentId, Permit, Roster};
-use luthier_store::{KeyRange, Put, RangeRequest, Store, StoreExt};
+use luthier_store::{KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 pub(super) struct Agents {
@@ -61,12 +61,11 @@ impl Agents {
         self.store.txn(permit.txn().then(put)).await.map(drop)
     }
 
+    /// Lists the agents for earlier clients. With their offers, they might exceed one response.
     pub(super) async fn list(&self) -> Result<Vec<AgentStatus>> {
         let live = self.names(HOSTS).await?;
-        let status = |name: String| AgentStatus {
-            is_live: live.contains(&name),
-            name,
-        };
+        let status =
+            |name: String| AgentStatus::new(&name, live.contains(&name).then(Offer::default));
         Ok(self.names(AGENTS).await?.into_iter().map(status).collect())
     }
 
@@ -84,4 +83,36 @@ impl Agents {
         let found = self.store.range(request).await.map_err(Error::store)?;
         Ok(found.kvs.iter().map(|kv| name_of(prefix, kv)).collect())
     }
+}
+
+/// Returns a range that includes all keys of which a [`status`] is made.
+pub(super) fn keys() -> KeyRange {
+    // The tilde sorts after every name.
+    KeyRange::Between(AGENTS.into(), format!("{HOSTS}~").into())
+}
+
+/// Returns the agent whose status depends on `kv`, if any.
+pub(super) fn owner(kv: &KeyValue) -> Option<String> {
+    let mut prefixes = [AGENTS, HOSTS].into_iter();
+    prefixes
+        .find(|prefix| kv.key.starts_with(prefix.as_bytes()))
+        .map(|prefix| name_of(prefix, kv))
+}
+
+/// Returns the status of an agent at a revision that this server has applied.
+pub(super) async fn status(
+    store: &dyn Store,
+    name: &str,
+    revision: Revision,
+) -> luthier_store::Result<Option<AgentStatus>> {
+    let read = |prefix: &str| {
+        let request = RangeRequest::new(KeyRange::one(format!("{prefix}{name}")));
+        store.range(request.with_revision(revision).with_stale())
+    };
+    if read(AGENTS).await?.kvs.is_empty() {
+        return Ok(None);
+    }
+    let offer = read(HOSTS).await?.kvs.pop();
+    let offer = offer.map(|kv| decode(&kv).unwrap_or_default());
+    Ok(Some(AgentStatus::new(name, offer)))
 }

@@ -5,6 +5,7 @@ use super::{
     listener::Handler,
     network::Network,
     records::{BACKLOG, BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
+    watch,
 };
 use crate::{
     Mirror,
@@ -27,7 +28,7 @@ use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// With the bound on a spec, this keeps a page below the bound on a response.
-const PAGE_ENTRIES: usize = 128;
+pub(super) const PAGE_ENTRIES: usize = 128;
 
 pub(super) struct Api<W> {
     pub(super) env: Env,
@@ -50,6 +51,7 @@ impl<W: Spec> Handler for Api<W> {
                 check_name(name)
             }
             Request::Get { name }
+            | Request::Wait { name, .. }
             | Request::Delete { name, .. }
             | Request::RemoveAgent { name } => check_name(name),
             Request::JoinAgent { request, .. } => AgentId::from_request(request)
@@ -72,6 +74,13 @@ impl<W: Spec> Handler for Api<W> {
             (Token(Role::Client), Request::List { after }) => json(self.page(after).await?),
             (Token(Role::Client), Request::Delete { name, uid }) => {
                 json(self.delete(name, *uid).await?)
+            }
+            (Token(Role::Client), Request::Wait { name, seen }) => {
+                json(watch::wait::<W>(&self.env, &*self.store, name, *seen).await?)
+            }
+            (Token(Role::Client), Request::Watch { topic, bookmark }) => {
+                let page = watch::page::<W>(&self.env, &*self.store, *topic, bookmark.as_ref());
+                json(page.await.map_err(Error::store)?)
             }
             (Token(Role::Client), Request::Agents) => json(self.agents.list().await?),
             (Token(Role::Client), Request::RemoveAgent { name }) => {
@@ -298,12 +307,12 @@ impl<W: Spec> Api<W> {
     }
 }
 
-fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
+pub(super) fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
     let entry: Entry<W> = decode(kv)?;
     Ok(entry.into_work(name_of(WORK, kv), kv.created.0))
 }
 
-fn json(value: impl Serialize) -> Result<Json> {
+pub(super) fn json(value: impl Serialize) -> Result<Json> {
     serde_json::value::to_raw_value(&value)
         .map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
 }

@@ -181,7 +181,15 @@ impl Gate {
             .authenticate(session)
             .await
             .map_err(Error::membership)?;
-        self.handler.handle(&caller, request).await
+        let response = self.handler.handle(&caller, request).await?;
+        if request.is_held() {
+            // The token may have been revoked during the wait.
+            self.authority
+                .authenticate(session)
+                .await
+                .map_err(Error::membership)?;
+        }
+        Ok(response)
     }
 
     async fn exchange(&self, stream: &mut TlsStream<Socket>, session: &Session) -> io::Result<()> {

@@ -17,6 +17,8 @@ pub(super) const AGENTS: &str = "fleet/agents/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
 pub(super) const LEADER: &str = "fleet/leader";
+/// The record of starts and restores, which the membership writes.
+pub(super) const TIMELINES: &str = "fleet/timelines";
 /// The index of work by the agents that have a run of it.
 pub(super) const BY_AGENT: &str = "agent";
 /// The index of the work that waits for an agent, whose only value is empty.

@@ -1,0 +1,207 @@
+//! The requests that wait for a change.
+//!
+//! A server keeps nothing between them. A caller's [`Bookmark`] is a revision of the store, so any
+//! server can continue from it.
+
+use super::{
+    agents,
+    api::{PAGE_ENTRIES, json, work_of},
+    records::{AGENTS, TIMELINES, WORK, name_of},
+};
+use crate::fleet::{
+    error::{Error, Result},
+    protocol::{Bookmark, HEARTBEAT_INTERVAL, Page, Sighting, Topic},
+    spec::Json,
+    work::Spec,
+};
+use futures::{FutureExt, StreamExt, future::try_join_all};
+use luthier_env::Env;
+use luthier_membership::recovery::Timelines;
+use luthier_store::{
+    Changes, ErrorKind, EventKind, KeyRange, KeyValue, RangeRequest, Revision, Store, WatchRequest,
+};
+use std::collections::BTreeSet;
+
+/// The events after which a page takes no further revision.
+const PAGE_EVENTS: usize = 64;
+
+/// Returns the work called `name` once its revision is not `seen`, or that it is unchanged.
+pub(super) async fn wait<W: Spec>(
+    env: &Env,
+    store: &dyn Store,
+    name: &str,
+    seen: Option<u64>,
+) -> Result<Sighting> {
+    let key = KeyRange::one(format!("{WORK}{name}"));
+    let found = store.range(RangeRequest::new(key.clone())).await;
+    let mut found = found.map_err(Error::store)?;
+    let Some(mut kv) = found.kvs.pop() else {
+        return Ok(Sighting::Missing);
+    };
+    if Some(kv.modified.0) == seen {
+        let changes = next_changes(env, store, key, found.revision, false).await;
+        for event in changes.map_err(Error::store)?.events {
+            match event.kind {
+                EventKind::Put => kv = event.kv,
+                EventKind::Delete => return Ok(Sighting::Missing),
+            }
+        }
+    }
+    if Some(kv.modified.0) == seen {
+        return Ok(Sighting::Unchanged);
+    }
+    Ok(Sighting::Changed(
+        kv.modified.0,
+        Box::new(work_of::<W>(&kv)?),
+    ))
+}
+
+/// Returns the page after `bookmark`, or the first of a new list if that history is gone.
+pub(super) async fn page<W: Spec>(
+    env: &Env,
+    store: &dyn Store,
+    topic: Topic,
+    bookmark: Option<&Bookmark>,
+) -> luthier_store::Result<Page> {
+    // This needs a quorum, so a caller leaves a server that is cut off.
+    let (history, head) = Timelines::at(TIMELINES).read(store).await?;
+    let restored_at = history.restored_at();
+    if let Some(from) = bookmark.filter(|it| it.restored_at == restored_at && it.revision <= head.0)
+    {
+        let page = match from.listing_after {
+            Some(_) => list::<W>(store, topic, from.clone()).await,
+            None => follow::<W>(env, store, topic, from.clone(), head).await,
+        };
+        match page {
+            Err(error) if matches!(error.kind(), ErrorKind::Compacted { .. }) => {}
+            page => return page,
+        }
+    }
+    let start = Bookmark {
+        restored_at,
+        revision: head.0,
+        listing_after: None,
+    };
+    list::<W>(store, topic, start).await
+}
+
+async fn list<W: Spec>(
+    store: &dyn Store,
+    topic: Topic,
+    mut bookmark: Bookmark,
+) -> luthier_store::Result<Page> {
+    let revision = Revision(bookmark.revision);
+    let after = bookmark.listing_after.take();
+    let prefix = match topic {
+        Topic::Work => WORK,
+        Topic::Agents => AGENTS,
+    };
+    let last = format!("{prefix}{}", after.as_deref().unwrap_or_default());
+    let request = RangeRequest::new(KeyRange::prefix(prefix).after(last.as_bytes()));
+    let found = store
+        .range(request.with_revision(revision).with_limit(PAGE_ENTRIES))
+        .await?;
+
+    let items = match topic {
+        Topic::Work => found.kvs.iter().map(work_item::<W>).collect(),
+        Topic::Agents => {
+            let names = found.kvs.iter().map(|kv| name_of(prefix, kv));
+            agent_items(store, names.collect(), revision).await?
+        }
+    };
+    bookmark.listing_after = found
+        .kvs
+        .last()
+        .filter(|_| found.more)
+        .map(|kv| name_of(prefix, kv));
+    Ok(Page {
+        is_first: after.is_none(),
+        items,
+        bookmark,
+    })
+}
+
+async fn follow<W: Spec>(
+    env: &Env,
+    store: &dyn Store,
+    topic: Topic,
+    mut bookmark: Bookmark,
+    head: Revision,
+) -> luthier_store::Result<Page> {
+    let keys = match topic {
+        Topic::Work => KeyRange::prefix(WORK),
+        Topic::Agents => agents::keys(),
+    };
+    let after = Revision(bookmark.revision);
+    // Without progress, compaction would overtake the bookmark of a quiet topic.
+    let changes = next_changes(env, store, keys, after, after < head).await?;
+    let kvs = changes.events.iter().map(|event| &event.kv);
+    let items = match topic {
+        Topic::Work => kvs.map(work_item::<W>).collect(),
+        Topic::Agents => {
+            let names = kvs.filter_map(agents::owner).collect();
+            agent_items(store, names, changes.revision).await?
+        }
+    };
+    bookmark.revision = changes.revision.0;
+    Ok(Page {
+        is_first: false,
+        items,
+        bookmark,
+    })
+}
+
+/// Waits up to a heartbeat for a change of `keys`, and adds those that are ready behind it.
+async fn next_changes(
+    env: &Env,
+    store: &dyn Store,
+    keys: KeyRange,
+    after: Revision,
+    wants_progress: bool,
+) -> luthier_store::Result<Changes> {
+    let mut request = WatchRequest::new(keys).with_after(after);
+    request.progress = wants_progress;
+    let mut watch = store.watch(request).await?;
+    let mut all = Changes::new(after, vec![]);
+    let mut deadline = std::pin::pin!(async {
+        env.sleep(HEARTBEAT_INTERVAL / 2).await;
+        if wants_progress {
+            store.progress().await?;
+        }
+        env.sleep(HEARTBEAT_INTERVAL / 2).await;
+        Ok::<_, luthier_store::Error>(())
+    });
+    while all.events.len() < PAGE_EVENTS {
+        let next = if all.events.is_empty() {
+            luthier_env::select! {
+                ended = &mut deadline => ended.map(|()| None)?,
+                next = watch.next() => Some(next),
+            }
+        } else {
+            watch.next().now_or_never()
+        };
+        let Some(next) = next else { break };
+        let changes =
+            next.ok_or_else(|| luthier_store::Error::new(ErrorKind::Unavailable, "watch"))??;
+        all.revision = all.revision.max(changes.revision);
+        all.events.extend(changes.events);
+    }
+    Ok(all)
+}
+
+/// A deletion has an empty value. It and a damaged entry, which no list shows, become removals.
+fn work_item<W: Spec>(kv: &KeyValue) -> (String, Option<Json>) {
+    (name_of(WORK, kv), work_of::<W>(kv).and_then(json).ok())
+}
+
+async fn agent_items(
+    store: &dyn Store,
+    names: BTreeSet<String>,
+    revision: Revision,
+) -> luthier_store::Result<Vec<(String, Option<Json>)>> {
+    let items = names.into_iter().map(|name| async move {
+        let status = agents::status(store, &name, revision).await?;
+        Ok((name, status.and_then(|status| json(status).ok())))
+    });
+    try_join_all(items).await
+}

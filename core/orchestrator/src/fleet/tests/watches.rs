@@ -1,0 +1,167 @@
+//! Watches of work and agents.
+
+use super::{site::*, *};
+use crate::fleet::protocol::{Page, Request, Topic};
+use futures::{FutureExt, StreamExt, stream::BoxStream};
+use luthier_core::{Cache, Delta};
+use luthier_store::{RangeRequest, Store, StoreExt};
+
+/// Returns the names in the deltas that are ready, once each, with `-` for a deletion.
+fn changed(deltas: &mut BoxStream<'static, Delta<Work<Job>>>) -> Vec<String> {
+    let ready = std::iter::from_fn(|| deltas.next().now_or_never().flatten());
+    let mut names = Vec::from_iter(ready.filter_map(|delta| match delta {
+        Delta::Upsert { new, .. } => Some(new.name.clone()),
+        Delta::Delete(old) => Some(format!("-{}", old.name)),
+        _ => None,
+    }));
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[test]
+fn watch_delivers_only_differences_through_a_failover_and_a_restore() {
+    on_site(async |site| {
+        let first = site.found().await;
+        let second = site.joining(2, 1).start().await.unwrap();
+        let third = site.joining(3, 1).start().await.unwrap();
+        let client = site.client();
+        let mut deltas = client.watch().subscribe();
+        for name in ["kept", "reused"] {
+            client.create(name, &job("web")).await.unwrap();
+        }
+        site.sleep(5 * SECOND).await;
+        assert_eq!(changed(&mut deltas), ["kept", "reused"]);
+        first.back_up(&site.backups).await.unwrap();
+
+        first.stop().await;
+        client.delete("reused").await.unwrap();
+        for name in ["late", "reused"] {
+            client.create(name, &job("web")).await.unwrap();
+        }
+        site.sleep(10 * SECOND).await;
+        assert_eq!(changed(&mut deltas), ["-reused", "late", "reused"]);
+
+        second.stop().await;
+        third.stop().await;
+        site.remove("s1");
+        site.restore().await.unwrap();
+        let _restored = site.server(1).start().await.unwrap();
+        site.sleep(10 * SECOND).await;
+        assert_eq!(changed(&mut deltas), ["-late", "-reused", "reused"]);
+    });
+}
+
+#[test]
+fn server_lists_in_pages_and_again_only_after_compacting_missed_changes() {
+    on_site(async |site| {
+        let server = site.found().await;
+        let (client, store) = (site.client(), server.store());
+        for number in 0..130 {
+            client
+                .create(&format!("w{number}"), &job("web"))
+                .await
+                .unwrap();
+        }
+        site.sleep(5 * SECOND).await;
+        let watch = client.watch();
+        watch.ready().await.unwrap();
+        assert_eq!(watch.list().len(), 130);
+
+        let connection = site.connection(&server.token(Role::Client));
+        let mut bookmark = None;
+        let mut next = async || {
+            let request = Request::Watch {
+                topic: Topic::Work,
+                bookmark: bookmark.take(),
+            };
+            let page: Page = connection.call(&request).await.unwrap();
+            bookmark = Some(page.bookmark);
+            (page.is_first, page.items.len())
+        };
+        let compact = async || {
+            let head = store
+                .range(RangeRequest::new("own"))
+                .await
+                .unwrap()
+                .revision;
+            store.compact(head).await.unwrap();
+        };
+        assert_eq!([next().await, next().await], [(true, 128), (false, 2)]);
+
+        store.put("own", "1").await.unwrap();
+        store.put("own", "2").await.unwrap();
+        assert_eq!(next().await, (false, 0));
+        compact().await;
+        client.delete("w0").await.unwrap();
+        assert_eq!(next().await, (false, 1));
+
+        client.delete("w1").await.unwrap();
+        client.delete("w2").await.unwrap();
+        compact().await;
+        assert_eq!(next().await, (true, 127));
+    });
+}
+
+#[test]
+fn watch_ends_with_its_token_and_shows_no_later_change() {
+    simulate(async |world| {
+        let token = world
+            .server
+            .issue_token(Role::Client, MINUTE)
+            .await
+            .unwrap();
+        let client = Client::<Job>::new(&world.laptop, FIRST, &token).unwrap();
+        let watch = client.watch();
+        watch.ready().await.unwrap();
+        world.sim.env.sleep(SECOND / 2).await;
+
+        world.server.revoke_token(&token).await.unwrap();
+        world.client.create("secret", &job("web")).await.unwrap();
+
+        assert_eq!(*watch.ended().await.kind(), ErrorKind::Denied);
+        assert!(watch.list().is_empty());
+        assert_fails(watch.ready().await, ErrorKind::Denied, "revoked");
+    });
+}
+
+#[test]
+fn agents_are_watched_with_their_labels_and_capacity() {
+    simulate(async |world| {
+        let (agents, work) = (world.client.watch_agents(), world.client.watch());
+        agents.ready().await.unwrap();
+        let agent = world.agent("a", &Host::new(&world.sim.env));
+        world.run("web", &job("web")).await;
+        let seen = agents.get("a").unwrap();
+        assert_eq!((&*seen.labels["place"], seen.capacity().cpu), ("a", 1_000));
+        assert_eq!(world.client.agents().await.unwrap(), [(*seen).clone()]);
+        assert_eq!(work.count("agent", "a"), 1);
+
+        agent.abort();
+        world.sim.env.sleep(20 * SECOND).await;
+        assert!(!agents.get("a").unwrap().is_live);
+        world.client.remove_agent("a").await.unwrap();
+        world.sim.env.sleep(SECOND).await;
+        assert!(agents.list().is_empty());
+    });
+}
+
+#[test]
+fn waits_return_at_once_and_hold_up_no_other_call() {
+    simulate(async |world| {
+        let (env, client) = (&world.sim.env, &world.client);
+        client.create("web", &job("web")).await.unwrap();
+        let waits = futures::future::join_all((0..8).map(|_| client.until("web", |_| false)));
+        let delete = async {
+            env.sleep(SECOND + SECOND / 20).await;
+            let asked = env.now();
+            client.delete("web").await.unwrap();
+            asked
+        };
+        let (results, asked) = futures::future::join(waits, delete).await;
+        assert!(env.now() - asked < SECOND / 10);
+        for result in results {
+            assert_fails(result, ErrorKind::NotFound, "no such work");
+        }
+    });
+}
