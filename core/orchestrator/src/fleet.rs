@@ -70,6 +70,7 @@
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
+//! | A run's [detail](Driver::detail) | 16 KiB of JSON, 32 levels | It is null, and the message says why |
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
 //! | A driver's `start` or `stop`; its `list` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
@@ -82,6 +83,7 @@ mod agent;
 mod client;
 mod connection;
 mod containers;
+mod detail;
 mod driver;
 mod error;
 mod machine;

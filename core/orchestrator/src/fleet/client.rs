@@ -299,6 +299,7 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
         agent: work.agent,
         state: work.state,
         message: work.message,
+        detail: work.detail,
         runs: work.runs,
         unconfirmed: work.unconfirmed,
         is_deleting: work.is_deleting,

@@ -25,7 +25,7 @@ use luthier_runtime::{
 };
 use probes::Probes;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -84,6 +84,8 @@ pub struct Containers {
     started: Arc<Mutex<BTreeMap<String, Vec<IpAddr>>>>,
     /// The runtime's explanations of the exits in the last list.
     exit_causes: Arc<Mutex<BTreeMap<String, String>>>,
+    /// The runs that were ready in the last list.
+    ready: Arc<Mutex<BTreeSet<String>>>,
     collected: Arc<OnceCell<()>>,
     credentials: Option<Arc<Credentials>>,
     logs: Option<Arc<Logs>>,
@@ -110,6 +112,7 @@ impl Containers {
             fleet_network: None,
             started: Arc::default(),
             exit_causes: Arc::default(),
+            ready: Arc::default(),
             collected: Arc::default(),
             credentials: None,
             logs: None,
@@ -290,9 +293,16 @@ impl<W: ContainerSpec> Driver<W> for Containers {
             .iter()
             .filter_map(|p| Some((p.pod_uid.clone(), exit_cause(p)?)));
         *lock(&self.exit_causes) = causes.collect();
+        let ready = pods.iter().filter(|p| self.is_pod_ready(&p.pod_uid, p));
+        *lock(&self.ready) = ready.map(|p| p.pod_uid.clone()).collect();
 
         let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
         Ok(states.collect())
+    }
+
+    /// Returns `{"ready": true}` or `{"ready": false}`, by [`is_ready`](Containers::is_ready).
+    fn detail(&self, id: &str) -> serde_json::Value {
+        serde_json::json!({ "ready": lock(&self.ready).contains(id) })
     }
 
     fn exit_message(&self, id: &str) -> Option<String> {

@@ -2,6 +2,8 @@
 
 use super::work::State;
 use async_trait::async_trait;
+use futures::{StreamExt, stream::BoxStream};
+use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The error of a [`Driver`].
@@ -11,7 +13,8 @@ pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
 /// any container runtime.
 ///
 /// # Expected flow
-/// The agent lists the runs every second. It calls `start` until a run is listed as running or
+/// The agent lists the runs every second, and at each of the driver's [`changes`](Self::changes).
+/// It calls `start` until a run is listed as running or
 /// exited, and `stop` once the run is unwanted or its exit is recorded. A run's ID is unique in the
 /// fleet, and consists of at most 105 lowercase letters, digits and hyphens.
 ///
@@ -44,5 +47,28 @@ pub trait Driver<W>: Send + Sync + 'static {
     fn exit_message(&self, id: &str) -> Option<String> {
         let _ = id;
         None
+    }
+
+    /// Returns a stream that yields when a run's state or detail may have changed. The agent then
+    /// lists at once, but at least 50 ms after its last list. By default the stream is empty.
+    ///
+    /// It is called once, before the first list. If the stream ends or panics, the agent still lists
+    /// every second.
+    fn changes(&self) -> BoxStream<'static, ()> {
+        futures::stream::empty().boxed()
+    }
+
+    /// Returns what clients should know of the run `id`, such as its readiness or its result. It
+    /// becomes [`Work::detail`](super::Work::detail). The default is null.
+    ///
+    /// It is called after each list for each run that is running or has exited, so it must be cheap.
+    /// Each change is a write to the store. The value that is recorded with the exit is final.
+    ///
+    /// # Bounds
+    /// Beyond 16 KiB of JSON or 32 levels, or after a panic, the work's detail is null and its
+    /// message says why. The run's state is recorded all the same.
+    fn detail(&self, id: &str) -> Value {
+        let _ = id;
+        Value::Null
     }
 }

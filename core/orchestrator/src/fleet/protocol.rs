@@ -5,6 +5,7 @@
 //! Every request is idempotent.
 
 use super::{
+    detail::Detail,
     error::{Error, ErrorKind, Result},
     network::{Advertisement, Cursor},
     spec::Json,
@@ -111,6 +112,8 @@ pub(super) enum Request {
         observation: Observation,
         /// It is no part of the observation, so that a server of an earlier release ignores it.
         exit_message: Option<String>,
+        /// It is present if the run is listed as running or exited, except from earlier agents.
+        detail: Option<Detail>,
     },
 }
 

@@ -8,12 +8,14 @@
 //! not tried (`reschedule`).
 
 use super::{
+    detail::Detail,
     spec::{self, Json, Needs},
     work::{Spec, State, Work},
 };
 use crate::{Workload, scheduling::Demand};
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::{fmt, marker::PhantomData, net::IpAddr};
 
 const MAX_ADDRESSES: usize = 16;
@@ -40,6 +42,8 @@ pub(super) struct Status {
     agent: Option<String>,
     state: State,
     message: String,
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    detail: Value,
     /// The number of the latest run. While the state is pending, the next one has not begun.
     runs: u64,
     /// The last report that changed the current run.
@@ -312,6 +316,7 @@ impl<W: Spec> Entry<W> {
             agent: status.agent,
             state: status.state,
             message: status.message,
+            detail: status.detail,
             runs: status.runs,
             unconfirmed,
             is_deleting: status.is_deleting,
@@ -344,6 +349,35 @@ impl Status {
     pub(super) fn explain_exit(&mut self, before: &Self, message: &str) {
         if self.has_exited() && !before.has_exited() {
             self.message = bounded_message(message);
+        }
+    }
+
+    /// Keeps the detail of a report if that is the latest on the current run, whose status was `before`.
+    pub(super) fn record_detail(
+        &mut self,
+        before: &Self,
+        agent: &str,
+        run: u64,
+        stamp: Stamp,
+        detail: Option<&Detail>,
+    ) {
+        let is_current = self.agent.as_deref() == Some(agent)
+            && self.runs == run
+            && self.state != State::Pending;
+        if !is_current || before.has_exited() || stamp < self.stamp {
+            return;
+        }
+        self.detail = Value::Null;
+        match detail.cloned().map(Detail::bounded) {
+            Some(Detail::Given(value)) => self.detail = value,
+            Some(Detail::Refused(cause)) => {
+                let message = format!("the run's detail is refused: {cause}; {}", self.message);
+                self.message = bounded_message(message.trim_end_matches("; "));
+            }
+            None => {}
+        }
+        if self.detail != before.detail {
+            self.stamp = stamp;
         }
     }
 
@@ -450,6 +484,7 @@ impl Status {
         self.agent = agent;
         self.state = State::Pending;
         self.stamp = Stamp::default();
+        self.detail = Value::Null;
         self.failures = 0;
         self.message.clear();
     }

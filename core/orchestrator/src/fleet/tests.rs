@@ -6,6 +6,7 @@ mod containers;
 mod contract;
 mod copies;
 mod damage;
+mod details;
 mod lifecycle;
 mod model;
 mod network;

@@ -54,6 +54,10 @@ pub struct Work<W> {
     pub state: State,
     /// The reason why it does not run yet, has ended or cannot be stopped, or an empty string.
     pub message: String,
+    /// The driver's [account](super::Driver::detail) of the current run, such as its readiness or its
+    /// result. It is null unless the run is running or has exited.
+    #[serde(default, skip_serializing_if = "serde_json::Value::is_null")]
+    pub detail: serde_json::Value,
     /// The number of runs that agents were allowed to start.
     pub runs: u64,
     /// The agents that have not yet confirmed the end of an earlier run.

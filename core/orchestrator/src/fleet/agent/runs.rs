@@ -2,6 +2,7 @@
 
 use crate::fleet::{
     connection::Connection,
+    detail::Detail,
     driver::{Driver, DriverError},
     error::{Error, ErrorKind, Result},
     protocol::{Process, Request},
@@ -10,7 +11,11 @@ use crate::fleet::{
     work::{Spec, State},
 };
 use crate::panics::guarded;
-use futures::{FutureExt, future::join_all};
+use futures::{
+    FutureExt, StreamExt,
+    future::join_all,
+    stream::{self, BoxStream},
+};
 use luthier_core::panic_message;
 use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
 use std::{
@@ -29,6 +34,8 @@ use tokio::sync::{Notify, Semaphore};
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause in which the ends of several steps are collected for one list.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(50);
+/// The most notices of the driver that are taken for one list.
+const MAX_NOTICES: usize = 4096;
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -62,6 +69,7 @@ struct Tracked {
     step: Option<Task<Result<Progress>>>,
     /// The inputs of the last step.
     state: State,
+    detail: Option<Detail>,
     is_wanted: Option<bool>,
     /// The time of the next step, if the inputs stay the same.
     due: MonotonicTime,
@@ -118,6 +126,7 @@ impl<W: Spec> Runs<W> {
     pub(super) async fn supervise(self: &Arc<Self>) -> Infallible {
         let check = self.env.check("driver", "the runs", Impact::Unhealthy);
         let mut tracked = BTreeMap::<String, Tracked>::new();
+        let mut changes = self.changes().ready_chunks(MAX_NOTICES);
         loop {
             // Steps are collected only here, so no run is judged by a list older than its last one.
             for (id, run) in &mut tracked {
@@ -136,9 +145,24 @@ impl<W: Spec> Runs<W> {
 
             self.env.sleep(MIN_LIST_INTERVAL).await;
             luthier_env::select! {
+                _ = changes.next() => {}
                 () = self.changed.notified() => {}
                 () = self.env.sleep(LIST_INTERVAL - MIN_LIST_INTERVAL) => {}
             }
+        }
+    }
+
+    /// Returns the driver's notices as a stream that neither ends nor panics.
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let changes = guarded("the driver", || self.driver.changes());
+        let changes = AssertUnwindSafe(stream::iter(changes).flatten()).catch_unwind();
+        changes.map(drop).chain(stream::pending()).boxed()
+    }
+
+    fn detail(&self, id: &str) -> Detail {
+        match guarded("the driver", || self.driver.detail(id)) {
+            Ok(value) => Detail::Given(value),
+            Err(panic) => Detail::Refused(bounded_message(&panic.to_string())),
         }
     }
 
@@ -168,24 +192,34 @@ impl<W: Spec> Runs<W> {
             let run = tracked.entry(id.clone()).or_default();
             let state = listed.get(id).cloned().unwrap_or_default();
             let is_wanted = assigned.get(id).copied();
-            if !run.needs_step(self.env.now(), &state, is_wanted) {
+            // A step that is under way may have stopped the run since the list.
+            if run.step.is_some() {
+                continue;
+            }
+            let detail =
+                matches!(state, State::Running(_) | State::Exited(_)).then(|| self.detail(id));
+            if !run.needs_step(self.env.now(), &state, detail.as_ref(), is_wanted) {
                 continue;
             }
             run.state = state.clone();
+            run.detail = detail.clone();
             run.is_wanted = is_wanted;
 
             let runs = self.clone();
             let id = id.clone();
             run.step = Some(self.env.spawn(format!("run {id}"), async move {
-                let result = runs.step(&id, state).await;
+                let result = runs.step(&id, state, detail).await;
                 runs.changed.notify_one();
                 result
             }));
         }
     }
 
-    async fn step(&self, id: &str, state: State) -> Result<Progress> {
-        match self.report(id, Observation::Listed(state)).await? {
+    async fn step(&self, id: &str, state: State, detail: Option<Detail>) -> Result<Progress> {
+        match self
+            .report_with(id, Observation::Listed(state), detail)
+            .await?
+        {
             Verdict::Keep => return Ok(Progress::Settled),
             Verdict::Start(spec) => match self.start(id, &spec).await {
                 Ok(Start::Returned) => return Ok(Progress::Acted),
@@ -211,6 +245,15 @@ impl<W: Spec> Runs<W> {
     }
 
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
+        self.report_with(id, observation, None).await
+    }
+
+    async fn report_with(
+        &self,
+        id: &str,
+        observation: Observation,
+        detail: Option<Detail>,
+    ) -> Result<Verdict<Json>> {
         let exit_message = match observation {
             Observation::Listed(State::Exited(_)) => {
                 guarded("the driver", || self.driver.exit_message(id))
@@ -224,6 +267,7 @@ impl<W: Spec> Runs<W> {
             run: id.to_owned(),
             observation: observation.bounded(),
             exit_message: exit_message.as_deref().map(bounded_message),
+            detail: detail.map(Detail::bounded),
         };
         self.connection.call(&report).await
     }
@@ -302,10 +346,17 @@ impl<W: Spec> Runs<W> {
 }
 
 impl Tracked {
-    fn needs_step(&self, now: MonotonicTime, state: &State, is_wanted: Option<bool>) -> bool {
+    fn needs_step(
+        &self,
+        now: MonotonicTime,
+        state: &State,
+        detail: Option<&Detail>,
+        is_wanted: Option<bool>,
+    ) -> bool {
         // A start that fails may change the state each time, and must still back off.
-        let has_progressed = *state != self.state && self.failure.is_none();
-        self.step.is_none() && (now >= self.due || has_progressed || is_wanted != self.is_wanted)
+        let has_progressed =
+            (*state != self.state || detail != self.detail.as_ref()) && self.failure.is_none();
+        now >= self.due || has_progressed || is_wanted != self.is_wanted
     }
 
     /// Takes the result of the step, if it has ended.

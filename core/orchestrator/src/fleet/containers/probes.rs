@@ -81,9 +81,13 @@ impl Containers {
     /// The runtime cannot be read.
     pub async fn is_ready(&self, id: &str) -> Result<bool, DriverError> {
         let pod = self.runtime.view(id).await?;
+        Ok(self.is_pod_ready(id, &pod))
+    }
+
+    pub(super) fn is_pod_ready(&self, id: &str, pod: &luthier_runtime::PodStatus) -> bool {
         let is_started = lock(&self.started).contains_key(id);
         let is_running = pod.containers.iter().any(|c| c.state.is_running());
-        Ok(is_started && is_running && matches!(self.health(id), None | Some(Health::Ready)))
+        is_started && is_running && matches!(self.health(id), None | Some(Health::Ready))
     }
 
     /// Returns the exit code to report for a run whose container has exited with `code`.

@@ -10,11 +10,12 @@ use super::{
 use crate::{
     Mirror,
     fleet::{
+        detail::Detail,
         error::{Error, ErrorKind, Result},
         protocol::{Assignments, HEARTBEAT_INTERVAL, Request, check_name, check_spec},
         spec::{self, Json},
         status::{Entry, Observation, RunId, Stamp, Verdict},
-        work::{Spec, Work},
+        work::{Spec, State, Work},
     },
 };
 use async_trait::async_trait;
@@ -132,11 +133,19 @@ impl<W: Spec> Handler for Api<W> {
                     run,
                     observation,
                     exit_message,
+                    detail,
                 },
             ) => loop {
                 let permit = self.agents.permit(agent, *process).await?;
                 let message = exit_message.as_deref().unwrap_or_default();
-                let report = self.report(&permit, *sequence, run, observation, message);
+                let report = self.report(
+                    &permit,
+                    *sequence,
+                    run,
+                    observation,
+                    message,
+                    detail.as_ref(),
+                );
                 if let Some(verdict) = report.await? {
                     break json(verdict);
                 }
@@ -226,6 +235,7 @@ impl<W: Spec> Api<W> {
         id: &str,
         observation: &Observation,
         exit_message: &str,
+        detail: Option<&Detail>,
     ) -> Result<Option<Verdict<Json>>> {
         // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
         let Some(id) = RunId::parse(id).filter(|id| check_name(id.name).is_ok()) else {
@@ -244,6 +254,14 @@ impl<W: Spec> Api<W> {
         };
         let verdict = entry.observe(permit.name, id.run, stamp, observation.clone().bounded());
         entry.status.explain_exit(&before, exit_message);
+        if matches!(
+            observation,
+            Observation::Listed(State::Running(_) | State::Exited(_))
+        ) {
+            entry
+                .status
+                .record_detail(&before, permit.name, id.run, stamp, detail);
+        }
         let is_stored = entry.status == before
             || (self.write(permit.txn(), id.name, kv.modified, &entry)).await?;
         if is_stored {

@@ -201,6 +201,7 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
                 run: format!("web-{}-1", web.uid),
                 observation: Observation::Listed(state),
                 exit_message: None,
+                detail: None,
             };
             let verdict: Verdict<Job> = b.call(&report).await.unwrap();
             assert!(matches!(verdict, Verdict::Stop));
