@@ -111,6 +111,7 @@ pub use error::{Error, ErrorKind, Result};
 pub use luthier_membership::{Backup, Backups, Loss, Role};
 pub use machine::Machine;
 pub use network::NetworkSettings;
+pub use protocol::Availability;
 pub use server::{Server, ServerBuilder};
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedMachines;

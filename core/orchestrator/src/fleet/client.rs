@@ -8,7 +8,7 @@ use super::{
     connection::{Connection, RETRY_DELAY, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
     machine::Machine,
-    protocol::{Offer, Page, Request, Sighting, Topic, check_name, check_spec},
+    protocol::{Availability, Offer, Page, Request, Sighting, Topic, check_name, check_spec},
     spec::{self, Json},
     work::{Spec, Work},
 };
@@ -52,6 +52,9 @@ pub struct AgentStatus {
     /// Its [labels](super::Agent::with_label). They are known only while it is live.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Whether it is cordoned or draining.
+    #[serde(default)]
+    pub availability: Availability,
     /// The rest of its offer.
     #[serde(default)]
     offer: Offer,
@@ -64,6 +67,7 @@ impl AgentStatus {
         Self {
             name: name.to_owned(),
             is_live,
+            availability: offer.availability,
             labels: std::mem::take(&mut offer.labels),
             offer,
         }
@@ -232,6 +236,21 @@ impl<W: Spec> Client<W> {
             }
             bookmark = Some(page.bookmark);
         }
+    }
+
+    /// Cordons or drains an agent, or makes it active again. The setting lasts until the agent is
+    /// removed. The call does not wait for a drain.
+    ///
+    /// # Errors
+    /// [`NotFound`](ErrorKind::NotFound) if no such agent has joined, and
+    /// [`Invalid`](ErrorKind::Invalid) from a server of a release without this call.
+    ///
+    /// # Caveats
+    /// Work that is being bound during the call may still reach the agent. A drain moves that too.
+    pub async fn set_availability(&self, name: &str, availability: Availability) -> Result<()> {
+        let name = checked(name)?;
+        self.call(Request::SetAvailability { name, availability })
+            .await
     }
 
     /// Revokes an agent's certificate, frees its name and moves its work. It succeeds if there is

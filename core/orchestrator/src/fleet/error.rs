@@ -34,7 +34,7 @@ pub enum ErrorKind {
     Revoked,
     /// The name belongs to other work or to another agent, or a restore finds a store.
     Exists,
-    /// No work has the name, or no token has the ID.
+    /// No work or agent has the name, or no token has the ID.
     NotFound,
     /// No server with a quorum responded. A write may have been applied, and is safe to repeat.
     Unavailable,

@@ -73,6 +73,10 @@ pub(super) enum Request {
     RemoveAgent {
         name: String,
     },
+    SetAvailability {
+        name: String,
+        availability: Availability,
+    },
     Leader,
     /// Returns the fleet's secrets.
     JoinServer,
@@ -187,6 +191,28 @@ pub(super) struct Offer {
     others: BTreeMap<String, i64>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_failing: bool,
+    /// The servers' copy of the agent's availability, for the loops that read only offers.
+    #[serde(default, skip_serializing_if = "Availability::is_active")]
+    pub(super) availability: Availability,
+}
+
+/// Whether an agent takes new work and keeps its runs. A client [sets](super::Client::set_availability) it.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Availability {
+    /// It takes new work.
+    #[default]
+    Active,
+    /// It keeps its work, and takes no more.
+    Cordoned,
+    /// It takes no work, and stops all its runs at once. Their work starts elsewhere, or waits for room.
+    Draining,
+}
+
+impl Availability {
+    fn is_active(&self) -> bool {
+        *self == Self::Active
+    }
 }
 
 impl Request {
@@ -229,6 +255,7 @@ impl Request {
             Self::Watch { topic, .. } => ("watch", topic.subject()),
             Self::Agents => ("list", "the agents"),
             Self::RemoveAgent { name } => ("remove", name),
+            Self::SetAvailability { name, .. } => ("set the availability of", name),
             Self::Leader => ("get", "the leader"),
             Self::JoinServer | Self::JoinAgent { .. } => ("join", "the fleet"),
             Self::Renew { .. } => ("renew", "the certificate"),
@@ -293,13 +320,14 @@ impl Offer {
 
 impl Host for Offer {
     fn describe(&self, node: NodeInfo) -> NodeInfo {
+        let is_closed = self.is_failing || !self.availability.is_active();
         // The contract of a scheduler covers room, and not the flag `unschedulable`.
-        let slots = if self.is_failing { 0 } else { self.work };
+        let slots = if is_closed { 0 } else { self.work };
         let mut node = node.with_allocatable(self.capacity().with_pods(slots));
         for (key, value) in &self.labels {
             node = node.with_label(key.as_str(), value.as_str());
         }
-        node.with_unschedulable(self.is_failing)
+        node.with_unschedulable(is_closed)
     }
 }
 

@@ -405,11 +405,16 @@ impl Status {
         }
     }
 
-    /// Leaves an agent that was removed, and stops waiting for it.
-    pub(super) fn forget(&mut self, agent: &str) {
+    /// Leaves an agent, which must stop the run.
+    pub(super) fn leave(&mut self, agent: &str) {
         if self.is_bound_to(agent) {
             self.bind(None, None);
         }
+    }
+
+    /// Leaves an agent that was removed, and stops waiting for it.
+    pub(super) fn forget(&mut self, agent: &str) {
+        self.leave(agent);
         self.strays.retain(|stray| stray.agent != agent);
     }
 

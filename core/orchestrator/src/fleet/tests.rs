@@ -2,6 +2,7 @@
 
 mod access;
 mod addresses;
+mod availability;
 mod containers;
 mod contract;
 mod copies;

@@ -1,16 +1,18 @@
-//! The leases of agents.
+//! The leases and the availability of agents.
 
-use super::records::{AGENTS, HOSTS, decode, name_of};
+use super::records::{AGENTS, AVAILABILITY, HOSTS, decode, name_of};
 use crate::{
     encode,
     fleet::{
         client::AgentStatus,
-        error::{Error, Result},
-        protocol::{Offer, Process, check_name},
+        error::{Error, ErrorKind, Result},
+        protocol::{Availability, Offer, Process, check_name},
     },
 };
 use luthier_membership::{AgentId, Permit, Roster};
-use luthier_store::{KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt};
+use luthier_store::{
+    Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt, Txn,
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 pub(super) struct Agents {
@@ -42,13 +44,15 @@ impl Agents {
         let leases = self.store.leases();
         let leases = leases.expect("the Raft store should have leases");
         let key = format!("{HOSTS}{}", permit.name);
-        let value = encode(&key, offer)?;
+        let mut offer = offer.clone();
+        offer.availability = Availability::Active;
 
         // If the lease expires after this read, the heartbeat fails and is repeated.
-        let lease = match self.store.get(key.clone()).await? {
+        let stored = self.store.get(key.clone()).await?;
+        let lease = match &stored {
             Some(kv) => {
                 leases.keep_alive(kv.lease).await?;
-                if kv.value == value {
+                if kv.value == encode(&key, &offer)? {
                     return Ok(());
                 }
                 kv.lease
@@ -56,9 +60,69 @@ impl Agents {
             None => leases.grant(self.timeout, None).await?.id,
         };
 
-        // If the permit has lapsed, the next heartbeat reports that.
+        let setting_key = format!("{AVAILABILITY}{}", permit.name);
+        let setting = self.store.get(setting_key.clone()).await?;
+        offer.availability = availability_in(setting.as_ref());
+        let value = encode(&key, &offer)?;
+        if stored.is_some_and(|kv| kv.value == value) {
+            return Ok(());
+        }
+
+        // If the permit has lapsed, the next heartbeat reports that. After a conflict, it writes again.
+        let txn = permit.txn().when(unchanged(setting_key, setting.as_ref()));
         let put = Put::new(key, value).with_lease(lease);
-        self.store.txn(permit.txn().then(put)).await.map(drop)
+        self.store.txn(txn.then(put)).await.map(drop)
+    }
+
+    /// Stores an agent's availability, together with the copy in its offer.
+    pub(super) async fn set_availability(
+        &self,
+        name: &str,
+        availability: Availability,
+    ) -> Result<()> {
+        loop {
+            let [agent_key, key, offer_key] =
+                [AGENTS, AVAILABILITY, HOSTS].map(|prefix| format!("{prefix}{name}"));
+            let agent = self
+                .store
+                .get(agent_key.clone())
+                .await
+                .map_err(Error::store)?;
+            if agent.is_none() {
+                return Err(Error::new(
+                    ErrorKind::NotFound,
+                    "find",
+                    name,
+                    "no such agent",
+                ));
+            }
+            let stored = self
+                .store
+                .get(offer_key.clone())
+                .await
+                .map_err(Error::store)?;
+
+            let mut txn = Txn::new()
+                .when(unchanged(agent_key, agent.as_ref()))
+                .when(unchanged(offer_key, stored.as_ref()));
+            txn = match availability {
+                Availability::Active => txn.then(Delete::new(KeyRange::one(key))),
+                _ => txn.then(Put::new(
+                    key,
+                    encode(name, &availability).map_err(Error::store)?,
+                )),
+            };
+            if let Some(kv) = stored {
+                let mut offer: Offer = decode(&kv)?;
+                offer.availability = availability;
+                let value = encode(name, &offer).map_err(Error::store)?;
+                txn = txn.then(Put::new(kv.key, value).with_lease(kv.lease));
+            }
+            if self.store.txn(txn).await.map_err(Error::store)?.succeeded {
+                tracing::info!(agent = name, ?availability, "the availability is set");
+                return Ok(());
+            }
+        }
     }
 
     /// Lists the agents for earlier clients. With their offers, they might exceed one response.
@@ -71,7 +135,7 @@ impl Agents {
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
         check_name(name)?;
-        let owned = [KeyRange::one(format!("{HOSTS}{name}"))];
+        let owned = [HOSTS, AVAILABILITY].map(|prefix| KeyRange::one(format!("{prefix}{name}")));
         self.roster
             .remove(name, &owned)
             .await
@@ -93,7 +157,7 @@ pub(super) fn keys() -> KeyRange {
 
 /// Returns the agent whose status depends on `kv`, if any.
 pub(super) fn owner(kv: &KeyValue) -> Option<String> {
-    let mut prefixes = [AGENTS, HOSTS].into_iter();
+    let mut prefixes = [AGENTS, AVAILABILITY, HOSTS].into_iter();
     prefixes
         .find(|prefix| kv.key.starts_with(prefix.as_bytes()))
         .map(|prefix| name_of(prefix, kv))
@@ -114,5 +178,18 @@ pub(super) async fn status(
     }
     let offer = read(HOSTS).await?.kvs.pop();
     let offer = offer.map(|kv| decode(&kv).unwrap_or_default());
-    Ok(Some(AgentStatus::new(name, offer)))
+    let mut status = AgentStatus::new(name, offer);
+    status.availability = availability_in(read(AVAILABILITY).await?.kvs.first());
+    Ok(Some(status))
+}
+
+/// A value that this release does not know counts as a cordon, which harms no run.
+fn availability_in(setting: Option<&KeyValue>) -> Availability {
+    setting.map_or(Availability::Active, |kv| {
+        decode(kv).unwrap_or(Availability::Cordoned)
+    })
+}
+
+fn unchanged(key: String, seen: Option<&KeyValue>) -> Compare {
+    Compare::modified(key, seen.map_or(Revision(0), |kv| kv.modified))
 }

@@ -53,6 +53,7 @@ impl<W: Spec> Handler for Api<W> {
             }
             Request::Get { name }
             | Request::Wait { name, .. }
+            | Request::SetAvailability { name, .. }
             | Request::Delete { name, .. }
             | Request::RemoveAgent { name } => check_name(name),
             Request::JoinAgent { request, .. } => AgentId::from_request(request)
@@ -86,6 +87,9 @@ impl<W: Spec> Handler for Api<W> {
             (Token(Role::Client), Request::Agents) => json(self.agents.list().await?),
             (Token(Role::Client), Request::RemoveAgent { name }) => {
                 json(self.agents.remove(name).await?)
+            }
+            (Token(Role::Client), Request::SetAvailability { name, availability }) => {
+                json(self.agents.set_availability(name, *availability).await?)
             }
             (Token(Role::Client), Request::Leader) => {
                 let leader = self.store.get(LEADER).await.map_err(Error::store)?;

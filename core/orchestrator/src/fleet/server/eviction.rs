@@ -1,4 +1,4 @@
-//! The loop that takes work from agents that are lost, failing or removed.
+//! The loop that takes work from agents that are lost, failing, draining or removed.
 
 use super::{
     liveness::{Liveness, Presence, Survey},
@@ -6,7 +6,11 @@ use super::{
 };
 use crate::{
     Mirror, Record, Workload,
-    fleet::{protocol::Offer, status::Entry, work::Spec},
+    fleet::{
+        protocol::{Availability, Offer},
+        status::Entry,
+        work::Spec,
+    },
 };
 use async_trait::async_trait;
 use futures::future::try_join_all;
@@ -126,6 +130,13 @@ impl<W: Spec> Eviction<W> {
         }
     }
 
+    /// Returns the offer of `agent`, if it is live and draining.
+    fn draining(&self, agent: &str) -> Option<Arc<Record<Offer>>> {
+        self.hosts
+            .get(agent)
+            .filter(|offer| offer.availability == Availability::Draining)
+    }
+
     async fn evict(
         &self,
         seen: &Record<Entry<W>>,
@@ -136,17 +147,21 @@ impl<W: Spec> Eviction<W> {
         // A mirror may only be late, so the store checks that the key is missing.
         let without = |prefix| Txn::new().when(Compare::version(format!("{prefix}{agent}"), 0));
         let mut entry = seen.value().clone();
-        let (txn, cause) = match presence {
-            Presence::Live => return Ok(()),
-            Presence::Failing => {
+        let (txn, cause) = match (self.draining(agent), presence) {
+            (Some(offer), _) => {
+                entry.status.leave(agent);
+                (Txn::new().when(offer.unchanged()), "is draining")
+            }
+            (_, Presence::Live) => return Ok(()),
+            (_, Presence::Failing) => {
                 entry.status.leave_failing(agent);
                 (Txn::new(), "can start nothing")
             }
-            Presence::Silent { .. } => {
+            (_, Presence::Silent { .. }) => {
                 entry.status.leave_silent(agent, is_lost);
                 (without(HOSTS), "is silent")
             }
-            Presence::Removed => {
+            (_, Presence::Removed) => {
                 entry.status.forget(agent);
                 (without(AGENTS), "was removed")
             }
@@ -209,7 +224,7 @@ impl<W: Spec> ControlLoop for Eviction<W> {
 
         // Work that the agent takes back after this read conflicts with the write.
         let is_healthy = self.hosts.get(agent).is_some_and(|offer| !offer.is_failing);
-        let entries = if is_healthy {
+        let entries = if is_healthy && self.draining(agent).is_none() {
             vec![]
         } else {
             self.work.by_index(BY_AGENT, agent)

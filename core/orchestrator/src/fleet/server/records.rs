@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 pub(super) const WORK: &str = "fleet/work/";
 /// The prefix of each [`Registration`].
 pub(super) const AGENTS: &str = "fleet/agents/";
+/// The prefix of the availability of each agent that is not active. It outlasts the agent's lease.
+pub(super) const AVAILABILITY: &str = "fleet/availability/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
 pub(super) const LEADER: &str = "fleet/leader";
