@@ -130,6 +130,11 @@ impl Connection {
         known.iter().filter_map(Address::as_ip).collect()
     }
 
+    /// Returns the number of known addresses, including host names.
+    pub(super) fn address_count(&self) -> usize {
+        lock(&self.servers).known.all().len()
+    }
+
     /// Replaces the known addresses with `listed` and the seeds.
     pub(super) fn learn(&self, listed: &[SocketAddr]) {
         let listed = Vec::from_iter(listed.iter().copied().map(Address::Ip));

@@ -163,7 +163,7 @@ impl<T: Item> Follower<T> {
             match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::Failed => {}
                 // During an upgrade, another server may know the request.
-                ErrorKind::Invalid if refusals < connection.servers().len() => {
+                ErrorKind::Invalid if refusals < connection.address_count() => {
                     refusals += 1;
                     connection.pass_over();
                 }
