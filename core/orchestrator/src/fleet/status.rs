@@ -71,6 +71,10 @@ struct Stray {
     /// The cause of the last failure to stop it.
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<String>,
+    /// Whether a drain gave it up, and its agent has not yet been told to stop it. An exit is then
+    /// its own. It is no [`Doubt`], because earlier servers could not decode another variant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    may_finish: bool,
 }
 
 /// A reason to give up a run that its agent can still refute.
@@ -405,10 +409,14 @@ impl Status {
         }
     }
 
-    /// Leaves an agent, which must stop the run.
+    /// Leaves an agent, which must stop the run unless that has exited already.
     pub(super) fn leave(&mut self, agent: &str) {
         if self.is_bound_to(agent) {
+            let earlier = self.strays.len();
             self.bind(None, None);
+            if let Some(stray) = self.strays.get_mut(earlier) {
+                stray.may_finish = true;
+            }
         }
     }
 
@@ -448,9 +456,11 @@ impl Status {
         let Some(at) = self.find_stray(agent, run).filter(|_| is_latest) else {
             return;
         };
+        let may_finish = std::mem::take(&mut self.strays[at].may_finish);
         self.state = match (self.strays[at].doubt.take(), listed) {
             (Some(Doubt::Silent(state)), _) => state,
             (Some(Doubt::CannotStart), State::Running(_) | State::Exited(_)) => State::Starting,
+            (None, State::Exited(_)) if may_finish => State::Starting,
             _ => return,
         };
         let stray = self.strays.remove(at);
@@ -484,6 +494,7 @@ impl Status {
                 stamp: self.stamp,
                 doubt,
                 failure: None,
+                may_finish: false,
             });
         }
         self.agent = agent;
