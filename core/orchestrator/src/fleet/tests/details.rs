@@ -12,11 +12,35 @@ use tokio::sync::Notify;
 struct Scripted {
     runs: Arc<Mutex<BTreeMap<String, (State, Value)>>>,
     changed: Arc<Notify>,
+    fault: Option<Fault>,
+}
+
+/// The place where the driver panics.
+#[derive(Copy, Clone, PartialEq)]
+enum Fault {
+    Changes,
+    Stream,
+    Detail,
+}
+
+/// Panics without the panic hook, through which even a caught panic fails a simulation.
+fn panic_if(is_faulty: bool, message: &str) {
+    if is_faulty {
+        std::panic::resume_unwind(Box::new(message.to_owned()));
+    }
 }
 
 impl Scripted {
     fn join(world: &World) -> Self {
-        let (driver, machine) = (Self::default(), world.machines.boot("a"));
+        Self::join_with(world, None)
+    }
+
+    fn join_with(world: &World, fault: Option<Fault>) -> Self {
+        let driver = Self {
+            fault,
+            ..Self::default()
+        };
+        let machine = world.machines.boot("a");
         let agent = Agent::new(&machine, "a", Resources::new(1_000, 0), driver.clone());
         let token = world.server.token(Role::Agent);
         machine
@@ -52,14 +76,18 @@ impl Driver<Job> for Scripted {
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {
-        let next = |changed: Arc<Notify>| async move {
+        let fault = self.fault;
+        panic_if(fault == Some(Fault::Changes), "no stream");
+        let next = move |changed: Arc<Notify>| async move {
             changed.notified().await;
+            panic_if(fault == Some(Fault::Stream), "no notice");
             Some(((), changed))
         };
         futures::stream::unfold(self.changed.clone(), next).boxed()
     }
 
     fn detail(&self, id: &str) -> Value {
+        panic_if(self.fault == Some(Fault::Detail), "no detail");
         lock(&self.runs)[id].1.clone()
     }
 }
@@ -138,5 +166,53 @@ fn containers_report_their_readiness() {
         world.agent("a", &Host::new(&world.sim.env)).detach();
         world.run("web", &job("web")).await;
         world.until("web", |it| it.detail["ready"] == true).await;
+    });
+}
+
+#[test]
+fn agent_lists_every_second_after_a_panic_in_changes() {
+    for fault in [Fault::Changes, Fault::Stream] {
+        simulate(async move |world| {
+            let driver = Scripted::join_with(&world, Some(fault));
+            for name in ["first", "second"] {
+                let work = world.run(name, &job("sum")).await;
+                driver.set(&work, State::Exited(0), json!(42));
+                world.sim.env.sleep(2 * SECOND).await;
+                assert_eq!(world.get(name).await.detail, 42);
+            }
+        });
+    }
+}
+
+#[test]
+fn panic_in_detail_becomes_the_message_and_the_exit_is_recorded() {
+    simulate(async |world| {
+        let driver = Scripted::join_with(&world, Some(Fault::Detail));
+        let work = world.run("sum", &job("sum")).await;
+        driver.set(&work, State::Exited(3), json!(42));
+        let work = world.until("sum", |it| it.state == State::Exited(3)).await;
+        assert!(work.detail.is_null());
+        assert_eq!(
+            work.message,
+            "the run's detail is refused: the driver panicked: no detail"
+        );
+    });
+}
+
+#[test]
+fn drain_keeps_an_exit_that_was_not_yet_reported() {
+    simulate(async |world| {
+        let (driver, client) = (Scripted::join(&world), &world.client);
+        let work = world.run("sum", &job("sum")).await;
+        world.sim.env.sleep(SECOND / 4).await;
+        // Without a notice, the drain comes before the next list.
+        lock(&driver.runs).insert(work.run_id().unwrap(), (State::Exited(0), json!(42)));
+        client
+            .set_availability("a", Availability::Draining)
+            .await
+            .unwrap();
+        world.sim.env.sleep(5 * SECOND).await;
+        let work = world.get("sum").await;
+        assert_eq!((work.state, work.detail), (State::Exited(0), json!(42)));
     });
 }

@@ -3,7 +3,7 @@
 use super::{site::*, *};
 use crate::fleet::protocol::{Page, Request, Topic};
 use futures::{FutureExt, StreamExt, stream::BoxStream};
-use luthier_core::{Cache, Delta};
+use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Options, Runner, Sources};
 use luthier_store::{RangeRequest, Store, StoreExt};
 
 /// Returns the names in the deltas that are ready, once each, with `-` for a deletion.
@@ -162,6 +162,57 @@ fn waits_return_at_once_and_hold_up_no_other_call() {
         assert!(env.now() - asked < SECOND / 10);
         for result in results {
             assert_fails(result, ErrorKind::NotFound, "no such work");
+        }
+    });
+}
+
+/// A loop that creates work again once it has disappeared.
+struct Keeper {
+    client: Client<Job>,
+    work: Watch<Work<Job>>,
+}
+
+#[async_trait::async_trait]
+impl ControlLoop for Keeper {
+    type Key = String;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "keeper"
+    }
+
+    fn sources(&self, sources: &mut Sources<String>) {
+        sources.watch(&self.work, |work| vec![work.name.clone()]);
+    }
+
+    async fn reconcile(&self, _: &Ctx, name: &String) -> Result<Next> {
+        if self.work.get(name).is_none() {
+            self.client.create(name, &job("web")).await?;
+        }
+        Ok(Next::Done)
+    }
+}
+
+#[test]
+fn watch_drives_a_control_loop() {
+    simulate(async |world| {
+        let (env, client) = (world.laptop.env(), &world.client);
+        client.create("early", &job("web")).await.unwrap();
+        let keeper = Keeper {
+            client: client.clone(),
+            work: client.watch(),
+        };
+        let mut runner = Runner::new(env.clone());
+        runner.add(keeper, Options::default());
+        let _running = env.spawn("keeper", runner.run(luthier_env::Cancel::default()));
+        env.sleep(SECOND).await;
+        client.create("late", &job("web")).await.unwrap();
+
+        for name in ["early", "late"] {
+            let old = world.get(name).await;
+            client.delete(name).await.unwrap();
+            env.sleep(SECOND).await;
+            assert!(world.get(name).await.uid > old.uid);
         }
     });
 }
