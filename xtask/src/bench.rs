@@ -33,6 +33,10 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         let mut run = cargo(&["run", "--release", "--package", "luthier-bench-wireguard"]);
         return succeed(&mut run);
     }
+    if args.first().is_some_and(|name| name == "fleet") {
+        let mut run = cargo(&["run", "--release", "--package", "luthier-bench-fleet", "--"]);
+        return succeed(run.args(&args[1..]));
+    }
 
     if let Some((first, rest)) = args.split_first()
         && let Some((_, package, example)) = STANDALONE.iter().find(|(name, ..)| name == first)

@@ -1,0 +1,56 @@
+//! The processes that the benchmark starts: one with the server, and others with many agents each.
+
+use crate::job::{Job, NullDriver};
+use futures::{StreamExt, stream::FuturesUnordered};
+use luthier_env::Env;
+use luthier_lab::Outcome;
+use luthier_orchestrator::fleet::{Agent, Machine, Role, Server};
+use nix::sys::{prctl::set_pdeathsig, signal::Signal};
+use std::{ops::Range, path::Path};
+
+/// The start of the line that a child prints once it runs. The server adds its tokens.
+pub(crate) const READY: &str = "ready";
+/// The environment variable with the agents' token.
+pub(crate) const TOKEN_VARIABLE: &str = "FLEET_TOKEN";
+
+pub(crate) async fn server(env: &Env, directory: &str, address: &str) -> Outcome {
+    set_pdeathsig(Signal::SIGKILL)?;
+    let machine = Machine::real(env, directory);
+    let server = Server::builder::<Job>(&machine, address).start().await?;
+
+    println!(
+        "{READY} {} {}",
+        server.token(Role::Client),
+        server.token(Role::Agent)
+    );
+    Err(server.stopped().await.into())
+}
+
+/// Runs an agent with room for `slots` jobs for each of `numbers`, until one fails.
+pub(crate) async fn agents(
+    env: &Env,
+    directory: &str,
+    address: &str,
+    numbers: Range<usize>,
+    slots: i64,
+) -> Outcome {
+    set_pdeathsig(Signal::SIGKILL)?;
+    let token = std::env::var(TOKEN_VARIABLE)?;
+
+    let mut agents = FuturesUnordered::new();
+    for number in numbers {
+        let name = format!("agent-{number}");
+        let env = env.node(&name, None);
+        let machine = Machine::real(&env, Path::new(directory).join(&name));
+        let capacity = Job::resources(slots).with_pods(slots);
+        let agent = Agent::new(&machine, &name, capacity, NullDriver::new(&env));
+
+        let address = address.to_owned();
+        let token = token.clone();
+        agents.push(env.spawn(name, async move { agent.run(&address, &token).await }));
+    }
+
+    println!("{READY}");
+    let Err(error) = agents.next().await.ok_or("there are no agents")??;
+    Err(error.into())
+}

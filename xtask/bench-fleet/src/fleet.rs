@@ -1,0 +1,202 @@
+//! A fleet of child processes, and the client's side of the load.
+
+use crate::{
+    children::{READY, TOKEN_VARIABLE},
+    job::Job,
+    usage::Usage,
+};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use luthier_core::{Cache, Delta};
+use luthier_env::Env;
+use luthier_lab::{Daemon, Outcome};
+use luthier_orchestrator::fleet::{Client, Machine, State, Work};
+use std::{fs, net::TcpListener, ops::Range, path::Path, process::Command, time::Duration};
+use tempfile::TempDir;
+
+/// It keeps a process within a common limit on file descriptors.
+const AGENTS_PER_PROCESS: usize = 2_500;
+const CLIENTS: usize = 16;
+const CREATES_IN_FLIGHT: usize = 64;
+/// The time without any change after which a benchmark fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+/// The ports below the ephemeral ones, so that no agent takes the server's during a restart.
+const PORTS: Range<u16> = 20_000..32_000;
+
+/// One server and its agents. Dropping it kills them, and removes their files.
+pub(crate) struct Fleet {
+    address: String,
+    clients: Vec<Client<Job>>,
+    agents: Vec<Daemon>,
+    server: Daemon,
+    directory: TempDir,
+    /// It is in memory, because real agents do not share the server's disk.
+    agent_directory: TempDir,
+}
+
+impl Fleet {
+    /// Returns once `agents` agents are live, each with room for `slots` jobs.
+    pub(crate) async fn start(env: &Env, agents: usize, slots: usize) -> Outcome<Self> {
+        let directory = tempfile::tempdir_in("/var/tmp")?;
+        let address = free_address()?;
+        let server = start_server(directory.path(), &address)?;
+
+        let log = server.log();
+        let tokens = log
+            .lines()
+            .find_map(|line| line.strip_prefix(READY)?.trim().split_once(' '));
+        let (client_token, agent_token) = tokens.ok_or("the server has printed no tokens")?;
+        let machine = Machine::real(env, directory.path());
+        let clients = (0..CLIENTS).map(|_| Client::new(&machine, &address, client_token));
+
+        let mut fleet = Self {
+            clients: clients.collect::<Result<_, _>>()?,
+            address,
+            agents: vec![],
+            server,
+            directory,
+            agent_directory: tempfile::tempdir_in("/dev/shm")?,
+        };
+        for first in (0..agents).step_by(AGENTS_PER_PROCESS) {
+            fleet.start_agents(
+                first..agents.min(first + AGENTS_PER_PROCESS),
+                slots,
+                agent_token,
+            )?;
+        }
+        fleet.until_live(env, agents).await?;
+        Ok(fleet)
+    }
+
+    pub(crate) fn client(&self) -> &Client<Job> {
+        self.client_for(0)
+    }
+
+    /// Spreads work over the clients, each of which bounds its requests in flight.
+    pub(crate) fn client_for(&self, number: usize) -> &Client<Job> {
+        &self.clients[number % CLIENTS]
+    }
+
+    /// Returns the usage of the server.
+    pub(crate) fn usage(&self) -> Outcome<Usage> {
+        Usage::of(self.server.id())
+    }
+
+    /// Returns the size of the store's files.
+    pub(crate) fn disk_bytes(&self) -> Outcome<u64> {
+        let files = fs::read_dir(self.directory.path().join("store"))?;
+        // The server may remove a file at any time.
+        let sizes = files.flatten().flat_map(|file| file.metadata());
+        Ok(sizes.map(|file| file.len()).sum())
+    }
+
+    /// Creates a work for each of `numbers`, as fast as the server accepts them.
+    pub(crate) async fn create(&self, numbers: Range<usize>, job: &Job) -> Outcome {
+        let creates = stream::iter(numbers).map(|number| async move {
+            self.client_for(number)
+                .create(&work_name(number), job)
+                .await
+        });
+        Ok(creates
+            .buffer_unordered(CREATES_IN_FLIGHT)
+            .try_collect()
+            .await?)
+    }
+
+    /// Kills the server, and starts it again on its directory.
+    pub(crate) fn restart_server(&mut self) -> Outcome {
+        self.server.signal("KILL");
+        self.server.wait();
+        self.server = start_server(self.directory.path(), &self.address)?;
+        Ok(())
+    }
+
+    pub(crate) async fn until_live(&self, env: &Env, agents: usize) -> Outcome {
+        let mut live = Tally::new(&self.client().watch_agents(), |agent| agent.is_live);
+        live.reach(env, agents).await.map_err(|error| {
+            let logs = String::from_iter(self.agents.iter().map(Daemon::log));
+            format!("not all agents are live: {error}; their output: {logs}").into()
+        })
+    }
+
+    fn start_agents(&mut self, numbers: Range<usize>, slots: usize, token: &str) -> Outcome {
+        let directory = self.agent_directory.path();
+        let mut command = child("child-agents", directory, &self.address)?;
+        command.args([numbers.start, numbers.end, slots].map(|number| number.to_string()));
+        command.env(TOKEN_VARIABLE, token);
+
+        let log = directory.join(format!("{}.log", numbers.start));
+        self.agents.push(Daemon::start(command, &log, READY)?);
+        Ok(())
+    }
+}
+
+/// The number of items of a watch for which a condition holds.
+pub(crate) struct Tally<T> {
+    changes: BoxStream<'static, Delta<T>>,
+    condition: fn(&T) -> bool,
+    count: usize,
+}
+
+impl<T: Send + Sync + 'static> Tally<T> {
+    pub(crate) fn new(watch: &impl Cache<String, T>, condition: fn(&T) -> bool) -> Self {
+        Self {
+            changes: watch.subscribe(),
+            condition,
+            count: 0,
+        }
+    }
+
+    /// Waits until the condition holds for `goal` items.
+    pub(crate) async fn reach(&mut self, env: &Env, goal: usize) -> Outcome {
+        while self.count < goal {
+            let change = next_change(env, &mut self.changes).await;
+            let (old, new) =
+                match change.map_err(|e| format!("{e}, at {} of {goal}", self.count))? {
+                    Delta::Upsert { old, new, .. } => (old, Some(new)),
+                    Delta::Delete(old) => (Some(old), None),
+                    _ => continue,
+                };
+            self.count += usize::from(new.as_deref().is_some_and(self.condition));
+            self.count -= usize::from(old.as_deref().is_some_and(self.condition));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn next_change<T>(env: &Env, changes: &mut BoxStream<'static, T>) -> Outcome<T> {
+    match env.timeout(STALL_TIMEOUT, changes.next()).await {
+        Ok(Some(change)) => Ok(change),
+        _ => Err(format!("nothing has changed for {STALL_TIMEOUT:?}").into()),
+    }
+}
+
+pub(crate) fn is_running(work: &Work<Job>) -> bool {
+    matches!(work.state, State::Running(_))
+}
+
+pub(crate) fn work_name(number: usize) -> String {
+    format!("work-{number}")
+}
+
+fn start_server(directory: &Path, address: &str) -> Outcome<Daemon> {
+    let command = child("child-server", directory, address)?;
+    Daemon::start(command, &directory.join("log"), READY)
+}
+
+fn child(role: &str, directory: &Path, address: &str) -> Outcome<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg(role).arg(directory).arg(address);
+    Ok(command)
+}
+
+/// Returns an address whose port is free, as is the next one, which Raft takes.
+fn free_address() -> Outcome<String> {
+    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
+    // Concurrent benchmarks start at different ports.
+    let mut ports = PORTS.step_by(2).skip(std::process::id() as usize % 4096);
+    let port = ports.find(|port| is_free(*port) && is_free(port + 1));
+    Ok(format!("127.0.0.1:{}", port.ok_or("no port is free")?))
+}

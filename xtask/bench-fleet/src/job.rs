@@ -1,0 +1,93 @@
+//! Work that does nothing, and its driver.
+
+use async_trait::async_trait;
+use futures::{StreamExt, stream::BoxStream};
+use luthier_env::{Env, lock};
+use luthier_orchestrator::fleet::{Driver, DriverError, Spec, State};
+use luthier_sched::{PodInfo, Resources};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Job {
+    /// The time after which it exits with 0. Without one it runs until it is stopped.
+    pub(crate) millis: Option<u64>,
+}
+
+impl Job {
+    /// Returns the CPU and memory of `jobs` jobs.
+    pub(crate) fn resources(jobs: i64) -> Resources {
+        Resources::new(10 * jobs, (16 << 20) * jobs)
+    }
+}
+
+impl Spec for Job {
+    fn describe(&self, pod: PodInfo) -> PodInfo {
+        pod.with_requests(Self::resources(1))
+    }
+}
+
+/// A driver whose runs are entries of a map.
+#[derive(Clone)]
+pub(crate) struct NullDriver {
+    env: Env,
+    runs: Arc<Mutex<BTreeMap<String, State>>>,
+    exited: Arc<Notify>,
+}
+
+impl NullDriver {
+    pub(crate) fn new(env: &Env) -> Self {
+        Self {
+            env: env.clone(),
+            runs: Arc::default(),
+            exited: Arc::default(),
+        }
+    }
+
+    async fn exit_after(self, id: String, duration: Duration) {
+        self.env.sleep(duration).await;
+        if let Some(state) = lock(&self.runs).get_mut(&id) {
+            *state = State::Exited(0);
+        }
+        self.exited.notify_one();
+    }
+}
+
+#[async_trait]
+impl Driver<Job> for NullDriver {
+    async fn start(&self, id: &str, job: &Job) -> Result<(), DriverError> {
+        let mut runs = lock(&self.runs);
+        if runs.contains_key(id) {
+            return Ok(());
+        }
+        runs.insert(id.to_owned(), State::Running(vec![]));
+
+        if let Some(duration) = job.millis.map(Duration::from_millis) {
+            let exit = self.clone().exit_after(id.to_owned(), duration);
+            self.env.spawn("job", exit).detach();
+        }
+        Ok(())
+    }
+
+    async fn stop(&self, id: &str) -> Result<(), DriverError> {
+        lock(&self.runs).remove(id);
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+        Ok(lock(&self.runs).clone())
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let exits = futures::stream::unfold(self.exited.clone(), |exited| async move {
+            exited.notified().await;
+            Some(((), exited))
+        });
+        exits.boxed()
+    }
+}
