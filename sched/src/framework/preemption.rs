@@ -334,6 +334,9 @@ pub(super) fn lower_priority_pods(
     node: NodeId,
     cluster: &Snapshot,
 ) -> Vec<Arc<PodInfo>> {
+    if !cluster.has_pod_below(node, pod.priority) {
+        return vec![];
+    }
     let there = cluster.pods(node).iter();
     there
         .filter(|p| p.priority < pod.priority)

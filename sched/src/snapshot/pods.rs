@@ -12,17 +12,27 @@ use std::{
 pub(super) struct NodePods {
     pods: Vec<Arc<PodInfo>>,
     blooms: Vec<LabelBloom>,
+    /// The lowest priority of the pods, which lets a preemption skip the node.
+    lowest_priority: Option<i32>,
 }
 
 impl NodePods {
     pub(super) fn push(&mut self, pod: Arc<PodInfo>) {
+        let lowest = self.lowest_priority.get_or_insert(pod.priority);
+        *lowest = pod.priority.min(*lowest);
         self.blooms.push(LabelBloom::of(&pod));
         self.pods.push(pod);
     }
 
     pub(super) fn swap_remove(&mut self, at: usize) -> Arc<PodInfo> {
         self.blooms.swap_remove(at);
-        self.pods.swap_remove(at)
+        let pod = self.pods.swap_remove(at);
+
+        let priorities = || self.pods.iter().map(|other| other.priority);
+        if self.lowest_priority == Some(pod.priority) && priorities().all(|p| p > pod.priority) {
+            self.lowest_priority = priorities().min();
+        }
+        pod
     }
 }
 
@@ -67,6 +77,13 @@ impl LabelBloom {
 }
 
 impl Snapshot {
+    /// Returns whether a pod on `node` has a lower priority than `priority`.
+    pub(crate) fn has_pod_below(&self, node: NodeId, priority: i32) -> bool {
+        let pods = self.state.pods.get(node.index());
+        let lowest = pods.and_then(|pods| pods.lowest_priority);
+        lowest.is_some_and(|lowest| lowest < priority)
+    }
+
     /// Returns all pods that have `labels`, plus a few false positives, each with its node.
     pub(crate) fn pods_that_may_have(&self, labels: LabelBloom) -> Vec<(&PodInfo, NodeId)> {
         let mut found = vec![];
@@ -85,6 +102,21 @@ impl Snapshot {
 mod tests {
     use super::*;
     use crate::{NodeInfo, Operator, PodUid, Requirement};
+
+    #[test]
+    fn lowest_priority_rises_when_its_last_pod_leaves() {
+        let mut cluster = Snapshot::default();
+        let node = cluster.set_node(NodeInfo::new("n"));
+        for (name, priority) in [("a", 5), ("b", 1), ("c", 1)] {
+            cluster.place(&PodInfo::new(name).with_priority(priority).into(), node);
+        }
+        for (name, lowest) in [("b", 1), ("c", 1), ("a", 5)] {
+            assert!(!cluster.has_pod_below(node, lowest));
+            assert!(cluster.has_pod_below(node, lowest + 1));
+            cluster.remove_pod(&PodUid(name.into()), node);
+        }
+        assert!(!cluster.has_pod_below(node, i32::MAX));
+    }
 
     #[test]
     fn bloom_filter_finds_all_matching_pods_and_skips_most_others() {
