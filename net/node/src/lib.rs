@@ -95,7 +95,7 @@ pub use overlay_kind::{BACKEND_TYPE, MESH_BACKEND, MESH_PORT, OverlayKind};
 pub use {
     dns::standby::run_if_asked,
     luthier_net_linux::NodeId,
-    managed::{Backend, ManagedNetwork, Topology},
+    managed::{Backend, ManagedNetwork, NodePorts, Topology},
     mesh_peers::{MeshPeers, MeshPlan},
     network::NodeNetwork,
     options::NetworkOptions,

@@ -2,11 +2,13 @@
 
 mod attachments;
 mod backends;
+mod dataplane;
 #[cfg(feature = "rootless")]
 mod joints;
 mod routes;
 
 pub use backends::Backend;
+pub use dataplane::NodePorts;
 pub use routes::Topology;
 
 use crate::{
@@ -88,9 +90,16 @@ impl ManagedNetwork {
             add_service(&mut on_machine, "address", tracker.run(env.clone()));
         }
         #[cfg(feature = "rootless")]
-        joints::add(env, &options, addresses, &mut on_machine).await?;
+        joints::add(env, &options, addresses.clone(), &mut on_machine).await?;
 
         let mut network = in_node(Self::start_here(env.clone(), options, topology)).await?;
+        #[cfg(feature = "rootless")]
+        joints::add_node_ports(
+            env,
+            addresses,
+            network.backends.node_ports.clone(),
+            &mut on_machine,
+        );
         let upkeep = on_machine.run(network.stop.0.clone());
         network.tasks.push(env.spawn("machine network", upkeep));
         Ok(network)
@@ -106,12 +115,7 @@ impl ManagedNetwork {
         if let Err(why) = network.nft() {
             tracing::warn!("without nft, pods have no host ports and no masquerading ({why})");
         }
-        let services = if options.services.is_empty() {
-            network.remove_services().await?;
-            None
-        } else {
-            Some(network.open_services(network.inputs.addresses.get())?)
-        };
+        let services = network.open_services(network.inputs.addresses.get())?;
         let routes = Routes::start(network.clone(), services.clone(), topology.clone()).await?;
         let advertised = routes.advertised.clone();
         let backends = Arc::new(Backends::new(network.zone().clone(), &options));
@@ -120,17 +124,16 @@ impl ManagedNetwork {
         network.add_upkeep(&mut runner, None);
         network.add_overlay_upkeep(&mut runner);
         runner.service("routes", |env, stop| routes.run(env, stop));
-        if let Some(services) = services {
+        runner.service("services", {
             let backends = backends.clone();
             let network = network.clone();
-            runner.service("services", |_, stop| {
-                backends.serve(network, services, stop)
-            });
-        }
+            |_, stop| backends.serve(network, services, stop)
+        });
         if let Some(firewall) = network.firewall() {
             let network = network.clone();
+            let ports = backends.node_ports.clone();
             runner.service("firewall", |env, stop| {
-                keep_open(env, network, firewall, stop)
+                keep_open(env, network, ports, firewall, stop)
             });
         }
 
@@ -191,6 +194,15 @@ impl ManagedNetwork {
         self.backends.replace(all)
     }
 
+    /// Replaces the ports of the node's addresses and of 127.0.0.1 that lead to pods, on any node.
+    /// Call it before the backends are first replaced, which ends those of the last run.
+    ///
+    /// Without root or `nft`, this process listens on them, and the machine's firewall applies. A
+    /// port that cannot be served fails the health check `services` or `relays`.
+    pub fn set_node_ports(&self, ports: NodePorts) {
+        self.backends.node_ports.set(ports);
+    }
+
     /// Stops the upkeep, and leaves the machine as it is.
     pub async fn stop(self) {
         self.stop.0.cancel();
@@ -228,15 +240,26 @@ fn check_outside_cluster(options: &NetworkOptions, addresses: &[IpAddr]) -> Resu
     Ok(())
 }
 
-async fn keep_open(env: Env, network: NodeNetwork, mut firewall: HostFirewall, stop: Cancel) {
+async fn keep_open(
+    env: Env,
+    network: NodeNetwork,
+    ports: Latest<NodePorts>,
+    mut firewall: HostFirewall,
+    stop: Cancel,
+) {
     let check = env.check(
         "firewall",
         "opening the machine's firewall",
         Impact::Advisory,
     );
+    let traffic = || {
+        let mut traffic = network.traffic();
+        traffic.frontend_ports.extend(ports.get().into_keys());
+        traffic
+    };
     loop {
         // Not cancelled: `purge` must not overtake a change that firewalld is still making.
-        report(&check, firewall.sync(|| network.traffic()).await);
+        report(&check, firewall.sync(traffic).await);
         luthier_env::select! {
             () = stop.cancelled() => return,
             () = env.sleep(FIREWALL_INTERVAL) => {}

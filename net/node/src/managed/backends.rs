@@ -1,12 +1,15 @@
 //! Turns named backends into DNS records and services.
 
-use super::report;
-use crate::{network::NodeNetwork, options::NetworkOptions, services::NodeServices};
+use super::{
+    dataplane::{Dataplane, NodePorts, services_of},
+    report,
+};
+use crate::{
+    address::Latest, network::NodeNetwork, options::NetworkOptions, services::NodeServices,
+};
 use ipnet::IpNet;
 use luthier_env::{Cancel, Impact, error_chain, lock};
-use luthier_net::{
-    Error, ErrorKind, Frontend, Protocol, Result, Service, ServiceDataplane, ServiceState,
-};
+use luthier_net::{Error, ErrorKind, Frontend, Protocol, Result, Service, ServiceState};
 use luthier_net_dns::{self as dns, Zone};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +71,7 @@ pub(super) struct Backends {
     dns: Vec<IpAddr>,
     table: Mutex<Table>,
     changed: Notify,
+    pub(super) node_ports: Latest<NodePorts>,
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +99,7 @@ impl Backends {
             dns: options.dns.clone(),
             table: Mutex::default(),
             changed: Notify::new(),
+            node_ports: Latest::new(NodePorts::new()),
         }
     }
 
@@ -185,19 +190,20 @@ impl Backends {
     ) {
         let env = &network.inputs.env;
         let check = env.check("services", "the service addresses", Impact::Unhealthy);
-        let dataplane = services.dataplane();
-        let mut applied = None;
+        let mut dataplane = Dataplane::new(services.dataplane());
         loop {
+            let addresses = network.inputs.addresses.get();
+            let ports = self.node_ports.get();
             let outcome = match self.state(&network.pods().ranges().pods) {
-                Some(next) => sync(&*dataplane, applied.take(), next)
-                    .await
-                    .map(|state| applied = Some(state)),
+                Some(next) => dataplane.sync(&addresses, next).await,
                 None => Ok(()),
             };
             let pause = report(&check, outcome);
             luthier_env::select! {
                 () = stop.cancelled() => return,
                 () = self.changed.notified() => {}
+                _ = self.node_ports.other_than(&ports) => {}
+                _ = network.inputs.addresses.other_than(&addresses) => {}
                 () = env.sleep(pause) => {}
             }
         }
@@ -207,6 +213,7 @@ impl Backends {
     fn state(&self, own: &[IpNet]) -> Option<ServiceState> {
         let table = lock(&self.table);
         let mut services = table.is_complete.then(|| table.services.clone())?;
+        services.extend(services_of(&self.node_ports.get()));
         for endpoint in services.values_mut().flat_map(|s| &mut s.endpoints) {
             endpoint.local = own
                 .iter()
@@ -214,25 +221,6 @@ impl Backends {
         }
         Some(ServiceState::new(1, services))
     }
-}
-
-/// Brings the dataplane from `applied` to `next`, and returns the state in force.
-async fn sync(
-    dataplane: &dyn ServiceDataplane,
-    applied: Option<ServiceState>,
-    mut next: ServiceState,
-) -> Result<ServiceState> {
-    match applied {
-        Some(applied) if dataplane.verify().await.is_ok() => {
-            if applied.services == next.services {
-                return Ok(applied);
-            }
-            next.generation = applied.generation + 1;
-            dataplane.apply(&applied.delta(&next)).await?;
-        }
-        _ => dataplane.resync(&next).await?,
-    }
-    Ok(next)
 }
 
 #[cfg(test)]

@@ -1,6 +1,10 @@
-//! Joins a managed network without root to the machine: its addresses, host ports and gateway.
+//! Joins a managed network without root to the machine: its addresses, ports and gateway.
 
-use super::attachments::Record;
+use super::{
+    attachments::Record,
+    dataplane::{Dataplane, NodePorts, services_of},
+    report,
+};
 use crate::{
     address::Latest,
     namespace::Machine,
@@ -10,12 +14,13 @@ use crate::{
 };
 use luthier_core::Runner;
 use luthier_env::{Env, Impact};
-use luthier_net::Result;
+use luthier_net::{Result, ServiceState, UserspaceProxy};
 use luthier_rootless::Namespaces;
 use std::{
     fs, io,
     net::IpAddr,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -54,6 +59,36 @@ pub(super) async fn add(
     report(egress.fault());
     add_service(runner, "gateway", egress.keep(report));
     Ok(())
+}
+
+/// Adds the proxy that serves node ports on the machine, if the node has a network of its own.
+pub(super) fn add_node_ports(
+    env: &Env,
+    addresses: Latest<Vec<IpAddr>>,
+    ports: Latest<NodePorts>,
+    runner: &mut Runner,
+) {
+    if Namespaces::current().is_some() {
+        add_service(runner, "node ports", proxy(env.clone(), addresses, ports));
+    }
+}
+
+async fn proxy(env: Env, addresses: Latest<Vec<IpAddr>>, ports: Latest<NodePorts>) {
+    let check = env.check("relays", "the node ports", Impact::Advisory);
+    let into_node = Arc::new(IntoNode::new(addresses.clone(), vec![]));
+    let proxy = UserspaceProxy::new(&env, addresses.get()).with_endpoint_sockets(into_node);
+    let mut dataplane = Dataplane::new(Arc::new(proxy));
+    loop {
+        let own = addresses.get();
+        let wanted = ports.get();
+        let state = ServiceState::new(1, services_of(&wanted));
+        let pause = report(&check, dataplane.sync(&own, state).await);
+        luthier_env::select! {
+            _ = ports.other_than(&wanted) => {}
+            _ = addresses.other_than(&own) => {}
+            () = env.sleep(pause) => {}
+        }
+    }
 }
 
 async fn relay(env: Env, mut relays: Relays, addresses: Latest<Vec<IpAddr>>, directory: PathBuf) {

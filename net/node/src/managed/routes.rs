@@ -48,7 +48,7 @@ impl MeshPeers for InMesh {
 
 pub(super) struct Routes {
     network: NodeNetwork,
-    services: Option<NodeServices>,
+    services: NodeServices,
     topology: Latest<Topology>,
     pub(super) advertised: Latest<NodeRoute>,
     /// The ranges that the pod network has. It repairs them by itself.
@@ -58,7 +58,7 @@ pub(super) struct Routes {
 impl Routes {
     pub(super) async fn start(
         network: NodeNetwork,
-        services: Option<NodeServices>,
+        services: NodeServices,
         topology: Latest<Topology>,
     ) -> Result<Self> {
         let advertised = Latest::new(topology.get().own);
@@ -118,9 +118,7 @@ impl Routes {
 
         self.configured = None;
         self.network.pods().configure(&ranges).await?;
-        if let Some(services) = &self.services {
-            services.set_ranges(&ranges).await?;
-        }
+        self.services.set_ranges(&ranges).await?;
         self.configured = Some(ranges);
         Ok(())
     }
