@@ -7,6 +7,7 @@
 //! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
 //! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
+//! | [`Service`] | gives several works one name, and ports on every agent |
 //! | [`Client`] | creates, reads and deletes work |
 //! | [`Watch`] | follows the work or the agents, as a source for a control loop |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
@@ -90,6 +91,7 @@ mod machine;
 mod network;
 mod protocol;
 mod server;
+mod service;
 #[cfg(feature = "simulated")]
 mod simulated;
 mod spec;
@@ -113,6 +115,7 @@ pub use machine::Machine;
 pub use network::NetworkSettings;
 pub use protocol::Availability;
 pub use server::{Server, ServerBuilder};
+pub use service::Service;
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedMachines;
 pub use work::{Spec, State, Work};

@@ -123,6 +123,7 @@ impl<W: Spec> Client<W> {
     /// [`Unavailable`](ErrorKind::Unavailable) while the
     /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
     pub async fn create(&self, name: &str, spec: &W) -> Result<()> {
+        spec.service().map_or(Ok(()), |service| service.check())?;
         let spec = serde_json::value::to_raw_value(spec);
         let spec = spec.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?;
         check_spec(name, &spec)?;
@@ -164,10 +165,19 @@ impl<W: Spec> Client<W> {
     ///
     /// Work whose spec does not decode as `W` is left out, with a warning in the log.
     pub fn watch(&self) -> Watch<Work<W>> {
-        let by_agent = |work: &Work<W>| Vec::from_iter(work.agent.clone());
+        self.watch_with_index("agent", |work| Vec::from_iter(work.agent.clone()))
+    }
+
+    /// Starts a [`watch`](Self::watch) whose index is `name` in place of `agent`, so that a loop
+    /// finds the work of one of its objects without reading all. `values` returns a work's values.
+    pub fn watch_with_index(
+        &self,
+        name: &'static str,
+        values: impl Fn(&Work<W>) -> Vec<String> + Send + Sync + 'static,
+    ) -> Watch<Work<W>> {
         watch::start(
             self.connection.clone(),
-            MemoryCache::new().with_lazy_index("agent", by_agent),
+            MemoryCache::new().with_lazy_index(name, values),
         )
     }
 

@@ -1,6 +1,9 @@
 //! The network of a fleet: its settings, and the messages by which agents follow it.
 
-use super::error::{Error, ErrorKind, Result};
+use super::{
+    error::{Error, ErrorKind, Result},
+    service::Service,
+};
 use ipnet::IpNet;
 use luthier_net::NodeRoute;
 use serde::{Deserialize, Serialize};
@@ -159,6 +162,14 @@ impl Advertisement {
     }
 }
 
+/// A running work on the network.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Endpoint {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Its service, while it is ready.
+    pub(super) service: Option<Service>,
+}
+
 /// An agent's position in the changes of one server process.
 #[derive(Copy, Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Cursor {
@@ -179,4 +190,7 @@ pub(super) struct Changes {
     pub(super) agents: BTreeMap<String, Option<NodeRoute>>,
     /// The addresses of running work.
     pub(super) names: BTreeMap<String, Option<Vec<IpAddr>>>,
+    /// The service of each work in `names` that is a member of one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) services: BTreeMap<String, Service>,
 }

@@ -349,6 +349,11 @@ impl Status {
         }
     }
 
+    /// Returns whether the driver has reported the current run as ready.
+    pub(super) fn is_ready(&self) -> bool {
+        self.detail["ready"] == true
+    }
+
     /// Keeps the message of a report if that has ended the run, whose status was `before`.
     pub(super) fn explain_exit(&mut self, before: &Self, message: &str) {
         if self.has_exited() && !before.has_exited() {

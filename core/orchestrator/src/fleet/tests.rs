@@ -53,6 +53,10 @@ impl Spec for Job {
     fn is_exclusive(&self) -> bool {
         self.is_exclusive
     }
+
+    fn service(&self) -> Option<Service> {
+        self.image.strip_prefix("service/").map(Service::new)
+    }
 }
 
 impl ContainerSpec for Job {

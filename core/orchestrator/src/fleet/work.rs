@@ -1,5 +1,6 @@
 //! Work as its author describes it, and as a client sees it.
 
+use super::service::Service;
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
@@ -13,6 +14,11 @@ use std::net::IpAddr;
 pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Adds the work's requests, priority and constraints to `pod`, which has its name.
     fn describe(&self, pod: PodInfo) -> PodInfo;
+
+    /// Returns the service that the work is a member of while it is ready. By default there is none.
+    fn service(&self) -> Option<Service> {
+        None
+    }
 
     /// Returns whether two runs of the work must never overlap. The default is `false`.
     ///

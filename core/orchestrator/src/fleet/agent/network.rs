@@ -1,6 +1,7 @@
 //! An agent's part of the fleet's network.
 
 mod follower;
+mod names;
 mod saved;
 
 pub(super) use follower::follow;

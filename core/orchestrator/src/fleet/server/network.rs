@@ -10,8 +10,10 @@ use crate::{
     Mirror, Record, Workload, encode,
     fleet::{
         error::{Error, ErrorKind, Result},
-        network::{Advertisement, Changes, Cursor, Layout},
+        network::{Advertisement, Changes, Cursor, Endpoint, Layout},
         protocol::HEARTBEAT_INTERVAL,
+        service::Service,
+        spec,
         status::Entry,
         work::Spec,
     },
@@ -23,7 +25,7 @@ use futures::{
 };
 use ipnet::IpNet;
 use luthier_core::{Cache, Delta};
-use luthier_env::{CancelOnDrop, Env, lock};
+use luthier_env::{CancelOnDrop, Env, error_chain, lock};
 use luthier_membership::Permit;
 use luthier_net::NodeRoute;
 use luthier_store::{Compare, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt};
@@ -319,11 +321,11 @@ impl Shared {
                 Event::Agent(name) => {
                     feed.set_agent(&name, self.route(&name));
                     for entry in work.by_index(BY_AGENT, &name) {
-                        feed.set_name(entry.name(), addresses(feed, &entry));
+                        feed.set_name(entry.name(), endpoint(feed, &entry));
                     }
                 }
                 Event::Work(name) => {
-                    let found = work.get(&name).and_then(|entry| addresses(feed, &entry));
+                    let found = work.get(&name).and_then(|entry| endpoint(feed, &entry));
                     feed.set_name(&name, found);
                 }
             }
@@ -340,12 +342,30 @@ impl Shared {
     }
 }
 
-/// Returns a work's addresses in the range of its agent. Any other may be another container's.
-fn addresses<W: Spec>(feed: &Feed, entry: &Record<Entry<W>>) -> Option<Vec<std::net::IpAddr>> {
+/// Returns a work with its addresses in its agent's range. Any other may be another container's.
+fn endpoint<W: Spec>(feed: &Feed, entry: &Record<Entry<W>>) -> Option<Endpoint> {
     let ranges = &feed.agent(entry.host()?)?.pods;
     let mut inside = entry.status.addresses().to_vec();
     inside.retain(|ip| ranges.iter().any(|range| range.contains(ip)));
-    (!inside.is_empty()).then_some(inside)
+    (!inside.is_empty()).then(|| Endpoint {
+        addresses: inside,
+        service: service(entry),
+    })
+}
+
+/// Returns the service that a running work is a member of.
+fn service<W: Spec>(entry: &Record<Entry<W>>) -> Option<Service> {
+    if !entry.status.is_ready() {
+        return None;
+    }
+    let warn = |error: &dyn std::error::Error| {
+        let cause = error_chain(error);
+        tracing::warn!(work = entry.name(), cause, "the work joins no service");
+    };
+    let service = spec::read(&entry.spec, |spec: W| spec.service());
+    let service = service.inspect_err(|error| warn(error)).ok()??;
+    service.check().inspect_err(|error| warn(error)).ok()?;
+    Some(service)
 }
 
 fn events<T: Send + Sync + 'static>(

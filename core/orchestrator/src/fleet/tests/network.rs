@@ -231,6 +231,26 @@ fn agent_is_sent_only_changed_names_with_addresses_in_their_agents_range() {
 }
 
 #[test]
+fn agent_is_sent_the_service_of_a_ready_work_and_a_malformed_one_is_refused() {
+    simulate(async |world| {
+        let settings = NetworkSettings::new("10.64.0.0/10").with_agent_prefix(12);
+        let _second = enable(&world, settings).await.unwrap();
+        Peer::join(&world, "a", "a").await.range().await;
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        world.run("member", &job("service/web")).await;
+        world.run("loner", &job("web")).await;
+
+        let changes = Peer::join(&world, "b", "b").await.changes().await.unwrap();
+        assert_eq!(
+            changes.services,
+            [("member".to_owned(), Service::new("web"))].into()
+        );
+        let created = world.client.create("bad", &job("service/a.b")).await;
+        assert_fails(created, Invalid, "a.b");
+    });
+}
+
+#[test]
 fn malformed_or_changed_network_is_refused() {
     simulate(async |world| {
         for range in [

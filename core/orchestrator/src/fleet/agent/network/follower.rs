@@ -1,22 +1,16 @@
 //! The loop that advertises an agent to the servers, and passes their changes to its network.
 
-use super::{AgentNetwork, Running, failed, saved::Saved};
+use super::{AgentNetwork, Running, failed, names::Names, saved::Saved};
 use crate::fleet::{
     connection::Connection,
     error::{Error, ErrorKind, Result},
-    network::{Advertisement, Changes, Cursor},
+    network::{Advertisement, Changes, Cursor, Endpoint},
     protocol::{Process, Request},
 };
 use luthier_env::{Impact, error_chain};
 use luthier_net::NodeRoute;
-use luthier_net_node::{Backend, Topology};
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    mem,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use luthier_net_node::Topology;
+use std::{collections::BTreeMap, convert::Infallible, mem, net::SocketAddr, time::Duration};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a start waits for a server, before it uses what it has saved.
@@ -37,9 +31,8 @@ struct Follower<'a> {
     /// The last complete description, if it had a range for this agent.
     known: Option<Saved>,
     is_saved: bool,
-    /// The changes of names that the network does not have yet.
-    names: BTreeMap<String, Option<Vec<IpAddr>>>,
-    /// Whether those replace all that it has.
+    names: Names,
+    /// Whether the changes of names replace all that the network has.
     replaces_names: bool,
 }
 
@@ -63,7 +56,7 @@ pub(in crate::fleet) async fn follow(
         have_agents_changed: false,
         known: Saved::read(&network.directory).filter(|saved| saved.topology.own.node == name),
         is_saved: true,
-        names: BTreeMap::new(),
+        names: Names::default(),
         replaces_names: false,
     };
 
@@ -113,21 +106,22 @@ impl Follower<'_> {
         Ok(())
     }
 
-    fn receive(&mut self, changes: Changes) {
+    fn receive(&mut self, mut changes: Changes) {
         self.cursor = Some(changes.cursor);
         self.has_more = changes.has_more;
         if changes.is_first {
             self.agents.clear();
             self.have_agents_changed = true;
-            self.names.clear();
+            self.names = Names::default();
             self.replaces_names = true;
         }
         for (name, addresses) in changes.names {
-            if addresses.is_none() && self.replaces_names {
-                self.names.remove(&name);
-            } else {
-                self.names.insert(name, addresses);
-            }
+            let service = changes.services.remove(&name);
+            let endpoint = addresses.map(|addresses| Endpoint { addresses, service });
+            self.names.set(name, endpoint);
+        }
+        if self.replaces_names && !self.has_more {
+            self.names.forget_removals();
         }
         for (name, route) in changes.agents {
             self.have_agents_changed = true;
@@ -192,14 +186,15 @@ impl Follower<'_> {
             .set(usable.is_ok() && self.cursor.is_some());
         let result = usable.and(result);
 
-        let mut names = mem::take(&mut self.names).into_iter();
+        if let Some(ports) = self.names.take_ports() {
+            running.node.set_node_ports(ports);
+        }
+        let mut names = self.names.take_changes();
         let named = if mem::take(&mut self.replaces_names) {
-            let all = names.filter_map(|(name, addresses)| Some((name, Backend::new(addresses?))));
+            let all = names.filter_map(|(name, backend)| Some((name, backend?)));
             running.node.replace_backends(all.collect())
         } else {
-            names.try_for_each(|(name, addresses)| {
-                running.node.set_backend(&name, addresses.map(Backend::new))
-            })
+            names.try_for_each(|(name, backend)| running.node.set_backend(&name, backend))
         };
         result.and(named.map_err(|error| failed("update", error)))
     }

@@ -1,11 +1,8 @@
 //! The agents and the names of a network, in the order of their last changes.
 
-use crate::fleet::network::{Changes, Cursor, Layout};
+use crate::fleet::network::{Changes, Cursor, Endpoint, Layout};
 use luthier_net::NodeRoute;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// With the bound on an advertisement, this keeps a page below the bound on a response.
 const PAGE_ENTRIES: usize = 1024;
@@ -22,7 +19,7 @@ enum Key {
 pub(super) struct Feed {
     id: u64,
     agents: BTreeMap<String, NodeRoute>,
-    names: BTreeMap<String, Vec<IpAddr>>,
+    names: BTreeMap<String, Endpoint>,
     /// The last change of each key, by its number and the other way round.
     order: BTreeMap<u64, Key>,
     numbers: BTreeMap<Key, u64>,
@@ -55,9 +52,9 @@ impl Feed {
         }
     }
 
-    pub(super) fn set_name(&mut self, name: &str, addresses: Option<Vec<IpAddr>>) {
-        let is_removal = addresses.is_none();
-        if update(&mut self.names, name, addresses) {
+    pub(super) fn set_name(&mut self, name: &str, endpoint: Option<Endpoint>) {
+        let is_removal = endpoint.is_none();
+        if update(&mut self.names, name, endpoint) {
             self.record(Key::Name(name.to_owned()), is_removal);
         }
     }
@@ -94,6 +91,7 @@ impl Feed {
 
         let mut agents = BTreeMap::new();
         let mut names = BTreeMap::new();
+        let mut services = BTreeMap::new();
         for (number, key) in self.order.range(cursor.read + 1..).take(PAGE_ENTRIES) {
             cursor.read = *number;
             match key {
@@ -101,7 +99,11 @@ impl Feed {
                     agents.insert(name.clone(), self.agents.get(name).cloned());
                 }
                 Key::Name(name) => {
-                    names.insert(name.clone(), self.names.get(name).cloned());
+                    let endpoint = self.names.get(name);
+                    names.insert(name.clone(), endpoint.map(|it| it.addresses.clone()));
+                    if let Some(service) = endpoint.and_then(|it| it.service.clone()) {
+                        services.insert(name.clone(), service);
+                    }
                 }
             }
         }
@@ -112,6 +114,7 @@ impl Feed {
             has_more: cursor.read < self.head,
             agents,
             names,
+            services,
         })
     }
 }
@@ -139,7 +142,7 @@ mod tests {
         let layout = settings.layout([192, 0, 2, 1].into()).unwrap();
         let mut feed = Feed::new(1);
         for number in 0..2 * MAX_REMOVALS {
-            feed.set_name(&number.to_string(), Some(vec![]));
+            feed.set_name(&number.to_string(), Some(Endpoint::default()));
         }
         let mut cursor = Some(feed.after(None, layout).unwrap().cursor);
         for number in 0..=MAX_REMOVALS {
@@ -156,7 +159,7 @@ mod tests {
                 update(&mut names, &name, addresses);
             }
         }
-        assert_eq!(names, feed.names);
+        assert!(names.keys().eq(feed.names.keys()));
         assert!(Feed::new(2).after(cursor, layout).unwrap().is_first);
     }
 }
