@@ -1,74 +1,47 @@
 //! Changes and comparisons of JSON that another version of its type may have written.
+//!
+//! Three texts take part in a change. `stored` is in the store. `before` is `stored` after decoding
+//! and encoding, so it lacks what the type does not know. `after` is the encoding of the new value.
 
+mod items;
+mod merge;
+mod probe;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use merge::merge;
+#[cfg(feature = "fleet")]
+pub(crate) use merge::with_defaults;
+
+use serde::Serialize;
 use serde_json::{Value, value::RawValue};
-use std::collections::{BTreeMap, VecDeque};
+use std::{collections::BTreeMap, io};
 
-type Fields<'a> = BTreeMap<String, &'a RawValue>;
+/// The fields of an object, each as a slice of its text.
+type Fields<'a> = BTreeMap<String, &'a str>;
 
-/// Applies the change from `before` to `after` to `stored`, and keeps the rest of that.
-///
-/// `before` is `stored` after decoding and encoding, so it lacks what the type does not know.
-pub(crate) fn merge(stored: &str, before: &str, after: &str) -> String {
-    if stored == before {
-        return after.to_owned();
-    }
-    let texts = [stored, before, after];
-    if let [Ok(stored), Ok(before), Ok(after)] = texts.map(serde_json::from_str) {
-        return merge_fields(&stored, &before, &after);
-    }
-    if let [Ok(stored), Ok(before), Ok(after)] = texts.map(serde_json::from_str::<Vec<_>>)
-        && stored.len() == before.len()
-    {
-        return merge_items(&stored, &before, &after);
-    }
-    if before == after { stored } else { after }.to_owned()
+/// Returns whether `value` encodes to exactly `json`. It allocates nothing if so.
+pub(crate) fn encodes_to(value: &impl Serialize, json: &[u8]) -> bool {
+    let mut rest = Expected(json);
+    serde_json::to_writer(&mut rest, value).is_ok() && rest.0.is_empty()
 }
 
-fn merge_fields(stored: &Fields, before: &Fields, after: &Fields) -> String {
-    let mut fields = BTreeMap::new();
-    for (name, value) in stored {
-        if !before.contains_key(name) {
-            fields.insert(name, value.get().to_owned());
-        }
-    }
-    for (name, value) in after {
-        let merged = match (stored.get(name), before.get(name)) {
-            (Some(stored), Some(before)) => merge(stored.get(), before.get(), value.get()),
-            _ => value.get().to_owned(),
-        };
-        fields.insert(name, merged);
+/// A writer that accepts only these bytes.
+struct Expected<'a>(&'a [u8]);
+
+impl io::Write for Expected<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self
+            .0
+            .strip_prefix(bytes)
+            .ok_or(io::ErrorKind::InvalidData)?;
+        Ok(bytes.len())
     }
 
-    let fields = fields
-        .iter()
-        .map(|(name, value)| format!("{}:{value}", Value::from(name.as_str())));
-    format!("{{{}}}", Vec::from_iter(fields).join(","))
-}
-
-/// Recognizes an unchanged item wherever it has moved, and a changed one by its position.
-fn merge_items(stored: &[&RawValue], before: &[&RawValue], after: &[&RawValue]) -> String {
-    let is_in_place =
-        |at: usize| before.get(at).map(|item| item.get()) == after.get(at).map(|item| item.get());
-    let mut unmatched = BTreeMap::<&str, VecDeque<usize>>::new();
-    for at in (0..before.len()).filter(|at| !is_in_place(*at)) {
-        unmatched.entry(before[at].get()).or_default().push_back(at);
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
-    let origins = Vec::from_iter((0..after.len()).map(|at| {
-        if is_in_place(at) {
-            return Some(at);
-        }
-        unmatched.get_mut(after[at].get())?.pop_front()
-    }));
-
-    let items = origins.iter().enumerate().map(|(at, origin)| {
-        let was_edited =
-            || before.len() == after.len() && unmatched[before[at].get()].contains(&at);
-        match origin.or_else(|| was_edited().then_some(at)) {
-            Some(from) => merge(stored[from].get(), before[from].get(), after[at].get()),
-            None => after[at].get().to_owned(),
-        }
-    });
-    format!("[{}]", Vec::from_iter(items).join(","))
 }
 
 /// Returns `value` with all arrays sorted, because two encodings of one set may differ in order.
@@ -89,58 +62,24 @@ pub(crate) fn unordered(value: &Value) -> Value {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use crate::Mirror;
-    use luthier_env::Env;
-    use luthier_store::{MemoryStore, StoreExt};
-    use serde::{Deserialize, Serialize};
-    use std::sync::Arc;
+fn fields_of(json: &str) -> Option<Fields<'_>> {
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
+    Some(
+        fields
+            .into_iter()
+            .map(|(name, value)| (name, value.get()))
+            .collect(),
+    )
+}
 
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Tree {
-        #[serde(alias = "former")]
-        n: u8,
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        sub: Vec<Tree>,
-    }
+fn items_of(json: &str) -> Option<Vec<&str>> {
+    let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;
+    Some(items.into_iter().map(RawValue::get).collect())
+}
 
-    #[tokio::test(start_paused = true)]
-    async fn update_keeps_unknown_fields_with_their_owner() {
-        let pair = r#"{"n":0,"sub":[{"n":1,"x":1},{"n":2,"x":2}]}"#;
-        let cases: [(&str, fn(&mut Tree), &str); 6] = [
-            (r#"{"n":0,"x":1.10}"#, |t| t.n = 1, r#"{"n":1,"x":1.10}"#),
-            (r#"{"former":0}"#, |t| t.n = 1, r#"{"n":1}"#),
-            (pair, |t| t.sub.clear(), r#"{"n":0}"#),
-            (
-                pair,
-                |t| drop(t.sub.remove(0)),
-                r#"{"n":0,"sub":[{"n":2,"x":2}]}"#,
-            ),
-            (
-                pair,
-                |t| t.sub.reverse(),
-                r#"{"n":0,"sub":[{"n":2,"x":2},{"n":1,"x":1}]}"#,
-            ),
-            (
-                pair,
-                |t| t.sub[0].n = 2,
-                r#"{"n":0,"sub":[{"n":2,"x":1},{"n":2,"x":2}]}"#,
-            ),
-        ];
-        let env = Env::simulated(1);
-        let store = Arc::new(MemoryStore::new(&env));
-        let mirror = Mirror::<Tree>::start(&env, store.clone(), "t/");
-        for (stored, change, expected) in cases {
-            store.put("t/a", stored).await.unwrap();
-            mirror.refresh().await;
-            let seen = mirror.get("a").unwrap();
-            let mut tree = seen.value().clone();
-            change(&mut tree);
-
-            mirror.update(&seen, &tree).await.unwrap().unwrap();
-
-            assert_eq!(store.get("t/a").await.unwrap().unwrap().value, expected);
-        }
-    }
+fn object(fields: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
+    let fields = fields
+        .into_iter()
+        .map(|(name, value)| format!("{}:{}", Value::from(name.as_ref()), value.as_ref()));
+    format!("{{{}}}", Vec::from_iter(fields).join(","))
 }

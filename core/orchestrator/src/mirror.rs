@@ -2,11 +2,16 @@
 
 mod reflector;
 
-use super::{FencedStore, encode, encode_text, json, panics::guarded};
+use super::{
+    FencedStore, encode, encode_text, json,
+    panics::{Panicked, guarded},
+};
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
 use luthier_env::{CancelOnDrop, Env};
-use luthier_store::{Compare, Delete, KeyValue, Put, Result, Revision, Store, Txn};
+use luthier_store::{
+    Compare, Delete, Error, ErrorKind, KeyValue, Put, Result, Revision, Store, Txn,
+};
 use reflector::{Reflector, Relists};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
@@ -88,7 +93,7 @@ impl<T> Deref for Record<T> {
 ///
 /// # Errors
 /// A write returns the store's errors. After
-/// [`Indeterminate`](luthier_store::ErrorKind::Indeterminate) it is safe to repeat: it reports a
+/// [`Indeterminate`](ErrorKind::Indeterminate) it is safe to repeat: it reports a
 /// conflict if the first attempt was applied.
 pub struct Mirror<T> {
     pub(super) store: Arc<dyn Store>,
@@ -101,7 +106,7 @@ struct Shared<T> {
     cache: Arc<MemoryCache<String, Record<T>>>,
     relists: Arc<Relists>,
     /// It lets a write decode without a bound on `T`.
-    decode: fn(&[u8]) -> std::result::Result<T, String>,
+    decode: fn(&[u8]) -> std::result::Result<T, DecodeError>,
     stop: CancelOnDrop,
 }
 
@@ -278,12 +283,18 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     /// a conflict, because the other write causes another reconcile.
     ///
     /// Stored fields that `T` does not know are kept at any depth, so an older program does not
-    /// erase those of a newer one.
+    /// erase those of a newer one. They go only with the field or list item that holds them. An item
+    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else by a
+    /// value that no other item has; else by its place between recognized items.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if it is unclear which item unknown
+    /// fields belong to, or if `value` cannot be stored with them. Change, add and remove such
+    /// items in separate updates.
     ///
     /// # Caveats
-    /// An item of a list loses its unknown fields if one update changes both the item and the
-    /// length of the list. All are dropped if the result would not decode to `value`, as when a
-    /// field is stored under an alias.
+    /// An item without such a key that is replaced in its place counts as changed. One that changes
+    /// in all its values and also moves counts as removed.
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
         let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))
@@ -292,26 +303,53 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
 
     /// Returns the operation that replaces the value, and keeps the lease and unknown fields.
     pub(super) fn replace(&self, seen: &Record<T>, value: &T) -> Result<Put> {
-        let after = encode_text(&seen.name, value)?;
-        let stored = String::from_utf8_lossy(&seen.kv.value);
-        let before = encode_text(&seen.name, &seen.value).ok();
-        let merged = before.map(|before| json::merge(&stored, &before, &after));
+        let mut text = encode_text(&seen.name, value)?;
+        if !json::encodes_to(&seen.value, &seen.kv.value) {
+            text = self.with_unknown_fields(seen, &text)?;
+        }
+        Ok(Put::new(seen.kv.key.clone(), text).with_lease(seen.kv.lease))
+    }
 
+    fn with_unknown_fields(&self, seen: &Record<T>, after: &str) -> Result<String> {
         let meaning = |text: &str| {
             let value = (self.shared.decode)(text.as_bytes()).ok()?;
-            Some(json::unordered(&serde_json::to_value(value).ok()?))
+            let known = serde_json::to_string(&value).ok()?;
+            Some(json::unordered(&serde_json::from_str(&known).ok()?))
         };
-        let merged = merged.filter(|merged| {
-            *merged != after && meaning(merged).is_some_and(|it| Some(it) == meaning(&after))
-        });
-        Ok(Put::new(seen.kv.key.clone(), merged.unwrap_or(after)).with_lease(seen.kv.lease))
+        let stored = String::from_utf8_lossy(&seen.kv.value);
+        // A value may decode and not encode, as with a variant that is skipped.
+        let before = encode_text(&seen.name, &seen.value).unwrap_or_else(|_| "{}".to_owned());
+
+        json::merge(&stored, &before, after, &meaning).map_err(|cause| {
+            let error = Error::new(ErrorKind::Invalid, "update");
+            error.with_subject(self.key(&seen.name)).with_source(cause)
+        })
     }
 }
 
-fn decode<T: DeserializeOwned>(json: &[u8]) -> std::result::Result<T, String> {
-    let decoded =
-        guarded("decoding", || serde_json::from_slice(json)).map_err(|e| e.to_string())?;
-    decoded.map_err(|cause| cause.to_string())
+/// The reason why a stored value is not in the mirror.
+#[derive(Debug)]
+enum DecodeError {
+    Json(serde_json::Error),
+    Panicked(Panicked),
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Json(cause) => cause.fmt(f),
+            Self::Panicked(panic) => panic.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for DecodeError {}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> std::result::Result<T, DecodeError> {
+    let decoded = guarded("decoding", || serde_json::from_slice(json));
+    decoded
+        .map_err(DecodeError::Panicked)?
+        .map_err(DecodeError::Json)
 }
 
 impl<T: Send + Sync + 'static> Cache<String, Record<T>> for Mirror<T> {

@@ -3,7 +3,7 @@
 
 use super::work::Spec;
 use crate::{
-    json::{merge, unordered},
+    json::{self, unordered},
     panics::{Panicked, guarded},
 };
 use luthier_sched::{PodInfo, Resources};
@@ -86,7 +86,7 @@ pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, SpecError> {
 pub(super) fn is_same<W: Spec>(a: &RawValue, b: &RawValue) -> bool {
     let with_defaults = |spec: &RawValue| {
         let known = serde_json::to_string(&serde_json::from_str::<W>(spec.get())?)?;
-        serde_json::from_str::<Value>(&merge(spec.get(), &known, &known))
+        serde_json::from_str::<Value>(&json::with_defaults(spec.get(), &known))
     };
     let known = |spec: &Value| serde_json::to_value(W::deserialize(spec)?).map(|it| unordered(&it));
     let compare = || -> serde_json::Result<bool> {
