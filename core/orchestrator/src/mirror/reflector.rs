@@ -11,13 +11,15 @@ use luthier_store::{
 };
 use serde::de::DeserializeOwned;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::sync::{Notify, oneshot};
 
 const PAGE_KEYS: usize = 1000;
+/// The keys or revisions after which other tasks get a turn. A local store never makes one wait.
+const STEPS_PER_TURN: usize = 4096;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The silence after which the store is probed. An idle watch looks the same as a partition.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,6 +58,13 @@ impl Relists {
     }
 }
 
+/// The changes that bring the cache to a revision, each in the order of the keys.
+struct Differences<T> {
+    revision: Revision,
+    removed: Vec<Arc<Record<T>>>,
+    written: Vec<KeyValue>,
+}
+
 pub(super) struct Reflector<T> {
     env: Env,
     store: Arc<dyn Store>,
@@ -70,6 +79,8 @@ pub(super) struct Reflector<T> {
     /// The check that lists `undecodable-object` while no key fails.
     _decode: Check,
     backoff: Backoff,
+    /// The steps since other tasks last got a turn.
+    steps: usize,
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
@@ -91,6 +102,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
             revision: Revision::default(),
             undecodable: BTreeMap::new(),
             backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            steps: 0,
         }
     }
 
@@ -124,30 +136,69 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
 
     /// Replaces the cache's content with the store's.
     async fn list(&mut self) -> Result<()> {
-        let mut page = self
-            .range(RangeRequest::new(self.keys()).with_limit(PAGE_KEYS))
-            .await?;
-        let revision = page.revision;
-        let mut all = vec![];
-        loop {
-            all.append(&mut page.kvs);
-            let Some(last) = all.last().filter(|_| page.more) else {
-                break;
-            };
-            let next = RangeRequest::new(self.keys().after(&last.key)).with_revision(revision);
-            page = self.range(next.with_limit(PAGE_KEYS)).await?;
+        let Differences {
+            revision,
+            removed,
+            written,
+        } = self.compare().await?;
+        for record in removed {
+            self.cache.remove(&record.name);
+            self.count_step().await;
         }
-        let keys: BTreeSet<&[u8]> = all.iter().map(|kv| &kv.key[..]).collect();
-        self.undecodable.retain(|key, _| keys.contains(&key[..]));
-        self.cache
-            .retain(&keys.iter().filter_map(|key| self.name(key)).collect());
-        all.into_iter().for_each(|kv| self.put(kv));
+        self.undecodable
+            .retain(|key, _| written.binary_search_by(|kv| kv.key[..].cmp(key)).is_ok());
+        for kv in written {
+            self.put(kv);
+            self.count_step().await;
+        }
+
         if revision < self.revision {
             self.cache.rewind(revision.0);
         }
         self.advance(revision);
         self.cache.set_synced();
         Ok(())
+    }
+
+    /// Reads the store in pages beside the cache, which has the same order.
+    async fn compare(&mut self) -> Result<Differences<T>> {
+        let mut page = self
+            .range(RangeRequest::new(self.keys()).with_limit(PAGE_KEYS))
+            .await?;
+        let mut found = Differences {
+            revision: page.revision,
+            removed: vec![],
+            written: vec![],
+        };
+        let mut cached = self.cache.list().into_iter().peekable();
+        loop {
+            let last = page.kvs.last().filter(|_| page.more);
+            let rest = last.map(|last| self.keys().after(&last.key));
+            for kv in page.kvs {
+                while let Some(gone) = cached.next_if(|old| old.kv.key < kv.key) {
+                    found.removed.push(gone);
+                }
+                let old = cached.next_if(|old| old.kv.key == kv.key);
+                if old.is_none_or(|old| old.kv != kv) {
+                    found.written.push(kv);
+                }
+                self.count_step().await;
+            }
+
+            let Some(rest) = rest else {
+                found.removed.extend(cached);
+                return Ok(found);
+            };
+            let next = RangeRequest::new(rest).with_revision(found.revision);
+            page = self.range(next.with_limit(PAGE_KEYS)).await?;
+        }
+    }
+
+    async fn count_step(&mut self) {
+        self.steps = (self.steps + 1) % STEPS_PER_TURN;
+        if self.steps == 0 {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Applies changes until a new list is needed.
@@ -189,6 +240,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
                     }
                 }
                 self.advance(changes.revision);
+                self.count_step().await;
             }
             self.check.passed();
             self.backoff.reset();

@@ -13,7 +13,7 @@ use crate::{
     },
 };
 use async_trait::async_trait;
-use futures::future::try_join_all;
+use futures::{StreamExt, future::try_join_all, stream};
 use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 use luthier_env::{Check, Env, Impact, lock};
 use luthier_store::{Compare, Error, ErrorKind, Lease, Result, Store, Txn};
@@ -24,6 +24,7 @@ use std::{
 
 const MAX_WRITES_IN_FLIGHT: usize = 64;
 const MAX_READS_IN_FLIGHT: usize = 256;
+const CHANGES_PER_TURN: usize = 4096;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An election dates from when it is noticed, so an old one must not be left for a survey to find.
 const RAFT_TERM_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -130,6 +131,12 @@ impl<W: Spec> Eviction<W> {
         }
     }
 
+    /// Returns whether `agent` is live, able to start work, and not draining.
+    fn keeps_its_work(&self, agent: &str) -> bool {
+        let offer = self.hosts.get(agent);
+        offer.is_some_and(|it| !it.is_failing && it.availability != Availability::Draining)
+    }
+
     /// Returns the offer of `agent`, if it is live and draining.
     fn draining(&self, agent: &str) -> Option<Arc<Record<Offer>>> {
         self.hosts
@@ -205,8 +212,29 @@ impl<W: Spec> ControlLoop for Eviction<W> {
 
     fn sources(&self, sources: &mut Sources<String>) {
         let this = self.clone();
+        // A new leader passes over all work, which must not keep the thread from its other tasks.
+        let changes = self
+            .work
+            .subscribe()
+            .ready_chunks(CHANGES_PER_TURN)
+            .then(|changes| async {
+                if changes.len() == CHANGES_PER_TURN {
+                    tokio::task::yield_now().await;
+                }
+                stream::iter(changes)
+            });
+        sources.deltas(
+            changes.flatten().boxed(),
+            move |entry: &Record<Entry<W>>| {
+                // The others are reconciled, with all their work, when their offers change.
+                let mut agents = entry.status.agents();
+                agents.retain(|agent| !this.keeps_its_work(agent));
+                agents
+            },
+        );
+
+        let this = self.clone();
         sources
-            .watch(&self.work, |entry: &Record<Entry<W>>| entry.status.agents())
             .watch(&self.agents, |agent: &Record<Registration>| {
                 vec![agent.name().to_owned()]
             })
@@ -223,8 +251,7 @@ impl<W: Spec> ControlLoop for Eviction<W> {
         }
 
         // Work that the agent takes back after this read conflicts with the write.
-        let is_healthy = self.hosts.get(agent).is_some_and(|offer| !offer.is_failing);
-        let entries = if is_healthy && self.draining(agent).is_none() {
+        let entries = if self.keeps_its_work(agent) {
             vec![]
         } else {
             self.work.by_index(BY_AGENT, agent)
