@@ -1,14 +1,25 @@
 //! The control loop around a scheduler: it applies changes, decides, and writes the bindings.
 
 mod backlog;
+mod changes;
+mod fault;
 mod planner;
 mod rooms;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use fault::Fault;
 
 use super::{Mirror, Record};
 use async_trait::async_trait;
-use futures::{FutureExt, StreamExt, future::join_all, stream::BoxStream};
+use changes::Changes;
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, Shared, join_all},
+    stream::BoxStream,
+};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
-use luthier_env::{Check, Env, Impact, error_chain, lock};
+use luthier_env::{Check, Env, Impact, MonotonicTime, TimeSlice, error_chain, lock};
 use luthier_sched::{NodeInfo, PodInfo, Resources, Scheduler};
 use luthier_store::{
     Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,
@@ -16,6 +27,11 @@ use luthier_store::{
 use planner::{Planner, Write};
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
+use tokio::task::yield_now;
+
+/// The time for which the loop computes before other tasks get a turn, such as that which renews
+/// its term.
+const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// A stored unit of work that a [`SchedulingLoop`] binds to a host.
 pub trait Workload: Clone + Serialize + Send + Sync + 'static {
@@ -48,7 +64,7 @@ pub trait Host: Send + Sync + 'static {
 /// The facts about a workload on which the planner decides.
 pub(crate) struct Demand {
     /// Its description, or the reason why there is none.
-    pub(crate) pod: std::result::Result<PodInfo, String>,
+    pub(crate) pod: std::result::Result<PodInfo, Fault>,
     /// The room that it takes if there is no description.
     pub(crate) last_requests: Option<Resources>,
     /// The hosts on which an earlier run still takes room.
@@ -132,8 +148,11 @@ pub(crate) type Supervisor<W> = fn(&W, &str) -> Option<Demand>;
 /// - A host sees a preemptor together with its victims' removal, and must stop them first if they
 ///   cannot overlap. [`without_preemption`](luthier_sched::Framework::without_preemption) and
 ///   [`with_never_preempt`](PodInfo::with_never_preempt) turn preemption off.
-/// - Of many waiting workloads that differ only in name, a change retries the first few, and more
-///   while those fit. The rest follow within 10 s, which delays a scheduler that decides by name.
+/// - Of many waiting workloads that differ only in name and requests, a change retries the first
+///   few, and those for which a host has room. The rest follow at 1,024 in 10 s, which delays a
+///   scheduler that overcommits or decides by name. Beyond 32 kinds of waiting workloads, that also
+///   holds for decisions by their labels, annotations, images or priorities.
+/// - A change costs time for each distinct set of constraints that waits, such as a selector.
 /// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
 ///   and fails the check `binding`.
 pub struct SchedulingLoop<W, H> {
@@ -144,14 +163,24 @@ pub struct SchedulingLoop<W, H> {
 
 struct State<W, H> {
     planner: Planner<W>,
-    workload_changes: BoxStream<'static, Delta<Record<W>>>,
+    workload_changes: Changes<Delta<Record<W>>>,
     host_changes: BoxStream<'static, Delta<Record<H>>>,
     /// Whether the mirrors may lack bindings that the planner does not account for.
     stale: bool,
+    /// The refresh that is under way. It may take longer than one reconcile is allowed to.
+    refresh: Option<Shared<BoxFuture<'static, ()>>>,
     /// The writes without a known outcome. They are kept here because a reconcile may be dropped.
     unsettled: Vec<Unsettled<W>>,
     /// A check for each workload whose last attempt ended in an error.
     failing: BTreeMap<String, Check>,
+}
+
+#[derive(PartialEq)]
+enum Progress {
+    /// There was nothing to decide.
+    Idle,
+    Interrupted,
+    Planned,
 }
 
 struct Unsettled<W> {
@@ -164,13 +193,14 @@ struct Unsettled<W> {
 impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     /// Creates a loop that places `workloads` on `hosts`.
     pub fn new(scheduler: impl Scheduler, workloads: Mirror<W>, hosts: Mirror<H>) -> Self {
-        // These subscriptions precede those of `sources`, so a change is in them before it
+        // The subscription to hosts precedes that of `sources`, so a change is in it before it
         // triggers a reconcile.
         let state = State {
             planner: Planner::new(Box::new(scheduler)),
-            workload_changes: workloads.subscribe(),
+            workload_changes: Changes::new(workloads.subscribe()),
             host_changes: hosts.subscribe(),
             stale: true,
+            refresh: None,
             unsettled: vec![],
             failing: BTreeMap::new(),
         };
@@ -189,29 +219,39 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         self
     }
 
-    /// Applies the changes of the mirrors, and turns the next decisions into unsettled writes.
-    /// Returns whether there was anything to decide.
-    fn plan(&self, env: &Env) -> bool {
-        let state = &mut *lock(&self.state);
-        let now = env.now();
-        while let Some(Some(delta)) = state.host_changes.next().now_or_never() {
-            state.planner.host_changed(now, delta);
-        }
-        while let Some(Some(delta)) = state.workload_changes.next().now_or_never() {
-            state.planner.workload_changed(now, delta);
-        }
-        state
-            .failing
-            .retain(|name, _| state.planner.needs_host(name));
-
-        let Some(plan) = state.planner.plan(now) else {
-            return false;
+    async fn refresh(&self) {
+        let workloads = self.workloads.clone();
+        let hosts = self.hosts.clone();
+        let both = async move {
+            // Hosts come second, so that every binding finds its host.
+            workloads.refresh().await;
+            hosts.refresh().await;
         };
+        let refresh = lock(&self.state)
+            .refresh
+            .get_or_insert_with(|| both.boxed().shared())
+            .clone();
+        refresh.await;
+
+        let mut state = lock(&self.state);
+        state.refresh = None;
+        state.stale = false;
+    }
+
+    /// Turns the decisions of one time slice into unsettled writes.
+    fn plan(&self, env: &Env, now: MonotonicTime) -> Progress {
+        let state = &mut *lock(&self.state);
+        let slice = TimeSlice::start(env);
+        let is_time_up = || slice.is_over(env, TIME_SLICE);
+        let Some(plan) = state.planner.plan(now, state.unsettled.len(), is_time_up) else {
+            return Progress::Idle;
+        };
+
         for name in plan.refused {
             state.failing.remove(&name);
         }
         for (name, cause) in plan.errors {
-            state.report(env, &name, &cause);
+            state.report(env, &name, &cause.to_string());
         }
         for write in plan.writes {
             match self.txn(&write) {
@@ -223,7 +263,11 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
                 Err(error) => state.fail(env, &write, &error_chain(&error)),
             }
         }
-        true
+        if plan.is_interrupted {
+            Progress::Interrupted
+        } else {
+            Progress::Planned
+        }
     }
 
     fn txn(&self, write: &Write<W>) -> Result<Txn> {
@@ -328,7 +372,36 @@ fn may_be_applied(error: &Error, repeated: bool) -> bool {
     }
 }
 
-impl<W: Workload, H> State<W, H> {
+impl<W: Workload, H: Host> State<W, H> {
+    /// Applies the changes of the mirrors for one time slice. Returns whether none is left.
+    fn catch_up(&mut self, env: &Env) -> bool {
+        let now = env.now();
+        let mut has_host_changed = false;
+        while let Some(Some(delta)) = self.host_changes.next().now_or_never() {
+            self.planner.host_changed(now, delta);
+            has_host_changed = true;
+        }
+        if has_host_changed {
+            self.failing.retain(|name, _| self.planner.needs_host(name));
+        }
+
+        let slice = TimeSlice::start(env);
+        while let Some(delta) = self.workload_changes.pop() {
+            let (Delta::Upsert { new: record, .. } | Delta::Delete(record)) = &delta else {
+                continue;
+            };
+            let record = record.clone();
+            self.planner.workload_changed(now, delta);
+            if self.failing.contains_key(record.name()) && !self.planner.needs_host(record.name()) {
+                self.failing.remove(record.name());
+            }
+            if slice.is_over(env, TIME_SLICE) {
+                return false;
+            }
+        }
+        true
+    }
+
     fn fail(&mut self, env: &Env, write: &Write<W>, cause: &str) {
         self.planner.failed(env.now(), write);
         self.report(env, write.name(), cause);
@@ -353,7 +426,8 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
 
     fn sources(&self, sources: &mut Sources<()>) {
         sources
-            .watch(&self.workloads, |_| vec![()])
+            .once(())
+            .stream(lock(&self.state).workload_changes.triggers())
             .watch(&self.hosts, |_| vec![()]);
     }
 
@@ -362,12 +436,19 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
             self.settle(&cx.env).await?;
         }
         if lock(&self.state).stale {
-            // Hosts come second, so that every binding finds its host.
-            self.workloads.refresh().await;
-            self.hosts.refresh().await;
-            lock(&self.state).stale = false;
+            self.refresh().await;
         }
-        if self.plan(&cx.env) {
+        while !lock(&self.state).catch_up(&cx.env) {
+            yield_now().await;
+        }
+
+        let now = cx.env.now();
+        let mut progress = self.plan(&cx.env, now);
+        if progress != Progress::Idle {
+            while progress == Progress::Interrupted {
+                yield_now().await;
+                progress = self.plan(&cx.env, now);
+            }
             self.settle(&cx.env).await?;
             return Ok(Next::After(Duration::ZERO));
         }

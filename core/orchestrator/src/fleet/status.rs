@@ -12,7 +12,10 @@ use super::{
     spec::{self, Json, Needs},
     work::{Spec, State, Work},
 };
-use crate::{Workload, scheduling::Demand};
+use crate::{
+    Workload,
+    scheduling::{Demand, Fault},
+};
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -196,7 +199,7 @@ impl<W: Spec> Entry<W> {
         }
         let stuck = status.strays.iter().filter(|s| s.failure.is_some());
         Some(Demand {
-            pod: pod.map_err(|e| e.to_string()),
+            pod: pod.map_err(Fault::undescribed),
             last_requests: self.needs.as_ref().map(Needs::requests),
             stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
             stuck_on: stuck.map(|s| s.agent.clone()).collect(),

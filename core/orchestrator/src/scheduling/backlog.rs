@@ -3,43 +3,55 @@
 //! kube-scheduler's queue orders pods by their last attempt, so a steady supply of new ones starves
 //! the old. Here a refusal costs no place. The age is a revision, which all leaders agree on.
 //!
-//! Refused workloads that differ only in name form a line. An event wakes its front, and each one
-//! that is not refused again wakes the next, so freed room costs the same behind any length. A
-//! scheduler may decide by name, so the rest are tried too, but at most once in [`SWEEP_DELAY`].
+//! Refused workloads that differ only in name and requests form a line. An event wakes its front.
+//! Each one that is placed wakes the next, and each one that is refused wakes the next for which a
+//! host has a gap. So freed room costs the same number of attempts behind any length. A scheduler
+//! may decide by name or overcommit, so sweeps try the rest too, at a bounded rate.
 
+mod line;
+
+use super::rooms::Rooms;
 use crate::panics::guarded;
-use luthier_env::{Backoff, MonotonicTime};
-use luthier_sched::{Event, PodInfo, PodUid, Rejection, Scheduler};
+use line::Line;
+use luthier_env::{Backoff, HashMap, MonotonicTime};
+use luthier_sched::{Event, LabelMap, PodInfo, PodUid, Rejection, Resources, Scheduler};
 use luthier_store::Revision;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
-    ops::Bound::{Excluded, Unbounded},
     sync::Arc,
     time::Duration,
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
-/// The time after which a refused workload is tried again although no event seemed to help.
+/// The time after which a sweep tries a refused workload although no event seemed to help.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The number of workloads of one line that an event wakes.
 const FRONT: usize = 8;
-/// The time from an event until the workloads behind the fronts are tried.
+/// The time from an event until the workloads behind the fronts are tried, and between sweeps.
 const SWEEP_DELAY: Duration = Duration::from_secs(10);
+const MAX_SWEEP_WORKLOADS: usize = 1024;
+/// The number of lines from which only constraints open another. A label may be unique to each
+/// workload, and an event visits every line.
+const MAX_EXACT_LINES: usize = 32;
 
 type Rank = (Reverse<i32>, Revision, PodUid);
 
-/// Each workload is ready, parked until a time, or in an attempt.
+/// Each workload is ready, backing off, resting, or in an attempt.
 #[derive(Default)]
 pub(super) struct Backlog {
-    all: BTreeMap<PodUid, Waiting>,
+    all: HashMap<PodUid, Waiting>,
     ready: BTreeSet<Rank>,
-    parked: BTreeSet<(MonotonicTime, PodUid)>,
+    backing_off: BTreeSet<(MonotonicTime, PodUid)>,
+    /// The workloads that wait for an event or a sweep.
+    resting: BTreeSet<(MonotonicTime, PodUid)>,
     /// The workloads whose last attempt was refused, by their shape. They stay while they are ready,
     /// so that a burst of events wakes the same front.
-    lines: BTreeMap<u64, BTreeSet<Rank>>,
+    lines: BTreeMap<u64, Line>,
     sweep_at: Option<MonotonicTime>,
+    /// An event may have passed over the resting workloads that are due by this time.
+    passed_over: MonotonicTime,
     /// Whether an event has passed over a workload since the last `pop`.
     needs_sweep: bool,
 }
@@ -47,9 +59,12 @@ pub(super) struct Backlog {
 struct Waiting {
     pod: Arc<PodInfo>,
     created: Revision,
-    shape: u64,
-    /// The result of the last attempt, unless that was an error.
-    rejection: Option<Rejection>,
+    /// The hash of the hosts that it avoids.
+    avoided: u64,
+    /// The key of its line, from its first refusal.
+    shape: Option<u64>,
+    /// The last refusal, if it was then at the front of its line. It has bits for every host.
+    rejection: Option<Box<Rejection>>,
     backoff: Duration,
     due: MonotonicTime,
 }
@@ -62,6 +77,41 @@ impl Waiting {
             self.pod.uid.clone(),
         )
     }
+
+    fn may_gain_from(&self, event: &Event, scheduler: &dyn Scheduler) -> bool {
+        let why = self.rejection.as_deref().filter(|why| has_cause(why));
+        why.is_none_or(|why| {
+            guarded("may_help", || scheduler.may_help(&self.pod, why, event)).unwrap_or(true)
+        })
+    }
+
+    /// Hashes what placement depends on, apart from the name and the amounts. A collision only
+    /// delays work until a sweep.
+    fn choose_shape(&self, lines: &BTreeMap<u64, Line>) -> u64 {
+        let shape = |pod: &PodInfo| hash((format!("{pod:?}"), self.avoided));
+        let mut pod = PodInfo::clone(&self.pod)
+            .with_uid("")
+            .with_requests(Resources::default());
+        pod.name = Arc::default();
+        pod.requests.others.extend(
+            self.pod
+                .requests
+                .others
+                .keys()
+                .map(|name| (name.clone(), 0)),
+        );
+
+        let exact = shape(&pod);
+        if lines.len() < MAX_EXACT_LINES || lines.contains_key(&exact) {
+            return exact;
+        }
+        pod.labels = LabelMap::default();
+        pod.annotations = LabelMap::default();
+        pod.images.clear();
+        pod.preferred.clear();
+        pod.started = None;
+        shape(&pod.with_priority(0))
+    }
 }
 
 impl Backlog {
@@ -69,9 +119,10 @@ impl Backlog {
     pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, avoided: &[String]) {
         self.remove(&pod.uid);
         let waiting = Waiting {
-            shape: shape(&pod, avoided),
             pod,
             created,
+            avoided: hash(avoided),
+            shape: None,
             rejection: None,
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
@@ -81,14 +132,13 @@ impl Backlog {
     }
 
     pub(super) fn remove(&mut self, uid: &PodUid) {
-        self.unpark(uid);
-        if self
-            .all
-            .get(uid)
-            .is_some_and(|it| self.ready.remove(&it.rank()))
-        {
+        let Some(waiting) = self.all.get(uid) else {
+            return;
+        };
+        if self.ready.contains(&waiting.rank()) {
             self.wake_next(uid);
         }
+        self.withdraw(uid);
         self.all.remove(uid);
     }
 
@@ -98,122 +148,175 @@ impl Backlog {
 
     /// Begins the next attempt, which ends with `remove`, `refused` or `failed`.
     pub(super) fn pop(&mut self, now: MonotonicTime) -> Option<Arc<PodInfo>> {
+        if self.next_sweep().is_some_and(|due| due <= now) {
+            self.sweep(now);
+        }
         if std::mem::take(&mut self.needs_sweep) {
+            self.passed_over = now + RETRY_INTERVAL;
             self.sweep_at.get_or_insert(now + SWEEP_DELAY);
         }
-        if self.sweep_at.take_if(|due| *due <= now).is_some() {
-            for (_, _, uid) in std::mem::take(&mut self.lines).into_values().flatten() {
-                self.wake(&uid);
-            }
-        }
-        while let Some((_, uid)) = self.parked.first().filter(|(due, _)| *due <= now) {
+        while let Some((_, uid)) = self.backing_off.first().filter(|(due, _)| *due <= now) {
             self.wake(&uid.clone());
         }
+
         let (_, _, uid) = self.ready.pop_first()?;
-        self.unpark(&uid);
+        self.withdraw(&uid);
         self.get(&uid).cloned()
     }
 
-    /// Parks a workload until an event may help it. Returns whether the reason is new.
+    /// Parks a workload until an event may help it. Returns whether the reason may be new.
     pub(super) fn refused(&mut self, now: MonotonicTime, uid: &PodUid, why: &Rejection) -> bool {
-        let is_new = self
-            .all
-            .get(uid)
-            .is_some_and(|waiting| waiting.rejection.as_ref() != Some(why));
-        self.park(now, uid, Some(why.clone()));
+        self.withdraw(uid);
+        let Some(waiting) = self.all.get_mut(uid) else {
+            return false;
+        };
+        let shape = waiting
+            .shape
+            .unwrap_or_else(|| waiting.choose_shape(&self.lines));
+        waiting.shape = Some(shape);
+        let line = self
+            .lines
+            .entry(shape)
+            .or_insert_with(|| Line::new(&waiting.pod.requests));
+        line.insert(waiting.rank(), waiting.pod.clone());
+
+        let is_new = waiting.rejection.as_deref() != Some(why);
+        let is_in_front = line.iter().take(FRONT).any(|(_, _, own)| own == uid);
+        waiting.rejection = is_in_front.then(|| Box::new(why.clone()));
+
+        if !has_cause(why) && (is_in_front || self.backing_off.len() < MAX_SWEEP_WORKLOADS) {
+            self.back_off(now, uid);
+        } else {
+            waiting.backoff = Duration::ZERO;
+            waiting.due = now + RETRY_INTERVAL;
+            self.resting.insert((waiting.due, uid.clone()));
+        }
         is_new
     }
 
     /// Parks a workload for a backoff, whatever happens.
     pub(super) fn failed(&mut self, now: MonotonicTime, uid: &PodUid) {
-        self.park(now, uid, None);
+        self.withdraw(uid);
+        if let Some(waiting) = self.all.get_mut(uid) {
+            waiting.rejection = None;
+        }
+        self.back_off(now, uid);
         self.wake_next(uid);
     }
 
     pub(super) fn wake(&mut self, uid: &PodUid) {
-        if let Some(waiting) = self.all.get(uid)
-            && self.parked.remove(&(waiting.due, uid.clone()))
-        {
+        let Some(waiting) = self.all.get(uid) else {
+            return;
+        };
+        let timer = (waiting.due, uid.clone());
+        if self.resting.remove(&timer) || self.backing_off.remove(&timer) {
             self.ready.insert(waiting.rank());
         }
     }
 
     /// Wakes the workload behind `uid` in its line.
     pub(super) fn wake_next(&mut self, uid: &PodUid) {
-        let next = self.all.get(uid).and_then(|waiting| {
-            let line = self.lines.get(&waiting.shape)?;
-            line.range((Excluded(waiting.rank()), Unbounded)).next()
-        });
+        let waiting = self.all.get(uid);
+        let next = waiting.and_then(|it| self.lines.get(&it.shape?)?.next(&it.rank()));
         if let Some((_, _, next)) = next.cloned() {
+            self.wake(&next);
+        }
+    }
+
+    /// Wakes the first workload behind `uid` that may fit although `uid` was refused.
+    pub(super) fn wake_next_fitting(&mut self, uid: &PodUid, rooms: &Rooms) {
+        if let Some((_, _, next)) = self.next_fitting(uid, rooms) {
             self.wake(&next);
         }
     }
 
     /// Wakes the refused workloads that `event` may help.
     pub(super) fn event(&mut self, event: &Event, scheduler: &dyn Scheduler) {
-        self.needs_sweep |= self.lines.values().any(|line| line.len() > FRONT);
+        let may_add_room = !matches!(event, Event::PodPlaced(_));
         let mut helped = vec![];
-        for (_, _, uid) in self.lines.values().flat_map(|line| line.iter().take(FRONT)) {
-            let waiting = &self.all[uid];
-            let may_help = waiting.rejection.as_ref().is_some_and(|why| {
-                let hint = || scheduler.may_help(&waiting.pod, why, event);
-                !has_cause(why) || guarded("may_help", hint).unwrap_or(true)
-            });
-            if may_help {
-                helped.push(uid.clone());
+        for line in self.lines.values_mut() {
+            line.reopen_gaps();
+            let front = line.iter().take(FRONT).map(|(_, _, uid)| uid);
+            helped.extend(
+                front
+                    .filter(|uid| self.all[*uid].may_gain_from(event, scheduler))
+                    .cloned(),
+            );
+
+            if let Some((_, _, behind)) = line.iter().nth(FRONT) {
+                self.needs_sweep = true;
+                // The hints for the front do not hold for smaller requests.
+                if may_add_room && !line.is_uniform() {
+                    helped.push(behind.clone());
+                }
             }
         }
         helped.iter().for_each(|uid| self.wake(uid));
     }
 
     pub(super) fn next_due(&self) -> Option<MonotonicTime> {
-        let parked = self.parked.first().map(|(due, _)| *due);
-        parked.into_iter().chain(self.sweep_at).min()
+        let backoff = self.backing_off.first().map(|(due, _)| *due);
+        backoff.into_iter().chain(self.next_sweep()).min()
     }
 
-    /// Takes a workload out of its line, and cancels its timer.
-    fn unpark(&mut self, uid: &PodUid) {
+    fn next_fitting(&mut self, uid: &PodUid, rooms: &Rooms) -> Option<Rank> {
+        let waiting = self.all.get(uid)?;
+        let line = self.lines.get_mut(&waiting.shape?)?;
+        let rank = waiting.rank();
+        // A successor that is ready continues the search after its own attempt.
+        if line.is_uniform() || self.ready.contains(line.next(&rank)?) {
+            return None;
+        }
+        line.next_fitting(&rank, &waiting.pod.requests, &rooms.gaps(&waiting.pod))
+    }
+
+    fn next_sweep(&self) -> Option<MonotonicTime> {
+        self.sweep_at
+            .or_else(|| self.resting.first().map(|(due, _)| *due))
+    }
+
+    /// Wakes the workloads that have rested longest.
+    fn sweep(&mut self, now: MonotonicTime) {
+        let horizon = now.max(self.passed_over);
+        let due = self.resting.iter().take_while(|(due, _)| *due <= horizon);
+        let due = Vec::from_iter(due.take(MAX_SWEEP_WORKLOADS).map(|(_, uid)| uid.clone()));
+        self.sweep_at = (!due.is_empty()).then(|| now + SWEEP_DELAY);
+        due.iter().for_each(|uid| self.wake(uid));
+    }
+
+    fn back_off(&mut self, now: MonotonicTime, uid: &PodUid) {
+        if let Some(waiting) = self.all.get_mut(uid) {
+            waiting.backoff = BACKOFF.after(Some(waiting.backoff));
+            waiting.due = now + waiting.backoff;
+            self.backing_off.insert((waiting.due, uid.clone()));
+        }
+    }
+
+    /// Takes a workload out of its line and its queue.
+    fn withdraw(&mut self, uid: &PodUid) {
         let Some(waiting) = self.all.get(uid) else {
             return;
         };
-        if let Some(line) = self.lines.get_mut(&waiting.shape) {
-            line.remove(&waiting.rank());
+        let rank = waiting.rank();
+        if let Some(shape) = waiting.shape
+            && let Some(line) = self.lines.get_mut(&shape)
+        {
+            line.remove(&rank);
             if line.is_empty() {
-                self.lines.remove(&waiting.shape);
+                self.lines.remove(&shape);
             }
         }
-        self.parked.remove(&(waiting.due, uid.clone()));
-    }
 
-    fn park(&mut self, now: MonotonicTime, uid: &PodUid, rejection: Option<Rejection>) {
-        self.unpark(uid);
-        let Some(waiting) = self.all.get_mut(uid) else {
-            return;
-        };
-        self.ready.remove(&waiting.rank());
-        if rejection.is_some() {
-            let line = self.lines.entry(waiting.shape).or_default();
-            line.insert(waiting.rank());
-        }
-
-        if rejection.as_ref().is_some_and(has_cause) {
-            waiting.backoff = Duration::ZERO;
-            waiting.due = now + RETRY_INTERVAL;
-        } else {
-            waiting.backoff = BACKOFF.after(Some(waiting.backoff));
-            waiting.due = now + waiting.backoff;
-        }
-        waiting.rejection = rejection;
-        self.parked.insert((waiting.due, uid.clone()));
+        let timer = (waiting.due, uid.clone());
+        self.resting.remove(&timer);
+        self.backing_off.remove(&timer);
+        self.ready.remove(&rank);
     }
 }
 
-/// Hashes all that placement depends on but the name. A collision only delays work until a sweep.
-fn shape(pod: &PodInfo, avoided: &[String]) -> u64 {
-    let mut nameless = pod.clone().with_uid("");
-    nameless.name = Arc::default();
+fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (format!("{nameless:?}"), avoided).hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 

@@ -3,13 +3,13 @@
 mod decisions;
 
 use super::{
-    Demand, Host, Supervisor, Workload,
+    Demand, Fault, Host, Supervisor, Workload,
     backlog::Backlog,
     rooms::{Rooms, Use},
 };
 use crate::{Record, panics::guarded};
 use luthier_core::Delta;
-use luthier_env::MonotonicTime;
+use luthier_env::{HashMap, MonotonicTime};
 use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
 use luthier_store::Revision;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -27,10 +27,10 @@ pub(super) struct Planner<W> {
     rooms: Rooms,
     backlog: Backlog,
     /// The workloads that take or need room. A pod's UID is the name of its record.
-    known: BTreeMap<PodUid, Known<W>>,
+    known: HashMap<PodUid, Known<W>>,
     /// The preemptors whose victims are stopping. A new leader finds the same victims again.
     claims: BTreeMap<PodUid, Claim>,
-    /// The workloads that may be bound to a missing host, each with the time to unbind it.
+    /// The workloads that are bound to a missing host, each with the time to unbind it.
     orphans: BTreeMap<PodUid, MonotonicTime>,
     /// The revision at which each host was created.
     hosts: BTreeMap<String, Revision>,
@@ -39,9 +39,9 @@ pub(super) struct Planner<W> {
 struct Known<W> {
     record: Arc<Record<W>>,
     /// The reason why it has no description.
-    fault: Option<String>,
-    stopping_on: Vec<String>,
-    avoided: Vec<String>,
+    fault: Option<Box<Fault>>,
+    stopping_on: Box<[String]>,
+    avoided: Box<[String]>,
 }
 
 struct Claim {
@@ -56,7 +56,9 @@ pub(super) struct Plan<W> {
     /// The workloads that fit nowhere.
     pub(super) refused: Vec<String>,
     /// The workloads for which the scheduler failed, each with the cause.
-    pub(super) errors: Vec<(String, String)>,
+    pub(super) errors: Vec<(String, Fault)>,
+    /// Whether it ended only because its time was up.
+    pub(super) is_interrupted: bool,
 }
 
 /// Changes of workloads that are applied together or not at all.
@@ -81,7 +83,7 @@ impl<W: Workload> Planner<W> {
             supervisor: None,
             rooms: Rooms::new(scheduler),
             backlog: Backlog::default(),
-            known: BTreeMap::new(),
+            known: HashMap::default(),
             claims: BTreeMap::new(),
             orphans: BTreeMap::new(),
             hosts: BTreeMap::new(),
@@ -99,7 +101,12 @@ impl<W: Workload> Planner<W> {
                 if old.as_ref() == Some(&new) {
                     return;
                 }
-                cluster.set_node(new.clone());
+                let node = cluster.set_node(new.clone());
+                if !self.orphans.is_empty() {
+                    for pod in cluster.pods(node) {
+                        self.orphans.remove(&pod.uid);
+                    }
+                }
                 match old {
                     Some(old) => (record, Event::NodeChanged { old, new }),
                     None => (record, Event::NodeAdded(new)),
@@ -134,11 +141,15 @@ impl<W: Workload> Planner<W> {
             _ => return,
         };
         let uid = PodUid(record.name().into());
+        // The maps and the pod share one copy of the name.
+        let (uid, former) = match self.known.remove_entry(&uid) {
+            Some((uid, former)) => (uid, Some(former)),
+            None => (uid, None),
+        };
         let is_active = demand.is_some() && !record.is_finished();
         let host = record.host().filter(|_| is_active);
 
         // Free the rooms that it has left.
-        let former = self.known.remove(&uid);
         for left in former.iter().flat_map(|former| &former.stopping_on) {
             if !demand
                 .as_ref()
@@ -155,11 +166,17 @@ impl<W: Workload> Planner<W> {
             return self.dequeue(&uid);
         };
 
-        let (pod, fault) = match demand.pod {
+        let (mut pod, fault) = match demand.pod {
             Ok(pod) => (pod, None),
-            Err(fault) => (self.stand_in(&uid, demand.last_requests), Some(fault)),
+            Err(fault) => (
+                self.stand_in(&uid, demand.last_requests),
+                Some(Box::new(fault)),
+            ),
         };
-        let pod = Arc::new(pod.with_uid(record.name()));
+        if pod.name == uid.0 {
+            pod.name = uid.0.clone();
+        }
+        let pod = Arc::new(pod.with_uid(uid.0.clone()));
         for host in &demand.stopping_on {
             // A preemptor prefers it to any healthy victim, unless it may never stop.
             let is_stuck = demand.stuck_on.contains(host);
@@ -182,7 +199,7 @@ impl<W: Workload> Planner<W> {
         let seeks_host = host.is_none() || (!demand.avoided.is_empty() && fault.is_none());
         let is_unchanged = self.backlog.get(&uid) == Some(&pod)
             && former.is_some_and(|it| {
-                it.avoided == demand.avoided && it.record.kv.created == record.kv.created
+                *it.avoided == *demand.avoided && it.record.kv.created == record.kv.created
             });
         if !is_active || !seeks_host || !pod.gates.is_empty() {
             self.dequeue(&uid);
@@ -192,8 +209,8 @@ impl<W: Workload> Planner<W> {
         let known = Known {
             record,
             fault,
-            stopping_on: demand.stopping_on,
-            avoided: demand.avoided,
+            stopping_on: demand.stopping_on.into(),
+            avoided: demand.avoided.into(),
         };
         self.known.insert(uid, known);
     }
@@ -206,12 +223,19 @@ impl<W: Workload> Planner<W> {
 
     /// Makes the next decisions, if any are due. Each write must end with
     /// [`applied`](Self::applied) or [`failed`](Self::failed), and the changes of the applied ones
-    /// must be delivered, before the next plan.
-    pub(super) fn plan(&mut self, now: MonotonicTime) -> Option<Plan<W>> {
+    /// must be delivered, before the next plan. Only an interrupted plan may be continued at once,
+    /// with the number of its `earlier_writes`.
+    pub(super) fn plan(
+        &mut self,
+        now: MonotonicTime,
+        earlier_writes: usize,
+        is_time_up: impl Fn() -> bool,
+    ) -> Option<Plan<W>> {
         let mut plan = Plan {
             writes: self.unbind_orphans(now),
             refused: vec![],
             errors: vec![],
+            is_interrupted: false,
         };
         if !plan.writes.is_empty() {
             // They may have a higher priority than the workloads that are pending now.
@@ -223,9 +247,11 @@ impl<W: Workload> Planner<W> {
             // Its own claim must not stand in its way.
             let claimed = self.rooms.free(&Use::Claimed.uid(&pod.uid));
             let result = guarded("the scheduler", || self.decide(now, &pod, &mut plan));
-            if let Err(cause) = result.unwrap_or_else(|panic| Err(panic.to_string())) {
+            if let Err(cause) = result.unwrap_or_else(|panic| Err(panic.into())) {
                 self.backlog.failed(now, &pod.uid);
-                let explained = guarded("the workload", || self.explain(&pod.uid, &cause));
+                let explained = guarded("the workload", || {
+                    self.explain(&pod.uid, &cause.to_string())
+                });
                 plan.writes.extend(explained.unwrap_or_default());
                 plan.errors.push((pod.uid.0.to_string(), cause));
             }
@@ -242,7 +268,11 @@ impl<W: Workload> Planner<W> {
                 .writes
                 .last()
                 .is_some_and(|write| write.updates.len() > 1);
-            if has_victims || plan.writes.len() >= MAX_PLAN_WRITES {
+            if has_victims || earlier_writes + plan.writes.len() >= MAX_PLAN_WRITES {
+                break;
+            }
+            if is_time_up() {
+                plan.is_interrupted = true;
                 break;
             }
             next = self.backlog.pop(now);
@@ -277,24 +307,19 @@ impl<W: Workload> Planner<W> {
 
     fn unbind_orphans(&mut self, now: MonotonicTime) -> Vec<Write<W>> {
         let mut writes = vec![];
-        self.orphans.retain(|uid, due| {
-            let record = self.known.get(uid).map(|known| &known.record);
-            let host = record.and_then(|record| record.host());
-            let (Some(record), Some(host)) =
-                (record, host.filter(|h| !self.hosts.contains_key(*h)))
-            else {
-                return false;
-            };
-            if *due <= now && writes.len() < MAX_PLAN_WRITES {
-                *due = now + UNBIND_RETRY_DELAY;
+        let due = self.orphans.iter_mut().filter(|(_, due)| **due <= now);
+        for (uid, due) in due.take(MAX_PLAN_WRITES) {
+            *due = now + UNBIND_RETRY_DELAY;
+            if let Some(Known { record, .. }) = self.known.get(uid)
+                && let Some(host) = record.host()
+            {
                 writes.push(Write {
                     updates: vec![with_host(record, None)],
                     host: Some((host.to_owned(), Revision(0))),
                     reserved: None,
                 });
             }
-            true
-        });
+        }
         writes
     }
 
@@ -349,7 +374,7 @@ impl<W: Workload> Planner<W> {
 fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
     (!workload.is_finished()).then(|| Demand {
         pod: guarded("describe", || workload.describe(PodInfo::new(name)))
-            .map_err(|e| e.to_string()),
+            .map_err(Fault::undescribed),
         last_requests: None,
         stopping_on: vec![],
         stuck_on: vec![],

@@ -1,7 +1,10 @@
 //! The scheduler's snapshot, and the reason for which each pod in it takes room.
 
-use crate::panics::guarded;
-use luthier_sched::{Event, NodeId, PodInfo, PodUid, Scheduler, Snapshot};
+use crate::panics::{Panicked, guarded};
+use luthier_env::HashMap;
+use luthier_sched::{
+    Event, NodeId, PodInfo, PodUid, ResourceColumns, Resources, Scheduler, Snapshot,
+};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The way in which a workload takes room.
@@ -32,13 +35,15 @@ pub(super) struct Room {
     pub(super) pod: Arc<PodInfo>,
     pub(super) node: NodeId,
     /// The panic of the scheduler's `reserve`. The pod is in the snapshot nevertheless.
-    fault: Option<String>,
+    fault: Option<Box<Panicked>>,
 }
 
 pub(super) struct Rooms {
     pub(super) scheduler: Box<dyn Scheduler>,
     pub(super) cluster: Snapshot,
-    taken: BTreeMap<PodUid, Room>,
+    taken: HashMap<PodUid, Room>,
+    /// The sum of the requests, and the number of pods, of each priority on each host.
+    loads: BTreeMap<(i32, NodeId), Resources>,
 }
 
 impl Rooms {
@@ -46,7 +51,8 @@ impl Rooms {
         Self {
             scheduler,
             cluster: Snapshot::default(),
-            taken: BTreeMap::new(),
+            taken: HashMap::default(),
+            loads: BTreeMap::new(),
         }
     }
 
@@ -65,7 +71,8 @@ impl Rooms {
             Use::Bound => pod.clone(),
             _ => Arc::new(PodInfo::clone(pod).with_uid(usage.uid(&owner).0)),
         };
-        if self.host(&pod.uid) == Some(host) && self.taken[&pod.uid].pod == pod {
+        let room = self.get(&pod.uid);
+        if room.is_some_and(|room| self.cluster.name(room.node) == host && room.pod == pod) {
             return None;
         }
 
@@ -78,15 +85,14 @@ impl Rooms {
         };
         let node = self.cluster.slot(host);
         let reserve = || self.scheduler.reserve(&pod, node, &mut self.cluster);
-        let fault = guarded("the scheduler", reserve)
-            .err()
-            .map(|e| e.to_string());
+        let fault = guarded("the scheduler", reserve).err().map(Box::new);
         if let Some(cause) = &fault {
-            tracing::error!(workload = &*owner.0, host, cause, "cannot reserve room");
+            tracing::error!(workload = &*owner.0, host, %cause, "cannot reserve room");
             if !self.cluster.pods(node).iter().any(|it| it.uid == pod.uid) {
                 self.cluster.place(&pod, node);
             }
         }
+        self.count(&pod, node, 1);
         self.taken.insert(
             pod.uid.clone(),
             Room {
@@ -106,14 +112,14 @@ impl Rooms {
         pod: &Arc<PodInfo>,
         usage: Use,
         host: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), Panicked> {
         let uid = usage.uid(&pod.uid);
         self.take(pod, usage, host);
         let Some(fault) = self.taken[&uid].fault.clone() else {
             return Ok(());
         };
         self.free(&uid);
-        Err(fault)
+        Err(*fault)
     }
 
     pub(super) fn free(&mut self, uid: &PodUid) -> Option<Room> {
@@ -123,6 +129,75 @@ impl Rooms {
             tracing::error!(workload = &*room.owner.0, %cause, "cannot release room");
             self.cluster.remove_pod(uid, room.node);
         }
+        self.count(&room.pod, room.node, -1);
         Some(room)
+    }
+
+    /// Returns the free amounts of the resources of `pod` on each host that has a slot, both as it
+    /// is and without the pods of a lower priority.
+    pub(super) fn gaps(&self, pod: &PodInfo) -> Vec<Resources> {
+        let mut yielded = BTreeMap::<NodeId, Resources>::new();
+        for ((_, node), load) in self
+            .loads
+            .iter()
+            .take_while(|((own, _), _)| *own < pod.priority)
+        {
+            let sum = yielded.entry(*node).or_default();
+            add(sum, load, 1);
+            sum.pods += load.pods;
+        }
+
+        let nothing = Resources::default();
+        let as_they_are = self.cluster.nodes().iter().map(|node| (node, &nothing));
+        let all = as_they_are.chain(yielded.iter().map(|(node, sum)| (*node, sum)));
+        all.filter_map(|(node, yielded)| self.gap(pod, node, yielded))
+            .collect()
+    }
+
+    fn gap(&self, pod: &PodInfo, node: NodeId, yielded: &Resources) -> Option<Resources> {
+        let cluster = &self.cluster;
+        let free = |columns: &ResourceColumns, yielded: i64| {
+            let kept = columns.requested[node.index()].saturating_sub(yielded);
+            columns.allocatable[node.index()]
+                .saturating_sub(kept)
+                .max(0)
+        };
+        if free(cluster.pod_counts(), yielded.pods) == 0 {
+            return None;
+        }
+
+        let mut gap = Resources::new(
+            free(cluster.cpu(), yielded.cpu),
+            free(cluster.memory(), yielded.memory),
+        );
+        gap.ephemeral_storage = free(cluster.ephemeral_storage(), yielded.ephemeral_storage);
+        for name in pod.requests.others.keys() {
+            let yielded = yielded.others.get(name).copied().unwrap_or(0);
+            let amount = cluster
+                .other(name)
+                .map_or(0, |columns| free(columns, yielded));
+            gap.others.insert(name.clone(), amount);
+        }
+        Some(gap)
+    }
+
+    fn count(&mut self, pod: &PodInfo, node: NodeId, sign: i64) {
+        let load = self.loads.entry((pod.priority, node)).or_default();
+        add(load, &pod.requests, sign);
+        load.pods += sign;
+        if load.pods == 0 {
+            self.loads.remove(&(pod.priority, node));
+        }
+    }
+}
+
+/// Adds or subtracts amounts. They are the user's, and wrap so that each addition can be undone.
+fn add(sum: &mut Resources, amounts: &Resources, sign: i64) {
+    let apply = |sum: &mut i64, amount: i64| *sum = sum.wrapping_add(amount.wrapping_mul(sign));
+    apply(&mut sum.cpu, amounts.cpu);
+    apply(&mut sum.memory, amounts.memory);
+    apply(&mut sum.ephemeral_storage, amounts.ephemeral_storage);
+    for (name, amount) in &amounts.others {
+        apply(sum.others.entry(name.clone()).or_default(), *amount);
     }
 }

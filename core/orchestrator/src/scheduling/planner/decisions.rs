@@ -1,7 +1,10 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
 use super::{Claim, Plan, Planner, Write, with_host};
-use crate::{Record, Workload, scheduling::rooms::Use};
+use crate::{
+    Record, Workload,
+    scheduling::{Fault, rooms::Use},
+};
 use luthier_env::MonotonicTime;
 use luthier_sched::{Decision, ExtenderResponse, PodInfo, PodUid, Rejection};
 use std::sync::Arc;
@@ -20,7 +23,7 @@ impl<W: Workload> Planner<W> {
         now: MonotonicTime,
         pod: &Arc<PodInfo>,
         plan: &mut Plan<W>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Fault> {
         let claim = self.claims.remove(&pod.uid);
         let is_moving = self.known[&pod.uid].record.host().is_some();
         let choice = self.choose(pod)?;
@@ -47,16 +50,17 @@ impl<W: Workload> Planner<W> {
                     plan.refused.push(pod.uid.0.to_string());
                     plan.writes.extend(self.explain(&pod.uid, &why.to_string()));
                 }
+                self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
             }
         }
         Ok(())
     }
 
     /// Asks the scheduler, and checks its decision.
-    fn choose(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, String> {
+    fn choose(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, Fault> {
         let known = &self.known[&pod.uid];
         if let Some(fault) = &known.fault {
-            return Err(fault.clone());
+            return Err(Fault::clone(fault));
         }
         // A scheduler may ignore constraints, but cannot choose a host that it does not see.
         let mut narrowed = None;
@@ -71,7 +75,7 @@ impl<W: Workload> Planner<W> {
             .rooms
             .scheduler
             .schedule(std::slice::from_ref(pod), cluster);
-        let invalid = || format!("the scheduler made an invalid decision: {decision:?}");
+        let invalid = || Fault::InvalidDecision(Box::new(decision.clone()));
         let name = |node| {
             cluster
                 .info(node)
@@ -93,10 +97,9 @@ impl<W: Workload> Planner<W> {
             }
             Decision::Wait(why) => Ok(Choice::Wait(why.clone())),
             Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => {
-                let cause = "the scheduler asked for an extender, which this loop does not call";
-                let refusal = ExtenderResponse::Refused(cause.to_owned());
+                let refusal = ExtenderResponse::Refused(Fault::NeedsExtender.to_string());
                 self.rooms.scheduler.resume(*ticket, refusal, cluster);
-                Err(cause.to_owned())
+                Err(Fault::NeedsExtender)
             }
             _ => Err(invalid()),
         }
@@ -108,7 +111,7 @@ impl<W: Workload> Planner<W> {
         usage: Use,
         host: String,
         victims: &[PodUid],
-    ) -> Result<Write<W>, String> {
+    ) -> Result<Write<W>, Fault> {
         let mut updates = vec![with_host(&self.known[&pod.uid].record, Some(host.clone()))];
         updates.extend(
             victims
@@ -132,7 +135,7 @@ impl<W: Workload> Planner<W> {
         former: Option<Claim>,
         host: String,
         victims: &[PodUid],
-    ) -> Result<Option<Write<W>>, String> {
+    ) -> Result<Option<Write<W>>, Fault> {
         // It gets no further victims while earlier ones are stopping.
         let former = former.filter(|claim| {
             let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));

@@ -1,0 +1,213 @@
+//! The order and the cost of long backlogs.
+
+use super::*;
+use luthier_core::{Options, Runner};
+use luthier_env::Cancel;
+use luthier_sched::{
+    Decision, Event, Explanation, Framework, NodeSelector, Rejection, Snapshot, plugins,
+};
+use luthier_store::MemoryStore;
+use serde::Deserialize;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+const CAPACITY: i64 = 10_000;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Job {
+    cpu: i64,
+    memory: i64,
+    priority: i32,
+    label: String,
+    host: Option<String>,
+}
+
+impl Workload for Job {
+    fn describe(&self, pod: PodInfo) -> PodInfo {
+        pod.with_requests(Resources::new(self.cpu, self.memory))
+            .with_priority(self.priority)
+            .with_label("label", &*self.label)
+            .with_selector(NodeSelector::label("pool", "jobs"))
+    }
+
+    fn host(&self) -> Option<&str> {
+        self.host.as_deref()
+    }
+
+    fn set_host(&mut self, host: Option<String>) {
+        self.host = host;
+    }
+}
+
+/// A pool and a capacity.
+#[derive(Serialize, Deserialize)]
+struct Machine(String, i64);
+
+impl Host for Machine {
+    fn describe(&self, node: NodeInfo) -> NodeInfo {
+        node.with_label("pool", &*self.0)
+            .with_allocatable(Resources::new(self.1, self.1))
+    }
+}
+
+#[derive(Debug)]
+struct Counting(Framework, Arc<AtomicUsize>);
+
+impl Scheduler for Counting {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        self.1.fetch_add(1, Relaxed);
+        self.0.schedule(pods, cluster)
+    }
+
+    fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        self.0.may_help(pod, why, event)
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        self.0.explain(pod, cluster)
+    }
+}
+
+struct Pool {
+    env: Env,
+    jobs: Mirror<Job>,
+    hosts: Mirror<Machine>,
+    attempts: Arc<AtomicUsize>,
+}
+
+impl Pool {
+    /// Starts with one host for `jobs`, and an empty one that they may not use.
+    async fn start(jobs: &[Job]) -> Self {
+        let env = Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let pool = Self {
+            jobs: Mirror::start(&env, store.clone(), "jobs/"),
+            hosts: Mirror::start(&env, store, "hosts/"),
+            attempts: Arc::default(),
+            env,
+        };
+        pool.add_host("usable", "jobs", CAPACITY).await;
+        pool.add_host("foreign", "other", CAPACITY).await;
+        for (number, job) in jobs.iter().enumerate() {
+            pool.jobs
+                .create(&format!("{number:04}"), job)
+                .await
+                .unwrap();
+        }
+
+        let scheduler = Counting(plugins::kubernetes(), pool.attempts.clone());
+        let mut runner = Runner::new(pool.env.clone());
+        runner.add(
+            SchedulingLoop::new(scheduler, pool.jobs.clone(), pool.hosts.clone()),
+            Options::default(),
+        );
+        pool.env.spawn("loops", runner.run(Cancel::new())).detach();
+        pool.bound().await;
+        pool.attempts.store(0, Relaxed);
+        pool
+    }
+
+    async fn add_host(&self, name: &str, pool: &str, capacity: i64) {
+        self.hosts
+            .create(name, &Machine(pool.to_owned(), capacity))
+            .await
+            .unwrap();
+    }
+
+    async fn delete(&self, number: usize) {
+        let job = self.jobs.get(&format!("{number:04}")).unwrap();
+        self.jobs.delete(&job).await.unwrap();
+    }
+
+    /// Lets the loop act, though not sweep, and returns the numbers of the bound jobs.
+    async fn bound(&self) -> Vec<usize> {
+        self.env.sleep(Duration::from_millis(20)).await;
+        let bound = self
+            .jobs
+            .list()
+            .into_iter()
+            .filter(|job| job.host.is_some());
+        bound.map(|job| job.name().parse().unwrap()).collect()
+    }
+}
+
+fn job(cpu: i64, memory: i64) -> Job {
+    Job {
+        cpu,
+        memory,
+        ..Job::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unique_jobs_fill_freed_room_by_age_in_few_attempts() {
+    const ROUNDS: usize = 100;
+    let mut rng = Env::simulated(1).rng("sizes");
+    let mut size = || 1 + rng.below(6_000) as i64;
+    let random = Vec::from_iter((0..1_200).map(|_| job(size(), size())));
+    let falling = Vec::from_iter((0..1_200).map(|n| job(6_000 - 4 * n, 1)));
+    let labelled = Vec::from_iter((0..1_200).map(|n| Job {
+        label: n.to_string(),
+        ..job(size(), 1)
+    }));
+
+    for (jobs, most_attempts) in [(random, 20), (falling, 20), (labelled, 60)] {
+        let pool = Pool::start(&jobs).await;
+        let mut waiting = Vec::from_iter(0..jobs.len());
+        let mut expected = vec![];
+        for _ in 0..ROUNDS {
+            waiting.retain(|number| {
+                let together = || expected.iter().chain([number]).map(|n: &usize| &jobs[*n]);
+                let fits = together().map(|job| job.cpu).sum::<i64>() <= CAPACITY
+                    && together().map(|job| job.memory).sum::<i64>() <= CAPACITY;
+                expected.extend(fits.then_some(*number));
+                !fits
+            });
+            let mut sorted = expected.clone();
+            sorted.sort_unstable();
+            assert_eq!(pool.bound().await, sorted);
+            pool.delete(expected.remove(0)).await;
+        }
+        let attempts = pool.attempts.load(Relaxed) / ROUNDS;
+        assert!(attempts < most_attempts, "{attempts}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_host_gets_the_small_job_behind_large_ones() {
+    let mut jobs = vec![job(CAPACITY, 1); 50];
+    jobs.push(job(10, 1));
+    let pool = Pool::start(&jobs).await;
+
+    pool.add_host("small", "jobs", 10).await;
+    assert_eq!(pool.bound().await, [0, 50]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_behind_larger_ones_preempts_as_soon_as_that_is_enough() {
+    let urgent = |cpu| Job {
+        priority: 1,
+        ..job(cpu, 1)
+    };
+    let mut jobs = vec![urgent(6_000), job(4_000, 1)];
+    jobs.extend(vec![urgent(2 * CAPACITY); 50]);
+    jobs.push(urgent(8_000));
+    let pool = Pool::start(&jobs).await;
+    assert_eq!(pool.bound().await, [0, 1]);
+
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [52]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sweeps_try_a_long_backlog_once_and_in_parts() {
+    let pool = Pool::start(&vec![job(CAPACITY, 1); 2_500]).await;
+    pool.delete(0).await;
+
+    pool.env.sleep(Duration::from_secs(15)).await;
+    assert!((1_000..1_100).contains(&pool.attempts.load(Relaxed)));
+    pool.env.sleep(Duration::from_secs(200)).await;
+    assert!((2_498..2_600).contains(&pool.attempts.load(Relaxed)));
+}
