@@ -64,9 +64,12 @@
 //! | A greeting; a request; a response | 1 KiB; 128 KiB; 16 MiB | The connection is closed |
 //! | Handshakes of a server | 128, for 5 s each | The oldest is closed |
 //! | Authenticated connections of a server | 16,384 of clients and as many of agents, idle for 60 s | A new one is refused |
-//! | Requests in flight from a client, or reports from an agent | 4 | Further ones wait |
+//! | Requests in flight from a client | 4 | Further ones wait |
+//! | Reports in flight from an agent | One batch of 120 | Further ones form the next |
+//! | Lists of a driver | One in 2 ms plus 50 µs for each run, after a burst of 500 ms' worth | Changes share the next |
+//! | Reported changes of a run's detail or addresses | One in 50 ms | Only the latest is reported |
 //! | Resolving and connecting to one server; its response | 3 s; 5 s | The next server is tried |
-//! | Calls of [`Client::until`] that wait on a server, for one client | 64 | Further ones read four times a second |
+//! | Calls of [`Client::until`] that wait on a server, for one client | 64 | Further ones share a feed of changed names |
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |

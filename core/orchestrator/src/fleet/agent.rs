@@ -1,9 +1,12 @@
 //! An agent: it joins, sends heartbeats, and runs its work.
 
+mod assigned;
 mod identity;
 #[cfg(feature = "network")]
 mod network;
+mod reporter;
 mod runs;
+mod supervisor;
 
 #[cfg(test)]
 pub(super) use identity::Identity;
@@ -18,10 +21,13 @@ use super::{
     protocol::{Assignments, Offer, Request, check_name},
     work::Spec,
 };
-use luthier_env::{Impact, error_chain};
+use luthier_env::{Backoff, Impact, error_chain};
 use luthier_sched::Resources;
 use runs::{ACTION_TIMEOUT, Runs};
 use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc, time::Duration};
+
+/// The pauses after failed heartbeats. With jitter, they spread the return of agents after an outage.
+const HEARTBEAT_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));
 
 /// An agent of a fleet, which runs work of the type `W` through a [`Driver`].
 ///
@@ -122,12 +128,15 @@ impl<W: Spec> Agent<W> {
             if let Some(network) = &self.network {
                 network.settle(&self.machine.env).await;
             }
-            runs.supervise().await
+            supervisor::Supervisor::new(&self.machine.env, runs.clone())
+                .run()
+                .await
         };
 
         let error = luthier_env::select! {
             never = network => match never {},
             never = supervise => match never {},
+            never = runs.reporter.send_all() => match never {},
             error = self.send_heartbeats(&connection, &runs, &mut identity) => error,
         };
         runs.stop_all().await;
@@ -144,6 +153,8 @@ impl<W: Spec> Agent<W> {
         let env = &self.machine.env;
         let check = env.check("servers", "the heartbeat", Impact::Unready);
         let mut known = vec![];
+        let mut backoff = HEARTBEAT_BACKOFF;
+        let mut rng = env.rng("heartbeats");
         loop {
             let mut offer = self.offer.clone();
             offer.is_failing = runs.is_driver_failing();
@@ -155,13 +166,15 @@ impl<W: Spec> Agent<W> {
                 process: identity.process,
                 offer,
                 known: known.clone(),
+                takes_deltas: true,
             };
             match connection.call::<Option<Assignments>>(&heartbeat).await {
                 Ok(changed) => {
                     check.passed();
+                    backoff = HEARTBEAT_BACKOFF;
                     if let Some(assignments) = changed {
-                        known = assignments.digest;
-                        runs.assign(assignments.runs);
+                        known = assignments.digest.clone();
+                        runs.assign(assignments);
                     }
                     identity.maintain(connection).await;
                 }
@@ -170,7 +183,7 @@ impl<W: Spec> Agent<W> {
                         ControlFlow::Break(error) => return error,
                         ControlFlow::Continue(error) => check.failed(error_chain(&error)),
                     }
-                    env.sleep(RETRY_DELAY).await;
+                    env.sleep(backoff.next_with_jitter(&mut rng)).await;
                 }
             }
         }

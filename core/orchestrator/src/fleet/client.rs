@@ -1,5 +1,6 @@
 //! The typed client.
 
+mod waits;
 mod watch;
 
 pub use watch::Watch;
@@ -16,13 +17,12 @@ use luthier_core::MemoryCache;
 use luthier_sched::Resources;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc, time::Duration};
-use tokio::sync::Semaphore;
+use waits::{Subscription, Waits};
 use watch::Item;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Each wait on a server takes a connection.
-const MAX_WAITS: usize = 64;
+/// The time after which the condition of a wait is tested again.
+const RETEST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A client of a fleet whose work has the type `W`. Clones share its connections.
 ///
@@ -36,7 +36,7 @@ const MAX_WAITS: usize = 64;
 /// and as [`Invalid`](ErrorKind::Invalid) for a malformed name or a spec of another type.
 pub struct Client<W> {
     connection: Arc<Connection>,
-    waits: Arc<Semaphore>,
+    waits: Arc<Waits>,
     spec: PhantomData<fn() -> W>,
 }
 
@@ -110,7 +110,7 @@ impl<W: Spec> Client<W> {
         let connection = Connection::new(machine, servers, &parse_token(token)?)?;
         Ok(Self {
             connection: Arc::new(connection),
-            waits: Arc::new(Semaphore::new(MAX_WAITS)),
+            waits: Arc::new(Waits::new()),
             spec: PhantomData,
         })
     }
@@ -189,7 +189,8 @@ impl<W: Spec> Client<W> {
     /// Waits until `condition` holds for the work called `name`. It is tested when the work changes,
     /// and every 2 s. A state that passes quickly may be skipped.
     ///
-    /// Beyond 64 concurrent waits, or with a server that has no watches, it reads four times a second.
+    /// Beyond 64 concurrent waits, the client receives the name of each work that changes, on one
+    /// connection. With a server that has no watches, it reads four times a second.
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) if there is no such work, or once it has disappeared.
@@ -200,9 +201,10 @@ impl<W: Spec> Client<W> {
     ) -> Result<Work<W>> {
         let missing = || Error::new(ErrorKind::NotFound, "wait for", name, "no such work");
         let mut last: Option<(u64, Work<W>)> = None;
+        let mut subscription = None;
         loop {
             let seen = last.as_ref().map(|(revision, _)| *revision);
-            match self.wait(name, seen).await? {
+            match self.wait(name, seen, &mut subscription).await? {
                 Sighting::Changed(revision, work) => last = Some((revision, decode(*work)?)),
                 Sighting::Unchanged => {}
                 Sighting::Missing => return Err(missing()),
@@ -279,8 +281,15 @@ impl<W: Spec> Client<W> {
         self.call(Request::Leader).await
     }
 
-    async fn wait(&self, name: &str, seen: Option<u64>) -> Result<Sighting> {
-        if let Ok(_permit) = self.waits.try_acquire() {
+    async fn wait(
+        &self,
+        name: &str,
+        seen: Option<u64>,
+        subscription: &mut Option<Subscription>,
+    ) -> Result<Sighting> {
+        if subscription.is_none()
+            && let Some(_permit) = self.waits.hold()
+        {
             let name = checked(name)?;
             match self.call(Request::Wait { name, seen }).await {
                 // The server is of an earlier release.
@@ -288,8 +297,16 @@ impl<W: Spec> Client<W> {
                 result => return result,
             }
         }
-        if seen.is_some() {
-            self.connection.machine.env.sleep(POLL_INTERVAL).await;
+
+        let subscription =
+            subscription.get_or_insert_with(|| self.waits.subscribe(&self.connection, name));
+        let env = &self.connection.machine.env;
+        if env
+            .timeout(RETEST_INTERVAL, subscription.changed())
+            .await
+            .is_err()
+        {
+            return Ok(Sighting::Unchanged);
         }
         let work = self.get_json(name).await?;
         Ok(work.map_or(Sighting::Missing, |work| {

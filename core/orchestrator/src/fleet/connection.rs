@@ -242,7 +242,7 @@ impl Connection {
         };
 
         // An agent reports each run that it takes on. Its heartbeats are not worth a write to disk.
-        let is_report = matches!(request, Request::Report { .. });
+        let is_report = matches!(request, Request::Report { .. } | Request::Reports { .. });
         if let Some(position) = &response.position
             && let Err(mismatch) = self.witness.advance(position, is_report)
         {

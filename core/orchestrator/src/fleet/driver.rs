@@ -13,7 +13,7 @@ pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
 /// any container runtime.
 ///
 /// # Expected flow
-/// The agent lists the runs every second, and at each of the driver's [`changes`](Self::changes).
+/// The agent lists the runs at each of the driver's [`changes`](Self::changes), or else every second.
 /// It calls `start` until a run is listed as running or
 /// exited, and `stop` once the run is unwanted or its exit is recorded. A run's ID is unique in the
 /// fleet, and consists of at most 105 lowercase letters, digits and hyphens.
@@ -49,11 +49,11 @@ pub trait Driver<W>: Send + Sync + 'static {
         None
     }
 
-    /// Returns a stream that yields when a run's state or detail may have changed. The agent then
-    /// lists at once, but at least 50 ms after its last list. By default the stream is empty.
+    /// Returns a stream that yields whenever a run's state or detail may have changed. The agent then
+    /// lists at once, unless changes flood it. By default the stream is empty.
     ///
-    /// It is called once, before the first list. If the stream ends or panics, the agent still lists
-    /// every second.
+    /// It is called once, before the first list. While the stream is open, a change without a notice
+    /// may go unseen for 30 s. Once it has ended or panicked, the agent lists every second.
     fn changes(&self) -> BoxStream<'static, ()> {
         futures::stream::empty().boxed()
     }

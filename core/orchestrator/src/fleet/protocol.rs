@@ -4,12 +4,14 @@
 //! [`Greeting`] and goes on with [`Request`]s. Each gets one [`Response`] before the next is read.
 //! Every request is idempotent.
 
+mod dispatch;
+
+pub(super) use dispatch::{Assignments, Extent, MAX_BATCH_REPORTS, Outcome, Report};
+
 use super::{
-    detail::Detail,
     error::{Error, ErrorKind, Result},
     network::{Advertisement, Cursor},
     spec::Json,
-    status::Observation,
     work::Work,
 };
 use crate::Host;
@@ -99,6 +101,8 @@ pub(super) enum Request {
         process: Process,
         offer: Offer,
         known: Vec<u8>,
+        #[serde(default)]
+        takes_deltas: bool,
     },
     /// Gives the agent a range, and stores its advertisement. Returns the network's changes, if any.
     Network {
@@ -111,13 +115,13 @@ pub(super) enum Request {
     /// Returns a verdict.
     Report {
         process: Process,
-        sequence: u64,
-        run: String,
-        observation: Observation,
-        /// It is no part of the observation, so that a server of an earlier release ignores it.
-        exit_message: Option<String>,
-        /// It is present if the run is listed as running or exited, except from earlier agents.
-        detail: Option<Detail>,
+        #[serde(flatten)]
+        report: Report,
+    },
+    /// Returns an [`Outcome`] for each report. A server of an earlier release rejects this.
+    Reports {
+        process: Process,
+        reports: Vec<Report>,
     },
 }
 
@@ -142,12 +146,14 @@ pub(super) enum Sighting {
 pub(super) enum Topic {
     Work,
     Agents,
+    /// The names of the work that changes, without values. Its list is empty.
+    Names,
 }
 
 impl Topic {
     pub(super) fn subject(self) -> &'static str {
         match self {
-            Self::Work => "the work",
+            Self::Work | Self::Names => "the work",
             Self::Agents => "the agents",
         }
     }
@@ -171,14 +177,6 @@ pub(super) struct Page {
     /// Each item after its name, or `None` if it was removed.
     pub(super) items: Vec<(String, Option<Json>)>,
     pub(super) bookmark: Bookmark,
-}
-
-/// The runs that an agent should report on.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Assignments {
-    pub(super) digest: Vec<u8>,
-    /// Whether each run is wanted, by ID. It comes from a cache, so it is only a hint.
-    pub(super) runs: BTreeMap<String, bool>,
 }
 
 /// The capacity and labels of an agent. They are stored under its lease.
@@ -224,6 +222,7 @@ impl Request {
             Self::Renew { .. }
             | Self::Heartbeat { .. }
             | Self::Network { .. }
+            | Self::Reports { .. }
             | Self::Report { .. } => None,
             _ => Some(Role::Client),
         }
@@ -261,7 +260,8 @@ impl Request {
             Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
             Self::Network { .. } => ("follow", "the network"),
-            Self::Report { run, .. } => ("report on", run),
+            Self::Report { report, .. } => ("report on", &report.run),
+            Self::Reports { .. } => ("report on", "the runs"),
         }
     }
 
@@ -355,9 +355,11 @@ pub(super) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> io::Result<()> {
-    let json = serde_json::to_vec(message)?;
-    let length = u32::try_from(json.len()).map_err(io::Error::other)?;
-    let frame = [&length.to_be_bytes()[..], &json].concat();
+    let mut frame = Vec::with_capacity(512);
+    frame.extend([0; 4]);
+    serde_json::to_writer(&mut frame, message)?;
+    let length = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
+    frame[..4].copy_from_slice(&length.to_be_bytes());
     stream.write_all(&frame).await?;
     stream.flush().await
 }
@@ -372,7 +374,7 @@ pub(super) async fn receive(
         let why = format!("a message has {length} bytes, and the limit is {limit}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-    let mut json = vec![];
+    let mut json = Vec::with_capacity(length.min(MAX_GREETING_BYTES));
     if stream.take(length as u64).read_to_end(&mut json).await? < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

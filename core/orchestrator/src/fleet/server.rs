@@ -2,12 +2,14 @@
 
 mod agents;
 mod api;
+mod assignments;
 mod eviction;
 mod listener;
 mod liveness;
 mod membership;
 mod network;
 mod records;
+mod reports;
 mod watch;
 
 use super::{
@@ -302,6 +304,7 @@ impl<W: Spec> ServerBuilder<W> {
             authority: authority.clone(),
             agents,
             network: network::Network::new(env, store.clone(), work.clone()),
+            sessions: Arc::new(assignments::Sessions::new(env, work.clone())),
             work: work.clone(),
             backlog_limit: self.backlog_limit,
         };

@@ -8,6 +8,7 @@ mod contract;
 mod copies;
 mod damage;
 mod details;
+mod dispatch;
 mod lifecycle;
 mod model;
 mod network;

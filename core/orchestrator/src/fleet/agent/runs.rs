@@ -1,11 +1,12 @@
-//! The loop that reports each run to the servers, and applies their verdicts through the driver.
+//! The steps of runs: each reports one to the servers, and applies the verdict through the driver.
 
+use super::{assigned::Assigned, reporter::Reporter};
 use crate::fleet::{
     connection::Connection,
     detail::Detail,
     driver::{Driver, DriverError},
     error::{Error, ErrorKind, Result},
-    protocol::{Process, Request},
+    protocol::{Assignments, Process, Report},
     spec::{self, Json},
     status::{Observation, Verdict, bounded_message},
     work::{Spec, State},
@@ -17,9 +18,9 @@ use futures::{
     stream::{self, BoxStream},
 };
 use luthier_core::panic_message;
-use luthier_env::{Backoff, Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
+use luthier_env::{Backoff, Env, error_chain, lock};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     convert::Infallible,
     panic::AssertUnwindSafe,
     pin::pin,
@@ -31,16 +32,11 @@ use std::{
 };
 use tokio::sync::{Notify, Semaphore};
 
-const LIST_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause in which the ends of several steps are collected for one list.
-const MIN_LIST_INTERVAL: Duration = Duration::from_millis(50);
-/// The most notices of the driver that are taken for one list.
-const MAX_NOTICES: usize = 4096;
+/// The time that the assignments get to show a run that is starting.
+const ASSIGNMENT_DELAY: Duration = Duration::from_millis(50);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// The time after which a run is reported although nothing about it has changed.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const MAX_STARTS_IN_FLIGHT: usize = 8;
 /// The time after which a start ceases to count as in flight, so that hung ones block no others.
 const SLOW_START: Duration = Duration::from_secs(30);
@@ -49,40 +45,26 @@ const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 pub(super) struct Runs<W> {
     env: Env,
-    connection: Connection,
-    process: Process,
+    pub(super) reporter: Reporter,
     driver: Arc<dyn Driver<W>>,
-    /// Whether each run is wanted, as of the last heartbeat.
-    assigned: Mutex<BTreeMap<String, bool>>,
-    changed: Notify,
+    pub(super) assigned: Mutex<Assigned>,
+    /// Wakes the supervisor when `assigned` changes.
+    pub(super) changed: Notify,
     /// Wakes the starts in progress when `assigned` changes.
     reassigned: Notify,
     start_timeout: Duration,
     sequence: AtomicU64,
     starts: Semaphore,
-    is_driver_failing: AtomicBool,
+    pub(super) is_driver_failing: AtomicBool,
 }
 
-/// The progress of one run. Dropping it aborts its step.
-#[derive(Default)]
-struct Tracked {
-    step: Option<Task<Result<Progress>>>,
-    /// The inputs of the last step.
-    state: State,
-    detail: Option<Detail>,
-    is_wanted: Option<bool>,
-    /// The time of the next step, if the inputs stay the same.
-    due: MonotonicTime,
-    retry_delay: Duration,
-    /// The health check, while the last step has failed.
-    failure: Option<Check>,
-}
-
-enum Progress {
+pub(super) enum Progress {
     /// The servers agree with the driver.
     Settled,
-    /// The run was started or stopped, so its inputs should change.
+    /// The run was started, so its inputs should change.
     Acted,
+    /// The run was stopped, and a server knows that.
+    Stopped,
 }
 
 enum Start {
@@ -100,8 +82,7 @@ impl<W: Spec> Runs<W> {
     ) -> Arc<Self> {
         Arc::new(Self {
             env: connection.machine.env.clone(),
-            connection,
-            process,
+            reporter: Reporter::new(connection, process),
             driver,
             assigned: Mutex::default(),
             changed: Notify::new(),
@@ -113,8 +94,8 @@ impl<W: Spec> Runs<W> {
         })
     }
 
-    pub(super) fn assign(&self, runs: BTreeMap<String, bool>) {
-        *lock(&self.assigned) = runs;
+    pub(super) fn assign(&self, assignments: Assignments) {
+        lock(&self.assigned).apply(assignments);
         self.reassigned.notify_waiters();
         self.changed.notify_one();
     }
@@ -123,43 +104,14 @@ impl<W: Spec> Runs<W> {
         self.is_driver_failing.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn supervise(self: &Arc<Self>) -> Infallible {
-        let check = self.env.check("driver", "the runs", Impact::Unhealthy);
-        let mut tracked = BTreeMap::<String, Tracked>::new();
-        let mut changes = self.changes().ready_chunks(MAX_NOTICES);
-        loop {
-            // Steps are collected only here, so no run is judged by a list older than its last one.
-            for (id, run) in &mut tracked {
-                run.collect(&self.env, id);
-            }
-
-            let listed = self.list().await;
-            (self.is_driver_failing).store(listed.is_err(), Ordering::Relaxed);
-            match listed {
-                Ok(listed) => {
-                    check.passed();
-                    self.dispatch(&mut tracked, &listed);
-                }
-                Err(error) => check.failed(error_chain(&error)),
-            }
-
-            self.env.sleep(MIN_LIST_INTERVAL).await;
-            luthier_env::select! {
-                _ = changes.next() => {}
-                () = self.changed.notified() => {}
-                () = self.env.sleep(LIST_INTERVAL - MIN_LIST_INTERVAL) => {}
-            }
-        }
-    }
-
-    /// Returns the driver's notices as a stream that neither ends nor panics.
-    fn changes(&self) -> BoxStream<'static, ()> {
+    /// Returns the driver's notices as a stream that ends at a panic.
+    pub(super) fn changes(&self) -> BoxStream<'static, ()> {
         let changes = guarded("the driver", || self.driver.changes());
         let changes = AssertUnwindSafe(stream::iter(changes).flatten()).catch_unwind();
-        changes.map(drop).chain(stream::pending()).boxed()
+        changes.map(drop).boxed()
     }
 
-    fn detail(&self, id: &str) -> Detail {
+    pub(super) fn detail(&self, id: &str) -> Detail {
         match guarded("the driver", || self.driver.detail(id)) {
             Ok(value) => Detail::Given(value),
             Err(panic) => Detail::Refused(bounded_message(&panic.to_string())),
@@ -178,44 +130,12 @@ impl<W: Spec> Runs<W> {
         }
     }
 
-    /// Starts a step for each run that needs one.
-    fn dispatch(
-        self: &Arc<Self>,
-        tracked: &mut BTreeMap<String, Tracked>,
-        listed: &BTreeMap<String, State>,
-    ) {
-        let assigned = lock(&self.assigned).clone();
-        let ids: BTreeSet<&String> = assigned.keys().chain(listed.keys()).collect();
-        tracked.retain(|id, run| run.step.is_some() || ids.contains(id));
-
-        for id in ids {
-            let run = tracked.entry(id.clone()).or_default();
-            let state = listed.get(id).cloned().unwrap_or_default();
-            let is_wanted = assigned.get(id).copied();
-            // A step that is under way may have stopped the run since the list.
-            if run.step.is_some() {
-                continue;
-            }
-            let detail =
-                matches!(state, State::Running(_) | State::Exited(_)).then(|| self.detail(id));
-            if !run.needs_step(self.env.now(), &state, detail.as_ref(), is_wanted) {
-                continue;
-            }
-            run.state = state.clone();
-            run.detail = detail.clone();
-            run.is_wanted = is_wanted;
-
-            let runs = self.clone();
-            let id = id.clone();
-            run.step = Some(self.env.spawn(format!("run {id}"), async move {
-                let result = runs.step(&id, state, detail).await;
-                runs.changed.notify_one();
-                result
-            }));
-        }
-    }
-
-    async fn step(&self, id: &str, state: State, detail: Option<Detail>) -> Result<Progress> {
+    pub(super) async fn step(
+        &self,
+        id: &str,
+        state: State,
+        detail: Option<Detail>,
+    ) -> Result<Progress> {
         match self
             .report_with(id, Observation::Listed(state), detail)
             .await?
@@ -241,7 +161,7 @@ impl<W: Spec> Runs<W> {
             return Err(error);
         }
         self.report(id, Observation::Stopped).await?;
-        Ok(Progress::Acted)
+        Ok(Progress::Stopped)
     }
 
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
@@ -261,15 +181,14 @@ impl<W: Spec> Runs<W> {
             }
             _ => None,
         };
-        let report = Request::Report {
-            process: self.process,
+        let report = Report {
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
             run: id.to_owned(),
             observation: observation.bounded(),
             exit_message: exit_message.as_deref().map(bounded_message),
             detail: detail.map(Detail::bounded),
         };
-        self.connection.call(&report).await
+        self.reporter.report(report).await
     }
 
     async fn start(&self, id: &str, spec: &Json) -> Result<Start> {
@@ -303,12 +222,12 @@ impl<W: Spec> Runs<W> {
         let mut delay = Duration::ZERO;
         loop {
             let reassigned = self.reassigned.notified();
-            if lock(&self.assigned).get(id) == Some(&true) {
+            if lock(&self.assigned).runs.get(id) == Some(&true) {
                 reassigned.await;
                 continue;
             }
             // The assignments may be older than the verdict to start.
-            self.env.sleep(delay.max(MIN_LIST_INTERVAL)).await;
+            self.env.sleep(delay.max(ASSIGNMENT_DELAY)).await;
             if let Ok(Verdict::Stop) = self.report(id, Observation::Listed(State::Starting)).await {
                 return;
             }
@@ -321,7 +240,7 @@ impl<W: Spec> Runs<W> {
         self.drive("stop", id, ACTION_TIMEOUT, stop).await
     }
 
-    async fn list(&self) -> Result<BTreeMap<String, State>> {
+    pub(super) async fn list(&self) -> Result<BTreeMap<String, State>> {
         let list = async { self.driver.list().await };
         self.drive("list", "the runs", LIST_TIMEOUT, list).await
     }
@@ -342,56 +261,5 @@ impl<W: Spec> Runs<W> {
         let late = |_| Err(format!("the driver did not return in {limit:?}").into());
         let result = result.unwrap_or_else(late);
         result.map_err(|cause| Error::new(ErrorKind::Failed, op, subject, cause))
-    }
-}
-
-impl Tracked {
-    fn needs_step(
-        &self,
-        now: MonotonicTime,
-        state: &State,
-        detail: Option<&Detail>,
-        is_wanted: Option<bool>,
-    ) -> bool {
-        // A start that fails may change the state each time, and must still back off.
-        let has_progressed =
-            (*state != self.state || detail != self.detail.as_ref()) && self.failure.is_none();
-        now >= self.due || has_progressed || is_wanted != self.is_wanted
-    }
-
-    /// Takes the result of the step, if it has ended.
-    fn collect(&mut self, env: &Env, id: &str) {
-        let Some(ended) = self.step.as_mut().and_then(|step| step.now_or_never()) else {
-            return;
-        };
-        self.step = None;
-        let panicked = |e| Err(Error::new(ErrorKind::Failed, "drive", id, e));
-        let result = ended.unwrap_or_else(panicked);
-
-        // A run that was taken back may be given up again before the assignments show either.
-        if matches!(result, Ok(Progress::Settled)) && self.is_wanted == Some(true) {
-            self.retry_delay = Duration::ZERO;
-            self.due = env.now() + RESYNC_INTERVAL;
-        } else {
-            self.retry_delay = BACKOFF.after(Some(self.retry_delay));
-            self.due = env.now() + self.retry_delay;
-        }
-
-        match result {
-            Ok(_) => self.failure = None,
-            Err(error) => {
-                let new = || env.check("run", id, Impact::Advisory);
-                let check = self.failure.get_or_insert_with(new);
-                check.failed(error_chain(&error));
-            }
-        }
-    }
-}
-
-impl Drop for Tracked {
-    fn drop(&mut self) {
-        if let Some(step) = &self.step {
-            step.abort();
-        }
     }
 }

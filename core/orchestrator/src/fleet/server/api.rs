@@ -2,31 +2,29 @@
 
 use super::{
     agents::Agents,
+    assignments::Sessions,
     listener::Handler,
     network::Network,
-    records::{BACKLOG, BY_AGENT, LEADER, WORK, decode, name_of, write_entry},
+    records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
     watch,
 };
 use crate::{
     Mirror,
     fleet::{
-        detail::Detail,
         error::{Error, ErrorKind, Result},
-        protocol::{Assignments, HEARTBEAT_INTERVAL, Request, check_name, check_spec},
+        protocol::{Request, check_name, check_spec},
         spec::{self, Json},
-        status::{Entry, Observation, RunId, Stamp, Verdict},
-        work::{Spec, State, Work},
+        status::Entry,
+        work::{Spec, Work},
     },
 };
 use async_trait::async_trait;
-use futures::StreamExt;
 use luthier_core::Cache;
 use luthier_env::Env;
-use luthier_membership::{AgentId, Authority, Caller, Permit, Role};
+use luthier_membership::{AgentId, Authority, Caller, Role};
 use luthier_store::{Compare, KeyRange, KeyValue, RangeRequest, Revision, Store, StoreExt, Txn};
-use ring::digest::{SHA256, digest};
 use serde::Serialize;
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 /// With the bound on a spec, this keeps a page below the bound on a response.
 pub(super) const PAGE_ENTRIES: usize = 128;
@@ -37,6 +35,7 @@ pub(super) struct Api<W> {
     pub(super) authority: Arc<Authority>,
     pub(super) agents: Agents,
     pub(super) network: Network<W>,
+    pub(super) sessions: Arc<Sessions<W>>,
     pub(super) work: Mirror<Entry<W>>,
     pub(super) backlog_limit: Option<usize>,
 }
@@ -122,38 +121,21 @@ impl<W: Spec> Handler for Api<W> {
                     process,
                     offer,
                     known,
+                    takes_deltas,
                 },
             ) => {
                 let permit = self.agents.permit(agent, *process).await?;
-                self.agents.renew(&permit, offer).await?;
-                let change = self.changed_assignments(permit.name, known);
-                json(self.env.timeout(HEARTBEAT_INTERVAL, change).await.ok())
+                let changed =
+                    self.sessions
+                        .heartbeat(&self.agents, &permit, offer, known, *takes_deltas);
+                json(changed.await?)
             }
-            (
-                Agent(agent),
-                Request::Report {
-                    process,
-                    sequence,
-                    run,
-                    observation,
-                    exit_message,
-                    detail,
-                },
-            ) => loop {
-                let permit = self.agents.permit(agent, *process).await?;
-                let message = exit_message.as_deref().unwrap_or_default();
-                let report = self.report(
-                    &permit,
-                    *sequence,
-                    run,
-                    observation,
-                    message,
-                    detail.as_ref(),
-                );
-                if let Some(verdict) = report.await? {
-                    break json(verdict);
-                }
-            },
+            (Agent(agent), Request::Report { process, report }) => {
+                json(self.report(agent, *process, report).await?)
+            }
+            (Agent(agent), Request::Reports { process, reports }) => {
+                json(self.report_all(agent, *process, reports).await?)
+            }
             (
                 Agent(agent),
                 Request::Network {
@@ -231,91 +213,7 @@ impl<W: Spec> Api<W> {
         Ok(())
     }
 
-    /// Applies an agent's report. Returns `None` after a conflict.
-    async fn report(
-        &self,
-        permit: &Permit<'_>,
-        sequence: u64,
-        id: &str,
-        observation: &Observation,
-        exit_message: &str,
-        detail: Option<&Detail>,
-    ) -> Result<Option<Verdict<Json>>> {
-        // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
-        let Some(id) = RunId::parse(id).filter(|id| check_name(id.name).is_ok()) else {
-            return Ok(Some(Verdict::Stop));
-        };
-        let found = self.read(id.name).await?;
-        let Some(kv) = found.filter(|kv| kv.created.0 == id.uid) else {
-            return Ok(Some(Verdict::Stop));
-        };
-
-        let mut entry: Entry<W> = decode(&kv)?;
-        let before = entry.status.clone();
-        let stamp = Stamp {
-            epoch: permit.epoch.0,
-            sequence,
-        };
-        let verdict = entry.observe(permit.name, id.run, stamp, observation.clone().bounded());
-        entry.status.explain_exit(&before, exit_message);
-        if matches!(
-            observation,
-            Observation::Listed(State::Running(_) | State::Exited(_))
-        ) {
-            entry
-                .status
-                .record_detail(&before, permit.name, id.run, stamp, detail);
-        }
-        let is_stored = entry.status == before
-            || (self.write(permit.txn(), id.name, kv.modified, &entry)).await?;
-        if is_stored {
-            let agent = permit.name;
-            match (before.is_bound_to(agent), entry.status.is_bound_to(agent)) {
-                (false, true) => tracing::info!(run = %id, agent, "the run is taken back"),
-                (true, false) => {
-                    tracing::info!(run = %id, agent, ?observation, "the run has ended");
-                }
-                _ => {}
-            }
-        }
-        Ok(is_stored.then_some(verdict))
-    }
-
-    /// Waits until the runs of `agent` have another digest than `known`.
-    async fn changed_assignments(&self, agent: &str, known: &[u8]) -> Assignments {
-        self.work.ready().await;
-        let changes = self.work.subscribe_index(BY_AGENT, agent);
-        let mut changes = changes.ready_chunks(1024);
-        while changes.next().await.is_some() {
-            let assignments = self.assignments(agent);
-            if assignments.digest != known {
-                return assignments;
-            }
-        }
-        std::future::pending().await
-    }
-
-    fn assignments(&self, agent: &str) -> Assignments {
-        let mut runs = BTreeMap::new();
-        for entry in self.work.by_index(BY_AGENT, agent) {
-            let id = |run| RunId {
-                name: entry.name(),
-                uid: entry.kv.created.0,
-                run,
-            };
-            let strays = entry.status.strays().filter(|(on, _)| *on == agent);
-            runs.extend(strays.map(|(_, run)| (id(run).to_string(), false)));
-            let wanted = entry.wanted_run(agent);
-            runs.extend(wanted.map(|run| (id(run).to_string(), true)));
-        }
-        let digest = digest(&SHA256, format!("{runs:?}").as_bytes());
-        Assignments {
-            digest: digest.as_ref().to_vec(),
-            runs,
-        }
-    }
-
-    async fn read(&self, name: &str) -> Result<Option<KeyValue>> {
+    pub(super) async fn read(&self, name: &str) -> Result<Option<KeyValue>> {
         let key = format!("{WORK}{name}");
         self.store.get(key).await.map_err(Error::store)
     }

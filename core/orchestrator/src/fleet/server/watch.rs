@@ -95,6 +95,13 @@ async fn list<W: Spec>(
     let prefix = match topic {
         Topic::Work => WORK,
         Topic::Agents => AGENTS,
+        Topic::Names => {
+            return Ok(Page {
+                is_first: true,
+                items: vec![],
+                bookmark,
+            });
+        }
     };
     let last = format!("{prefix}{}", after.as_deref().unwrap_or_default());
     let request = RangeRequest::new(KeyRange::prefix(prefix).after(last.as_bytes()));
@@ -103,7 +110,7 @@ async fn list<W: Spec>(
         .await?;
 
     let items = match topic {
-        Topic::Work => found.kvs.iter().map(work_item::<W>).collect(),
+        Topic::Work | Topic::Names => found.kvs.iter().map(work_item::<W>).collect(),
         Topic::Agents => {
             let names = found.kvs.iter().map(|kv| name_of(prefix, kv));
             agent_items(store, names.collect(), revision).await?
@@ -129,7 +136,7 @@ async fn follow<W: Spec>(
     head: Revision,
 ) -> luthier_store::Result<Page> {
     let keys = match topic {
-        Topic::Work => KeyRange::prefix(WORK),
+        Topic::Work | Topic::Names => KeyRange::prefix(WORK),
         Topic::Agents => agents::keys(),
     };
     let after = Revision(bookmark.revision);
@@ -138,6 +145,7 @@ async fn follow<W: Spec>(
     let kvs = changes.events.iter().map(|event| &event.kv);
     let items = match topic {
         Topic::Work => kvs.map(work_item::<W>).collect(),
+        Topic::Names => kvs.map(|kv| (name_of(WORK, kv), None)).collect(),
         Topic::Agents => {
             let names = kvs.filter_map(agents::owner).collect();
             agent_items(store, names, changes.revision).await?

@@ -4,7 +4,7 @@ use super::*;
 use crate::fleet::{
     agent::Identity,
     connection::{Connection, parse_addresses, parse_token},
-    protocol::{Assignments, MAX_REQUEST_BYTES, Offer, Process, Request},
+    protocol::{Assignments, MAX_REQUEST_BYTES, Offer, Process, Report, Request},
     status::{Observation, Verdict},
 };
 use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked};
@@ -191,17 +191,20 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
             process,
             offer: Offer::default(),
             known: vec![],
+            takes_deltas: false,
         };
         let assignments: Assignments = b.call(&heartbeat(identity.process)).await.unwrap();
         assert!(assignments.runs.is_empty());
         for state in [State::Pending, State::Starting, State::Exited(0)] {
             let report = Request::Report {
                 process: identity.process,
-                sequence: 1_000,
-                run: format!("web-{}-1", web.uid),
-                observation: Observation::Listed(state),
-                exit_message: None,
-                detail: None,
+                report: Report {
+                    sequence: 1_000,
+                    run: format!("web-{}-1", web.uid),
+                    observation: Observation::Listed(state),
+                    exit_message: None,
+                    detail: None,
+                },
             };
             let verdict: Verdict<Job> = b.call(&report).await.unwrap();
             assert!(matches!(verdict, Verdict::Stop));

@@ -182,6 +182,7 @@ pub(super) async fn heartbeat(connection: &Connection, process: Process) -> Resu
         process,
         offer: Offer::default(),
         known: vec![],
+        takes_deltas: false,
     };
     connection.call(&request).await
 }

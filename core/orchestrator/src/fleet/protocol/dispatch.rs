@@ -1,0 +1,56 @@
+//! The messages by which an agent learns of its runs, and reports on them.
+
+use crate::fleet::{
+    detail::Detail,
+    error::ErrorKind,
+    spec::Json,
+    status::{Observation, Verdict},
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// With the conditions of a permit, a batch stays below etcd's 128 operations for a transaction.
+pub(in crate::fleet) const MAX_BATCH_REPORTS: usize = 120;
+
+/// The runs that an agent should report on.
+#[derive(Default, Serialize, Deserialize)]
+pub(in crate::fleet) struct Assignments {
+    /// An opaque name for the resulting set, which the agent sends with its next heartbeat.
+    pub(in crate::fleet) digest: Vec<u8>,
+    /// Whether each run is wanted, by ID. It comes from a cache, so it is only a hint.
+    pub(in crate::fleet) runs: BTreeMap<String, bool>,
+    #[serde(default)]
+    pub(in crate::fleet) extent: Extent,
+    /// The runs that a delta takes out of the set.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(in crate::fleet) removed: Vec<String>,
+}
+
+/// The part of an agent's runs that [`Assignments`] name.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(in crate::fleet) enum Extent {
+    /// All, from a server of a release without sessions.
+    #[default]
+    Sessionless,
+    /// All, at the start of a session. The agent reports on each, since the store may have lost some.
+    Complete,
+    /// Those that have changed since the heartbeat's digest. The agent reports on each.
+    Delta,
+}
+
+/// An agent's report on one run.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::fleet) struct Report {
+    pub(in crate::fleet) sequence: u64,
+    pub(in crate::fleet) run: String,
+    pub(in crate::fleet) observation: Observation,
+    /// It is no part of the observation, so that a server of an earlier release ignores it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::fleet) exit_message: Option<String>,
+    /// It is present if the run is listed as running or exited, except from earlier agents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::fleet) detail: Option<Detail>,
+}
+
+/// The result of one report of a batch.
+pub(in crate::fleet) type Outcome = Result<Verdict<Json>, (ErrorKind, String)>;

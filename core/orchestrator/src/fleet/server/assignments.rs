@@ -1,0 +1,256 @@
+//! The sessions in which a server sends agents the changes of their runs.
+//!
+//! As in `Assignments` of SwarmKit's `manager/dispatcher/dispatcher.go`, a session begins with the
+//! complete set, and each later message applies to the one before. An agent that has missed one, or
+//! comes from another server, gets a new session. Unlike there, no timer collects changes: a
+//! message has those that are ready.
+
+use super::{agents::Agents, records::BY_AGENT};
+use crate::{
+    Mirror, Record,
+    fleet::{
+        error::Result,
+        protocol::{Assignments, EXCHANGE_TIMEOUT, Extent, HEARTBEAT_INTERVAL, Offer},
+        status::{Entry, RunId},
+        work::Spec,
+    },
+};
+use futures::{FutureExt, StreamExt, stream::BoxStream};
+use luthier_core::{Cache, Delta};
+use luthier_env::{Env, MonotonicTime, Task, lock};
+use luthier_membership::Permit;
+use luthier_store::Revision;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// The changes of work after which a delta is sent, although more are ready.
+const MAX_DELTA_CHANGES: usize = 4096;
+
+pub(super) struct Sessions<W> {
+    env: Env,
+    work: Mirror<Entry<W>>,
+    /// The sessions between two heartbeats, by agent.
+    idle: Arc<Mutex<BTreeMap<String, Session<W>>>>,
+    /// It starts at random, so that no digest of another server or start is taken for one of these.
+    next_digest: AtomicU64,
+    expiry: Task<()>,
+}
+
+struct Session<W> {
+    /// The digest of the last message, which `changes` continue.
+    digest: Vec<u8>,
+    changes: BoxStream<'static, Delta<Record<Entry<W>>>>,
+    renewal: Renewal,
+}
+
+/// The last renewal of an agent's lease.
+struct Renewal {
+    epoch: Revision,
+    offer: Offer,
+    next: MonotonicTime,
+}
+
+/// The facts about a run whose change makes its agent report on it.
+#[derive(PartialEq)]
+struct Assignment {
+    is_wanted: bool,
+}
+
+/// The runs that have changed, by ID. One that is no longer assigned has `None`.
+type Changed = BTreeMap<String, Option<Assignment>>;
+
+impl<W: Spec> Sessions<W> {
+    pub(super) fn new(env: &Env, work: Mirror<Entry<W>>) -> Self {
+        let idle = Arc::default();
+        Self {
+            env: env.clone(),
+            work,
+            expiry: env.spawn("fleet sessions", expire(env.clone(), Arc::clone(&idle))),
+            idle,
+            next_digest: env.fresh_rng("fleet sessions").next_u64().into(),
+        }
+    }
+
+    /// Keeps the agent alive, and waits until its runs differ from `known` or a renewal is due.
+    pub(super) async fn heartbeat(
+        &self,
+        agents: &Agents,
+        permit: &Permit<'_>,
+        offer: &Offer,
+        known: &[u8],
+        takes_deltas: bool,
+    ) -> Result<Option<Assignments>> {
+        let agent = permit.name;
+        let session = lock(&self.idle).remove(agent);
+        let session = session.filter(|it| it.digest == known && it.renewal.epoch == permit.epoch);
+        let Some(mut session) = session else {
+            let renewal = self.renew(agents, permit, offer).await?;
+            return Ok(self.open(agent, renewal).await);
+        };
+
+        // A renewal is a write, and each delta brings another heartbeat.
+        if self.env.now() >= session.renewal.next || session.renewal.offer != *offer {
+            match self.renew(agents, permit, offer).await {
+                Ok(renewal) => session.renewal = renewal,
+                Err(error) => {
+                    self.keep(agent, session);
+                    return Err(error);
+                }
+            }
+        }
+
+        let due = self.env.sleep_until(session.renewal.next);
+        let changed = luthier_env::select! {
+            changed = session.next_changes(agent) => changed,
+            () = due => {
+                self.keep(agent, session);
+                return Ok(None);
+            }
+        };
+        if !takes_deltas {
+            return Ok(self.open(agent, session.renewal).await);
+        }
+        Ok(Some(self.send(agent, session, Extent::Delta, changed)))
+    }
+
+    async fn renew(&self, agents: &Agents, permit: &Permit<'_>, offer: &Offer) -> Result<Renewal> {
+        agents.renew(permit, offer).await?;
+        Ok(Renewal {
+            epoch: permit.epoch,
+            offer: offer.clone(),
+            next: self.env.now() + HEARTBEAT_INTERVAL,
+        })
+    }
+
+    /// Starts a session and returns all runs, unless the mirror is not ready within a heartbeat.
+    async fn open(&self, agent: &str, renewal: Renewal) -> Option<Assignments> {
+        self.env
+            .timeout(HEARTBEAT_INTERVAL, self.work.ready())
+            .await
+            .ok()?;
+
+        let mut changes = self.work.subscribe_index(BY_AGENT, agent);
+        let mut all = Changed::new();
+        while let Some(delta) = changes
+            .next()
+            .await
+            .filter(|it| !matches!(it, Delta::Synced))
+        {
+            note(&mut all, agent, delta);
+        }
+        let session = Session {
+            digest: vec![],
+            changes,
+            renewal,
+        };
+        Some(self.send(agent, session, Extent::Complete, all))
+    }
+
+    fn send(
+        &self,
+        agent: &str,
+        mut session: Session<W>,
+        extent: Extent,
+        changed: Changed,
+    ) -> Assignments {
+        let digest = self.next_digest.fetch_add(1, Ordering::Relaxed);
+        session.digest = digest.to_be_bytes().into();
+        let mut message = Assignments {
+            digest: session.digest.clone(),
+            extent,
+            ..Assignments::default()
+        };
+        self.keep(agent, session);
+
+        for (id, assignment) in changed {
+            match assignment {
+                Some(assignment) => drop(message.runs.insert(id, assignment.is_wanted)),
+                None => message.removed.push(id),
+            }
+        }
+        message
+    }
+
+    fn keep(&self, agent: &str, session: Session<W>) {
+        // One that is there already comes from a heartbeat that has overtaken this one.
+        lock(&self.idle).entry(agent.to_owned()).or_insert(session);
+    }
+}
+
+impl<W> Drop for Sessions<W> {
+    fn drop(&mut self) {
+        self.expiry.abort();
+    }
+}
+
+impl<W: Spec> Session<W> {
+    /// Waits for a change of a run, and adds those that are ready. Dropping the future loses none.
+    async fn next_changes(&mut self, agent: &str) -> Changed {
+        let mut changed = Changed::new();
+        while changed.is_empty() {
+            match self.changes.next().await {
+                Some(delta) => note(&mut changed, agent, delta),
+                None => std::future::pending().await,
+            }
+        }
+        let ready = std::iter::from_fn(|| self.changes.next().now_or_never().flatten());
+        for delta in ready.take(MAX_DELTA_CHANGES) {
+            note(&mut changed, agent, delta);
+        }
+        changed
+    }
+}
+
+/// Drops the sessions of agents that have left, since changes would pile up in them.
+async fn expire<W>(env: Env, idle: Arc<Mutex<BTreeMap<String, Session<W>>>>) {
+    loop {
+        let began = env.now();
+        env.sleep(EXCHANGE_TIMEOUT).await;
+        lock(&idle).retain(|_, session| session.renewal.next > began);
+    }
+}
+
+/// Adds the runs of `agent` that `delta` changes.
+fn note<W: Spec>(changed: &mut Changed, agent: &str, delta: Delta<Record<Entry<W>>>) {
+    let (old, new) = match delta {
+        Delta::Upsert { old, new } => (old, Some(new)),
+        Delta::Delete(old) => (Some(old), None),
+        _ => return,
+    };
+    // An external store can be restored under a running server, and then lacks reports.
+    let went_back =
+        matches!((&old, &new), (Some(old), Some(new)) if new.revision() <= old.revision());
+    let before = old.as_ref().map_or(vec![], |old| runs_of(old, agent));
+    let after = new.as_ref().map_or(vec![], |new| runs_of(new, agent));
+
+    for (id, _) in before.iter().filter(|run| !after.contains(run)) {
+        changed.insert(id.to_string(), None);
+    }
+    for (id, assignment) in after
+        .into_iter()
+        .filter(|run| went_back || !before.contains(run))
+    {
+        changed.insert(id.to_string(), Some(assignment));
+    }
+}
+
+fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<'a>, Assignment)> {
+    let strays = entry.status.strays().filter(|(on, _)| *on == agent);
+    let strays = strays.map(|(_, run)| (run, false));
+    let wanted = entry.wanted_run(agent).map(|run| (run, true));
+
+    let runs = strays.chain(wanted).map(|(run, is_wanted)| {
+        let id = RunId {
+            name: entry.name(),
+            uid: entry.kv.created.0,
+            run,
+        };
+        (id, Assignment { is_wanted })
+    });
+    runs.collect()
+}

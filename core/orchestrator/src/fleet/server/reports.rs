@@ -1,0 +1,221 @@
+//! The application of agents' reports to the store.
+//!
+//! A verdict comes from a linearizable read, and is returned only once its change is stored. The
+//! changes of a batch share a transaction. If that fails, each report is applied alone, so that a
+//! contended or damaged work holds up no other.
+
+use super::{
+    api::Api,
+    records::{decode, write_entry},
+};
+use crate::fleet::{
+    error::{Error, ErrorKind, Result},
+    protocol::{MAX_BATCH_REPORTS, Outcome, Process, Report, check_name},
+    spec::Json,
+    status::{Entry, Observation, RunId, Stamp, Status, Verdict},
+    work::{Spec, State},
+};
+use futures::future::{join_all, try_join_all};
+use luthier_env::error_chain;
+use luthier_membership::{AgentId, Permit};
+use luthier_store::{Compare, Op, Txn};
+use std::collections::BTreeSet;
+
+/// The size of the entries after which a transaction takes no more. etcd accepts 1.5 MiB.
+const MAX_TXN_BYTES: usize = 512 << 10;
+
+/// The effect of a report, before it is stored.
+struct Decision<'a> {
+    verdict: Verdict<Json>,
+    write: Option<Write<'a>>,
+    /// The line for the log, once the write has succeeded.
+    event: Option<&'static str>,
+}
+
+struct Write<'a> {
+    name: &'a str,
+    unchanged: Compare,
+    op: Op,
+}
+
+/// A transaction that changes each work at most once.
+struct Batch<'a> {
+    txn: Txn,
+    names: BTreeSet<&'a str>,
+    bytes: usize,
+}
+
+impl<W: Spec> Api<W> {
+    /// Applies one report.
+    pub(super) async fn report(
+        &self,
+        agent: &AgentId,
+        process: Process,
+        report: &Report,
+    ) -> Result<Verdict<Json>> {
+        loop {
+            let permit = self.agents.permit(agent, process).await?;
+            let mut decision = self.decide(&permit, report).await?;
+            let mut batch = Batch::new(&permit);
+            if batch.add(&mut decision) && self.commit(batch).await? {
+                return Ok(decision.conclude(&permit, report));
+            }
+        }
+    }
+
+    /// Applies reports on different runs, and returns their outcomes in the same order.
+    pub(super) async fn report_all(
+        &self,
+        agent: &AgentId,
+        process: Process,
+        reports: &[Report],
+    ) -> Result<Vec<Outcome>> {
+        if reports.len() > MAX_BATCH_REPORTS {
+            let why = format!("a batch has at most {MAX_BATCH_REPORTS}");
+            return Err(Error::new(ErrorKind::Invalid, "apply", "the reports", why));
+        }
+        let permit = &self.agents.permit(agent, process).await?;
+
+        let mut batch = Batch::new(permit);
+        let mut decisions = vec![];
+        for decided in join_all(reports.iter().map(|it| self.decide(permit, it))).await {
+            let mut decision = isolate(decided)?.ok();
+            decisions.push(decision.take_if(|it| batch.add(it)));
+        }
+        let is_stored = isolate(self.commit(batch).await)?.unwrap_or(false);
+
+        let outcomes = decisions
+            .into_iter()
+            .zip(reports)
+            .map(|(decision, report)| async move {
+                match decision.filter(|_| is_stored) {
+                    Some(decision) => Ok(Ok(decision.conclude(permit, report))),
+                    None => isolate(Box::pin(self.report(agent, process, report)).await),
+                }
+            });
+        try_join_all(outcomes).await
+    }
+
+    async fn decide<'a>(&self, permit: &Permit<'_>, report: &'a Report) -> Result<Decision<'a>> {
+        // The verdict on unknown work is the same as on another agent's, so it discloses nothing.
+        let Some(id) = RunId::parse(&report.run).filter(|id| check_name(id.name).is_ok()) else {
+            return Ok(Decision::unchanged(Verdict::Stop));
+        };
+        let found = self.read(id.name).await?;
+        let Some(kv) = found.filter(|kv| kv.created.0 == id.uid) else {
+            return Ok(Decision::unchanged(Verdict::Stop));
+        };
+
+        let agent = permit.name;
+        let mut entry: Entry<W> = decode(&kv)?;
+        let before = entry.status.clone();
+        let stamp = Stamp {
+            epoch: permit.epoch.0,
+            sequence: report.sequence,
+        };
+        let verdict = apply(&mut entry, &before, agent, id.run, stamp, report);
+        if entry.status == before {
+            return Ok(Decision::unchanged(verdict));
+        }
+
+        let write = Write {
+            name: id.name,
+            unchanged: Compare::modified(kv.key, kv.modified),
+            op: write_entry(id.name, &entry).map_err(Error::store)?,
+        };
+        let event = match (before.is_bound_to(agent), entry.status.is_bound_to(agent)) {
+            (false, true) => Some("the run is taken back"),
+            (true, false) => Some("the run has ended"),
+            _ => None,
+        };
+        Ok(Decision {
+            verdict,
+            write: Some(write),
+            event,
+        })
+    }
+
+    /// Returns `false` after a conflict.
+    async fn commit(&self, batch: Batch<'_>) -> Result<bool> {
+        if batch.names.is_empty() {
+            return Ok(true);
+        }
+        let response = self.store.txn(batch.txn).await;
+        Ok(response.map_err(Error::store)?.succeeded)
+    }
+}
+
+/// Changes `entry`, whose status is `before`, as `report` demands.
+fn apply<W: Spec>(
+    entry: &mut Entry<W>,
+    before: &Status,
+    agent: &str,
+    run: u64,
+    stamp: Stamp,
+    report: &Report,
+) -> Verdict<Json> {
+    let verdict = entry.observe(agent, run, stamp, report.observation.clone().bounded());
+    let status = &mut entry.status;
+    status.explain_exit(before, report.exit_message.as_deref().unwrap_or_default());
+    if let Observation::Listed(State::Running(_) | State::Exited(_)) = report.observation {
+        status.record_detail(before, agent, run, stamp, report.detail.as_ref());
+    }
+    verdict
+}
+
+/// Separates the failure of one work, as the inner error, from one of the whole request.
+fn isolate<T>(result: Result<T>) -> Result<Result<T, (ErrorKind, String)>> {
+    match result {
+        Err(error) if *error.kind() == ErrorKind::Failed => {
+            Ok(Err((ErrorKind::Failed, error_chain(&error))))
+        }
+        result => result.map(Ok),
+    }
+}
+
+impl Decision<'_> {
+    fn unchanged(verdict: Verdict<Json>) -> Self {
+        Self {
+            verdict,
+            write: None,
+            event: None,
+        }
+    }
+
+    /// Logs a decision that is stored, and releases its verdict.
+    fn conclude(self, permit: &Permit<'_>, report: &Report) -> Verdict<Json> {
+        if let Some(event) = self.event {
+            let Report {
+                run, observation, ..
+            } = report;
+            tracing::info!(%run, agent = permit.name, ?observation, "{event}");
+        }
+        self.verdict
+    }
+}
+
+impl<'a> Batch<'a> {
+    fn new(permit: &Permit<'_>) -> Self {
+        Self {
+            txn: permit.txn(),
+            names: BTreeSet::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Takes the write of `decision`. Returns `false` if it does not fit, which voids the decision.
+    fn add(&mut self, decision: &mut Decision<'a>) -> bool {
+        let Some(write) = decision.write.take() else {
+            return true;
+        };
+        if self.bytes >= MAX_TXN_BYTES || !self.names.insert(write.name) {
+            return false;
+        }
+        if let Op::Put(put) = &write.op {
+            self.bytes += put.value.len();
+        }
+        self.txn.when.push(write.unchanged);
+        self.txn.then.push(write.op);
+        true
+    }
+}
