@@ -12,20 +12,20 @@ use luthier_runtime::{Capabilities, ContainerId, ContainerRuntime, ErrorKind};
 use std::time::Duration;
 
 /// A test of a container: a command, a TCP connection, an HTTP request or a gRPC health call.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     action: Action,
     /// Empty for the sandbox's address.
     host: String,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Action {
     Command(Vec<String>),
     Connect(u16, Protocol),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Protocol {
     Tcp,
     Http(Get),

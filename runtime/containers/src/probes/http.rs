@@ -20,14 +20,14 @@ const MAX_HEAD_BYTES: u64 = 64 << 10;
 const MAX_BODY_BYTES: usize = 10 << 10;
 
 /// The first request of a check.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Get {
     pub(super) is_https: bool,
     pub(super) path: String,
     pub(super) headers: Vec<Header>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) name: String,
     pub(super) value: String,

@@ -9,7 +9,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TIME: Duration = Duration::from_secs(i32::MAX as u64);
 
 /// A check with its timing.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Probe {
     /// The test of the container.
