@@ -5,6 +5,8 @@
 pub struct KnownServers<A> {
     given: Vec<A>,
     learned: Vec<A>,
+    /// The one to try first.
+    current: Option<A>,
 }
 
 impl<A: Clone + PartialEq> KnownServers<A> {
@@ -16,6 +18,7 @@ impl<A: Clone + PartialEq> KnownServers<A> {
         Self {
             given,
             learned: Vec::new(),
+            current: None,
         }
     }
 
@@ -33,6 +36,29 @@ impl<A: Clone + PartialEq> KnownServers<A> {
     pub fn all(&self) -> Vec<A> {
         let learned = self.learned.iter().filter(|one| !self.given.contains(one));
         self.given.iter().chain(learned).cloned().collect()
+    }
+
+    /// Returns all addresses for a [`Search`](crate::Search), starting with the one in use.
+    pub fn order(&self) -> Vec<A> {
+        let mut order = self.all();
+        let current = self.current.as_ref();
+        let first = order.iter().position(|one| Some(one) == current);
+        order.rotate_left(first.unwrap_or(0));
+        order
+    }
+
+    /// Makes `server` the one in use.
+    pub fn select(&mut self, server: A) {
+        self.current = Some(server);
+    }
+
+    /// Moves on from `server` to the next one, unless a concurrent request has done so already.
+    pub fn pass_over(&mut self, server: &A) {
+        if let [first, next, ..] = &self.order()[..]
+            && first == server
+        {
+            self.select(next.clone());
+        }
     }
 
     /// Replaces the learned addresses with those of all `members`, live or not. An empty list is

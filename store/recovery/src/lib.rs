@@ -10,7 +10,8 @@
 //! | [`Timelines`] | checks the store of a starting server, and records each start and restore in it |
 //! | [`Position`] | names a point in that history, and travels with requests and responses |
 //! | [`Witness`] | keeps the newest position that a client has received |
-//! | [`KnownServers`] | lists the servers to which a client can fail over |
+//! | [`KnownServers`] | lists the servers to which a client can fail over, and has the one in use |
+//! | [`Search`] | finds one of them that responds |
 //! | [`snapshot`] | writes and reads a store's backup as a file with a checksum |
 //!
 //! ```
@@ -46,11 +47,13 @@
 
 mod known_servers;
 mod position;
+mod search;
 pub mod snapshot;
 mod timelines;
 mod witness;
 
 pub use known_servers::KnownServers;
 pub use position::{Mismatch, Position};
+pub use search::Search;
 pub use timelines::{History, Start, Timelines};
 pub use witness::Witness;

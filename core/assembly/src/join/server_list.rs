@@ -2,9 +2,9 @@
 
 use super::{JOIN_TIMEOUT, Join};
 use crate::{Error, ErrorKind};
-use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_pki::JoinToken;
+use luthier_store_recovery::Search;
 use std::{io, sync::Arc};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
@@ -41,30 +41,25 @@ impl Join {
         env: &Env,
         token: &JoinToken,
     ) -> Result<(Self, String), Error> {
-        let mut attempts = FuturesUnordered::new();
-        for server in self.servers()? {
-            attempts.push(async move { (verify(env, &server, token).await, server) });
+        let mut search = Search::new(env, self.servers()?);
+        let probe = |server: String| async move { verify(env, &server, token).await };
+        if let Some((server, pem)) = search.next(probe).await {
+            let verified = Self {
+                server,
+                ..self.clone()
+            };
+            return Ok((verified, pem));
         }
-        let mut failures = vec![];
-        while let Some((verified, server)) = attempts.next().await {
-            match verified {
-                Ok(pem) => {
-                    return Ok((
-                        Self {
-                            server,
-                            ..self.clone()
-                        },
-                        pem,
-                    ));
-                }
-                Err(error) if failures.is_empty() && attempts.is_empty() => return Err(error),
-                Err(error) => {
-                    let cause = std::error::Error::source(&error).unwrap_or(&error);
-                    failures.push(format!("{server}: {}", luthier_env::error_chain(cause)));
-                }
-            }
+
+        let mut failures = search.into_failures();
+        if failures.len() == 1 {
+            return Err(failures.remove(0).1);
         }
-        Err(Error::from_message(ErrorKind::Join, failures.join("; ")))
+        let causes = Vec::from_iter(failures.iter().map(|(server, error)| {
+            let cause = std::error::Error::source(error).unwrap_or(error);
+            format!("{server}: {}", luthier_env::error_chain(cause))
+        }));
+        Err(Error::from_message(ErrorKind::Join, causes.join("; ")))
     }
 }
 

@@ -5,16 +5,17 @@ use super::{
 };
 #[cfg(feature = "worker")]
 use crate::machine::Latest;
-use futures::{StreamExt, future::select_ok, stream};
+use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode, Uri, header::UPGRADE};
 use http_body_util::{BodyStream, StreamBody};
 use hyper_util::client::legacy;
 use kube::{Client, Config, client::Body};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
+use luthier_store_recovery::Search;
 use std::{
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Once, Weak},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -212,7 +213,7 @@ impl Failover {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns the response, and the signal that its server has been abandoned.
@@ -273,14 +274,11 @@ impl Shared {
             return;
         }
         let config = self.lock().config.clone();
-        let probes = urls.into_iter().map(|url| {
+        let probe = |url| {
             let session = Session::new(&self.guard, &config, url);
-            Box::pin(async move {
-                let session = session.map_err(|e| cause(&e))?;
-                self.probe(&session).await.map(|()| session.url)
-            })
-        });
-        let Ok((url, _)) = select_ok(probes).await else {
+            async move { self.probe(&session.map_err(|e| cause(&e))?).await }
+        };
+        let Some((url, ())) = Search::new(&self.env, urls).next(probe).await else {
             return;
         };
         let mut state = self.lock();

@@ -12,14 +12,14 @@ use super::{
 use luthier_env::{Impact, MonotonicTime, error_chain, lock};
 use luthier_macros::compiled_once;
 use luthier_membership::{
-    recovery::{KnownServers, Mismatch, Witness},
+    recovery::{KnownServers, Mismatch, Search, Witness},
     server_name,
 };
 use luthier_pki::{JoinToken, ServerIdentity, Validity, explain_tls_error};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
-    io,
+    fmt, io,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -29,6 +29,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream, rustls::client::Resumption};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time without a greeting after which the next server is dialed too.
+const HEAD_START: Duration = Duration::from_secs(1);
 const MAX_REQUESTS_IN_FLIGHT: usize = 4;
 /// The pause after all servers have failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -38,7 +40,9 @@ pub(super) struct Connection {
     pub(super) machine: Machine,
     tls: TlsConnector,
     bearer: Option<String>,
-    servers: Arc<Mutex<Servers>>,
+    servers: Arc<Mutex<KnownServers<Address>>>,
+    /// For each host name that has failed, the number of its IP addresses to pass over.
+    turns: Arc<Mutex<BTreeMap<Address, usize>>>,
     witness: Witness,
     shown: Option<ServerIdentity>,
     /// The open streams, each with the time of its last response.
@@ -49,46 +53,46 @@ pub(super) struct Connection {
 /// The server of a stream, and the period of the certificate that was shown to it.
 type Ends = (Address, Option<Validity>);
 
-struct Servers {
-    known: KnownServers<Address>,
-    /// The one to try first.
-    current: Option<Address>,
-    /// For each host name that has failed, the number of its IP addresses to pass over.
-    turns: BTreeMap<Address, usize>,
+/// A stream to a server that has responded.
+struct Contact {
+    ends: Ends,
+    stream: TlsStream<Socket>,
+    /// The response to the greeting, unless the stream is reused.
+    welcome: Option<Response>,
 }
 
-impl Servers {
-    fn order(&self) -> Vec<Address> {
-        let mut order = self.known.all();
-        let first = order
-            .iter()
-            .position(|one| Some(one) == self.current.as_ref());
-        order.rotate_left(first.unwrap_or(0));
-        order
-    }
+/// The reason why a request goes on to the next server.
+enum Failure {
+    Unavailable(String),
+    /// TLS has refused. The address may have passed to another fleet.
+    Untrusted(String),
+}
 
-    fn pass_over(&mut self) {
-        self.current = self.order().get(1).cloned();
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        match explain_tls_error(&error) {
+            Some(cause) => Self::Untrusted(cause),
+            None => Self::Unavailable(error.to_string()),
+        }
     }
+}
 
-    fn turn(&self, address: &Address) -> usize {
-        self.turns.get(address).copied().unwrap_or(0)
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Unavailable(cause) | Self::Untrusted(cause)) = self;
+        f.write_str(cause)
     }
 }
 
 impl Connection {
     /// Trusts the CA that `token` pins, and authenticates with the token.
     pub(super) fn new(machine: &Machine, seeds: Vec<Address>, token: &JoinToken) -> Result<Self> {
-        let servers = Servers {
-            known: KnownServers::new(seeds),
-            current: None,
-            turns: BTreeMap::new(),
-        };
         Ok(Self {
             machine: machine.clone(),
             tls: connector(machine, token, None)?,
             bearer: Some(token.bearer()),
-            servers: Arc::new(Mutex::new(servers)),
+            servers: Arc::new(Mutex::new(KnownServers::new(seeds))),
+            turns: Arc::default(),
             witness: Witness::default(),
             shown: None,
             idle: Mutex::default(),
@@ -107,6 +111,7 @@ impl Connection {
             tls: self.tls.clone(),
             bearer: self.bearer.clone(),
             servers: self.servers.clone(),
+            turns: self.turns.clone(),
             witness: self.witness.clone(),
             shown: self.shown.clone(),
             idle: Mutex::default(),
@@ -126,24 +131,27 @@ impl Connection {
 
     /// Returns the known IP addresses.
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
-        let known = lock(&self.servers).known.all();
+        let known = lock(&self.servers).all();
         known.iter().filter_map(Address::as_ip).collect()
     }
 
     /// Returns the number of known addresses, including host names.
     pub(super) fn address_count(&self) -> usize {
-        lock(&self.servers).known.all().len()
+        lock(&self.servers).all().len()
     }
 
     /// Replaces the known addresses with `listed` and the seeds.
     pub(super) fn learn(&self, listed: &[SocketAddr]) {
         let listed = Vec::from_iter(listed.iter().copied().map(Address::Ip));
-        lock(&self.servers).known.replace(&listed);
+        lock(&self.servers).replace(&listed);
     }
 
     /// Makes the next request start with another server.
     pub(super) fn pass_over(&self) {
-        lock(&self.servers).pass_over();
+        let mut servers = lock(&self.servers);
+        if let Some(current) = servers.order().first() {
+            servers.pass_over(current);
+        }
     }
 
     /// Repeats `request` for as long as the servers are unavailable.
@@ -171,74 +179,92 @@ impl Connection {
     #[compiled_once]
     async fn call_untyped(&self, request: &Request) -> Result<Json> {
         let _permit = (self.in_flight.acquire().await.ok()).filter(|_| !request.is_held());
-        let mut failures = vec![];
-        let mut kind = ErrorKind::Denied;
         let order = lock(&self.servers).order();
-        for address in order {
-            let turn = lock(&self.servers).turn(&address);
-            let cause = match self.call_at(&address, request).await {
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err((ErrorKind::Unavailable, cause))) => {
-                    kind = ErrorKind::Unavailable;
-                    cause
-                }
-                Ok(Err((kind, cause))) => return Err(request.error(kind, cause)),
-                // The address may have passed to another fleet, so the others are still tried.
-                Err(error) => explain_tls_error(&error).unwrap_or_else(|| {
-                    kind = ErrorKind::Unavailable;
-                    error.to_string()
-                }),
-            };
-            failures.push(format!("{address}: {cause}"));
+        let first = order.first().cloned();
+        let mut search = Search::new(&self.machine.env, order).with_head_start(HEAD_START);
+        let probe = |address: Address| async move {
+            let turn = self.turn(&address);
+            let contact = self.contact(&address).await;
+            Ok((contact.inspect_err(|_| self.leave(&address, turn))?, turn))
+        };
 
-            // A concurrent call may have moved on already.
-            let mut servers = lock(&self.servers);
-            if servers.order().first() == Some(&address) {
-                servers.pass_over();
+        while let Some((address, (contact, turn))) = search.next(probe).await {
+            if first.as_ref() != Some(&address) {
+                lock(&self.servers).select(address.clone());
             }
-            if let Address::Name(..) = address {
-                servers.turns.insert(address, turn.wrapping_add(1));
-            }
+            let failure = match self.call_at(contact, request).await {
+                Ok(Ok(value)) => return Ok(value),
+                Ok(Err((ErrorKind::Unavailable, cause))) => Failure::Unavailable(cause),
+                Ok(Err((kind, cause))) => return Err(request.error(kind, cause)),
+                Err(error) => error.into(),
+            };
+            self.leave(&address, turn);
+            search.failed(address, failure);
         }
-        Err(request.error(kind, failures.join("; ")))
+
+        let causes = search.to_string();
+        let mut failures = search.into_failures().into_iter();
+        if failures.all(|(_, failure)| matches!(failure, Failure::Untrusted(_))) {
+            return Err(request.error(ErrorKind::Denied, causes));
+        }
+        Err(request.error(ErrorKind::Unavailable, causes))
+    }
+
+    fn turn(&self, address: &Address) -> usize {
+        lock(&self.turns).get(address).copied().unwrap_or(0)
+    }
+
+    /// Makes later requests start elsewhere than at `address`, which has failed in this `turn`.
+    fn leave(&self, address: &Address, turn: usize) {
+        lock(&self.servers).pass_over(address);
+        if let Address::Name(..) = address {
+            lock(&self.turns).insert(address.clone(), turn.wrapping_add(1));
+        }
+    }
+
+    async fn contact(&self, address: &Address) -> io::Result<Contact> {
+        let validity = self.shown.as_ref().and_then(ServerIdentity::validity);
+        let ends = (address.clone(), validity);
+        match self.take_idle(&ends) {
+            Some(stream) => Ok(Contact {
+                ends,
+                stream,
+                welcome: None,
+            }),
+            None => self.contact_anew(ends).await,
+        }
+    }
+
+    async fn contact_anew(&self, ends: Ends) -> io::Result<Contact> {
+        let (stream, welcome) = self.within(CONNECT_TIMEOUT, self.reach(&ends.0)).await?;
+        Ok(Contact {
+            ends,
+            stream,
+            welcome: Some(welcome),
+        })
     }
 
     async fn call_at(
         &self,
-        address: &Address,
+        mut contact: Contact,
         request: &Request,
     ) -> io::Result<Result<Json, (ErrorKind, String)>> {
-        let ends = (
-            address.clone(),
-            self.shown.as_ref().and_then(ServerIdentity::validity),
-        );
-        let mut idle = self.take_idle(&ends);
-        let (stream, response) = loop {
-            let is_reused = idle.is_some();
-            let mut stream = match idle.take() {
-                Some(stream) => stream,
-                None => {
-                    let (stream, welcome) =
-                        self.within(CONNECT_TIMEOUT, self.reach(address)).await?;
-                    if welcome.result.is_err() {
-                        return Ok(welcome.result);
-                    }
-                    stream
-                }
-            };
-            let error = match self
-                .within(RESPONSE_TIMEOUT, exchange(&mut stream, request))
-                .await
-            {
-                Ok(response) => break (stream, response),
+        let response = loop {
+            if let Some(refusal) = contact.welcome.take_if(|welcome| welcome.result.is_err()) {
+                return Ok(refusal.result);
+            }
+            let exchanged = exchange(&mut contact.stream, request);
+            let error = match self.within(RESPONSE_TIMEOUT, exchanged).await {
+                Ok(response) => break response,
                 Err(error) => error,
             };
 
             // A server that has restarted has closed them all, and accepts a new one at once.
-            lock(&self.idle).retain(|(own, ..)| *own != ends);
-            if !is_reused || error.kind() == io::ErrorKind::TimedOut {
+            lock(&self.idle).retain(|(own, ..)| *own != contact.ends);
+            if contact.welcome.is_some() || error.kind() == io::ErrorKind::TimedOut {
                 return Err(error);
             }
+            contact = self.contact_anew(contact.ends).await?;
         };
 
         // An agent reports each run that it takes on. Its heartbeats are not worth a write to disk.
@@ -254,7 +280,7 @@ impl Connection {
         self.learn(&response.servers);
         // Its certificate may have expired by the server's clock, which a new handshake reveals.
         if !matches!(response.result, Err((ErrorKind::Unavailable, _))) {
-            lock(&self.idle).push((ends, self.machine.env.now(), stream));
+            lock(&self.idle).push((contact.ends, self.machine.env.now(), contact.stream));
         }
         Ok(response.result)
     }
@@ -272,7 +298,7 @@ impl Connection {
     async fn reach(&self, address: &Address) -> io::Result<(TlsStream<Socket>, Response)> {
         let found = address.resolve(&self.machine).await?;
         // A silent server uses up the timeout, so it must not be the first each time.
-        let first = lock(&self.servers).turn(address) % found.len().max(1);
+        let first = self.turn(address) % found.len().max(1);
 
         let mut errors = vec![];
         for one in found[first..].iter().chain(&found[..first]) {
