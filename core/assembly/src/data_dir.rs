@@ -25,12 +25,12 @@ use crate::{
     terms::{DATA_DIR, SHARE_DATA_DIR},
 };
 use luthier_directory::{Directory, Error as DirectoryError, Lock};
-use luthier_env::{Message, message};
+use luthier_env::{Message, lock, message};
 use std::{
     fs::{self, File},
     io::{ErrorKind, Read},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 const LOCK_FILE: &str = Lock::FILE;
@@ -72,12 +72,6 @@ struct Shared {
     run_files: std::sync::OnceLock<File>,
 }
 
-impl Shared {
-    fn roles(&self) -> MutexGuard<'_, Vec<&'static str>> {
-        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// The sole right to use a directory in one role. The lock does not give it, because a process
 /// shares the lock among all its parts. It keeps the directory locked.
 #[derive(Debug)]
@@ -88,7 +82,7 @@ pub(crate) struct Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.lock.roles().retain(|role| *role != self.role);
+        lock(&self.lock.roles).retain(|role| *role != self.role);
     }
 }
 
@@ -194,7 +188,7 @@ impl DataDir {
 
     /// Claims the directory for `role`, such as `worker`. Fails if another part has that role.
     pub(crate) fn claim(&self, role: &'static str) -> Result<Claim, Error> {
-        let mut roles = self.lock.roles();
+        let mut roles = lock(&self.lock.roles);
         if roles.contains(&role) {
             let text = message!(
                 "{} is in use by a {role}: stop it, or choose another directory with {DATA_DIR}",
@@ -271,7 +265,16 @@ impl DataDir {
             let text = format!("{} is in use: stop its users first", self.path.display());
             return Err(Error::message(Kind, text));
         };
-        Ok(shared.directory.with_alias(self.path).remove()?)
+
+        // Pods have their mounts below the path that they know, which a bind mount does not show.
+        let mut directory = shared.directory;
+        if directory.path() != self.path
+            && luthier_fstree::is_same_file(directory.path(), &self.path).unwrap_or(false)
+        {
+            drop(directory);
+            directory = Directory::open(&self.path)?;
+        }
+        Ok(directory.remove()?)
     }
 
     /// Takes the paths of `part` for Luthier. Fails if a foreign file is at one of them.

@@ -33,21 +33,19 @@ mod progress;
 #[cfg(target_os = "linux")]
 mod tests;
 mod tree;
+mod version_1;
 mod writer;
 
-pub use index::{Bytes, Entry, INDEX_FILE, Item, Origin, Role, Summary, at as error_at};
+pub use index::{Bytes, Entry, INDEX_FILE, Item, Origin, Role, Summary};
 pub use progress::BackupProgress;
-pub use tree::extract::{STAGING, is_vacant, restore_unlisted};
+pub use tree::extract::{is_reserved_name, is_vacant};
 pub use writer::{Pause, Writer};
 
-use index::Line;
+use index::{Line, at};
 use luthier_env::Env;
 use progress::{Meter, Observer};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, io, path::PathBuf};
+use tree::extract::{extract, restore_unlisted};
 
 /// The directory of a backup.
 #[derive(Clone, Debug)]
@@ -64,8 +62,8 @@ pub struct Index {
     /// The facts about the whole backup.
     pub summary: Summary,
     backup: Backup,
-    /// The line with the digest of the index.
-    last_line: String,
+    /// The line with the digest of the index, which version 1 lacks.
+    last_line: Option<String>,
 }
 
 impl Backup {
@@ -93,7 +91,7 @@ impl Backup {
     /// Fails, naming the file, if one is missing, unreadable or changed.
     pub fn verify(&self, env: &Env) -> io::Result<Index> {
         let mut found = Index::empty(self);
-        found.last_line = index::read(&self.path, |line| {
+        let last_line = index::read(&self.path, |line| {
             match line {
                 Line::Item(item) => found.items.push(item),
                 Line::Summary(summary) => found.summary = summary,
@@ -101,13 +99,20 @@ impl Backup {
             }
             Ok(())
         })?;
+        found.last_line = Some(last_line);
         tree::verify(&self.path, &mut Meter::new(env, &self.observer))?;
         Ok(found)
     }
 }
 
 impl Index {
+    /// Returns `false` for an index of [version 1](Backup::read_version_1).
+    pub fn has_digests(&self) -> bool {
+        self.last_line.is_some()
+    }
+
     /// Copies each item whose path is a key of `targets` to the absolute path under that key.
+    /// Returns the number of files that were left out, which is 0 if the index has digests.
     ///
     /// An item appears only once it is complete, matches its digests and is synced. Nothing is
     /// replaced: a target that is a directory keeps each entry that it has, and gets only the
@@ -117,26 +122,30 @@ impl Index {
     /// Fails without a change if a key is no item's path, or the index has changed. Also fails if a
     /// target is a file with other content, or if a file is damaged, cannot be copied or cannot
     /// get its owner. The call can then be repeated.
-    pub fn restore(&self, env: &Env, targets: &BTreeMap<PathBuf, PathBuf>) -> io::Result<()> {
+    pub fn restore(&self, env: &Env, targets: &BTreeMap<PathBuf, PathBuf>) -> io::Result<u64> {
         let Backup { path, observer } = &self.backup;
-        let mut unknown = BTreeSet::from_iter(targets.keys().cloned());
-        let last_line = index::read(path, |line| {
-            if let Line::Item(item) = line {
-                unknown.remove(item.path.as_path());
-            }
-            Ok(())
-        })?;
-        if last_line != self.last_line {
-            return Err(error_at(path)(io::Error::other(
-                "another backup has taken its place",
-            )));
-        }
-        if let Some(key) = unknown.first() {
+        let items = self.items.iter().map(|item| (item.path.as_path(), item));
+        let items = BTreeMap::from_iter(items);
+        if let Some(key) = targets
+            .keys()
+            .find(|key| !items.contains_key(key.as_path()))
+        {
             let text = format!("{} has no item {key:?}", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
 
-        tree::extract::extract(path, targets, &mut Meter::new(env, observer))
+        let Some(last_line) = &self.last_line else {
+            let mut left_out = 0;
+            for (key, target) in targets {
+                left_out += restore_unlisted(path.join(key), target, items[key.as_path()].role)?;
+            }
+            return Ok(left_out);
+        };
+        if index::read(path, |_| Ok(()))? != *last_line {
+            let error = io::Error::other("another backup has taken its place");
+            return Err(at(path)(error));
+        }
+        extract(path, targets, &mut Meter::new(env, observer)).map(|()| 0)
     }
 
     fn empty(backup: &Backup) -> Self {
@@ -144,7 +153,7 @@ impl Index {
             items: Vec::new(),
             summary: Summary::default(),
             backup: backup.clone(),
-            last_line: String::new(),
+            last_line: None,
         }
     }
 }

@@ -169,7 +169,8 @@ impl Backup {
     pub async fn verify(&self, env: &Env) -> Result<BackupReport, Error> {
         let verified = self.blocking(env, Contents::verify).await;
         let contents = verified.map_err(|e| e.with_op("verify"))?;
-        Ok(BackupReport::new(&contents.summary, &contents.items))
+        let index = contents.index;
+        Ok(BackupReport::new(&index.summary, &index.items))
     }
 
     /// Restores the backup into a data directory, at a revision that no client has seen.

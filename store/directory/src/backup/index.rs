@@ -300,7 +300,7 @@ pub(super) fn damaged() -> io::Error {
 }
 
 /// Returns a function that adds `path` to an error. It is escaped, since a container may choose it.
-pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| {
         let path = path.to_string_lossy();
         let path = path.escape_debug();

@@ -41,7 +41,7 @@ impl Lab {
         Backup::at(self.path("saved")).verify(&Env::real())
     }
 
-    fn restore(&self, index: &Index, names: &[&str]) -> io::Result<()> {
+    fn restore(&self, index: &Index, names: &[&str]) -> io::Result<u64> {
         let new = self.path("new");
         let targets = names.iter().map(|name| (name.into(), new.join(name)));
         index.restore(&Env::real(), &targets.collect())
@@ -118,4 +118,25 @@ async fn change_after_the_verification_is_not_restored() {
     lab.save().unwrap();
     assert_fails(lab.restore(&index, &["world"]), "another backup");
     assert!(!lab.path("new/world").exists());
+}
+
+#[test]
+fn index_of_version_1_is_restored_only_if_its_names_are_known_and_present() {
+    let lab = Lab::new();
+    let read = |names: &str| {
+        lab.write("data/index", &format!("luthier-backup 1\n{names}\n"));
+        Backup::at(lab.path("data")).read_version_1(|name| match name {
+            "scores" | "gone" => Some(Role::Server),
+            "world" => Some(Role::Volume),
+            _ => None,
+        })
+    };
+    assert!(read("scores ../other").unwrap().is_none());
+    assert_fails(read("scores gone"), "gone is missing");
+
+    let index = read("scores world").unwrap().unwrap();
+    assert!(!index.has_digests());
+    assert_eq!(lab.restore(&index, &["scores", "world/chunk"]).unwrap(), 0);
+    assert_eq!(lab.read("new/scores"), "1");
+    assert_eq!(lab.read("new/world/chunk"), "abc");
 }

@@ -127,7 +127,7 @@ impl Writer {
         self.lines.add(&Line::Summary(self.index.summary.clone()))?;
         system::sync(&self.index.backup.path)?;
         check_free(&self.index.backup.path.join(INDEX_FILE))?;
-        self.index.last_line = self.lines.commit()?;
+        self.index.last_line = Some(self.lines.commit()?);
         Ok(self.index)
     }
 

@@ -5,31 +5,19 @@ use super::{
     volumes::{self, Place, Stored},
 };
 use crate::{Error, admin::Snapshot, machine::node_name, server::keys};
-use luthier_directory::backup::{INDEX_FILE, Index, Item, Role, Summary, error_at, is_vacant};
+use luthier_directory::backup::{INDEX_FILE, Index, Role, is_vacant};
 use luthier_env::Env;
-use std::{
-    fs::{self, File},
-    io::{self, Read},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
-/// The first line of an index of version 1. The second has the names in the backup's directory.
-const HEADER_1: &str = "luthier-backup 1\n";
-const MAX_INDEX_1_BYTES: u64 = 4096;
-
-#[derive(Default)]
 pub(super) struct Contents {
-    pub(super) summary: Summary,
-    pub(super) items: Vec<Item>,
+    pub(super) index: Index,
     pub(super) snapshot: Option<Snapshot>,
-    /// Absent in version 1, whose files carry their own metadata.
-    pub(super) index: Option<Index>,
 }
 
 impl Contents {
     pub(super) fn verify(backup: &Backup, env: &Env) -> Result<Self, Error> {
         check_path(&backup.path)?;
-        let mut contents = Self::read(backup, env).map_err(|error| {
+        let mut index = read_index(backup, env).map_err(|error| {
             let path = backup.path.display();
             invalid(match error.kind() {
                 io::ErrorKind::PermissionDenied => {
@@ -38,78 +26,39 @@ impl Contents {
                 _ => format!("{path} is not a complete backup: {error}. Use another one"),
             })
         })?;
-        if contents.items.iter().any(|item| item.role == Role::Store) {
-            let snapshot = Snapshot::read(backup.path.join(SNAPSHOT_FILE))?;
-            if contents.index.is_none() {
-                let missing = volumes_missing_in_version_1(&backup.path, &snapshot)?;
-                contents.summary.omitted.extend(missing);
-            }
-            contents.snapshot = Some(snapshot);
+
+        let has_store = index.items.iter().any(|item| item.role == Role::Store);
+        let snapshot = has_store.then(|| Snapshot::read(backup.path.join(SNAPSHOT_FILE)));
+        let snapshot = snapshot.transpose()?;
+        if let Some(snapshot) = snapshot.as_ref().filter(|_| !index.has_digests()) {
+            let missing = volumes_missing_in_version_1(&backup.path, snapshot)?;
+            index.summary.omitted.extend(missing);
         }
-        Ok(contents)
+        Ok(Self { index, snapshot })
     }
+}
 
-    fn read(backup: &Backup, env: &Env) -> io::Result<Self> {
-        let mut start = Vec::new();
-        let file =
-            File::open(backup.path.join(INDEX_FILE)).map_err(error_at(Path::new(INDEX_FILE)))?;
-        file.take(MAX_INDEX_1_BYTES).read_to_end(&mut start)?;
-        if let Some(names) = String::from_utf8_lossy(&start).strip_prefix(HEADER_1)
-            && let Some(names) = names.strip_suffix('\n')
-            && let Some(contents) = Self::read_version_1(&backup.path, names)?
-        {
-            return Ok(contents);
-        }
-
+fn read_index(backup: &Backup, env: &Env) -> io::Result<Index> {
+    let role_of = |name: &str| match name {
+        SNAPSHOT_FILE => Some(Role::Store),
+        VOLUMES => Some(Role::Volume),
+        _ => SERVER_ENTRIES.contains(&name).then_some(Role::Server),
+    };
+    let Some(mut index) = backup.files.read_version_1(role_of)? else {
         // This also reports a damaged index of version 1.
-        let index = backup.files.verify(env)?;
-        Ok(Self {
-            summary: index.summary.clone(),
-            items: index.items.clone(),
-            snapshot: None,
-            index: Some(index),
-        })
+        return backup.files.verify(env);
+    };
+    if let Some(key) = keys::missing(&backup.path.join(KEYS)).first() {
+        return Err(io::Error::other(format!("{key} is missing")));
     }
 
-    /// Returns `None` if one of the names is unknown.
-    fn read_version_1(backup: &Path, names: &str) -> io::Result<Option<Self>> {
-        let mut items = Vec::new();
-        for name in names.split(' ') {
-            match name {
-                SNAPSHOT_FILE => items.push(Item::new(name, Role::Store)),
-                VOLUMES => {
-                    for entry in
-                        fs::read_dir(backup.join(name)).map_err(error_at(Path::new(name)))?
-                    {
-                        items.push(Item::new(
-                            Path::new(name).join(entry?.file_name()),
-                            Role::Volume,
-                        ));
-                    }
-                }
-                _ if SERVER_ENTRIES.contains(&name) => items.push(Item::new(name, Role::Server)),
-                _ => return Ok(None),
-            }
-            fs::metadata(backup.join(name)).map_err(error_at(Path::new(name)))?;
-        }
-        if let Some(key) = keys::missing(&backup.join("pki")).first() {
-            return Err(io::Error::other(format!("{key} is missing")));
-        }
-
-        let mut contents = Self {
-            items,
-            ..Self::default()
-        };
-        contents.summary.omitted.push(
-            "digests and imported images: the index is of version 1, so only the snapshot's \
-             content is verified"
-                .to_owned(),
-        );
-        contents.summary.omitted.push(
-            "volumes outside storage, and disks mounted in it: version 1 has none".to_owned(),
-        );
-        Ok(Some(contents))
-    }
+    let omitted = [
+        "digests and imported images: the index is of version 1, so only the snapshot's content \
+         is verified",
+        "volumes outside storage, and disks mounted in it: version 1 has none",
+    ];
+    index.summary.omitted.extend(omitted.map(str::to_owned));
+    Ok(index)
 }
 
 /// Rejects a path that is not a backup's directory, which is no sign of damage.

@@ -13,7 +13,7 @@ use crate::{
     machine::node_name,
     server::{keys, snapshot_file::file_error},
 };
-use luthier_directory::backup::{Item, Origin, Role, error_at, is_vacant, restore_unlisted};
+use luthier_directory::backup::{Item, Origin, Role, is_vacant};
 use luthier_env::Env;
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,7 @@ pub(super) async fn run(
 ) -> Result<BackupReport, Error> {
     let contents = backup.blocking(env, Contents::verify).await?;
     check_keys(&backup.path.join(KEYS), &data.path().join(KEYS))?;
-    let defaults = match &contents.summary.defaults {
+    let defaults = match &contents.index.summary.defaults {
         Some(release) => release.parse::<Defaults>()?,
         // No later release writes an index without them.
         None => Defaults::V0_1_1,
@@ -46,7 +46,7 @@ pub(super) async fn run(
     snapshot::check_vacant(&data)?;
     let has_node =
         |item: &Item| item.role == Role::Image || item.path.as_slice().starts_with(b"node-");
-    if contents.items.iter().any(has_node) {
+    if contents.index.items.iter().any(has_node) {
         data.reserve(Part::Worker)?;
     }
     // A server that has lost only its store keeps its defaults, like its other files.
@@ -105,13 +105,13 @@ fn restore_files(
     let saved_dir = saved_dir(&backup.path, contents, data)?;
     let is_same_path = is_same_place(&saved_dir, data.path());
     let roots = VolumeRoots::begin_restore(data, &saved_dir)?;
-    let mut report = BackupReport::new(&contents.summary, &contents.items);
+    let mut report = BackupReport::new(&contents.index.summary, &contents.index.items);
     let mut targets = Targets::new();
     let mut fixed = Vec::new();
     let mut copied = Vec::new();
     let mut kept = Vec::new();
 
-    for item in &contents.items {
+    for item in &contents.index.items {
         if item.role == Role::Store || (item.role == Role::Volume && !backup.has_volumes) {
             continue;
         }
@@ -168,11 +168,7 @@ fn restore_files(
     if report.copied.contains(&VOLUMES) {
         prepare_for_volumes(data).map_err(failed)?;
     }
-    if let Some(index) = &contents.index {
-        index.restore(env, &targets).map_err(failed)?;
-    } else {
-        report.left_out = copy_version_1(&backup.path, &copied, data.path()).map_err(failed)?;
-    }
+    report.left_out += contents.index.restore(env, &targets).map_err(failed)?;
 
     for item in copied.iter().filter(|item| item.origin.is_some()) {
         data.recorder()(&item.path.below(data.path()));
@@ -190,9 +186,9 @@ fn saved_dir(backup: &Path, contents: &Contents, data: &DataDir) -> Result<PathB
     let Some(saved) = contents
         .snapshot
         .as_ref()
-        .filter(|_| contents.index.is_none())
+        .filter(|_| !contents.index.has_digests())
     else {
-        return Ok(contents.summary.data_dir.as_path().to_owned());
+        return Ok(contents.index.summary.data_dir.as_path().to_owned());
     };
 
     // An index of version 1 has no path, but the volumes may name this one.
@@ -235,30 +231,23 @@ fn needs_copy(item: &Item, source: &Path, target: &Path) -> io::Result<bool> {
 }
 
 fn prepare_for_volumes(data: &DataDir) -> io::Result<()> {
+    let error_at = |path: &Path, e| io::Error::other(format!("{}: {e}", path.display()));
+
     // Volumes are world-writable, so only this mode keeps other users out. A directory with files,
     // or the root of another user's disk, is not the restore's to close.
     let storage = data.join(VOLUMES);
     if storage.is_dir()
-        && is_vacant(&storage).map_err(error_at(&storage))?
+        && is_vacant(&storage).map_err(|e| error_at(&storage, e))?
         && let Err(error) = fs::set_permissions(&storage, Permissions::from_mode(0o700))
         && error.kind() != io::ErrorKind::PermissionDenied
     {
-        return Err(error_at(&storage)(error));
+        return Err(error_at(&storage, error));
     }
 
     // Without root, `down` looks for files of subordinate IDs only if this directory exists.
     let images = data.join(IMAGES);
     if !images.exists() {
-        create_private_dir(&images).map_err(error_at(&images))?;
+        create_private_dir(&images).map_err(|e| error_at(&images, e))?;
     }
     Ok(())
-}
-
-/// Returns the number of files that were left out.
-fn copy_version_1(backup: &Path, items: &[Item], dir: &Path) -> io::Result<u64> {
-    let mut left_out = 0;
-    for item in items {
-        left_out += restore_unlisted(item.path.below(backup), &item.path.below(dir), item.role)?;
-    }
-    Ok(left_out)
 }

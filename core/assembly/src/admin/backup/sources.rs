@@ -8,7 +8,7 @@ use crate::{
     DataDir, Error, data_dir::VolumeRoots, server::snapshot_file::file_error,
     terms::WITHOUT_VOLUMES,
 };
-use luthier_directory::backup::{Item, Origin, Role, STAGING, is_vacant};
+use luthier_directory::backup::{Item, Origin, Role, is_reserved_name, is_vacant};
 use luthier_env::message;
 use std::{
     fs, io,
@@ -88,7 +88,7 @@ impl Sources {
             let entry = entry?;
             let name = entry.file_name();
             let text = name.to_string_lossy();
-            if text == STAGING || text == "lost+found" || text.starts_with(".luthier-") {
+            if is_reserved_name(&text) || text.starts_with(".luthier-") {
                 continue;
             }
             // A volume may have been moved to another disk. Other links are saved as links.

@@ -27,7 +27,7 @@ use std::{
 };
 
 /// The name of an incomplete copy. A volume's own name may be too long for a suffix.
-pub const STAGING: &str = "restoring.luthier.new";
+const STAGING: &str = "restoring.luthier.new";
 /// The ID that a user namespace shows for an owner that it does not map.
 const OVERFLOW_ID: u32 = 65_534;
 /// The marks of an opaque directory in a layer, for root and in a user namespace.
@@ -42,12 +42,19 @@ pub fn is_vacant(path: &Path) -> io::Result<bool> {
     Ok(luthier_fstree::is_vacant(path)? || path.join(STAGING).symlink_metadata().is_ok())
 }
 
+/// Returns whether an entry of a folder of items belongs to the file system or to an interrupted
+/// restore, and so is not to be saved.
+pub fn is_reserved_name(name: &str) -> bool {
+    name == STAGING || name == "lost+found"
+}
+
 /// Restores a plain copy at `source`, which no index lists and whose files carry their own
 /// metadata. Returns the number of files that were left out.
-///
-/// # Errors
-/// Fails if `target` is a file, or if a file cannot be read or written.
-pub fn restore_unlisted(source: PathBuf, target: &Path, role: Role) -> io::Result<u64> {
+pub(in crate::backup) fn restore_unlisted(
+    source: PathBuf,
+    target: &Path,
+    role: Role,
+) -> io::Result<u64> {
     let copy = Extraction::begin(source, target, role).map_err(at(target))?;
     let left_out = copy.add_unlisted().map_err(at(target))?;
     copy.finish()?;
