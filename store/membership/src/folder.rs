@@ -1,7 +1,9 @@
 //! The directory in which a server or an agent keeps its identity.
 
-use crate::{Error, ErrorKind, Result, reader::Reader};
-use luthier_directory::{Lock, Place};
+use crate::{Error, ErrorKind, Result, marks, reader::Reader};
+use luthier_directory::{
+    Directory, Error as DirectoryError, Layout, Place, Proof, layout::Classified,
+};
 use luthier_env::{Disk, DiskLock, Env, RealDisk, replace_disk_file};
 use luthier_store_recovery::Witness;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -27,6 +29,25 @@ struct Envelope<T> {
     content: T,
 }
 
+/// The files that a [`Folder`] replaces or removes even if it cannot decode them.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Files;
+
+impl Layout for Files {
+    const PROGRAM: &'static str = "Luthier";
+    const BASE: Self = Self;
+    const PATHS: &'static [(&'static str, Self, Proof)] = &[
+        (PLACE_FILE, Self, Proof::Json("\"inode\"")),
+        (POSITION_FILE, Self, Proof::Begins(&["luthier-position"])),
+        (marks::PEERS, Self, Proof::Begins(&[])),
+    ];
+
+    /// The proofs decide alone, because earlier releases left no marker.
+    fn classify(_: &Path, _: &[(String, Option<Self>)]) -> Classified {
+        Classified::default()
+    }
+}
+
 /// A directory that is locked while this value exists. It has a machine's identity in
 /// `identity.json`, and what the machine has seen of its cluster in `position`, with mode 0600.
 ///
@@ -48,15 +69,24 @@ impl Folder {
     ///
     /// `system` names your orchestrator, and must never change. The files of another system are
     /// refused, and a server's keys in the store begin with `system/`.
+    ///
+    /// It is opened as a [`Directory`], so a user's file under one of its names is never replaced.
+    /// Such a file is reported as [`Damaged`](ErrorKind::Damaged).
     pub fn at(env: &Env, path: &Path, name: &str, system: &'static str) -> Result<Self> {
         let unusable = |e| cannot_open(name, format!("{}: {e}", path.display()));
         let disk = RealDisk::new(path).map_err(unusable)?;
         let directory = path.canonicalize().map_err(unusable)?;
-        let lock = match Lock::acquire(&directory) {
-            Ok(lock) => DiskLock::new(lock),
-            Err(held @ luthier_directory::Error::Locked(_, Some(_))) => {
+        let lock = match Directory::<Files>::open(&directory) {
+            Ok(locked) => DiskLock::new(locked),
+            Err(held @ DirectoryError::Locked(_, Some(_))) => {
                 return Err(cannot_open(name, format!("{IN_USE}: {held}")));
             }
+            Err(DirectoryError::Foreign(file, _)) => {
+                let file = format!("{name}/{}", file.file_name().unwrap_or_default().display());
+                let why = format!("it is damaged, or was not written by the {system}");
+                return Err(Error::new(ErrorKind::Damaged, "use", file, why));
+            }
+            Err(newer @ DirectoryError::Newer(_)) => return Err(cannot_open(name, newer)),
             // A full disk may have no room for the PID, and only a running server can free space.
             Err(_) => lock_disk(&disk, name)?,
         };

@@ -65,6 +65,23 @@ fn agent_survives_damage_to_each_path() {
     });
 }
 
+#[test]
+fn users_file_under_a_name_of_the_server_is_kept_and_stops_the_start() {
+    on_site(async |site| {
+        std::fs::create_dir_all(site.path("s1/server")).unwrap();
+        for name in ["lock", "peers", "place.json", "position"] {
+            let file = site.path("s1/server").join(name);
+            std::fs::write(&file, "my notes").unwrap();
+
+            let error = site.server(1).start().await.unwrap_err();
+
+            assert_eq!(std::fs::read(&file).unwrap(), b"my notes");
+            move_away(&site, "s1", &error);
+        }
+        site.found().await;
+    });
+}
+
 async fn damage_first_server(site: &Site, servers: u8) {
     let mut server = site.found().await;
     let mut others = Vec::new();
