@@ -1,16 +1,14 @@
 //! The CA and the first tokens of a cluster, and TLS between its servers.
 
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, PeerNames, Result, peer_tls, peers::dns_name};
 use luthier_env::Env;
-use luthier_pki::{CertificateAuthority, CertificateTemplate, JoinToken, ServerIdentity, Subject};
+use luthier_pki::{CertificateAuthority, JoinToken, ServerIdentity};
 use luthier_store_raft::Tls;
 use ring::hmac;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
 
-const SERVER_NAME: &str = "server.fleet.invalid";
-const SERVERS_GROUP: &str = "servers";
 /// The lifetime of a certificate that is not renewed. A server gets a new key at each start, and
 /// expiry would add nothing, because it also holds the CA's.
 ///
@@ -51,6 +49,12 @@ pub(crate) struct Signer {
     server: JoinToken,
     agent: JoinToken,
     client: JoinToken,
+}
+
+impl PeerNames for Signer {
+    const USER: &'static str = "server";
+    const DNS_NAME: &'static str = "server.fleet.invalid";
+    const GROUP: &'static str = "servers";
 }
 
 impl Keys {
@@ -121,47 +125,17 @@ impl Signer {
         letters(&hmac::sign(&key, secret.as_bytes()).as_ref()[..6])
     }
 
-    /// Issues a server's certificate, and returns its settings for both of its ports.
+    /// Issues a server's certificates, and returns its settings for both of its ports.
     pub(crate) fn server_tls(&self, env: &Env) -> luthier_pki::Result<Tls> {
-        let mut template = CertificateTemplate::server("server", [SERVER_NAME])
-            .with_group(SERVERS_GROUP)
-            .with_lifetime(LONG_LIFETIME);
-        template.client = true;
-        let identity = ServerIdentity::new(&self.ca.issue(env, &template)?)?;
-        let ca = self.ca.certificate_pem();
-        peer_tls(env, ca, &identity, &identity, server_name(), is_server)
+        peer_tls::<Self>(env, self.ca.certificate_pem(), |template| {
+            ServerIdentity::new(&self.ca.issue(env, &template.with_lifetime(LONG_LIFETIME))?)
+        })
     }
 }
 
 /// Returns the name in the certificate of every [`Member`](crate::Member), and in no other.
 pub fn server_name() -> ServerName<'static> {
-    ServerName::try_from(SERVER_NAME).expect("the constant should be a DNS name")
-}
-
-/// Returns mutual TLS between the members of a Raft store, for a program that keeps its own keys.
-///
-/// A member accepts connections as `server`, which must have `name`, and makes them as `client`.
-/// Renewed identities apply from the next handshake on. The CA may sign other certificates, which
-/// `is_member` must reject.
-///
-/// # Errors
-/// Fails if `authority_pem` is not a certificate.
-pub fn peer_tls(
-    env: &Env,
-    authority_pem: &str,
-    server: &ServerIdentity,
-    client: &ServerIdentity,
-    name: ServerName<'static>,
-    is_member: fn(&CertificateDer<'_>) -> bool,
-) -> luthier_pki::Result<Tls> {
-    let accepting = luthier_pki::server_config(env, server, authority_pem)?;
-    let mut dialing = luthier_pki::client_config(env, authority_pem, None)?;
-    dialing.client_auth_cert_resolver = Arc::new(client.clone());
-    Ok(Tls::new(accepting, Arc::new(dialing), name, is_member))
-}
-
-fn is_server(certificate: &CertificateDer<'_>) -> bool {
-    Subject::of(certificate).is_ok_and(|subject| subject.groups == [SERVERS_GROUP])
+    dns_name::<Signer>()
 }
 
 pub(crate) fn random_text(env: &Env, purpose: &str, chars: usize) -> String {

@@ -13,8 +13,17 @@
 //! | [`Roster`] | admits agents, renews their certificates and removes them |
 //! | [`Backups`] | saves the store and the keys on a [`Schedule`], and restores them |
 //! | [`directory`] | guards a real directory's files, and backs up trees |
-//! | [`Series`], [`write_snapshot`] | name, write and prune snapshot files in a layout of your own |
 //! | [`recovery`] | lets a client fail over, and refuse a server that has lost data |
+//!
+//! A program with files and records of its own, such as the Kubernetes cluster, uses the parts that
+//! those are made of:
+//!
+//! | Part | Job |
+//! |---|---|
+//! | [`StoreEvidence`] | decides whether a server opens, fetches or creates its store, or must not start |
+//! | [`peer_tls`] | lets only the servers reach each other's Raft port |
+//! | [`NewToken`] | draws a join token with its expiry |
+//! | [`Series`], [`write_snapshot`] | name, write and prune snapshot files |
 //!
 //! ```
 //! use luthier_env::{Env, MemoryDisk};
@@ -65,11 +74,13 @@
 mod authority;
 mod backup;
 mod error;
+mod evidence;
 mod folder;
 mod identity;
 mod keys;
 mod marks;
 mod member;
+mod peers;
 mod reader;
 mod roster;
 mod schedule;
@@ -79,12 +90,14 @@ mod tokens;
 pub use authority::{Authority, Caller, Session};
 pub use backup::{Backup, Backups};
 pub use error::{Error, ErrorKind, Loss, Result};
+pub use evidence::{StoreEvidence, StorePlan, StoreRefusal};
 pub use folder::Folder;
-pub use keys::{Keys, Role, peer_tls, server_name};
+pub use keys::{Keys, Role, server_name};
 pub use luthier_directory as directory;
 pub use luthier_store_recovery as recovery;
 pub use member::{Member, MemberBuilder, PreparedMember};
+pub use peers::{PeerNames, peer_tls};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};
 pub use schedule::Schedule;
 pub use series::{Series, write_snapshot};
-pub use tokens::generate_token;
+pub use tokens::NewToken;

@@ -4,7 +4,7 @@ use crate::{
     Error, ErrorKind, Result, Role,
     keys::{Signer, random_text},
 };
-use luthier_env::{Env, hex};
+use luthier_env::{Env, WallTime, hex};
 use luthier_pki::JoinToken;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
 use ring::digest::{SHA256, digest};
@@ -17,14 +17,38 @@ const MAX_TOKENS: usize = 1024;
 const ENDED: &str = "the token has expired or was revoked";
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Draws a token that pins the CA `authority_pem`, for a program that records tokens itself.
-///
-/// # Errors
-/// Fails if `authority_pem` is not a certificate.
-pub fn generate_token(env: &Env, authority_pem: &str) -> luthier_pki::Result<JoinToken> {
-    let text = random_text(env, "join token", 22);
-    let (id, secret) = text.split_at(6);
-    JoinToken::pinning(authority_pem, id, secret)
+/// A join token that has been drawn, and is not recorded yet.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct NewToken {
+    /// The token, with its secret.
+    pub token: JoinToken,
+    /// The end of its validity, which is at most the last time that a [`WallTime`] can hold.
+    pub expires: WallTime,
+}
+
+impl NewToken {
+    /// Draws a token that pins the CA `authority_pem`, for a program that records tokens itself.
+    ///
+    /// # Errors
+    /// Fails if `authority_pem` is not a certificate.
+    pub fn draw(env: &Env, authority_pem: &str, ttl: Duration) -> luthier_pki::Result<Self> {
+        Self::draw_with(env, authority_pem, ttl, |_| random_text(env, "token ID", 6))
+    }
+
+    fn draw_with(
+        env: &Env,
+        authority_pem: &str,
+        ttl: Duration,
+        id_of_secret: impl Fn(&str) -> String,
+    ) -> luthier_pki::Result<Self> {
+        let secret = random_text(env, "join token", 16);
+        let nanos = u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX);
+        Ok(Self {
+            token: JoinToken::pinning(authority_pem, &id_of_secret(&secret), &secret)?,
+            expires: WallTime(env.wall().0.saturating_add(nanos)),
+        })
+    }
 }
 
 /// The keys under `prefix`, by the token's ID. An issued token is valid only with its [`Record`],
@@ -62,18 +86,19 @@ impl Tokens {
             return invalid(&format!("{MAX_TOKENS} tokens are valid; revoke one first"));
         }
 
-        let nanos = u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX);
+        let ca = self.signer.ca.certificate_pem();
         loop {
-            let secret = random_text(&self.env, "join token", 16);
-            let token = JoinToken::new(&self.signer.ca, &self.signer.token_id(&secret), &secret);
-            let token = token.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a token", e))?;
+            let new =
+                NewToken::draw_with(&self.env, ca, ttl, |secret| self.signer.token_id(secret));
+            let NewToken { token, expires } =
+                new.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a token", e))?;
             if self.signer.role_of(token.id()).is_some() {
                 continue;
             }
             let record = Record {
                 role,
                 digest: digest_of(&token.bearer()),
-                expires: self.env.wall().0.saturating_add(nanos),
+                expires: expires.0,
             };
             let created = self
                 .store

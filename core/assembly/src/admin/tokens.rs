@@ -8,9 +8,10 @@ use kube::{
     api::{DeleteParams, ListParams, ObjectMeta, PostParams},
     config::Kubeconfig,
 };
-use luthier_env::{Env, WallTime};
+use luthier_env::Env;
 use luthier_kube::ApiError;
 use luthier_macros::compiled_once;
+use luthier_membership::NewToken;
 use luthier_pki::JoinToken;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -74,8 +75,9 @@ impl JoinTokens {
         ttl: Option<Duration>,
         description: &str,
     ) -> Result<(JoinToken, Secret), Error> {
-        let token = luthier_membership::generate_token(&self.env, authority_pem)
-            .map_err(failed(ErrorKind::Certificate, "create"))?;
+        let new = NewToken::draw(&self.env, authority_pem, ttl.unwrap_or(Duration::MAX));
+        let NewToken { token, expires, .. } =
+            new.map_err(failed(ErrorKind::Certificate, "create"))?;
         let bearer = token.bearer();
         let (id, secret) = bearer.split_once('.').expect("a bearer token has a dot");
         let mut data = BTreeMap::from(
@@ -88,9 +90,8 @@ impl JoinTokens {
             ]
             .map(|(key, value)| (key.to_owned(), value.to_owned())),
         );
-        if let Some(ttl) = ttl {
-            let nanoseconds = u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX);
-            let end = luthier_kube::time(WallTime(self.env.wall().0.saturating_add(nanoseconds)));
+        if ttl.is_some() {
+            let end = luthier_kube::time(expires);
             data.insert("expiration".to_owned(), format!("{:.0}", end.0));
         }
         let object = Secret {
@@ -127,13 +128,16 @@ impl JoinTokens {
     /// Fails if there is no token with this ID, or the request fails.
     #[compiled_once]
     pub async fn delete(&self, id: &str) -> Result<(), Error> {
+        // A caller may have passed a whole token, whose secret must reach no log of a server.
+        if id.contains('.') {
+            let text = "expected the ID of a join token, which has no dot";
+            return Err(Error::message(ErrorKind::Request, text).with_op("delete"));
+        }
+
         let (name, params) = (secret_name(id), DeleteParams::default());
         let deleted = self.secrets.delete(&name, &params).await;
         deleted.map(drop).map_err(|e| {
-            // A caller may have passed a whole token, whose secret must not reach a log.
-            let text = if id.contains('.') {
-                "expected the ID of a join token, which has no dot".to_owned()
-            } else if e.is_not_found() {
+            let text = if e.is_not_found() {
                 format!(
                     "no join token has the ID {id}: it was deleted, has expired or is misspelled"
                 )

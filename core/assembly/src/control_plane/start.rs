@@ -36,6 +36,7 @@ use crate::{
 };
 use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator, nodes::TlsDialer};
 use luthier_env::{Env, message};
+use luthier_membership::StorePlan;
 use luthier_net::Protocol;
 use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
@@ -333,9 +334,7 @@ impl Starting {
         }
         let mut remembered = Remembered::read(data, &choice, options)?;
         let join = peers::join(env, options, data).await?;
-        if join.is_empty() {
-            remembered.check_store_exists()?;
-        }
+        let plan = remembered.plan(options, !join.is_empty())?;
         peers::recover_address(env, data).await?;
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
@@ -355,7 +354,9 @@ impl Starting {
         let validity = keys.authority().validity().map_err(certificate_error)?;
         expiry::require_unexpired(validity, env.wall())?;
 
-        remembered.skip_lost_revisions(env, options).await?;
+        if plan == StorePlan::SkipLostRevisions {
+            store::skip_lost_revisions(env, data.path()).await?;
+        }
 
         let mut peer_port = None;
         let store: Arc<dyn Store> = match (own, &choice) {

@@ -34,19 +34,13 @@ const SECTOR_BYTES: usize = 512;
 /// # Assumptions
 /// The servers record timelines: they have a data directory, or `apiserver::timelines::begin` is
 /// called before each one starts. With other servers, such as kube-apiserver, nothing is checked.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClusterGuard(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     witness: Witness,
     file: Option<PathBuf>,
-}
-
-impl Default for ClusterGuard {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl ClusterGuard {
@@ -122,10 +116,10 @@ impl ClusterGuard {
         let body = body.collect_bytes().await?;
         if let Ok(status) = serde_json::from_slice::<Status>(&body) {
             if status.reason == "OtherCluster" {
-                return Err(self.refusal(Fault::OtherCluster, status.message));
+                return Err(self.refusal(Mismatch::OtherCluster, status.message));
             }
             if status.reason == "WentBack" {
-                return Err(self.refusal(Fault::WentBack, status.message));
+                return Err(self.refusal(Mismatch::WentBack, status.message));
             }
         }
         Ok(Response::from_parts(head, body.into()))
@@ -142,13 +136,7 @@ impl ClusterGuard {
         Err(kube::Error::Service(cause.into()))
     }
 
-    /// Writes the file, unless it is current. A failure is reported by the health check. Blocks.
-    #[cfg(feature = "server")]
-    pub(crate) fn save(&self) {
-        self.witness().save();
-    }
-
-    fn refusal(&self, fault: Fault, cause: String) -> kube::Error {
+    fn refusal(&self, fault: Mismatch, cause: String) -> kube::Error {
         let file = self.0.file.clone();
         kube::Error::Service(Box::new(Refusal { fault, cause, file }))
     }
@@ -182,15 +170,9 @@ fn write_position(path: &Path, content: &[u8]) -> io::Result<()> {
 /// The error of a request that a server has rejected because of the client's position.
 #[derive(Debug)]
 pub(crate) struct Refusal {
-    pub(crate) fault: Fault,
+    pub(crate) fault: Mismatch,
     pub(crate) cause: String,
     file: Option<PathBuf>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
-    OtherCluster,
-    WentBack,
 }
 
 impl Refusal {
@@ -211,9 +193,9 @@ impl fmt::Display for Refusal {
             self.cause
         )?;
         match (self.fault, &self.file) {
-            (Fault::WentBack, _) => write!(f, "start it once with {CHANGE_HISTORY}"),
-            (Fault::OtherCluster, None) => f.write_str("restart this process"),
-            (Fault::OtherCluster, Some(file)) => {
+            (Mismatch::WentBack, _) => write!(f, "start it once with {CHANGE_HISTORY}"),
+            (_, None) => f.write_str("restart this process"),
+            (_, Some(file)) => {
                 write!(f, "remove {} and restart this process", file.display())
             }
         }
@@ -228,7 +210,7 @@ mod tests {
 
     #[test]
     fn refusal_carries_its_remedy_through_the_error_of_the_client() {
-        let error = ClusterGuard::new().refusal(Fault::WentBack, "it went back".to_owned());
+        let error = ClusterGuard::new().refusal(Mismatch::WentBack, "it went back".to_owned());
         let message = luthier_env::Message::from_error(&error);
         assert!(message.ends_with("with `with_changed_setting(Setting::History)`"));
         assert_eq!(message.remedies(), [CHANGE_HISTORY.into()]);

@@ -8,15 +8,15 @@ use crate::{
     data_dir::{CLUSTER_ID_FILE, remove_file},
     remote::{
         ClusterGuard,
-        guard::{Fault, POSITION_FILE, Refusal},
+        guard::{POSITION_FILE, Refusal},
     },
     terms::DATASTORE_ENDPOINTS,
 };
 use kube::Client;
 use luthier_apiserver::timelines::{self, Mismatch, Start};
 use luthier_env::{Env, Message, message};
+use luthier_membership::{StoreEvidence, StorePlan};
 use luthier_store::Store;
-use luthier_store_raft::RaftStore;
 
 pub(crate) use crate::data_dir::RESTORED_FILE;
 
@@ -64,36 +64,25 @@ impl Remembered {
         Ok(this)
     }
 
-    /// Rejects a start that would create a Raft store in place of a lost one. Call it unless the
-    /// server is joining.
-    pub(crate) fn check_store_exists(&self) -> Result<(), Error> {
-        if self.choice != Choice::Raft || self.data.has_store() {
-            return Ok(());
-        }
-        if self.had_store || self.had_cluster {
-            return Err(self.lost("is missing or incomplete"));
-        }
-        remove_file(&self.data.join(CLUSTER_ID_FILE))
-    }
-
-    /// Takes a sole server's store past the revisions that it has lost, if the operator accepts its
-    /// rollback. Call it before the store is opened.
-    pub(crate) async fn skip_lost_revisions(
-        &self,
-        env: &Env,
-        options: &Options,
-    ) -> Result<(), Error> {
-        let is_accepted = options.changes.contains(&Setting::History);
-        if !is_accepted || self.choice != Choice::Raft || !self.data.has_store() {
-            return Ok(());
+    /// Decides how the server gets its store, and rejects a start that would replace a lost one.
+    pub(crate) fn plan(&self, options: &Options, joins_others: bool) -> Result<StorePlan, Error> {
+        if self.choice != Choice::Raft {
+            return Ok(StorePlan::Open);
         }
 
-        let dir = self.data.path();
-        if store::check(env, dir).await?.members.len() <= 1 {
-            let recovered = RaftStore::recover(env, dir.join("store")).await;
-            recovered.map_err(|e| store::offline_error(dir, &e))?;
+        // The directory does not record whether there were peers.
+        let mut evidence = StoreEvidence::default();
+        evidence.has_store = self.data.has_store();
+        evidence.remembers_cluster = self.had_store || self.had_cluster;
+        evidence.joins_others = joins_others;
+        evidence.accepts_older = options.changes.contains(&Setting::History);
+        let plan = evidence.plan();
+        let plan = plan.map_err(|_| self.lost("is missing or incomplete"))?;
+
+        if plan == StorePlan::Found {
+            remove_file(&self.data.join(CLUSTER_ID_FILE))?;
         }
-        Ok(())
+        Ok(plan)
     }
 
     /// Rejects a store that has become empty. Call it before anything is written to it.
@@ -141,10 +130,10 @@ impl Remembered {
             Start::Recorded => remove_file(&self.data.join(RESTORED_FILE)).map(|()| guard),
             Start::Unrecorded => Ok(guard),
             Start::Refused(Mismatch::WentBack) => {
-                Err(self.changed(Fault::WentBack, "it went back in time without a restore"))
+                Err(self.changed(Mismatch::WentBack, "it went back in time without a restore"))
             }
             Start::Refused(_) => {
-                Err(self.changed(Fault::OtherCluster, "it belongs to another cluster"))
+                Err(self.changed(Mismatch::OtherCluster, "it belongs to another cluster"))
             }
         }
     }
@@ -157,7 +146,7 @@ impl Remembered {
         admin: Client,
     ) -> Result<(), Error> {
         let Err(error) = guard.client(admin).apiserver_version().await else {
-            guard.save();
+            guard.witness().save();
             return Ok(());
         };
         let Some(refusal) = Refusal::of(&error) else {
@@ -166,10 +155,10 @@ impl Remembered {
         Err(self.changed(refusal.fault, &refusal.cause))
     }
 
-    fn changed(&self, fault: Fault, cause: &str) -> Error {
+    fn changed(&self, fault: Mismatch, cause: &str) -> Error {
         let setting = match fault {
-            Fault::OtherCluster => Setting::Datastore,
-            Fault::WentBack => Setting::History,
+            Mismatch::WentBack => Setting::History,
+            _ => Setting::Datastore,
         };
         Error::conflict(
             setting,

@@ -15,24 +15,20 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
-use luthier_env::{Cancel, Env, Message, message};
-use luthier_pki::{self as pki, CertificateTemplate, ControlPlaneKeys, PkiDir, Subject};
+use luthier_env::{Cancel, Env, Message, lock, message};
+use luthier_membership::{PeerNames, peer_tls};
+use luthier_pki::{self as pki, ControlPlaneKeys, PkiDir};
 use luthier_store_raft::{Network, RaftStore, TcpTransport, Tls};
-use rustls::pki_types::{CertificateDer, ServerName};
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 pub(crate) use super::members::{LABEL, NEW_ADDRESS, PROMOTE, name};
 
 pub(crate) const DEFAULT_PORT: u16 = 2380;
-/// The DNS name in peer certificates.
-const PEER_DNS_NAME: &str = "store.luthier";
-/// The group that a peer certificate must belong to.
-const PEER_GROUP: &str = "luthier:masters";
 
 /// Returns the name of the Secret that holds the shared keys for the token with this ID.
 pub(crate) fn keys_secret_name(id: &str) -> String {
@@ -133,11 +129,7 @@ pub(crate) struct TransportSlot(Arc<Mutex<Weak<TcpTransport>>>);
 
 impl TransportSlot {
     pub(crate) fn get(&self) -> Option<Arc<TcpTransport>> {
-        self.lock().upgrade()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Weak<TcpTransport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).upgrade()
     }
 }
 
@@ -156,6 +148,12 @@ pub(crate) struct PeerPort {
     /// The listener, once it is open. The server closes it after the store.
     transport: TransportSlot,
     open: bool,
+}
+
+impl PeerNames for PeerPort {
+    const USER: &'static str = "master";
+    const DNS_NAME: &'static str = "store.luthier";
+    const GROUP: &'static str = "luthier:masters";
 }
 
 impl PeerPort {
@@ -299,7 +297,7 @@ impl PeerPort {
         }
         let address = SocketAddr::new(advertised, transport.address().port()).to_string();
         write_atomically(&self.address_file, &address)?;
-        *self.transport.lock() = Arc::downgrade(&transport);
+        *lock(&self.transport.0) = Arc::downgrade(&transport);
         Ok(Network::new(transport, address).with_name(&self.name))
     }
 }
@@ -368,16 +366,8 @@ async fn move_member(raft: &RaftStore, file: &Path, old: SocketAddr, new: Socket
 }
 
 fn tls(env: &Env, pki: &PkiDir) -> pki::Result<Tls> {
-    let authority = pki.authority().certificate_pem();
-    let server_params =
-        CertificateTemplate::server("master", [PEER_DNS_NAME]).with_group(PEER_GROUP);
-    let client_params = CertificateTemplate::client("master").with_group(PEER_GROUP);
-    let server = pki.identity("store-server", &server_params)?;
-    let client = pki.identity("store-client", &client_params)?;
-    let name = ServerName::try_from(PEER_DNS_NAME).expect("the constant is a valid DNS name");
-    luthier_membership::peer_tls(env, authority, &server, &client, name, is_peer)
-}
-
-fn is_peer(certificate: &CertificateDer<'_>) -> bool {
-    Subject::of(certificate).is_ok_and(|s| s.groups.iter().any(|g| g == PEER_GROUP))
+    peer_tls::<PeerPort>(env, pki.authority().certificate_pem(), |template| {
+        let side = if template.server { "server" } else { "client" };
+        pki.identity(&format!("store-{side}"), &template)
+    })
 }

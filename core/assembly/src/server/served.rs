@@ -65,7 +65,7 @@ impl Served {
             let _ = task.await;
         }
         api.stop();
-        self.guard.save();
+        self.guard.witness().save();
         self.resources.close().await;
     }
 }

@@ -7,6 +7,7 @@ use crate::{
 };
 use luthier_env::{Env, Message, RealDisk, error_chain, message};
 use luthier_macros::compiled_once;
+use luthier_membership::{StoreEvidence, StorePlan};
 use luthier_store::{self as store, Limits, MemberRefusal};
 use luthier_store_raft::{DataDirReport, Network, Options, RaftStore};
 use std::{path::Path, sync::Arc};
@@ -43,24 +44,26 @@ pub(crate) async fn open(
     network: Option<Network>,
 ) -> Result<Arc<RaftStore>, Error> {
     let (dir, record) = (data.join("store"), data.join(CLUSTER_ID_FILE));
-    if data.has_store() {
-        options.cluster = recorded_cluster(&record);
-    } else {
-        if record.exists() && !network.as_ref().is_some_and(Network::joins_others) {
-            return Err(Error::message(
-                ErrorKind::Store,
-                message!(
-                    "the store in {} is missing or incomplete, but this data directory remembers a \
-                     cluster. {}. To start an empty store, remove {}",
-                    dir.display(),
-                    remedy(data.path()),
-                    record.display()
-                ),
-            ));
-        }
+    let mut evidence = StoreEvidence::default();
+    evidence.has_store = data.has_store();
+    evidence.remembers_cluster = record.exists();
+    evidence.joins_others = network.as_ref().is_some_and(Network::joins_others);
+    match evidence.plan() {
+        Ok(StorePlan::Open) => options.cluster = recorded_cluster(&record),
         // The cluster that it joins may have got a new ID in a restore.
-        remove_file(&record)?;
+        Ok(_) => remove_file(&record)?,
+        Err(_) => {
+            let message = message!(
+                "the store in {} is missing or incomplete, but this data directory remembers a \
+                 cluster. {}. To start an empty store, remove {}",
+                dir.display(),
+                remedy(data.path()),
+                record.display()
+            );
+            return Err(Error::message(ErrorKind::Store, message));
+        }
     }
+
     let opened = match network {
         None => RaftStore::open(env, &dir, options).await,
         Some(network) => {
@@ -95,6 +98,14 @@ pub(crate) async fn open(
         error!("no admin socket, so snapshots require a stopped store: {why}");
     }
     Ok(store)
+}
+
+/// Takes a sole server's stopped store past the revisions that it has lost, unless it is foreign.
+pub(crate) async fn skip_lost_revisions(env: &Env, dir: &Path) -> Result<(), Error> {
+    check(env, dir).await?;
+    let disk = RealDisk::new(dir.join("store")).map_err(|e| explain(dir, &e))?;
+    let skipped = RaftStore::skip_lost_revisions(env, Arc::new(disk)).await;
+    skipped.map_err(|e| offline_error(dir, &e))
 }
 
 /// Returns the sentences that follow the report of a damaged or lost store in `dir`.

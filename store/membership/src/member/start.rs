@@ -3,6 +3,7 @@
 use super::{Member, keep_remembering, remember};
 use crate::{
     Authority, Backups, Error, ErrorKind, Folder, Keys, Loss, Result, Roster, Schedule,
+    StoreEvidence, StorePlan, StoreRefusal,
     backup::{Saver, install},
     identity::{Identity, Stage},
     keys::Signer,
@@ -267,15 +268,17 @@ impl PreparedMember {
         {
             self.check_other_keys()?;
         }
-        let is_missing = !self.has_store && self.identity.stage != Stage::Founding;
-        let skips = self.has_store && self.accepts(Loss::History);
-        if skips && marks::get(&*folder.disk, marks::PEERS)?.is_some() {
-            let why = "an older store cannot be accepted while other servers may have a newer one";
-            return Err(Error::lost(Loss::History, why));
-        }
+        let evidence = StoreEvidence {
+            has_store: self.has_store,
+            remembers_cluster: self.identity.stage != Stage::Founding,
+            remembers_peers: marks::get(&*folder.disk, marks::PEERS)?.is_some(),
+            joins_others: network.joins_others(),
+            accepts_empty: self.accepts(Loss::Store),
+            accepts_older: self.accepts(Loss::History),
+        };
+        let plan = evidence.plan().map_err(|refusal| self.explain(refusal))?;
 
-        if is_missing && !network.joins_others() {
-            self.check_empty_start()?;
+        if plan == StorePlan::Replace {
             install(folder, &self.identity, disk.clone(), State::new()).await?;
             self.is_restored = true;
         } else if !self.has_store {
@@ -283,6 +286,7 @@ impl PreparedMember {
             folder.save(&self.identity).await?;
         }
 
+        let skips = plan == StorePlan::SkipLostRevisions;
         self.is_restored |= skips;
         marks::set(
             &folder.env,
@@ -298,20 +302,27 @@ impl PreparedMember {
         Ok(())
     }
 
-    /// Fails unless an empty store may take the place of a missing one.
-    fn check_empty_start(&self) -> Result<()> {
-        let why = if marks::get(&*self.settings.folder.disk, marks::PEERS)?.is_some() {
-            "its store is missing or incomplete, which cannot be accepted while other servers may \
-             have the data. If no server or backup has it, found a new cluster in an empty directory"
-        } else if self.accepts(Loss::Store) {
-            return Ok(());
-        } else if self.identity.stage == Stage::Unknown {
-            "it has keys, but no store. If it has never completed a start, nothing is lost: move \
-             the folder with its keys away, and start again. Otherwise it has lost its store"
-        } else {
-            "its store is missing or incomplete, but it remembers a cluster"
+    fn explain(&self, refusal: StoreRefusal) -> Error {
+        let why = match refusal {
+            StoreRefusal::OlderWithPeers => {
+                let why =
+                    "an older store cannot be accepted while other servers may have a newer one";
+                return Error::lost(Loss::History, why);
+            }
+            StoreRefusal::MissingWithPeers => {
+                "its store is missing or incomplete, which cannot be accepted while other servers \
+                 may have the data. If no server or backup has it, found a new cluster in an empty \
+                 directory"
+            }
+            StoreRefusal::Missing if self.identity.stage == Stage::Unknown => {
+                "it has keys, but no store. If it has never completed a start, nothing is lost: \
+                 move the folder with its keys away, and start again. Otherwise it has lost its store"
+            }
+            StoreRefusal::Missing => {
+                "its store is missing or incomplete, but it remembers a cluster"
+            }
         };
-        Err(Error::lost(Loss::Store, why))
+        Error::lost(Loss::Store, why)
     }
 
     /// Fails unless the store may pass to other keys than it had.
