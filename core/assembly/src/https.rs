@@ -1,14 +1,14 @@
 //! The API's certificates and the administrator's kubeconfig.
 
 use crate::{Error, ErrorKind, terms::TLS_SAN};
-use luthier_env::{Env, error_chain, message};
+use luthier_env::{Env, error_chain, lock, message};
 use luthier_pki::{
     self as pki, CertificateAuthority, CertificateTemplate, Credentials, PkiDir, ServerIdentity,
     ServerTls,
 };
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -251,10 +251,6 @@ fn with_addresses(base: &CertificateTemplate, addresses: &[IpAddr]) -> Certifica
     names.sort_unstable();
     names.dedup();
     template
-}
-
-fn lock(template: &Mutex<CertificateTemplate>) -> MutexGuard<'_, CertificateTemplate> {
-    template.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn certificate_error(error: pki::Error) -> Error {
