@@ -8,7 +8,7 @@ use crate::{
 use luthier_env::{Env, lock};
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
-use luthier_store::{KeyRange, RangeRequest, Revision, Store};
+use luthier_store::{KeyRange, RangeRequest, Revision, Store, StoreExt};
 use luthier_store_recovery::{History, Position, Timelines};
 use rustls::pki_types::CertificateDer;
 use std::{
@@ -30,6 +30,8 @@ pub struct Authority {
     signer: Arc<Signer>,
     tokens: Tokens,
     history_key: String,
+    /// The key of the keys that the first server token decrypts, in a shared store.
+    sealed_key: String,
     /// The decoded history, and the revision that wrote it.
     history: Mutex<(Revision, Arc<History>)>,
 }
@@ -42,14 +44,28 @@ pub struct Session(Credential);
 enum Credential {
     Token(Shown, Role),
     Certificate(AgentId),
+    InProcess(Role),
 }
 
 impl Session {
+    /// Returns the session of a caller inside the server, which has `role` without a token.
+    pub fn in_process(role: Role) -> Self {
+        Self(Credential::InProcess(role))
+    }
+
+    /// Returns the [ID](JoinToken::id) of its token, which is not secret.
+    pub fn token_id(&self) -> Option<&str> {
+        match &self.0 {
+            Credential::Token(shown, _) => Some(&shown.id),
+            Credential::Certificate(_) | Credential::InProcess(_) => None,
+        }
+    }
+
     /// Returns the role of its token, by which a request can be refused without a quorum. Only
     /// [`Authority::authenticate`] shows that the token is still valid.
     pub fn role(&self) -> Option<Role> {
         match self.0 {
-            Credential::Token(_, role) => Some(role),
+            Credential::Token(_, role) | Credential::InProcess(role) => Some(role),
             Credential::Certificate(_) => None,
         }
     }
@@ -79,6 +95,7 @@ impl Authority {
             signer,
             tokens,
             history_key: format!("{system}/timelines"),
+            sealed_key: format!("{system}/keys"),
             history: Mutex::default(),
         }
     }
@@ -111,7 +128,12 @@ impl Authority {
     /// [`NotFound`](ErrorKind::NotFound) if there is no such token.
     #[compiled_once]
     pub async fn revoke_token(&self, id: &str) -> Result<()> {
-        self.tokens.revoke(id).await
+        self.tokens.revoke(id).await?;
+        if id == self.token(Role::Server).id() {
+            let deleted = self.store.delete(self.sealed_key.clone()).await;
+            deleted.map_err(Error::store)?;
+        }
+        Ok(())
     }
 
     /// Identifies a caller by its [`bearer`](JoinToken::bearer) token, or else by the `certificate`
@@ -156,6 +178,7 @@ impl Authority {
     pub async fn authenticate<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
         match &session.0 {
             Credential::Token(shown, _) => self.tokens.confirm(shown).await.map(Caller::Token),
+            Credential::InProcess(role) => Ok(Caller::Token(*role)),
             Credential::Certificate(agent) => {
                 if let Some(Err(why)) = agent
                     .validity
@@ -170,6 +193,16 @@ impl Authority {
                 }
                 Ok(Caller::Agent(agent))
             }
+        }
+    }
+
+    /// Waits until the session's token has expired, or this server has learned of its revocation.
+    /// Close the connection then. For a session without a token, it waits for ever.
+    #[compiled_once]
+    pub async fn ended(&self, session: &Session) -> Error {
+        match &session.0 {
+            Credential::Token(shown, _) => self.tokens.ended(shown).await,
+            Credential::Certificate(_) | Credential::InProcess(_) => std::future::pending().await,
         }
     }
 

@@ -14,6 +14,9 @@ pub(crate) struct Identity {
     /// The losses that the last successful start was told to accept.
     #[serde(default)]
     pub(crate) accepted: Vec<Loss>,
+    /// Whether it is that of a [`SharedMember`](crate::SharedMember).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) shares_store: bool,
 }
 
 impl Identity {
@@ -23,6 +26,7 @@ impl Identity {
             seeds: vec![],
             stage,
             accepted: vec![],
+            shares_store: false,
         }
     }
 }

@@ -26,6 +26,8 @@ pub enum Role {
     Agent,
     /// All that a client can do.
     Client,
+    /// All that a client can read. It allows no change.
+    Reader,
 }
 
 /// All that the servers of a cluster share outside the store: the CA with its key, and the first
@@ -49,6 +51,7 @@ pub(crate) struct Signer {
     server: JoinToken,
     agent: JoinToken,
     client: JoinToken,
+    reader: JoinToken,
 }
 
 impl PeerNames for Signer {
@@ -61,6 +64,13 @@ impl Keys {
     /// Returns the CA's certificate as PEM.
     pub fn certificate(&self) -> &str {
         &self.certificate
+    }
+
+    /// Returns the secret of the first reader token. It is derived, so that the keys of earlier
+    /// releases have one too.
+    fn reader(&self) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.key.as_bytes());
+        letters(&hmac::sign(&key, b"reader token").as_ref()[..16])
     }
 
     pub(crate) fn generate(env: &Env, system: &str) -> Result<Self> {
@@ -98,6 +108,7 @@ impl Signer {
             server: JoinToken::new(&ca, "server", &keys.server).map_err(failed)?,
             agent: JoinToken::new(&ca, "agents", &keys.agent).map_err(failed)?,
             client: JoinToken::new(&ca, "client", &keys.client).map_err(failed)?,
+            reader: JoinToken::new(&ca, "reader", &keys.reader()).map_err(failed)?,
             cluster: ca.public_key_hash()[..16].to_owned(),
             ca,
             keys,
@@ -109,12 +120,13 @@ impl Signer {
             Role::Server => &self.server,
             Role::Agent => &self.agent,
             Role::Client => &self.client,
+            Role::Reader => &self.reader,
         }
     }
 
     /// Returns the role whose first token has this ID.
     pub(crate) fn role_of(&self, id: &str) -> Option<Role> {
-        let mut roles = [Role::Server, Role::Agent, Role::Client].into_iter();
+        let mut roles = [Role::Server, Role::Agent, Role::Client, Role::Reader].into_iter();
         roles.find(|role| self.token(*role).id() == id)
     }
 

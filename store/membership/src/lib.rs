@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`Folder`] | locks a directory, and keeps a machine's identity and place in it |
 //! | [`Member`] | runs a server's Raft store, and refuses to start after a [`Loss`] |
+//! | [`SharedMember`] | does the same on any store that the servers share, such as etcd |
 //! | [`Authority`] | issues and revokes tokens, and authenticates callers |
 //! | [`Roster`] | admits agents, renews their certificates and removes them |
 //! | [`Backups`] | saves the store and the keys on a [`Schedule`], and restores them |
@@ -65,7 +66,7 @@
 //!
 //! | Resource | Bound | At the bound |
 //! |---|---|---|
-//! | Agents; a certificate request | 4,096; 4 KiB | It is refused |
+//! | Agents; a certificate request | 16,384; 4 KiB | It is refused |
 //! | Records of removed agents | 4,096 | The oldest is dropped |
 //! | Issued tokens that have not expired | 1,024 | A new one is refused |
 //! | A file of a [`Folder`] | 1 MiB | It counts as damaged |
@@ -85,6 +86,7 @@ mod reader;
 mod roster;
 mod schedule;
 mod series;
+mod shared;
 mod tokens;
 
 pub use authority::{Authority, Caller, Session};
@@ -100,4 +102,5 @@ pub use peers::{PeerNames, peer_tls};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};
 pub use schedule::Schedule;
 pub use series::{Series, write_snapshot};
+pub use shared::{SharedMember, SharedMemberBuilder};
 pub use tokens::NewToken;

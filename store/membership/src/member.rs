@@ -12,7 +12,7 @@ use luthier_store_recovery::Witness;
 use std::{fmt, sync::Arc, time::Duration};
 
 /// The age of the writes whose loss a server may miss after a crash. Its callers still notice.
-const POSITION_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const POSITION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A voting member of a cluster's Raft store, with the cluster's keys.
 ///
@@ -112,6 +112,10 @@ async fn remember(
             "cannot record whether there are other servers"
         );
     }
+    save_position(env, authority, witness).await;
+}
+
+pub(crate) async fn save_position(env: &Env, authority: &Authority, witness: &Witness) {
     if let Some(position) = authority.position().await
         && witness.advance(&position, false).is_ok()
     {

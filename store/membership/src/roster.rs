@@ -29,7 +29,7 @@ use std::{
 /// The start of an agent's only group. Its key ID follows.
 const GROUP_PREFIX: &str = "agent:";
 const KEY_ID_CHARS: usize = 32;
-const MAX_AGENTS: usize = 4096;
+const MAX_AGENTS: u64 = 16_384;
 const MAX_REMOVED_AGENTS: usize = 4096;
 const MAX_REQUEST_BYTES: usize = 4096;
 const LIFETIME: Duration = Duration::from_secs(365 * 86_400);
@@ -109,6 +109,12 @@ struct Registration {
 }
 
 impl Roster {
+    /// Sends its requests through `store`, a wrapper of the member's store, such as a fenced one.
+    #[must_use]
+    pub fn with_store(self, store: Arc<dyn Store>) -> Self {
+        Self { store, ..self }
+    }
+
     /// Reserves the name in a certificate request, and signs it. It can be repeated. The caller
     /// must have the role [`Agent`](crate::Role::Agent). The certificate lasts for a year if the
     /// agent `renews` it, and otherwise for 98 years.
@@ -249,7 +255,8 @@ impl Roster {
                 let why = "another agent has this name; remove that agent, or choose another name";
                 return refused(ErrorKind::Exists, why);
             }
-            if self.list(self.key("")).await?.len() >= MAX_AGENTS {
+            let all = RangeRequest::new(KeyRange::prefix(self.key(""))).with_count_only();
+            if self.store.range(all).await.map_err(Error::store)?.count >= MAX_AGENTS {
                 let why = format!("there are {MAX_AGENTS} agents; remove one first");
                 return refused(ErrorKind::Invalid, &why);
             }

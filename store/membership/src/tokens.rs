@@ -4,9 +4,10 @@ use crate::{
     Error, ErrorKind, Result, Role,
     keys::{Signer, random_text},
 };
+use futures::StreamExt;
 use luthier_env::{Env, WallTime, hex};
 use luthier_pki::JoinToken;
-use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt};
+use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt, WatchRequest};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,6 +17,9 @@ const MAX_TOKENS: usize = 1024;
 /// One text for both, because the record of an expired token is removed at some later time.
 const ENDED: &str = "the token has expired or was revoked";
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for an expiry, since the wall clock may be set meanwhile.
+const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A join token that has been drawn, and is not recorded yet.
 #[derive(Debug)]
@@ -72,7 +76,7 @@ struct Record {
 /// A token that this cluster has made, without its secret. It may have ended since.
 #[derive(Debug)]
 pub(crate) struct Shown {
-    id: String,
+    pub(crate) id: String,
     digest: String,
 }
 
@@ -165,6 +169,40 @@ impl Tokens {
         match self.env.timeout(QUORUM_TIMEOUT, current).await {
             Ok(Ok(stored)) => self.check(shown, stored),
             _ => Ok(role),
+        }
+    }
+
+    /// Waits until a token which this server has identified expires or is revoked.
+    pub(crate) async fn ended(&self, shown: &Shown) -> Error {
+        loop {
+            match self.await_change(shown).await {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::Denied => return error,
+                Err(_) => self.env.sleep(WATCH_RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Checks a token, and waits until the result may be another.
+    async fn await_change(&self, shown: &Shown) -> Result<()> {
+        let found = self.store.range(self.request(shown).with_stale()).await;
+        let mut found = found.map_err(Error::store)?;
+        let record = found.kvs.first();
+        let record = record.and_then(|kv| serde_json::from_slice::<Record>(&kv.value).ok());
+        self.check(shown, found.kvs.pop())?;
+
+        let expires = record.map_or(u64::MAX, |record| record.expires);
+        let left = Duration::from_nanos(expires.saturating_sub(self.env.wall().0));
+        let change = async {
+            let request = WatchRequest::new(self.key(&shown.id)).with_after(found.revision);
+            let change = self.store.watch(request).await?.next().await;
+            let ended = luthier_store::Error::new(luthier_store::ErrorKind::Unavailable, "watch");
+            change.unwrap_or(Err(ended))
+        };
+        match self.env.timeout(left.min(MAX_EXPIRY_WAIT), change).await {
+            Ok(change) => change.map(drop).map_err(Error::store),
+            Err(_) if self.env.wall().0 >= expires => Err(denied(ENDED)),
+            Err(_) => Ok(()),
         }
     }
 

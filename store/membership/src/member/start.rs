@@ -152,6 +152,11 @@ impl MemberBuilder {
 
     fn identity(&self, has_store: bool, is_snapshot: bool) -> Result<Identity> {
         match (self.folder.load::<Identity>()?, self.join.clone()) {
+            (Some(stored), _) if stored.shares_store => {
+                let why = "its state is in a store that the program supplies, and cannot move to \
+                           Raft: supply that store, or use an empty directory";
+                Err(Error::new(ErrorKind::Invalid, "start", "the server", why))
+            }
             (Some(stored), None) => Ok(stored),
             (Some(stored), Some((keys, _))) if stored.keys != keys => {
                 let why = "the folder belongs to another cluster";
