@@ -8,7 +8,7 @@ use std::{fmt, io, net::SocketAddr, ops::Range, str::FromStr};
 use tokio_rustls::rustls::pki_types::DnsName;
 
 /// Raft needs the next port.
-const PORTS: Range<u16> = 1..u16::MAX;
+const PORTS: Range<u16> = 0..u16::MAX;
 
 /// An entry of a list of servers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +23,24 @@ impl Address {
             Self::Ip(address) => Some(*address),
             Self::Name(..) => None,
         }
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        match self {
+            Self::Ip(address) => address.port(),
+            Self::Name(_, port) => *port,
+        }
+    }
+
+    pub(super) fn set_port(&mut self, new: u16) {
+        match self {
+            Self::Ip(address) => address.set_port(new),
+            Self::Name(_, port) => *port = new,
+        }
+    }
+
+    fn is_unspecified(&self) -> bool {
+        self.as_ip().is_some_and(|it| it.ip().is_unspecified())
     }
 
     /// Returns the address of the same server's port for Raft.
@@ -49,19 +67,10 @@ impl FromStr for Address {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some(address) = parse_ip(text).filter(|it| !it.ip().is_unspecified()) {
-            return Ok(Self::Ip(address));
-        }
-        if let Some((host, port)) = text.trim().rsplit_once(':')
-            && DnsName::try_from(host).is_ok()
-            && let Ok(port) = port.parse()
-            && PORTS.contains(&port)
-        {
-            return Ok(Self::Name(host.to_owned(), port));
-        }
         let why = "expected the host name or the IP address of a server and a port from 1 to \
                    65534, such as 10.0.0.1:7000";
-        Err(invalid(text, why))
+        let address = parse(text).filter(|it| it.port() != 0 && !it.is_unspecified());
+        address.ok_or_else(|| invalid(text, why))
     }
 }
 
@@ -75,16 +84,16 @@ impl fmt::Display for Address {
 }
 
 /// Parses the address at which the others reach a server.
-pub(super) fn parse_advertised(text: &str) -> Result<SocketAddr> {
-    let why = match parse_ip(text) {
-        Some(address) if !address.ip().is_unspecified() => return Ok(address),
+pub(super) fn parse_advertised(text: &str) -> Result<Address> {
+    let why = match parse(text) {
+        Some(address) if !address.is_unspecified() => return Ok(address),
         Some(_) => {
             "no other machine can connect to it; advertise an address such as 10.0.0.1:7000, and \
              pass this one to ServerBuilder::listen"
         }
         None => {
-            "expected the IP address of a server and a port from 1 to 65534, such as \
-             10.0.0.1:7000; agents and clients learn no host names from the servers"
+            "expected the host name or the IP address of a server and a port up to 65534, such as \
+             10.0.0.1:7000"
         }
     };
     Err(invalid(text, why))
@@ -92,9 +101,11 @@ pub(super) fn parse_advertised(text: &str) -> Result<SocketAddr> {
 
 /// Parses the address that a server binds.
 pub(super) fn parse_bound(text: &str) -> Result<SocketAddr> {
-    let why = "expected an IP address to listen on and a port from 1 to 65534, such as \
+    let why = "expected an IP address to listen on and a port up to 65534, such as \
                0.0.0.0:7000; Raft uses the next port";
-    parse_ip(text).ok_or_else(|| invalid(text, why))
+    parse(text)
+        .and_then(|it| it.as_ip())
+        .ok_or_else(|| invalid(text, why))
 }
 
 pub(super) fn peer_address(mut address: SocketAddr) -> SocketAddr {
@@ -102,8 +113,15 @@ pub(super) fn peer_address(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
-fn parse_ip(text: &str) -> Option<SocketAddr> {
-    let address: SocketAddr = text.trim().parse().ok()?;
+fn parse(text: &str) -> Option<Address> {
+    let address = match text.trim().parse() {
+        Ok(address) => Address::Ip(address),
+        Err(_) => {
+            let (host, port) = text.trim().rsplit_once(':')?;
+            DnsName::try_from(host).ok()?;
+            Address::Name(host.to_owned(), port.parse().ok()?)
+        }
+    };
     PORTS.contains(&address.port()).then_some(address)
 }
 

@@ -1,5 +1,6 @@
 //! The typed client.
 
+mod store;
 mod waits;
 mod watch;
 
@@ -14,7 +15,9 @@ use super::{
     work::{Spec, Work},
 };
 use luthier_core::MemoryCache;
+use luthier_env::Env;
 use luthier_sched::Resources;
+use luthier_store::Store;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc, time::Duration};
 use waits::{Subscription, Waits};
@@ -32,12 +35,13 @@ const RETEST_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Each call tries the servers in turn, and fails as [`Unavailable`](ErrorKind::Unavailable) after
-/// 30 s. It fails as [`Denied`](ErrorKind::Denied) if the token is no valid client token,
+/// 30 s. It fails as [`Denied`](ErrorKind::Denied) if the token does not allow the call,
 /// and as [`Invalid`](ErrorKind::Invalid) for a malformed name or a spec of another type.
 pub struct Client<W> {
     connection: Arc<Connection>,
     waits: Arc<Waits>,
     spec: PhantomData<fn() -> W>,
+    store: Arc<dyn Store>,
 }
 
 /// An agent that has joined.
@@ -108,11 +112,48 @@ impl<W: Spec> Client<W> {
     pub fn new(machine: &Machine, servers: &str, token: &str) -> Result<Self> {
         let servers = parse_addresses(servers)?;
         let connection = Connection::new(machine, servers, &parse_token(token)?)?;
-        Ok(Self {
-            connection: Arc::new(connection),
+        Ok(Self::over(connection))
+    }
+
+    pub(super) fn over(connection: Connection) -> Self {
+        let connection = Arc::new(connection);
+        Self {
+            store: Arc::new(store::RemoteStore::new(connection.clone())),
+            connection,
             waits: Arc::new(Waits::new()),
             spec: PhantomData,
-        })
+        }
+    }
+
+    /// Returns the clock, tasks and health checks of the client's machine.
+    pub fn env(&self) -> &Env {
+        &self.connection.machine.env
+    }
+
+    /// Returns a store for objects of your own, which all clients of the fleet share. For typed
+    /// ones, use `Mirror::<App>::start(client.env(), client.store(), "apps/")`.
+    ///
+    /// # Guarantees
+    /// - It cannot reach the fleet's keys. In a [server's store](super::Server::store), its own are
+    ///   below `fleet/user/`.
+    /// - A request is retried for 30 s, but never a write that may have been applied.
+    /// - A watch continues on another server. After a restore it fails as `Compacted`.
+    ///
+    /// # Caveats
+    /// It has no leases. Its revisions and its size are those of the whole fleet. The servers bound
+    /// the history, so `compact` only hides it.
+    ///
+    /// # Errors
+    /// | [Kind](luthier_store::ErrorKind) | Cause |
+    /// |---|---|
+    /// | `Indeterminate` | A write got no response, or one above 8 MiB. Read before you repeat it. |
+    /// | `TooLarge` | A transaction exceeds 1.25 MiB or 127 operations, or reads more than 8 MiB. |
+    /// | `NoSpace` | The store is near its [quota](super::ServerBuilder::with_quota). |
+    /// | `Invalid` | Also if the token does not allow the request. The source is then an [`Error`]. |
+    /// | `Fenced` | The term of a [loop](super::ServerBuilder::with_loop) has ended. |
+    /// | `Unsupported` | The servers are of a release without this store. |
+    pub fn store(&self) -> Arc<dyn Store> {
+        self.store.clone()
     }
 
     /// Creates work, unless it exists with the same spec. A name has 1 to 63 lowercase letters,
@@ -363,6 +404,7 @@ fn checked(name: &str) -> Result<String> {
 impl<W> Clone for Client<W> {
     fn clone(&self) -> Self {
         Self {
+            store: self.store.clone(),
             connection: self.connection.clone(),
             waits: self.waits.clone(),
             spec: PhantomData,

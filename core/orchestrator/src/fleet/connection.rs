@@ -9,7 +9,8 @@ use super::{
     },
     spec::Json,
 };
-use luthier_env::{Impact, MonotonicTime, error_chain, lock};
+use futures::FutureExt;
+use luthier_env::{Cancel, Impact, MonotonicTime, error_chain, lock};
 use luthier_macros::compiled_once;
 use luthier_membership::{
     recovery::{KnownServers, Mismatch, Search, Witness},
@@ -24,7 +25,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::sync::Semaphore;
+use tokio::{io::AsyncReadExt, sync::Semaphore};
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::client::Resumption};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,6 +49,8 @@ pub(super) struct Connection {
     /// The open streams, each with the time of its last response.
     idle: Mutex<Vec<(Ends, MonotonicTime, TlsStream<Socket>)>>,
     in_flight: Semaphore,
+    /// The end of the term of leadership, if the caller is a control loop of a server.
+    term: Cancel,
 }
 
 /// The server of a stream, and the period of the certificate that was shown to it.
@@ -97,11 +100,16 @@ impl Connection {
             shown: None,
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
+            term: Cancel::new(),
         })
     }
 
     pub(super) fn with_witness(self, witness: Witness) -> Self {
         Self { witness, ..self }
+    }
+
+    pub(super) fn with_term(self, term: Cancel) -> Self {
+        Self { term, ..self }
     }
 
     /// Returns a connection to the same servers whose requests do not queue behind these.
@@ -116,6 +124,7 @@ impl Connection {
             shown: self.shown.clone(),
             idle: Mutex::default(),
             in_flight: Semaphore::new(MAX_REQUESTS_IN_FLIGHT),
+            term: self.term.clone(),
         }
     }
 
@@ -135,14 +144,22 @@ impl Connection {
         known.iter().filter_map(Address::as_ip).collect()
     }
 
+    /// Returns the known host names, with their ports.
+    pub(super) fn names(&self) -> Vec<String> {
+        let known = lock(&self.servers).all();
+        let names = known.iter().filter(|one| one.as_ip().is_none());
+        names.map(Address::to_string).collect()
+    }
+
     /// Returns the number of known addresses, including host names.
     pub(super) fn address_count(&self) -> usize {
         lock(&self.servers).all().len()
     }
 
-    /// Replaces the known addresses with `listed` and the seeds.
-    pub(super) fn learn(&self, listed: &[SocketAddr]) {
-        let listed = Vec::from_iter(listed.iter().copied().map(Address::Ip));
+    /// Replaces the known addresses with `listed`, `names` and the seeds.
+    pub(super) fn learn(&self, listed: &[SocketAddr], names: &[String]) {
+        let names = names.iter().flat_map(|name| name.parse());
+        let listed = Vec::from_iter(names.chain(listed.iter().copied().map(Address::Ip)));
         lock(&self.servers).replace(&listed);
     }
 
@@ -172,6 +189,12 @@ impl Connection {
 
     /// Sends `request` to one server after the other, until one serves or rejects it.
     pub(super) async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
+        if self.term.is_cancelled() {
+            return Err(request.error(
+                ErrorKind::Revoked,
+                "the loop's term of leadership has ended",
+            ));
+        }
         let value = self.call_untyped(request).await?;
         serde_json::from_str(value.get()).map_err(|e| request.error(ErrorKind::Invalid, e))
     }
@@ -256,6 +279,9 @@ impl Connection {
             let exchanged = exchange(&mut contact.stream, request);
             let error = match self.within(RESPONSE_TIMEOUT, exchanged).await {
                 Ok(response) => break response,
+                Err(error) if !request.is_repeatable() => {
+                    return Ok(Err(self.give_up(&contact.ends.0, error)));
+                }
                 Err(error) => error,
             };
 
@@ -272,17 +298,28 @@ impl Connection {
         if let Some(position) = &response.position
             && let Err(mismatch) = self.witness.advance(position, is_report)
         {
+            if !request.is_repeatable() {
+                let why = "the fleet was restored without this server";
+                return Ok(Err(self.give_up(&contact.ends.0, why)));
+            }
             return Err(io::Error::other(match mismatch {
                 Mismatch::WentBack => "the fleet was restored without this server",
                 _ => "agent/position is of another fleet; remove that file",
             }));
         }
-        self.learn(&response.servers);
+        self.learn(&response.servers, &response.names);
         // Its certificate may have expired by the server's clock, which a new handshake reveals.
         if !matches!(response.result, Err((ErrorKind::Unavailable, _))) {
             lock(&self.idle).push((contact.ends, self.machine.env.now(), contact.stream));
         }
         Ok(response.result)
+    }
+
+    /// Returns the failure of a request that may have been applied, and must not be sent again.
+    fn give_up(&self, address: &Address, cause: impl ToString) -> (ErrorKind, String) {
+        lock(&self.idle).clear();
+        self.leave(address, self.turn(address));
+        (ErrorKind::Failed, cause.to_string())
     }
 
     fn take_idle(&self, ends: &Ends) -> Option<TlsStream<Socket>> {
@@ -291,7 +328,14 @@ impl Connection {
         idle.retain(|(own, used, _)| {
             own == ends && now + RESPONSE_TIMEOUT < *used + EXCHANGE_TIMEOUT
         });
-        idle.pop().map(|(.., stream)| stream)
+
+        // A write to a stream that the server has closed would have an unknown outcome.
+        while let Some((.., mut stream)) = idle.pop() {
+            if stream.read_u8().now_or_never().is_none() {
+                return Some(stream);
+            }
+        }
+        None
     }
 
     /// Resolves `address`, and greets the first server of the fleet that it leads to.

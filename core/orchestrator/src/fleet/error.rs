@@ -30,7 +30,8 @@ pub enum ErrorKind {
     Invalid,
     /// A token or a certificate does not fit the fleet, or does not allow the request.
     Denied,
-    /// The agent was removed, or another process has taken over its identity.
+    /// The agent was removed, or another process has taken over its identity. For the client of a
+    /// [loop](super::ServerBuilder::with_loop), its term has ended.
     Revoked,
     /// The name belongs to other work or to another agent, or a restore finds a store.
     Exists,
@@ -71,6 +72,15 @@ impl Error {
 
     /// Converts an error of the membership, and adds the remedy in the terms of a fleet.
     pub(super) fn membership(error: luthier_membership::Error) -> Self {
+        Self::with_remedy(error, remedy)
+    }
+
+    /// Converts an error of the start of a server on the user's store.
+    pub(super) fn plugged(error: luthier_membership::Error) -> Self {
+        Self::with_remedy(error, plugged_remedy)
+    }
+
+    fn with_remedy(error: luthier_membership::Error, remedy: fn(Loss) -> Message) -> Self {
         use luthier_membership::ErrorKind as Theirs;
         let kind = match error.kind() {
             Theirs::Invalid => ErrorKind::Invalid,
@@ -150,6 +160,21 @@ fn remedy(loss: Loss) -> Message {
          is neither, move nothing and start once with {}, which {price}",
         ACCEPT_LOSS.with(format!("{loss:?}"))
     )
+}
+
+fn plugged_remedy(loss: Loss) -> Message {
+    let accept = ACCEPT_LOSS.with(format!("{loss:?}"));
+    match loss {
+        Loss::Keys => message!(
+            "Use the right store, or start in an empty directory with {JOIN} and the server token \
+             of the store's fleet. Only if that is lost with all servers, start once with \
+             {accept}, which locks out all tokens and machines"
+        ),
+        _ => message!(
+            "Use the store that has the fleet's latest data. If there is none, stop all servers and \
+             start one of them once with {accept}, which stops the work that the store lacks"
+        ),
+    }
 }
 
 impl fmt::Display for Error {

@@ -15,8 +15,10 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream, lookup_host},
+    net::{TcpSocket, TcpStream, lookup_host},
 };
+
+const BACKLOG_CONNECTIONS: u32 = 4096;
 
 /// The place where a server, an agent or a client runs: an [`Env`], a directory and sockets.
 ///
@@ -83,7 +85,8 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 pub(super) type Socket = Box<dyn Duplex>;
-pub(super) type Listener = BoxStream<'static, io::Result<Socket>>;
+/// The accepted sockets, each with the host that it comes from.
+pub(super) type Listener = BoxStream<'static, io::Result<(Socket, String)>>;
 
 /// All that differs between a real machine and a simulated one.
 #[async_trait]
@@ -96,6 +99,10 @@ pub(super) trait Platform: Debug + Send + Sync {
     /// Returns whether an address belongs to an interface, so that binding another can serve it.
     fn has_interfaces(&self) -> bool {
         false
+    }
+    /// Returns the limit on the open files and sockets of the process, if it is known.
+    fn max_descriptors(&self) -> Option<usize> {
+        None
     }
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
@@ -120,6 +127,12 @@ impl Platform for Real {
         true
     }
 
+    fn max_descriptors(&self) -> Option<usize> {
+        let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
+        let (_, rest) = limits.split_once("Max open files")?;
+        rest.split_whitespace().next()?.parse().ok()
+    }
+
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         Ok(lookup_host((host, port)).await?.collect())
     }
@@ -131,10 +144,19 @@ impl Platform for Real {
     }
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
-        let listener = TcpListener::bind(address).await?;
+        let port = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        port.set_reuseaddr(cfg!(unix))?;
+        port.bind(address)?;
+        let listener = port.listen(BACKLOG_CONNECTIONS)?;
+
         let sockets = futures::stream::poll_fn(move |cx| {
-            let accepted = listener.poll_accept(cx);
-            accepted.map(|accepted| Some(accepted.and_then(|(stream, _)| socket(stream))))
+            let accepted = std::task::ready!(listener.poll_accept(cx));
+            let accepted =
+                accepted.and_then(|(stream, from)| Ok((socket(stream)?, from.ip().to_string())));
+            Some(accepted).into()
         });
         Ok(sockets.boxed())
     }

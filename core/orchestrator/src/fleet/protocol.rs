@@ -2,7 +2,9 @@
 //!
 //! A message is JSON after its length, as four big-endian bytes. A connection starts with a
 //! [`Greeting`] and goes on with [`Request`]s. Each gets one [`Response`] before the next is read.
-//! Every request is idempotent.
+//! Every request is idempotent, apart from a write to the user's keys.
+
+pub(super) mod store;
 
 mod dispatch;
 
@@ -34,6 +36,8 @@ pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_SPEC_BYTES: usize = 64 << 10;
 const MAX_WORK_PER_AGENT: i64 = 1024;
 const MAX_LABELS: usize = 64;
+/// The usual size of a stored work without its spec.
+const STATUS_BYTES: u64 = 512;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Greeting {
@@ -82,6 +86,9 @@ pub(super) enum Request {
     Leader,
     /// Returns the fleet's secrets.
     JoinServer,
+    /// Returns them to a server on the user's store.
+    JoinPluggedServer,
+    Store(store::Operation),
     /// Returns an admission for a certificate request in PEM.
     JoinAgent {
         request: String,
@@ -129,6 +136,9 @@ pub(super) enum Request {
 pub(super) struct Response {
     /// The addresses of all servers, so that a caller can fail over to ones that it was not given.
     pub(super) servers: Vec<SocketAddr>,
+    /// The `HOST:PORT` of those that advertise a name. Earlier callers could not decode one above.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) names: Vec<String>,
     pub(super) result: Result<Json, (ErrorKind, String)>,
     /// The server's position in the fleet's history, if the request has succeeded.
     pub(super) position: Option<String>,
@@ -217,7 +227,7 @@ impl Request {
     /// Returns the role whose token allows it. The others need the certificate of an agent.
     pub(super) fn role(&self) -> Option<Role> {
         match self {
-            Self::JoinServer => Some(Role::Server),
+            Self::JoinServer | Self::JoinPluggedServer => Some(Role::Server),
             Self::JoinAgent { .. } => Some(Role::Agent),
             Self::Renew { .. }
             | Self::Heartbeat { .. }
@@ -228,11 +238,38 @@ impl Request {
         }
     }
 
+    /// Returns whether the token of a reader allows it too.
+    pub(super) fn is_read(&self) -> bool {
+        match self {
+            Self::Get { .. } | Self::List { .. } | Self::Wait { .. } | Self::Watch { .. } => true,
+            Self::Agents | Self::Leader => true,
+            Self::Store(operation) => !operation.writes(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether it may be sent again after it got no response.
+    pub(super) fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Store(operation) if operation.writes())
+    }
+
+    /// Estimates the bytes that a client adds to the store with it.
+    pub(super) fn growth(&self) -> u64 {
+        match self {
+            Self::Create { spec, .. } => spec.get().len() as u64 + STATUS_BYTES,
+            Self::Store(store::Operation::Txn(txn)) => {
+                luthier_store::Command::Txn(txn.0.clone()).growth()
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns whether it is a client's wait for a change, which does not count as in flight.
     pub(super) fn is_held(&self) -> bool {
         matches!(
             self,
             Self::Wait { seen: Some(_), .. }
+                | Self::Store(store::Operation::Follow { .. })
                 | Self::Watch {
                     bookmark: Some(_),
                     ..
@@ -256,7 +293,10 @@ impl Request {
             Self::RemoveAgent { name } => ("remove", name),
             Self::SetAvailability { name, .. } => ("set the availability of", name),
             Self::Leader => ("get", "the leader"),
-            Self::JoinServer | Self::JoinAgent { .. } => ("join", "the fleet"),
+            Self::Store(_) => ("use", "the store"),
+            Self::JoinServer | Self::JoinPluggedServer | Self::JoinAgent { .. } => {
+                ("join", "the fleet")
+            }
             Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
             Self::Network { .. } => ("follow", "the network"),
@@ -370,6 +410,15 @@ pub(super) async fn receive(
     limit: usize,
 ) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await? as usize;
+    receive_body(stream, length, limit).await
+}
+
+/// Reads the rest of a message whose `length` has been read.
+pub(super) async fn receive_body(
+    stream: &mut (impl AsyncRead + Unpin),
+    length: usize,
+    limit: usize,
+) -> io::Result<Vec<u8>> {
     if length > limit {
         let why = format!("a message has {length} bytes, and the limit is {limit}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));

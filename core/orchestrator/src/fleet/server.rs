@@ -3,20 +3,29 @@
 mod agents;
 mod api;
 mod assignments;
+mod backend;
 mod eviction;
+mod fairness;
+mod handshakes;
 mod listener;
 mod liveness;
+mod loops;
 mod membership;
 mod network;
+mod plugged;
+mod ports;
 mod records;
 mod reports;
+mod space;
+mod user_keys;
 mod watch;
 
 use super::{
     address::{parse_advertised, parse_bound},
+    client::Client,
     connection::{check_same_fleet, parse_token},
     error::{Error, ErrorKind, Result},
-    machine::{Machine, PeerPort},
+    machine::Machine,
     network::NetworkSettings,
     protocol::Offer,
     status::Entry,
@@ -25,36 +34,48 @@ use super::{
 use crate::{Mirror, SchedulingLoop, StoreElector};
 use agents::Agents;
 use api::Api;
+use backend::Backend;
 use eviction::Eviction;
 use listener::Gate;
-use luthier_core::{Leadership, Options, Runner, lead};
+use loops::UserLoop;
+use luthier_core::{ControlLoop, Leadership, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
-use luthier_membership::{Backup, Backups, Loss, Member, Role};
+use luthier_membership::{Backup, Backups, Loss, Role};
 use luthier_sched::{Scheduler, plugins};
+use luthier_store::Store;
 use luthier_store_raft::RaftStore;
-use membership::{Joined, Membership, cannot_listen};
+use membership::{Membership, Open};
+use ports::Ports;
 use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, LEADER, WORK};
-use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
+use space::Space;
+use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
 const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest lets an agent give up on one silent server, and reach the next.
 const AGENT_TIMEOUT_SECONDS: RangeInclusive<u64> = 10..=86_400;
+const MIN_QUOTA_BYTES: u64 = 1 << 20;
 const LEADER_TTL: Duration = Duration::from_secs(6);
 
 /// A running server of a fleet. Dropping it stops it without waiting.
 ///
 /// Every server serves clients and agents, and one of them schedules. All of that needs a majority
 /// of the servers, so three survive the loss of one.
-pub struct Server {
-    member: Member,
-    peers: Arc<dyn PeerPort>,
+///
+/// `S` is the type of its store. After [`with_store`](ServerBuilder::with_store) that is `dyn Store`,
+/// and one server is enough. A program that offers both converts the other with `into()`.
+pub struct Server<S: ?Sized = RaftStore> {
+    store: Arc<S>,
+    backend: Backend,
+    address: String,
     stop: CancelOnDrop,
     tasks: Vec<Task<()>>,
 }
 
 /// The settings of a [`Server`] for work of the type `W`.
 #[must_use = "nothing runs before start()"]
-pub struct ServerBuilder<W> {
+pub struct ServerBuilder<W, S: ?Sized = RaftStore> {
+    open: Open<S>,
+    loops: Vec<Arc<UserLoop<W>>>,
     machine: Machine,
     address: String,
     bound: Option<String>,
@@ -68,10 +89,18 @@ pub struct ServerBuilder<W> {
 type AddScheduler<W> = Box<dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>) + Send + Sync>;
 
 impl Server {
-    /// Returns the settings of a server at `address`, an `IP:PORT` that all others can reach. Raft
+    /// Returns the settings of a server at `address`, a `HOST:PORT` that all others can reach. Raft
     /// uses the next port. The server binds both, unless [`listen`](ServerBuilder::listen) is set.
+    ///
+    /// For port 0, it chooses a free one from 20000 to 29999, and keeps that in its directory for
+    /// later starts. [`address`](Self::address) returns it.
+    ///
+    /// Callers learn a host name together with the first IP address that it has at this server's
+    /// start. That is the one which the server binds, and the only one that earlier releases use.
     pub fn builder<W: Spec>(machine: &Machine, address: &str) -> ServerBuilder<W> {
         ServerBuilder {
+            open: membership::raft(),
+            loops: vec![],
             machine: machine.clone(),
             address: address.to_owned(),
             bound: None,
@@ -111,22 +140,27 @@ impl Server {
             .await
             .map_err(Error::membership)
     }
+}
+
+impl<S: ?Sized> Server<S> {
+    /// Returns the `HOST:PORT` that the server advertises.
+    pub fn address(&self) -> String {
+        self.address.clone()
+    }
 
     /// Saves a backup now, and returns its name.
     ///
     /// # Errors
-    /// [`Failed`](ErrorKind::Failed) without a majority, or if the file cannot be written.
+    /// [`Failed`](ErrorKind::Failed) without a majority, or if the file cannot be written, and
+    /// [`Invalid`](ErrorKind::Invalid) after [`with_store`](ServerBuilder::with_store).
     pub async fn back_up(&self, backups: &Backups) -> Result<String> {
-        self.member
-            .back_up(backups)
-            .await
-            .map_err(Error::membership)
+        self.backend.back_up(backups).await
     }
 
     /// Returns the first token for `role`, which is the same on all servers and does not expire.
     /// Keep it secret.
     pub fn token(&self, role: Role) -> String {
-        self.member.authority().token(role).to_string()
+        self.backend.authority.token(role).to_string()
     }
 
     /// Issues a token that expires after `ttl`.
@@ -135,21 +169,23 @@ impl Server {
     /// [`Invalid`](ErrorKind::Invalid) if `ttl` is zero or 1,024 tokens are valid, and
     /// [`Unavailable`](ErrorKind::Unavailable) without a majority.
     pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<String> {
-        let issued = self.member.authority().issue_token(role, ttl).await;
+        let issued = self.backend.authority.issue_token(role, ttl).await;
         Ok(issued.map_err(Error::membership)?.to_string())
     }
 
     /// Revokes an issued or a first token, given whole or by its ID, which is its third part.
-    /// Machines that have joined with it are not affected.
+    /// Its open connections, watches and streams end, as they do when it expires. Machines that have
+    /// joined with it are not affected.
     ///
     /// # Caveats
     /// A server of a release without this method still accepts the first tokens, and no others.
+    /// It accepts no [reader](Role::Reader) at all.
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) if there is no such token, [`Denied`](ErrorKind::Denied) if
     /// it is another fleet's, and [`Unavailable`](ErrorKind::Unavailable) without a majority.
     pub async fn revoke_token(&self, token: &str) -> Result<()> {
-        let authority = self.member.authority();
+        let authority = &self.backend.authority;
         let whole = parse_token(token).ok();
         if let Some(whole) = &whole {
             check_same_fleet(whole, authority.keys().certificate())?;
@@ -160,27 +196,111 @@ impl Server {
 
     /// Returns the store, for removing a dead server and for keys of your own. The fleet's keys
     /// start with `fleet/`.
-    pub fn store(&self) -> &Arc<RaftStore> {
-        self.member.store()
+    pub fn store(&self) -> &Arc<S> {
+        &self.store
     }
 
     /// Waits until the server cannot go on, because its disk failed or it was removed from the
-    /// store's members.
+    /// store's members. For a store of your own: because that has [failed](Store::failed), or was
+    /// emptied or restored.
     pub async fn stopped(&self) -> Error {
-        let cause = self.store().stopped().await;
+        let cause = self.backend.stopped().await;
         Error::new(ErrorKind::Failed, "run", "the server", cause)
     }
 
-    /// Closes the API, hands over leadership, and closes the store.
+    /// Closes the API, hands over leadership, and closes the store unless it is your own.
     pub async fn stop(self) {
         self.stop.0.cancel();
         futures::future::join_all(self.tasks).await;
-        self.member.stop().await;
-        self.peers.close().await;
+        self.backend.stop().await;
     }
 }
 
-impl<W: Spec> ServerBuilder<W> {
+impl From<Server> for Server<dyn Store> {
+    fn from(server: Server) -> Self {
+        Self {
+            store: server.store,
+            backend: server.backend,
+            address: server.address,
+            stop: server.stop,
+            tasks: server.tasks,
+        }
+    }
+}
+
+impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
+    /// Keeps the fleet in `store`, such as an external etcd, instead of Raft.
+    ///
+    /// # Expected flow
+    /// The first server founds the fleet. Further ones get the same store and
+    /// [`with_join`](Self::with_join). The store has the fleet's keys, encrypted with the first
+    /// [server token](Role::Server) until that is revoked. So this token joins even if all servers
+    /// are lost. Keep it, and back the store up by its own means.
+    ///
+    /// A restore of the store [stops](Server::stopped) the servers. Start one of them with
+    /// [`Loss::History`] [accepted](Self::with_accepted_loss), and then the others.
+    ///
+    /// # Assumptions
+    /// The store passes `verify_strict`, with leases and progress notifications. Nothing else writes
+    /// below `fleet/`.
+    ///
+    /// # Caveats
+    /// - The servers compact the whole store: to 5 minutes of history, and to none near the
+    ///   [quota](Self::with_quota).
+    /// - On a [volatile](Store::is_volatile) store that has become empty, the first server starts
+    ///   without a refusal, and agents stop their work.
+    ///
+    /// # Errors
+    /// The start waits while the store is unavailable. It fails as [`Invalid`](ErrorKind::Invalid)
+    /// if the store lacks a feature, with [`with_backups`](Self::with_backups), and if a directory or
+    /// a fleet would change between Raft and such a store.
+    pub fn with_store(self, store: Arc<dyn Store>) -> ServerBuilder<W, dyn Store> {
+        ServerBuilder {
+            open: membership::plugged(store),
+            loops: self.loops,
+            machine: self.machine,
+            address: self.address,
+            bound: self.bound,
+            membership: self.membership,
+            agent_timeout: self.agent_timeout,
+            backlog_limit: self.backlog_limit,
+            network: self.network,
+            add_scheduler: self.add_scheduler,
+        }
+    }
+
+    /// Adds a control loop that runs on the server that schedules. `new` makes one for each term of
+    /// leadership, from a client that needs no token and no network. Give all servers the same.
+    ///
+    /// # Guarantees
+    /// - The store checks the term together with each write of that client, to work, agents or
+    ///   [your keys](Client::store). So none is applied once a successor is elected.
+    /// - After the term, the client's calls fail as [`Revoked`](ErrorKind::Revoked), and its watches
+    ///   and streams end. A reconcile is dropped within a second.
+    /// - A panic affects only its loop. After one in `new` or `reconcile`, that call is repeated with
+    ///   a backoff. After any other, the loop stops for the term, and fails the check `control-loop`.
+    ///
+    /// # Assumptions
+    /// Neither `new` nor the loop blocks its thread.
+    pub fn with_loop<L: ControlLoop>(
+        mut self,
+        new: impl Fn(Client<W>) -> L + Send + Sync + 'static,
+    ) -> Self {
+        self.loops.push(Arc::new(UserLoop::new(new)));
+        self
+    }
+
+    /// Sets the size of the store in bytes, at least 1 MiB. Give all servers the same. The default is
+    /// 2.5 GiB on Raft. For a store of your own it is that store's limit, or else etcd's 2 GiB.
+    ///
+    /// From 80% on, each token can add only 1% more from one host, and from 90% on nothing. A write
+    /// then fails as [`Failed`](ErrorKind::Failed), until work or keys are deleted. The rest is kept
+    /// for elections, reports and deletions.
+    pub fn with_quota(mut self, bytes: u64) -> Self {
+        self.membership.quota = Some(bytes);
+        self
+    }
+
     /// Binds `address`, an `IP:PORT` such as `0.0.0.0:7000`, and the next port for Raft. The server
     /// still advertises the address of [`Server::builder`], whose two ports must lead to these.
     ///
@@ -254,36 +374,41 @@ impl<W: Spec> ServerBuilder<W> {
     ///   other servers, or the directory, belong to.
     /// - [`Failed`](ErrorKind::Failed) if a port or the directory cannot be used, or if the server
     ///   has [lost](Error::loss) a part of its state.
-    pub async fn start(self) -> Result<Server> {
+    pub async fn start(self) -> Result<Server<T>> {
         let env = &self.machine.env;
         let address = parse_advertised(&self.address)?;
-        let bound = match self.bound.as_deref().map(parse_bound).transpose()? {
-            Some(bound) if self.machine.platform.has_interfaces() => bound,
-            _ => address,
-        };
-        let layout = self.network.as_ref().map(|it| it.layout(address.ip()));
+        let bound = self.bound.as_deref().map(parse_bound).transpose()?;
+        let mut ports = Ports::resolve(&self.machine, address, bound).await?;
+        let own = ports.resolved.unwrap_or(ports.bound).ip();
+        let layout = self.network.as_ref().map(|it| it.layout(own));
         let layout = layout.transpose()?;
         if !AGENT_TIMEOUT_SECONDS.contains(&self.agent_timeout.as_secs()) {
             let why = format!("{:?} is not from 10 s to a day", self.agent_timeout);
             let subject = "the agent timeout";
             return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
         }
+        if self
+            .membership
+            .quota
+            .is_some_and(|bytes| bytes < MIN_QUOTA_BYTES)
+        {
+            let why = "it is below 1 MiB";
+            return Err(Error::new(ErrorKind::Invalid, "use", "the quota", why));
+        }
 
         let folder = self.machine.folder("server")?;
-        let sockets = self.machine.platform.listen(bound).await;
-        let sockets = sockets.map_err(|e| cannot_listen(bound, e))?;
-        let Joined { member, tls, peers } = self
-            .membership
-            .start(&self.machine, folder, address, bound)
-            .await?;
-        let store = member.store().clone();
-        let authority = member.authority().clone();
+        let sockets = ports.listen(&self.machine).await?;
+        let address = ports.advertised.to_string();
+        let (backend, own_store) =
+            (self.open)(&self.membership, &self.machine, folder, &ports).await?;
+        let space = Space::new(env, backend.store.clone(), backend.quota);
+        let store = space.store();
+        let authority = backend.authority.clone();
 
         if let Some(layout) = layout
             && let Err(error) = network::record(env, &*store, layout).await
         {
-            member.stop().await;
-            peers.close().await;
+            backend.stop().await;
             return Err(error);
         }
 
@@ -295,7 +420,7 @@ impl<W: Spec> ServerBuilder<W> {
             .start();
         let agents = Agents {
             store: store.clone(),
-            roster: member.roster().clone(),
+            roster: backend.roster.clone().with_store(store.clone()),
             timeout: self.agent_timeout,
         };
         let api = Api {
@@ -308,24 +433,28 @@ impl<W: Spec> ServerBuilder<W> {
             work: work.clone(),
             backlog_limit: self.backlog_limit,
         };
-        let gate = Gate::new(env, &tls, authority, store.clone(), Arc::new(api));
+        let api = Arc::new(api);
+        let gate = Gate::new(&self.machine, &backend, space.clone(), api.clone());
 
         let stop = CancelOnDrop::default();
         let terms = schedule(
             env,
             &store,
-            address,
+            &address,
+            loops::adding(self.loops, api, gate.clone()),
             work,
             self.add_scheduler,
             self.agent_timeout,
             &stop.0,
         )?;
         let serving = env.spawn("fleet API", gate.serve(sockets, stop.0.clone()));
+        let recovery = env.spawn("fleet space", space.recover(stop.0.clone()));
         Ok(Server {
-            member,
-            peers,
+            store: own_store,
+            backend,
+            address,
             stop,
-            tasks: vec![terms, serving],
+            tasks: vec![terms, serving, recovery],
         })
     }
 }
@@ -340,14 +469,15 @@ fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) ->
 /// Campaigns in a task, and runs the control loops while elected.
 fn schedule<W: Spec>(
     env: &Env,
-    store: &Arc<RaftStore>,
-    address: SocketAddr,
+    store: &Arc<dyn Store>,
+    address: &str,
+    add_user_loops: impl Fn(&mut Runner, &Leadership) + Send + Sync + 'static,
     work: Mirror<Entry<W>>,
     add_scheduler: AddScheduler<W>,
     agent_timeout: Duration,
     stop: &Cancel,
 ) -> Result<Task<()>> {
-    let elector = StoreElector::new(env, store.clone(), LEADER, address.to_string());
+    let elector = StoreElector::new(env, store.clone(), LEADER, address);
     let elector = elector.map_err(Error::store)?.with_ttl(LEADER_TTL);
     let hosts = Mirror::start(env, store.clone(), HOSTS);
     let agents = Mirror::start(env, store.clone(), AGENTS);
@@ -355,6 +485,7 @@ fn schedule<W: Spec>(
     let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
+        add_user_loops(&mut runner, term);
         add_scheduler(&mut runner, work.fenced(term), hosts.clone());
         let eviction = Eviction::new(
             &own,
@@ -371,13 +502,13 @@ fn schedule<W: Spec>(
     Ok(env.spawn("fleet leadership", async move { drop(terms.await) }))
 }
 
-impl fmt::Debug for Server {
+impl<S: ?Sized> fmt::Debug for Server<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Server(member {})", self.store().member())
+        write!(f, "Server({})", self.address)
     }
 }
 
-impl<W> fmt::Debug for ServerBuilder<W> {
+impl<W, S: ?Sized> fmt::Debug for ServerBuilder<W, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ServerBuilder({})", self.address)
     }

@@ -50,8 +50,22 @@ type Disks = Arc<Mutex<BTreeMap<&'static str, MemoryDisk>>>;
 /// The listeners by address, each with the name of its machine.
 #[derive(Debug, Default)]
 struct Ports {
-    streams: BTreeMap<SocketAddr, (String, mpsc::Sender<Socket>)>,
+    streams: BTreeMap<SocketAddr, (String, mpsc::Sender<(Socket, String)>)>,
     peers: BTreeMap<String, (String, Inbox)>,
+}
+
+impl Ports {
+    /// Returns the port for Raft at an `IP:PORT` or a `HOST:PORT`.
+    fn peer(&self, address: &str) -> Option<&(String, Inbox)> {
+        self.peers.get(address).or_else(|| {
+            let (host, port) = address.split_at(address.rfind(':')?);
+            let mut all = self.peers.iter();
+            Some(
+                all.find(|(at, (owner, _))| owner == host && at.ends_with(port))?
+                    .1,
+            )
+        })
+    }
 }
 
 impl SimulatedMachines {
@@ -145,7 +159,11 @@ impl Platform for Simulated {
         let (server, backlog) = port.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (client_socket, client_end) = tokio::io::duplex(BUFFER_BYTES);
         let (server_socket, server_end) = tokio::io::duplex(BUFFER_BYTES);
-        let offer = async { backlog.try_send(Box::new(server_socket)).is_ok() };
+        let offer = async {
+            backlog
+                .try_send((Box::new(server_socket), self.name.clone()))
+                .is_ok()
+        };
         let offered = self.sim.network.call(&self.name, &server, offer).await;
         if !offered.map_err(io::Error::other)? {
             return Err(io::ErrorKind::ConnectionRefused.into());
@@ -211,7 +229,7 @@ impl Transport for Peers {
 
     fn send(&self, to: &Peer, message: PeerMessage) {
         let Simulated { name, sim, .. } = &self.machine;
-        let Some((peer, inbox)) = lock(&self.machine.ports).peers.get(&to.address).cloned() else {
+        let Some((peer, inbox)) = lock(&self.machine.ports).peer(&to.address).cloned() else {
             return;
         };
         let link = sim.network.link(name, &peer);

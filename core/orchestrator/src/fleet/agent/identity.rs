@@ -48,6 +48,8 @@ struct Stored {
     process: Process,
     /// The servers that it knew last, in case those that it is given are down.
     servers: Vec<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    server_names: Vec<String>,
 }
 
 impl Identity {
@@ -63,7 +65,7 @@ impl Identity {
         let folder = machine.folder("agent")?;
         let stored = Stored::open(env, &folder, name).await?;
         let joining = Connection::new(machine, seeds, token)?.with_witness(folder.witness());
-        joining.learn(&stored.servers);
+        joining.learn(&stored.servers, &stored.server_names);
 
         let admission = match &stored.admission {
             Some(admission) => admission.clone(),
@@ -96,7 +98,9 @@ impl Identity {
     pub(in crate::fleet) async fn maintain(&mut self, connection: &Connection) {
         self.join_backoff.reset();
         let servers = connection.servers();
-        if self.stored.servers != servers {
+        let names = connection.names();
+        if self.stored.servers != servers || self.stored.server_names != names {
+            self.stored.server_names = names;
             self.stored.servers = servers;
             if let Err(error) = self.folder.save(&self.stored).await {
                 let error = error_chain(&error);
@@ -186,6 +190,7 @@ impl Identity {
         let credentials = Credentials::new(&admission.certificate, &stored.key).map_err(failed)?;
         stored.admission = Some(admission);
         stored.servers = self.joining.servers();
+        stored.server_names = self.joining.names();
         self.folder.save(&stored).await.map_err(Error::membership)?;
         self.stored = stored;
         self.shown.replace(&credentials).map_err(failed)
@@ -217,6 +222,7 @@ impl Stored {
                     admission: None,
                     process: Process::default(),
                     servers: vec![],
+                    server_names: vec![],
                 }
             }
         };

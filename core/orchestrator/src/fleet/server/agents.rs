@@ -42,7 +42,7 @@ impl Agents {
 
     async fn renew_lease(&self, permit: &Permit<'_>, offer: &Offer) -> luthier_store::Result<()> {
         let leases = self.store.leases();
-        let leases = leases.expect("the Raft store should have leases");
+        let leases = leases.expect("the start should have refused a store without leases");
         let key = format!("{HOSTS}{}", permit.name);
         let mut offer = offer.clone();
         offer.availability = Availability::Active;

@@ -6,10 +6,10 @@ use super::{
     listener::Handler,
     network::Network,
     records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
-    watch,
+    user_keys, watch,
 };
 use crate::{
-    Mirror,
+    FencedStore, Mirror,
     fleet::{
         error::{Error, ErrorKind, Result},
         protocol::{Request, check_name, check_spec},
@@ -94,7 +94,12 @@ impl<W: Spec> Handler for Api<W> {
                 let leader = self.store.get(LEADER).await.map_err(Error::store)?;
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
             }
-            (Token(Role::Server), Request::JoinServer) => json(self.authority.keys()),
+            (Token(Role::Client), Request::Store(operation)) => {
+                user_keys::serve(&self.env, &*self.store, operation).await
+            }
+            (Token(Role::Server), Request::JoinServer | Request::JoinPluggedServer) => {
+                json(self.authority.keys())
+            }
             (
                 Token(Role::Agent),
                 Request::JoinAgent {
@@ -161,6 +166,25 @@ impl<W: Spec> Handler for Api<W> {
 }
 
 impl<W: Spec> Api<W> {
+    /// Returns the API for the user's loops. Each field that can write must be fenced by `term`.
+    pub(super) fn fenced(&self, term: &luthier_core::Leadership) -> Self {
+        let store: Arc<dyn Store> = Arc::new(FencedStore::new(self.store.clone(), term));
+        Self {
+            env: self.env.clone(),
+            authority: self.authority.clone(),
+            agents: Agents {
+                store: store.clone(),
+                roster: self.agents.roster.clone().with_store(store.clone()),
+                timeout: self.agents.timeout,
+            },
+            network: Network::new(&self.env, store.clone(), self.work.fenced(term)),
+            sessions: self.sessions.clone(),
+            work: self.work.fenced(term),
+            backlog_limit: self.backlog_limit,
+            store,
+        }
+    }
+
     async fn create(&self, name: &str, spec: &Json) -> Result<()> {
         let entry = Entry::new(name, spec.clone());
         let existing: Entry<W> = loop {

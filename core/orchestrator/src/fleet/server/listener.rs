@@ -1,11 +1,18 @@
 //! The server's port: it authenticates connections, and bounds what they can take.
 
+use super::{
+    backend::{Backend, Servers},
+    fairness::{Fairness, Share},
+    handshakes::{Handshake, Handshakes},
+    space::Space,
+    user_keys,
+};
 use crate::fleet::{
     error::{Error, ErrorKind, Result},
-    machine::{Listener, Socket},
+    machine::{Listener, Machine, Socket},
     protocol::{
         EXCHANGE_TIMEOUT, Greeting, MAX_GREETING_BYTES, MAX_REQUEST_BYTES, Request, Response,
-        VERSION, receive, send,
+        VERSION, receive, receive_body, send, store::MAX_STORE_REQUEST_BYTES,
     },
     spec::Json,
 };
@@ -14,17 +21,20 @@ use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Role, Session};
-use luthier_store_raft::{RaftStore, Tls};
-use std::{collections::VecDeque, io, sync::Arc, time::Duration};
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use tokio::{
+    io::AsyncReadExt,
+    sync::{Semaphore, SemaphorePermit},
+};
 use tokio_rustls::{TlsAcceptor, rustls::pki_types::CertificateDer, server::TlsStream};
 
-/// The oldest handshake is evicted, so that strangers can neither exhaust file descriptors nor keep
-/// others out.
-const MAX_HANDSHAKES: usize = 128;
-const MAX_CONNECTIONS: usize = 16_384;
+/// Each of 16,384 agents has several.
+const MAX_AGENT_CONNECTIONS: usize = 65_536;
+const MAX_CLIENT_CONNECTIONS: usize = 16_384;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The time for which a request that waits for a change counts as being handled.
+const HELD_TURN: Duration = Duration::from_millis(5);
 
 #[async_trait]
 pub(super) trait Handler: Send + Sync {
@@ -38,44 +48,69 @@ pub(super) struct Gate {
     env: Env,
     tls: TlsAcceptor,
     authority: Arc<Authority>,
-    store: Arc<RaftStore>,
+    /// It is `None` in the gate of the server's own loops, which need no token and no failover.
+    servers: Option<Servers>,
+    space: Arc<Space>,
     handler: Arc<dyn Handler>,
     connections: Semaphore,
     /// Clients are counted apart, so that a flood of them keeps no agent out.
-    client_connections: Semaphore,
+    clients: Fairness,
+}
+
+/// The place of an authenticated connection.
+enum Seat<'a> {
+    Client(Share<'a>),
+    Machine { _permit: SemaphorePermit<'a> },
 }
 
 impl Gate {
     pub(super) fn new(
-        env: &Env,
-        tls: &Tls,
-        authority: Arc<Authority>,
-        store: Arc<RaftStore>,
+        machine: &Machine,
+        backend: &Backend,
+        space: Arc<Space>,
         handler: Arc<dyn Handler>,
     ) -> Arc<Self> {
+        // The store and the agents need descriptors too.
+        let descriptors = machine.platform.max_descriptors().unwrap_or(usize::MAX);
+        let clients = MAX_CLIENT_CONNECTIONS.min(descriptors / 4 * 3);
         Arc::new(Self {
-            env: env.clone(),
-            tls: TlsAcceptor::from(tls.server.clone()),
-            authority,
-            store,
+            env: machine.env.clone(),
+            tls: TlsAcceptor::from(backend.tls.server.clone()),
+            authority: backend.authority.clone(),
+            servers: Some(backend.servers.clone()),
+            space,
             handler,
-            connections: Semaphore::new(MAX_CONNECTIONS),
-            client_connections: Semaphore::new(MAX_CONNECTIONS),
+            connections: Semaphore::new(MAX_AGENT_CONNECTIONS),
+            clients: Fairness::new(&machine.env, clients),
+        })
+    }
+
+    /// Returns a gate that takes every caller for a client. It must not serve a port.
+    pub(super) fn in_process(&self, handler: Arc<dyn Handler>) -> Arc<Self> {
+        Arc::new(Self {
+            env: self.env.clone(),
+            tls: self.tls.clone(),
+            authority: self.authority.clone(),
+            servers: None,
+            space: self.space.clone(),
+            handler,
+            connections: Semaphore::new(0),
+            clients: Fairness::new(&self.env, MAX_CLIENT_CONNECTIONS),
         })
     }
 
     #[compiled_once]
     pub(super) async fn serve(self: Arc<Self>, mut sockets: Listener, stop: Cancel) {
         let check = self.env.check("accept", "the API port", Impact::Advisory);
-        let mut handshakes = VecDeque::<oneshot::Sender<()>>::new();
+        let mut handshakes = Handshakes::new();
         loop {
             let accepted = luthier_env::select! {
                 () = stop.cancelled() => return,
                 accepted = sockets.next() => accepted,
             };
-            let socket = match accepted {
+            let (socket, source) = match accepted {
                 None => return,
-                Some(Ok(socket)) => socket,
+                Some(Ok(accepted)) => accepted,
                 Some(Err(error)) => {
                     check.failed(format!("cannot accept a connection: {error}"));
                     self.env.sleep(ACCEPT_RETRY_DELAY).await;
@@ -84,17 +119,13 @@ impl Gate {
             };
             check.passed();
 
-            let (eviction, evicted) = oneshot::channel();
-            handshakes.retain(|handshake| !handshake.is_closed());
-            handshakes.push_front(eviction);
-            handshakes.truncate(MAX_HANDSHAKES);
-
+            let handshake = handshakes.begin(&self.env).await;
             let gate = self.clone();
             let stopped = stop.cancelled();
             let connection = async move {
                 luthier_env::select! {
                     () = stopped => {}
-                    result = gate.converse(socket, evicted) => if let Err(error) = result {
+                    result = gate.converse(socket, &source, handshake) => if let Err(error) = result {
                         tracing::debug!(%error, "a connection to the fleet's API ended");
                     }
                 }
@@ -103,15 +134,35 @@ impl Gate {
         }
     }
 
-    async fn converse(&self, socket: Socket, evicted: oneshot::Receiver<()>) -> io::Result<()> {
-        let (mut stream, session, _seat) = luthier_env::select! {
-            admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket)) => {
+    async fn converse(
+        &self,
+        socket: Socket,
+        source: &str,
+        mut handshake: Handshake,
+    ) -> io::Result<()> {
+        let (stream, session, seat) = luthier_env::select! {
+            admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket, source)) => {
                 admitted.map_err(io::Error::other)??
             }
-            _ = evicted => return Err(io::Error::other("too many handshakes")),
+            _ = &mut handshake.evicted => return Err(io::Error::other("too many handshakes")),
         };
+        handshake.succeeded();
+
+        // The caller learns the cause when it connects again.
+        luthier_env::select! {
+            result = self.attend(stream, &session, &seat) => result,
+            end = self.authority.ended(&session) => Err(io::Error::other(end.reason())),
+        }
+    }
+
+    async fn attend(
+        &self,
+        mut stream: TlsStream<Socket>,
+        session: &Session,
+        seat: &Seat<'_>,
+    ) -> io::Result<()> {
         loop {
-            let exchange = self.exchange(&mut stream, &session);
+            let exchange = self.exchange(&mut stream, session, seat);
             let result = self.env.timeout(EXCHANGE_TIMEOUT, exchange).await;
             result.map_err(io::Error::other)??;
         }
@@ -120,16 +171,18 @@ impl Gate {
     async fn admit(
         &self,
         socket: Socket,
-    ) -> io::Result<(TlsStream<Socket>, Session, SemaphorePermit<'_>)> {
+        source: &str,
+    ) -> io::Result<(TlsStream<Socket>, Session, Seat<'_>)> {
         let mut stream = self.tls.accept(socket).await?;
         let greeting = receive(&mut stream, MAX_GREETING_BYTES).await?;
         let greeting: Greeting = serde_json::from_slice(&greeting)?;
 
         let chain = stream.get_ref().1.peer_certificates();
         let leaf = chain.and_then(|chain| chain.first());
-        let admitted = self.authenticate(&greeting, leaf).await;
+        let admitted = self.authenticate(&greeting, leaf, source).await;
         let welcome = Response {
             servers: vec![],
+            names: vec![],
             position: None,
             result: admitted.as_ref().map(|_| Json::default()).map_err(refusal),
         };
@@ -142,12 +195,18 @@ impl Gate {
         &self,
         greeting: &Greeting,
         leaf: Option<&CertificateDer<'_>>,
-    ) -> Result<(Session, SemaphorePermit<'_>)> {
+        source: &str,
+    ) -> Result<(Session, Seat<'_>)> {
         let refused = |kind, why: String| Error::new(kind, "accept", "a connection", why);
         if greeting.version != VERSION {
             let theirs = greeting.version;
             let why = format!("the server speaks version {VERSION} of the protocol, not {theirs}");
             return Err(refused(ErrorKind::Invalid, why));
+        }
+
+        if self.servers.is_none() {
+            let share = self.clients.connect(format!("a loop of {source}"))?;
+            return Ok((Session::in_process(Role::Client), Seat::Client(share)));
         }
 
         let bearer = greeting.bearer.as_deref();
@@ -156,31 +215,86 @@ impl Gate {
             .open_session(bearer, leaf, greeting.position.as_deref())
             .await;
         let session = session.map_err(Error::membership)?;
-        let (seats, callers) = match session.role() {
-            Some(Role::Client) => (&self.client_connections, "clients"),
-            _ => (&self.connections, "agents"),
-        };
-        let seat = seats.try_acquire().map_err(|_| {
-            let why = format!("the server has {MAX_CONNECTIONS} connections of {callers}");
+        if let Some(Role::Client | Role::Reader) = session.role() {
+            let id = session.token_id().unwrap_or_default();
+            let share = self
+                .clients
+                .connect(format!("the token {id:?} at {source}"))?;
+            return Ok((session, Seat::Client(share)));
+        }
+        let _permit = self.connections.try_acquire().map_err(|_| {
+            let why = format!("the server has {MAX_AGENT_CONNECTIONS} connections of agents");
             refused(ErrorKind::Unavailable, why)
         })?;
-        Ok((session, seat))
+        Ok((session, Seat::Machine { _permit }))
+    }
+
+    /// Rejects what a token for `role` may not ask of this server. It needs no quorum.
+    fn authorize(&self, role: Role, request: &Request) -> Result<()> {
+        let is_allowed = match role {
+            Role::Reader => request.is_read(),
+            _ => request.role() == Some(role),
+        };
+        if !is_allowed {
+            let why = format!("the token for the role {role:?} does not allow this");
+            return Err(request.error(ErrorKind::Denied, why));
+        }
+
+        let why = match (request, &self.servers) {
+            (Request::JoinServer, Some(Servers::Plugged(_))) => {
+                "its servers share a store; pass that to `with_store`"
+            }
+            (Request::JoinPluggedServer, Some(Servers::Raft(_))) => {
+                "its servers use Raft; start without `with_store`"
+            }
+            _ => return self.handler.validate(request),
+        };
+        Err(request.error(ErrorKind::Invalid, why))
+    }
+
+    /// Handles a client's request within its share of the server and of the store.
+    async fn handle_fairly(
+        &self,
+        session: &Session,
+        share: &Share<'_>,
+        request: &Request,
+    ) -> Result<Json> {
+        let turn = share.turn().await?;
+        let growth = request.growth();
+        if growth > 0
+            && let Err(error) = self.space.admit(&share.client, growth).await
+        {
+            return match request {
+                Request::Store(operation) => user_keys::respond(operation, Err::<(), _>(error)),
+                _ => Err(Error::store(error)),
+            };
+        }
+
+        let mut handling = pin!(self.handle(session, request));
+        if request.is_held() {
+            if let Ok(result) = self.env.timeout(HELD_TURN, &mut handling).await {
+                return result;
+            }
+            drop(turn);
+        }
+        let result = handling.await;
+
+        // The deletion of running work begins with a put.
+        let has_failed = result
+            .as_ref()
+            .is_err_and(|e| *e.kind() == ErrorKind::Failed);
+        if has_failed && request.is_repeatable() && self.space.has_made_room().await {
+            return Box::pin(self.handle(session, request)).await;
+        }
+        result
     }
 
     async fn handle(&self, session: &Session, request: &Request) -> Result<Json> {
-        // This comes first, because it needs no quorum.
-        if let Some(role) = session.role() {
-            if request.role() != Some(role) {
-                let why = format!("the token for the role {role:?} does not allow this");
-                return Err(request.error(ErrorKind::Denied, why));
-            }
-            self.handler.validate(request)?;
-        }
-        let caller = self
-            .authority
-            .authenticate(session)
-            .await
-            .map_err(Error::membership)?;
+        let caller = self.authority.authenticate(session).await;
+        let caller = match caller.map_err(Error::membership)? {
+            Caller::Token(Role::Reader) if request.is_read() => Caller::Token(Role::Client),
+            caller => caller,
+        };
         let response = self.handler.handle(&caller, request).await?;
         if request.is_held() {
             // The token may have been revoked during the wait.
@@ -192,20 +306,67 @@ impl Gate {
         Ok(response)
     }
 
-    async fn exchange(&self, stream: &mut TlsStream<Socket>, session: &Session) -> io::Result<()> {
-        let json = receive(stream, MAX_REQUEST_BYTES).await?;
-        let result = match serde_json::from_slice::<Request>(&json) {
-            Ok(request) => self.handle(session, &request).await,
-            Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
+    async fn exchange(
+        &self,
+        stream: &mut TlsStream<Socket>,
+        session: &Session,
+        seat: &Seat<'_>,
+    ) -> io::Result<()> {
+        let length = stream.read_u32().await? as usize;
+        let is_large = (MAX_REQUEST_BYTES + 1..=MAX_STORE_REQUEST_BYTES).contains(&length);
+        let (limit, _turn) = match seat {
+            Seat::Client(share) if is_large => match share.large_turn().await {
+                Ok(turn) => (MAX_STORE_REQUEST_BYTES, Some(turn)),
+                Err(error) => {
+                    let mut body = (&mut *stream).take(length as u64);
+                    tokio::io::copy(&mut body, &mut tokio::io::sink()).await?;
+                    return self.respond(stream, Err(error)).await;
+                }
+            },
+            _ => (MAX_REQUEST_BYTES, None),
         };
 
-        let position = self.authority.position().await.filter(|_| result.is_ok());
+        let json = receive_body(stream, length, limit).await?;
+        let result = match serde_json::from_slice::<Request>(&json) {
+            Ok(request) => self.dispatch(session, seat, &request).await,
+            Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
+        };
+        self.respond(stream, result).await
+    }
 
-        // A store that has stopped lists no members, and the caller then keeps those that it knows.
-        let members = self.store.members().await.unwrap_or_default();
-        let addresses = members.iter().flat_map(|member| &member.client_urls);
+    async fn dispatch(
+        &self,
+        session: &Session,
+        seat: &Seat<'_>,
+        request: &Request,
+    ) -> Result<Json> {
+        if let Some(role) = session.role() {
+            self.authorize(role, request)?;
+        }
+        match seat {
+            Seat::Client(share) => self.handle_fairly(session, share, request).await,
+            Seat::Machine { .. } => self.handle(session, request).await,
+        }
+    }
+
+    async fn respond(
+        &self,
+        stream: &mut TlsStream<Socket>,
+        result: Result<Json>,
+    ) -> io::Result<()> {
+        let position = match result {
+            Ok(_) => self.authority.position().await,
+            Err(_) => None,
+        };
+        let mut addresses = match &self.servers {
+            Some(servers) => servers.addresses().await,
+            None => vec![],
+        };
+        let servers = addresses.iter().flat_map(|text| text.parse()).collect();
+        addresses.retain(|text| text.parse::<SocketAddr>().is_err());
         let response = Response {
-            servers: addresses.filter_map(|text| text.parse().ok()).collect(),
+            servers,
+            names: addresses,
             result: result.map_err(|error| refusal(&error)),
             position,
         };

@@ -1,19 +1,32 @@
-//! The start of a server's [`Member`], over the fleet's protocol and ports.
+//! The start of a server's [`Backend`], over the fleet's protocol and ports.
 
+use super::{
+    backend::{AnyMember, Backend, Servers, no_backups},
+    plugged::{Upkeep, check_features},
+    ports::{Ports, cannot_listen},
+    records::SERVERS,
+};
+use crate::Mirror;
 use crate::fleet::{
     address::{Address, peer_address},
     connection::{CONNECT_TIMEOUT, Connection, check_same_fleet, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
-    machine::{Machine, PeerPort},
+    machine::Machine,
     protocol::Request,
 };
+use futures::future::BoxFuture;
+use luthier_env::{CancelOnDrop, error_chain};
 use luthier_macros::compiled_once;
-use luthier_membership::{Backups, Folder, Loss, Member, PreparedMember};
-use luthier_store::Limits;
-use luthier_store_raft::{Network, Options, Tls};
+use luthier_membership::{Backups, Folder, Keys, Loss, Member, PreparedMember, SharedMember};
+use luthier_pki::JoinToken;
+use luthier_store::{Limits, Store};
+use luthier_store_raft::{Network, Options, RaftStore};
 use std::{net::SocketAddr, sync::Arc};
 
-const STORE_QUOTA_BYTES: u64 = 2 << 30;
+/// Clients can fill 2 GiB of it without any limit.
+const RAFT_QUOTA_BYTES: u64 = 2560 << 20;
+/// The default quota of etcd.
+const PLUGGED_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The settings that do not depend on the type of work.
 #[derive(Default)]
@@ -22,23 +35,42 @@ pub(super) struct Membership {
     pub(super) join: Option<(String, String)>,
     pub(super) backups: Option<Backups>,
     pub(super) accepted: Vec<Loss>,
+    pub(super) quota: Option<u64>,
 }
 
-pub(super) struct Joined {
-    pub(super) member: Member,
-    pub(super) tls: Tls,
-    pub(super) peers: Arc<dyn PeerPort>,
+/// A function that starts a backend, and returns it with its store.
+pub(super) type Open<S> = Box<
+    dyn for<'a> FnOnce(
+            &'a Membership,
+            &'a Machine,
+            Folder,
+            &'a Ports,
+        ) -> BoxFuture<'a, Result<(Backend, Arc<S>)>>
+        + Send
+        + Sync,
+>;
+
+pub(super) fn raft() -> Open<RaftStore> {
+    Box::new(|settings, machine, folder, ports| Box::pin(settings.start(machine, folder, ports)))
+}
+
+pub(super) fn plugged(store: Arc<dyn Store>) -> Open<dyn Store> {
+    Box::new(|settings, machine, folder, ports| {
+        Box::pin(async move {
+            let backend = settings.start_plugged(machine, folder, ports, store.clone());
+            Ok((backend.await?, store))
+        })
+    })
 }
 
 impl Membership {
     #[compiled_once]
-    pub(super) async fn start(
+    async fn start(
         &self,
         machine: &Machine,
         folder: Folder,
-        address: SocketAddr,
-        bound: SocketAddr,
-    ) -> Result<Joined> {
+        ports: &Ports,
+    ) -> Result<(Backend, Arc<RaftStore>)> {
         let prepared = self.prepare(machine, folder).await?;
         let mut seeds = Vec::new();
         for seed in prepared.seeds() {
@@ -46,15 +78,27 @@ impl Membership {
         }
 
         let tls = prepared.tls().clone();
-        let own = peer_address(bound);
+        let own = peer_address(ports.bound);
         let peers = machine.platform.peers(own, tls.clone()).await;
         let peers = peers.map_err(|e| cannot_listen(own, e))?;
-        let network = Network::new(peers.clone(), peer_address(address).to_string())
-            .with_client_urls([address.to_string()])
+        let network = Network::new(peers.clone(), ports.advertised.clone().peer().to_string())
+            .with_client_urls(ports.published())
             .with_join(seeds);
 
         match prepared.start(network).await {
-            Ok(member) => Ok(Joined { member, tls, peers }),
+            Ok(member) => {
+                let store = member.store().clone();
+                let backend = Backend {
+                    store: store.clone(),
+                    quota: self.raft_quota(),
+                    authority: member.authority().clone(),
+                    roster: member.roster().clone(),
+                    tls,
+                    servers: Servers::Raft(store.clone()),
+                    member: AnyMember::Raft(member, peers),
+                };
+                Ok((backend, store))
+            }
             Err(error) => {
                 // The program may apply the remedy, and start again at once.
                 peers.close().await;
@@ -65,7 +109,7 @@ impl Membership {
 
     async fn prepare(&self, machine: &Machine, folder: Folder) -> Result<PreparedMember> {
         let options =
-            Options::default().with_limits(Limits::default().with_quota(STORE_QUOTA_BYTES));
+            Options::default().with_limits(Limits::default().with_quota(self.raft_quota()));
         let mut builder = Member::builder(folder, machine.disk("store")?).with_options(options);
         for loss in &self.accepted {
             builder = builder.with_accepted_loss(*loss);
@@ -77,18 +121,121 @@ impl Membership {
         if let Some((servers, token)) = &self.join {
             let seeds = parse_addresses(servers)?;
             let token = parse_token(token)?;
-            let keys = match builder.stored_keys().map_err(Error::membership)? {
-                Some(keys) => keys,
-                None => {
-                    let fleet = Connection::new(machine, seeds.clone(), &token)?;
-                    fleet.call_until_available(&Request::JoinServer).await?
-                }
-            };
-            check_same_fleet(&token, keys.certificate())?;
+            let stored = builder.stored_keys().map_err(Error::membership)?;
+            let keys = keys(machine, stored, &seeds, &token, Request::JoinServer).await?;
             builder = builder.with_join(keys, seeds.iter().map(Address::to_string).collect());
         }
         builder.prepare().map_err(Error::membership)
     }
+
+    fn raft_quota(&self) -> u64 {
+        self.quota.unwrap_or(RAFT_QUOTA_BYTES)
+    }
+
+    async fn start_plugged(
+        &self,
+        machine: &Machine,
+        folder: Folder,
+        ports: &Ports,
+        store: Arc<dyn Store>,
+    ) -> Result<Backend> {
+        if self.backups.is_some() {
+            return Err(no_backups());
+        }
+        let env = &machine.env;
+        check_no_raft(machine, &folder)?;
+        check_features(env, &*store).await?;
+        let member = self.share(machine, folder, store).await?;
+        let store = member.store().clone();
+
+        let listings = Mirror::start(env, store.clone(), SERVERS);
+        let upkeep = Upkeep {
+            env: env.clone(),
+            store: store.clone(),
+            listings: listings.clone(),
+            addresses: ports.published(),
+        };
+        if let Err(error) = upkeep.round(None).await {
+            tracing::warn!(error = error_chain(&error), "this server is not listed yet");
+        }
+        let stop = CancelOnDrop::default();
+        let stopped = stop.0.cancelled();
+        let running = async {
+            luthier_env::select! {
+                () = stopped => {}
+                () = upkeep.run() => {}
+            }
+        };
+        env.spawn("store upkeep", running).detach();
+
+        let limit = store.quota().and_then(|quota| quota.limit());
+        Ok(Backend {
+            quota: limit
+                .into_iter()
+                .chain(self.quota)
+                .min()
+                .unwrap_or(PLUGGED_QUOTA_BYTES),
+            store,
+            authority: member.authority().clone(),
+            roster: member.roster().clone(),
+            tls: member.tls().clone(),
+            servers: Servers::Plugged(listings),
+            member: AnyMember::Plugged(member, stop),
+        })
+    }
+
+    async fn share(
+        &self,
+        machine: &Machine,
+        folder: Folder,
+        store: Arc<dyn Store>,
+    ) -> Result<SharedMember> {
+        let mut builder = SharedMember::builder(folder, store);
+        for loss in &self.accepted {
+            builder = builder.with_accepted_loss(*loss);
+        }
+        if let Some((servers, token)) = &self.join {
+            let seeds = parse_addresses(servers)?;
+            let token = parse_token(token)?;
+            let found = builder.find_keys(&token).await.map_err(Error::plugged)?;
+            let keys = keys(machine, found, &seeds, &token, Request::JoinPluggedServer).await?;
+            builder = builder.with_join(keys);
+        }
+        builder.start().await.map_err(Error::plugged)
+    }
+}
+
+/// Returns the keys of the fleet of `token`. Unless they were `found`, it asks `seeds` for them.
+async fn keys(
+    machine: &Machine,
+    found: Option<Keys>,
+    seeds: &[Address],
+    token: &JoinToken,
+    request: Request,
+) -> Result<Keys> {
+    let keys = match found {
+        Some(keys) => keys,
+        None => {
+            let fleet = Connection::new(machine, seeds.to_vec(), token)?;
+            fleet.call_until_available(&request).await?
+        }
+    };
+    check_same_fleet(token, keys.certificate())?;
+    Ok(keys)
+}
+
+/// Rejects a directory with a Raft store and no identity. An identity names its kind of store.
+fn check_no_raft(machine: &Machine, folder: &Folder) -> Result<()> {
+    let identity = folder.load::<serde::de::IgnoredAny>();
+    let directory = machine.platform.directory();
+    if identity.map_err(Error::plugged)?.is_some()
+        || directory.is_some_and(|it| !it.join("store").is_dir())
+        || !RaftStore::exists_on(&*machine.disk("store")?).unwrap_or(false)
+    {
+        return Ok(());
+    }
+    let why = "the folder `store` has Raft's data, which cannot move to the store of `with_store`";
+    Err(Error::new(ErrorKind::Invalid, "start", "the server", why))
 }
 
 /// Returns the addresses at which Raft asks `seed` for membership.
@@ -110,8 +257,4 @@ async fn peer_seeds(machine: &Machine, seed: Address) -> Vec<String> {
         }
     }
     seeds
-}
-
-pub(super) fn cannot_listen(address: SocketAddr, cause: std::io::Error) -> Error {
-    Error::new(ErrorKind::Failed, "listen on", address.to_string(), cause)
 }

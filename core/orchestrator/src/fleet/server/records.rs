@@ -19,6 +19,12 @@ pub(super) const AVAILABILITY: &str = "fleet/availability/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
 pub(super) const LEADER: &str = "fleet/leader";
+/// The prefix of each server's addresses, unless the store is Raft.
+pub(super) const SERVERS: &str = "fleet/servers/";
+/// The prefix of the keys of a client's store.
+pub(super) const USER: &str = "fleet/user/";
+/// The revision up to which a client has compacted that store.
+pub(super) const USER_COMPACTED: &str = "fleet/user-compacted";
 /// The record of starts and restores, which the membership writes.
 pub(super) const TIMELINES: &str = "fleet/timelines";
 /// The index of work by the agents that have a run of it.

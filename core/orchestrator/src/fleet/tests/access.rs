@@ -4,7 +4,7 @@ use super::*;
 use crate::fleet::{
     agent::Identity,
     connection::{Connection, parse_addresses, parse_token},
-    protocol::{Assignments, MAX_REQUEST_BYTES, Offer, Process, Report, Request},
+    protocol::{Assignments, Offer, Process, Report, Request, store::MAX_STORE_REQUEST_BYTES},
     status::{Observation, Verdict},
 };
 use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked};
@@ -261,7 +261,7 @@ fn malformed_and_oversized_input_is_rejected_with_its_cause() {
 
         let (mut stream, _) = raw.greet(FIRST.parse().unwrap()).await.unwrap();
         let before = world.sim.env.now();
-        let length = MAX_REQUEST_BYTES as u32 + 1;
+        let length = MAX_STORE_REQUEST_BYTES as u32 + 1;
         stream.write_all(&length.to_be_bytes()).await.unwrap();
         stream.flush().await.unwrap();
         assert!(stream.read_u8().await.is_err());
@@ -284,5 +284,74 @@ fn silent_connections_are_closed_and_keep_no_client_out() {
 
         assert!(silent[199].read_u8().await.is_err());
         assert!(world.sim.env.now() - start < Duration::from_secs(6));
+    });
+}
+
+#[test]
+fn reader_reads_everything_and_changes_nothing() {
+    use luthier_store::StoreExt;
+    simulate(async |world| {
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        world.run("web", &job("web")).await;
+        let revision = world.client.store().put("k", "v").await.unwrap();
+
+        let issued = world
+            .server
+            .issue_token(Role::Reader, MINUTE)
+            .await
+            .unwrap();
+        for token in [issued, world.server.token(Role::Reader)] {
+            let reader = Client::<Job>::new(&world.laptop, FIRST, &token).unwrap();
+            for write in [
+                reader.create("db", &job("db")).await,
+                reader.delete("web").await,
+                reader.remove_agent("a").await,
+                reader.set_availability("a", Availability::Draining).await,
+            ] {
+                assert_fails(write, Denied, "role Reader");
+            }
+            let store = reader.store();
+            for write in [
+                store.delete("k").await.map(drop),
+                store.compact(revision).await,
+            ] {
+                assert!(format!("{write:?}").contains("role Reader"), "{write:?}");
+            }
+
+            reader.watch().ready().await.unwrap();
+            reader.until("web", is_running).await.unwrap();
+            assert_eq!(reader.list().await.unwrap().len(), 1);
+            assert_eq!(reader.agents().await.unwrap().len(), 1);
+            assert_eq!(store.get("k").await.unwrap().unwrap().value, "v");
+        }
+    });
+}
+
+#[test]
+fn expiry_and_revocation_close_idle_connections_and_end_watches() {
+    use futures::StreamExt;
+    simulate(async |world| {
+        for ttl in [MINUTE / 6, Duration::MAX] {
+            let token = world.server.issue_token(Role::Reader, ttl).await.unwrap();
+            let seeds = parse_addresses(FIRST).unwrap();
+            let raw = Connection::new(&world.laptop, seeds, &parse_token(&token).unwrap()).unwrap();
+            let (mut idle, _) = raw.greet(FIRST.parse().unwrap()).await.unwrap();
+            let store = Client::<Job>::over(raw).store();
+            let mut watch = store
+                .watch(luthier_store::WatchRequest::new("k"))
+                .await
+                .unwrap();
+
+            if ttl == Duration::MAX {
+                world.server.revoke_token(&token).await.unwrap();
+            }
+            let closed = world.sim.env.timeout(MINUTE / 5, idle.read_u8()).await;
+            assert!(closed.unwrap().is_err());
+            let end = watch.next().await.unwrap();
+            assert!(
+                format!("{end:?}").contains("expired or was revoked"),
+                "{end:?}"
+            );
+        }
     });
 }

@@ -56,10 +56,11 @@ fn unsupported_addresses_are_refused_with_their_cause() {
     }
     simulate(async |world| {
         for (advertised, bound, cause) in [
-            (NAMED, FIRST, "learn no host names"),
+            ("a b:7000", FIRST, "the host name or the IP address"),
             ("0.0.0.0:7000", FIRST, "ServerBuilder::listen"),
             (FIRST, NAMED, "an IP address to listen on"),
-            (FIRST, "0.0.0.0:0", "Raft uses the next port"),
+            (FIRST, "0.0.0.0:65535", "Raft uses the next port"),
+            (FIRST, "0.0.0.0:0", "must advertise port 0"),
         ] {
             let server = Server::builder::<Job>(&world.laptop, advertised).listen(bound);
             assert_fails(server.start().await, ErrorKind::Invalid, cause);
@@ -120,4 +121,51 @@ async fn servers_behind_forwarded_ports_are_joined_and_used_by_name() {
     client.call::<serde_json::Value>(&get).await.unwrap();
     let learned = Vec::from_iter(client.servers().iter().map(|it| it.ip().to_string()));
     assert_eq!(learned, ["127.0.0.1"; 2]);
+}
+
+#[tokio::test]
+async fn named_servers_on_port_0_are_learned_in_both_forms_and_keep_their_ports() {
+    use crate::fleet::{
+        connection::{Connection, parse_token},
+        protocol::Request,
+    };
+
+    let env = Env::real();
+    let directory = tempfile::tempdir().unwrap();
+    let machine = |name: &str| Machine::real(&env, directory.path().join(name));
+    let builder = |name| Server::builder::<Job>(&machine(name), "localhost:0");
+    let first = builder("first").start().await.unwrap();
+    let address = first.address();
+    first.stop().await;
+    let first = builder("first").start().await.unwrap();
+    assert_eq!(first.address(), address);
+
+    let second = builder("second").with_join(&address, &first.token(Role::Server));
+    let second = env.timeout(MINUTE, second.start()).await.unwrap().unwrap();
+    let token = parse_token(&first.token(Role::Reader)).unwrap();
+    let seeds = parse_addresses(&address).unwrap();
+    let client = Connection::new(&machine("client"), seeds, &token).unwrap();
+    client
+        .call::<Option<String>>(&Request::Leader)
+        .await
+        .unwrap();
+    assert_eq!(client.names(), [address, second.address()]);
+    assert_eq!(client.servers().len(), 2);
+}
+
+#[test]
+fn simulated_server_advertises_the_name_of_its_machine() {
+    simulate(async |world| {
+        let second = Server::builder::<Job>(&world.machines.boot("second"), "second:7000")
+            .listen("10.0.0.2:7000")
+            .with_join(FIRST, &world.server.token(Role::Server));
+        let second = second.start().await.unwrap();
+        let client = Client::new(
+            &world.laptop,
+            &second.address(),
+            &second.token(Role::Client),
+        );
+        client.unwrap().create("web", &job("web")).await.unwrap();
+        assert_eq!(world.get("web").await.name, "web");
+    });
 }

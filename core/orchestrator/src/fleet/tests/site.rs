@@ -37,6 +37,7 @@ pub(super) struct Site {
 pub(super) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
     Simulation::new(1)
         .with_time_limit(60 * MINUTE)
+        .with_ignored_panic("planted")
         .run(async |sim: Sim| {
             let remote = MemoryDisk::new();
             let site = Site {

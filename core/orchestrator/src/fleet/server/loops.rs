@@ -1,0 +1,152 @@
+//! The user's control loops, and their clients.
+//!
+//! Such a client speaks the protocol over pipes in memory, to a gate of its term whose store is
+//! fenced. So every request works from a loop, and none can bypass the fence.
+
+use super::{api::Api, listener::Gate};
+use crate::{
+    fleet::{
+        address::Address,
+        client::Client,
+        connection::Connection,
+        error::Result,
+        machine::{Listener, Machine, PeerPort, Platform, Socket},
+        work::Spec,
+    },
+    panics::guarded,
+};
+use async_trait::async_trait;
+use futures::{StreamExt, stream};
+use luthier_core::{ControlLoop, Leadership, Options, Runner};
+use luthier_env::{Backoff, Cancel, Disk, Env, Impact};
+use luthier_membership::Role;
+use luthier_pki::JoinToken;
+use luthier_store_raft::Tls;
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::mpsc;
+
+const PIPE_BYTES: usize = 64 << 10;
+const BACKLOG_CONNECTIONS: usize = 64;
+/// The time that a reconcile has at the end of a term. Scheduling pauses meanwhile.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+const FACTORY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// The factory of one loop.
+pub(super) struct UserLoop<W> {
+    type_name: &'static str,
+    add: Box<dyn Fn(&mut Runner, Client<W>) + Send + Sync>,
+}
+
+impl<W: Spec> UserLoop<W> {
+    pub(super) fn new<L: ControlLoop>(
+        new: impl Fn(Client<W>) -> L + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            type_name: std::any::type_name::<L>(),
+            add: Box::new(move |runner, client| {
+                runner.add(new(client), Options::default());
+            }),
+        }
+    }
+
+    async fn run(self: Arc<Self>, env: Env, client: Client<W>, stop: Cancel) {
+        let check = env.check("control-loop", self.type_name, Impact::Unhealthy);
+        let check = check.with_grace(Duration::ZERO);
+        let mut runner = Runner::new(env.clone());
+        runner.deadline(STOP_TIMEOUT);
+
+        let mut backoff = FACTORY_BACKOFF;
+        let mut jitter = env.rng(self.type_name);
+        while let Err(panic) = guarded("its factory", || (self.add)(&mut runner, client.clone())) {
+            check.failed(panic);
+            let delay = backoff.next_with_jitter(&mut jitter);
+            if env.timeout(delay, stop.cancelled()).await.is_ok() {
+                return;
+            }
+        }
+        check.passed();
+        runner.run(stop).await;
+    }
+}
+
+/// Returns the function that adds `loops` to the runner of each term.
+pub(super) fn adding<W: Spec>(
+    loops: Vec<Arc<UserLoop<W>>>,
+    api: Arc<Api<W>>,
+    gate: Arc<Gate>,
+) -> impl Fn(&mut Runner, &Leadership) {
+    move |runner, term| {
+        if loops.is_empty() {
+            return;
+        }
+        let gate = gate.in_process(Arc::new(api.fenced(term)));
+        let token = api.authority.token(Role::Reader);
+        if let Err(error) = add(&api.env, runner, &loops, term, gate, token) {
+            tracing::error!(?error, "cannot start the control loops");
+        }
+    }
+}
+
+/// Adds `loops` to the runner of `term`, and serves their requests through `gate` until it ends.
+/// The token only pins the CA.
+fn add<W: Spec>(
+    env: &Env,
+    runner: &mut Runner,
+    loops: &[Arc<UserLoop<W>>],
+    term: &Leadership,
+    gate: Arc<Gate>,
+    token: &JoinToken,
+) -> Result<()> {
+    let (pipes, mut sockets) = mpsc::channel(BACKLOG_CONNECTIONS);
+    let sockets = stream::poll_fn(move |cx| sockets.poll_recv(cx));
+    let sockets = sockets.map(|socket| Ok((socket, "this server".to_owned())));
+    let serving = gate.serve(sockets.boxed(), term.lost.clone());
+    env.spawn("fleet API of loops", serving).detach();
+
+    let machine = Machine {
+        env: env.clone(),
+        platform: Arc::new(InProcess(pipes)),
+    };
+    let anywhere = Address::Ip((Ipv4Addr::UNSPECIFIED, 0).into());
+    let connection = Connection::new(&machine, vec![anywhere], token)?.with_term(term.lost.clone());
+    for one in loops.iter().cloned() {
+        let client = Client::over(connection.sibling());
+        runner.service(one.type_name, |env, stop| one.run(env, client, stop));
+    }
+    Ok(())
+}
+
+/// A platform on which every address leads to one gate.
+#[derive(Debug)]
+struct InProcess(mpsc::Sender<Socket>);
+
+#[async_trait]
+impl Platform for InProcess {
+    async fn connect(&self, _: SocketAddr) -> io::Result<Socket> {
+        let (client, server) = tokio::io::duplex(PIPE_BYTES);
+        let sent = self.0.send(Box::new(server)).await;
+        sent.map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        Ok(Box::new(client))
+    }
+
+    fn disk(&self, _: &'static str) -> io::Result<Arc<dyn Disk>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn resolve(&self, _: &str, _: u16) -> io::Result<Vec<SocketAddr>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn listen(&self, _: SocketAddr) -> io::Result<Listener> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn peers(&self, _: SocketAddr, _: Tls) -> io::Result<Arc<dyn PeerPort>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}

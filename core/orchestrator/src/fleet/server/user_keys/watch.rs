@@ -1,0 +1,110 @@
+//! Watches of the user's keys. A server keeps nothing between their requests.
+
+use super::{Encoder, PAGE_BYTES, check_retained, confined};
+use crate::{
+    fleet::{
+        protocol::{
+            HEARTBEAT_INTERVAL,
+            store::{Cursor, Events},
+        },
+        server::records::TIMELINES,
+    },
+    within,
+};
+use futures::{FutureExt, StreamExt};
+use luthier_env::Env;
+use luthier_membership::recovery::Timelines;
+use luthier_store::{
+    Changes, Error, ErrorKind, KeyRange, Result, Revision, Store, WatchRequest, WatchStream,
+};
+
+pub(super) async fn open(store: &dyn Store, after: Option<u64>) -> Result<Cursor> {
+    check_retained(store, after.map(Revision)).await?;
+    let (history, head) = Timelines::at(TIMELINES).read(store).await?;
+    let revision = after.unwrap_or(head.0);
+
+    // The caller may have listed before a restore, with which the history begins.
+    if history.restored_at() > 0 && history.position("", revision).is_none() {
+        return Err(restored(head));
+    }
+    Ok(Cursor {
+        restored_at: history.restored_at(),
+        revision,
+        events: 0,
+    })
+}
+
+pub(super) async fn follow(
+    env: &Env,
+    store: &dyn Store,
+    keys: &KeyRange,
+    prev: bool,
+    cursor: Cursor,
+    is_prompt: bool,
+) -> Result<Events> {
+    // This needs a quorum, so a caller leaves a server that is cut off.
+    let (history, head) = Timelines::at(TIMELINES).read(store).await?;
+    if history.restored_at() != cursor.restored_at {
+        return Err(restored(head));
+    }
+
+    // A watch of the future starts at the present, and `page` drops what is too early.
+    let after = head.min(Revision(cursor.revision));
+    let mut request = WatchRequest::new(confined(keys)).with_after(after);
+    request.prev = prev;
+    if !is_prompt {
+        let mut watch = store.watch(request.clone()).await?;
+        if let Ok(first) = env.timeout(HEARTBEAT_INTERVAL, next(&mut watch)).await {
+            return Ok(page(cursor, first?, watch));
+        }
+    }
+    if after == head {
+        let events = vec![];
+        return Ok(Events { events, cursor });
+    }
+
+    // Compaction would overtake the cursor of quiet keys. This watch is a second, brief one, since
+    // each request for progress wakes all that have asked for any.
+    let mut watch = store.watch(request.with_progress()).await?;
+    store.progress().await?;
+    let first = within(env, HEARTBEAT_INTERVAL, "watch", next(&mut watch)).await?;
+    Ok(page(cursor, first, watch))
+}
+
+/// Returns the events of `first` that follow `cursor`, and those that are ready behind it.
+fn page(mut cursor: Cursor, first: Changes, mut watch: WatchStream) -> Events {
+    // The next request meets an error again.
+    let ready = std::iter::from_fn(|| next(&mut watch).now_or_never()?.ok());
+    let mut encoder = Encoder::default();
+    let mut events = vec![];
+    for changes in [first].into_iter().chain(ready) {
+        if changes.revision.0 <= cursor.revision {
+            continue;
+        }
+        let has_events = !changes.events.is_empty();
+        for event in changes.events.into_iter().skip(cursor.events) {
+            if encoder.bytes >= PAGE_BYTES {
+                return Events { events, cursor };
+            }
+            events.push((
+                encoder.pair(event.kv),
+                event.prev.map(|kv| encoder.pair(kv)),
+            ));
+            cursor.events += 1;
+        }
+        cursor.revision = changes.revision.0;
+        if has_events {
+            cursor.events = 0;
+        }
+    }
+    Events { events, cursor }
+}
+
+async fn next(watch: &mut WatchStream) -> Result<Changes> {
+    let ended = || Error::new(ErrorKind::Unavailable, "watch");
+    watch.next().await.ok_or_else(ended)?
+}
+
+fn restored(oldest: Revision) -> Error {
+    Error::new(ErrorKind::Compacted { oldest }, "watch").with_source("the fleet was restored")
+}

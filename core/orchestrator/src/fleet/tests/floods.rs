@@ -1,0 +1,127 @@
+//! Clients that take more than their share of a server or of its store.
+
+use super::{
+    plugged::{Faulty, found_on, start_agent},
+    site::*,
+    *,
+};
+use crate::fleet::protocol::Request;
+use futures::future::join_all;
+use luthier_env::lock;
+use luthier_store::{Store, StoreExt};
+
+const QUOTA_BYTES: u64 = 1 << 20;
+
+#[test]
+fn flood_of_requests_is_refused_and_delays_no_other_host() {
+    on_site(async |site| {
+        let env = &site.sim.env;
+        let store = Faulty::new(env);
+        let (server, client) = found_on(&site, store.clone()).await;
+        site.sleep(SECOND).await;
+        *lock(&store.0.write_delay) = 3 * SECOND;
+
+        // There are more than a server has handshakes, and none may be evicted.
+        let flooder = site.connection(&server.token(Role::Client));
+        let flood = join_all((0..150).map(async |n| {
+            let name = format!("w{n}");
+            let spec = serde_json::value::to_raw_value(&job("web")).unwrap();
+            flooder
+                .sibling()
+                .call::<()>(&Request::Create { name, spec })
+                .await
+        }));
+        let other = async {
+            site.sleep(SECOND).await;
+            env.timeout(SECOND / 2, client.get("w")).await
+        };
+        let (mut results, served) = futures::join!(flood, other);
+
+        served.unwrap().unwrap();
+        results.retain(Result::is_err);
+        assert_eq!(results.len(), 150 - 128);
+        for refusal in results {
+            let cause = "too many requests from the token \"client\" at caller";
+            assert_fails(refusal, ErrorKind::Unavailable, cause);
+        }
+    });
+}
+
+#[test]
+fn client_that_fills_the_store_is_refused_before_others_and_recovers_by_deleting() {
+    on_site(async |site| {
+        let server = site
+            .server(1)
+            .with_quota(QUOTA_BYTES)
+            .start()
+            .await
+            .unwrap();
+        start_agent(&site.machine("a"), &server);
+        let token = server.token(Role::Client);
+        let [flooder, other] = ["flooder", "other"]
+            .map(|name| Client::<Job>::new(&site.machine(name), FIRST, &token).unwrap());
+        let large = Job {
+            place: Some("nowhere".into()),
+            ..job(&"x".repeat(20_000))
+        };
+
+        let mut count = 0;
+        while flooder.create(&format!("w{count}"), &large).await.is_ok() {
+            count += 1;
+        }
+        assert!((35..47).contains(&count), "{count}");
+        assert_fails(
+            flooder.create("more", &large).await,
+            ErrorKind::Failed,
+            "its share",
+        );
+        let error = flooder.store().put("k", "v").await.unwrap_err();
+        assert_eq!(*error.kind(), luthier_store::ErrorKind::NoSpace);
+        other.create("web", &job("web")).await.unwrap();
+        other.until("web", is_running).await.unwrap();
+
+        for n in 0..10 {
+            flooder.delete(&format!("w{n}")).await.unwrap();
+        }
+        flooder.create("more", &large).await.unwrap();
+    });
+}
+
+#[test]
+fn store_whose_alarm_is_raised_deletes_running_work_and_recovers() {
+    on_site(async |site| {
+        site.found().await.stop().await;
+        let server = site
+            .server(1)
+            .with_quota(QUOTA_BYTES)
+            .start()
+            .await
+            .unwrap();
+        let host = start_agent(&site.machine("a"), &server);
+        site.run("web", "a").await;
+        for n in 0.. {
+            if server
+                .store()
+                .put(format!("fleet/user/{n}"), vec![0; 100_000])
+                .await
+                .is_err()
+            {
+                break;
+            }
+        }
+        assert!(server.store().status().await.unwrap().no_space);
+
+        let client = site.client();
+        client.delete("web").await.unwrap();
+        assert_fails(
+            client.create("db", &job("db")).await,
+            ErrorKind::Failed,
+            "delete work",
+        );
+        site.sleep(MINUTE).await;
+        assert_eq!(host.sandboxes().await, 0);
+
+        client.store().delete("0").await.unwrap();
+        site.run("db", "a").await;
+    });
+}

@@ -1,0 +1,332 @@
+//! Servers on the user's store.
+
+use super::{
+    loops::{Apps, deploy},
+    site::*,
+    *,
+};
+use ErrorKind::{Denied, Invalid};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use luthier_env::{Cancel, lock};
+use luthier_store::{
+    self as store, Leases, Limits, MemoryStore, Store, StoreExt, StoreWrapper, Txn, TxnResponse,
+    WrappedStore, journal,
+};
+use std::sync::{Mutex, OnceLock};
+
+/// A store whose responses to writes can be delayed, and which can be replaced while it is in use.
+#[derive(Debug)]
+pub(super) struct Faulty {
+    env: Env,
+    first: MemoryStore,
+    replacement: OnceLock<MemoryStore>,
+    pub(super) write_delay: Mutex<Duration>,
+}
+
+impl Faulty {
+    pub(super) fn new(env: &Env) -> Arc<WrappedStore<Self>> {
+        Arc::new(WrappedStore(Self {
+            env: env.clone(),
+            first: MemoryStore::new(env),
+            replacement: OnceLock::new(),
+            write_delay: Mutex::default(),
+        }))
+    }
+}
+
+#[async_trait]
+impl StoreWrapper for Faulty {
+    fn inner(&self) -> &dyn Store {
+        self.replacement.get().unwrap_or(&self.first)
+    }
+
+    async fn txn(&self, txn: Txn) -> store::Result<TxnResponse> {
+        let delay = *lock(&self.write_delay) * u32::from(txn.writes());
+        let response = self.inner().txn(txn).await;
+        self.env.sleep(delay).await;
+        response
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Records {
+    all: Arc<Mutex<Vec<Bytes>>>,
+    broken: Cancel,
+}
+
+impl Records {
+    async fn open(&self, site: &Site) -> Arc<dyn Store> {
+        let opened = journal::open(&site.sim.env, self.clone(), Limits::default());
+        Arc::new(opened.await.unwrap())
+    }
+
+    fn copy(&self) -> Self {
+        let copy = Self::default();
+        lock(&copy.all).clone_from(&lock(&self.all));
+        copy
+    }
+}
+
+#[async_trait]
+impl journal::Journal for Records {
+    async fn read(
+        &mut self,
+        each: &mut (dyn FnMut(Bytes) -> store::Result<()> + Send),
+    ) -> store::Result<()> {
+        lock(&self.all).iter().cloned().try_for_each(each)
+    }
+
+    async fn append(&mut self, records: &[Bytes]) -> store::Result<()> {
+        if self.broken.is_cancelled() {
+            return Err(store::Error::new(store::ErrorKind::Corrupt, "append"));
+        }
+        lock(&self.all).extend_from_slice(records);
+        Ok(())
+    }
+
+    async fn replace(
+        &mut self,
+        new: &mut (dyn Iterator<Item = Bytes> + Send),
+    ) -> store::Result<()> {
+        *lock(&self.all) = new.collect();
+        Ok(())
+    }
+}
+
+fn memory(site: &Site) -> Arc<dyn Store> {
+    Arc::new(MemoryStore::new(&site.sim.env))
+}
+
+pub(super) async fn found_on(
+    site: &Site,
+    store: Arc<dyn Store>,
+) -> (Server<dyn Store>, Client<Job>) {
+    let server = site.server(1).with_store(store).with_loop(Apps::new);
+    let server = server.start().await.unwrap();
+    let client = Client::new(&site.machine("laptop"), FIRST, &server.token(Role::Client));
+    (server, client.unwrap())
+}
+
+pub(super) fn start_agent<S: ?Sized>(machine: &Machine, server: &Server<S>) -> Host {
+    let host = Host::new(machine.env());
+    let agent = host.agent(machine, "a");
+    let address = server.address();
+    let token = server.token(Role::Agent);
+    let run = async move { agent.run(&address, &token).await };
+    machine.env().spawn("agent", run).detach();
+    host
+}
+
+#[test]
+fn callers_fail_over_between_servers_on_one_store_which_is_compacted() {
+    on_site(async |site| {
+        let store = memory(&site);
+        let (first, client) = found_on(&site, store.clone()).await;
+        let second = || {
+            site.server(2)
+                .with_store(store.clone())
+                .with_loop(Apps::new)
+        };
+        assert_eq!(second().start().await.unwrap_err().loss(), Some(Loss::Keys));
+        let token = first.issue_token(Role::Server, MINUTE).await.unwrap();
+        let second = second().with_join(FIRST, &token).start().await.unwrap();
+        start_agent(&site.machine("a"), &first);
+        deploy(&client, "web").await;
+
+        first.stop().await;
+        site.sleep(SECOND).await;
+        deploy(&client, "db").await;
+        assert_eq!(client.leader().await.unwrap(), Some(second.address()));
+
+        site.sleep(11 * MINUTE).await;
+        let web = client.get("web").await.unwrap().unwrap();
+        assert_eq!(web.runs, 1);
+        assert!(store.status().await.unwrap().compacted.0 > web.uid);
+    });
+}
+
+#[test]
+fn first_server_token_recovers_the_keys_from_the_store_until_it_is_revoked() {
+    on_site(async |site| {
+        let store = memory(&site);
+        let (first, client) = found_on(&site, store.clone()).await;
+        let token = first.token(Role::Server);
+        client.create("web", &job("web")).await.unwrap();
+        first.stop().await;
+        site.remove("s1");
+        let sealed = store.get("fleet/keys").await.unwrap().unwrap().value;
+        assert!(!String::from_utf8_lossy(&sealed).contains("PRIVATE"));
+
+        let join = |n| {
+            site.server(n)
+                .with_store(store.clone())
+                .with_join(FIRST, &token)
+                .start()
+        };
+        let again = join(1).await.unwrap();
+        assert_eq!(client.list().await.unwrap().len(), 1);
+
+        again.revoke_token(&token).await.unwrap();
+        assert_fails(join(2).await, Denied, "revoked");
+    });
+}
+
+#[test]
+fn empty_or_older_store_is_refused_until_its_loss_is_accepted() {
+    on_site(async |site| {
+        let records = Records::default();
+        let (server, client) = found_on(&site, records.open(&site).await).await;
+        let host = start_agent(&site.machine("a"), &server);
+        deploy(&client, "kept").await;
+        let older = records.copy();
+        deploy(&client, "lost").await;
+        let lost = client.get("lost").await.unwrap().unwrap();
+        server.stop().await;
+
+        for (records, loss, left) in [
+            (older, Loss::History, 1),
+            (Records::default(), Loss::Store, 0),
+        ] {
+            let store = records.open(&site).await;
+            let server = || site.server(1).with_store(store.clone());
+            assert_eq!(server().start().await.unwrap_err().loss(), Some(loss));
+
+            let server = server().with_accepted_loss(loss).start().await.unwrap();
+            site.sleep(MINUTE).await;
+            assert_eq!(host.sandboxes().await, left);
+            client.create("lost", &job("web")).await.unwrap();
+            assert!(client.until("lost", is_running).await.unwrap().uid > lost.uid);
+            server.stop().await;
+        }
+    });
+}
+
+#[test]
+fn store_that_is_emptied_under_a_server_stops_the_server_and_no_work() {
+    on_site(async |site| {
+        let store = Faulty::new(&site.sim.env);
+        let (server, client) = found_on(&site, store.clone()).await;
+        let host = start_agent(&site.machine("a"), &server);
+        deploy(&client, "web").await;
+
+        store
+            .0
+            .replacement
+            .set(MemoryStore::new(&site.sim.env))
+            .unwrap();
+        assert!(
+            server
+                .stopped()
+                .await
+                .cause()
+                .contains("emptied or restored")
+        );
+        site.sleep(MINUTE).await;
+        assert_eq!(host.sandboxes().await, 1);
+
+        // It is volatile, so a restart needs no accepted loss.
+        let token = server.token(Role::Client);
+        server.stop().await;
+        let (server, _) = found_on(&site, memory(&site)).await;
+        assert_eq!(server.token(Role::Client), token);
+    });
+}
+
+#[test]
+fn failed_journal_stops_the_server_which_restarts_on_its_records() {
+    on_site(async |site| {
+        let records = Records::default();
+        let (server, client) = found_on(&site, records.open(&site).await).await;
+        let mut watch = client
+            .store()
+            .watch(store::WatchRequest::new("k"))
+            .await
+            .unwrap();
+        client.create("web", &job("web")).await.unwrap();
+
+        records.broken.cancel();
+        client.store().put("k", "lost").await.unwrap_err();
+        assert!(server.stopped().await.cause().contains("append"));
+        server.stop().await;
+
+        let server = site.server(1).with_store(records.copy().open(&site).await);
+        let _server = server.start().await.unwrap();
+        assert_eq!(client.list().await.unwrap().len(), 1);
+        client.store().put("k", "new").await.unwrap();
+        assert_eq!(
+            watch.next().await.unwrap().unwrap().events[0].kv.value,
+            "new"
+        );
+    });
+}
+
+#[test]
+fn directories_and_fleets_do_not_change_their_kind_of_store() {
+    on_site(async |site| {
+        let raft = site.found().await;
+        let plugged = |n| site.server(n).with_store(memory(&site));
+        let other = plugged(2).start().await.unwrap();
+        let token = other.token(Role::Server);
+
+        let joining = site.joining(3, 1).with_store(memory(&site));
+        assert_fails(joining.start().await, Invalid, "use Raft");
+        let joining = site.server(3).with_join(&other.address(), &token);
+        assert_fails(joining.start().await, Invalid, "share a store");
+        let joining = plugged(3).with_join(&other.address(), &token);
+        assert_fails(
+            joining.start().await,
+            Denied,
+            "not the one that its servers use",
+        );
+
+        assert_fails(
+            other.back_up(&site.backups).await,
+            Invalid,
+            "its own backups",
+        );
+        let scheduled = plugged(3).with_backups(site.backups.clone());
+        assert_fails(scheduled.start().await, Invalid, "its own backups");
+
+        for server in [raft.into(), other] {
+            server.stop().await;
+        }
+        assert_fails(site.server(2).start().await, Invalid, "cannot move");
+        assert_fails(plugged(1).start().await, Invalid, "cannot move");
+        site.remove("s1/server");
+        assert_fails(plugged(1).start().await, Invalid, "cannot move");
+    });
+}
+
+#[test]
+fn store_without_needed_features_is_refused_by_their_names() {
+    #[derive(Debug)]
+    struct Basic(Arc<dyn Store>);
+
+    #[async_trait]
+    impl StoreWrapper for Basic {
+        fn inner(&self) -> &dyn Store {
+            &self.0
+        }
+
+        fn leases(&self) -> Option<&dyn Leases> {
+            None
+        }
+
+        async fn progress(&self) -> store::Result<()> {
+            Err(store::Error::new(store::ErrorKind::Unsupported, "progress"))
+        }
+    }
+
+    on_site(async |site| {
+        let store = Arc::new(WrappedStore(Basic(memory(&site))));
+        let server = site.server(1).with_store(store.clone());
+        assert_fails(
+            server.start().await,
+            Invalid,
+            "leases, progress notifications",
+        );
+        assert_eq!(store.status().await.unwrap().keys, 0);
+    });
+}
