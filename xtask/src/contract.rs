@@ -30,7 +30,7 @@ const PACKAGES: &[&str] = &[
     "luthier-net-cni",
     "luthier-net-linux",
     "luthier-net-wireguard",
-    "luthier-example-own-store",
+    "luthier-example-own-loop",
     "luthier-example-redb-journal",
     "luthier-example-custom-orchestrator",
 ];

@@ -1,85 +1,117 @@
-//! An orchestrator of containers without Kubernetes. Its tests also run `run` in the simulator.
+//! The smallest whole orchestrator: named containers on several machines, without Kubernetes.
+//!
+//! Start `server` on one machine, and `agent` on each of the others with the agent token that the
+//! server prints. Then `create` containers with the client token. `--help` lists the arguments:
+//!
+//! ```text
+//! cargo run -p luthier-example-fleet -- --help
+//! ```
 
-use luthier_containers::credentials::Credentials;
-use luthier_net::{NetworkPlugin, NodeRanges};
-use luthier_net_linux::{NodeId, PodNetwork, PodNetworkOptions};
-use luthier_orchestrator::fleet::*;
-use luthier_runtime::{ContainerConfig, ProcessOptions};
-use luthier_sched::{PodInfo, Resources};
+mod agent;
+mod app;
+mod server;
 
-type Outcome<T = ()> = Result<T, DriverError>;
-const USAGE: &str = "usage: DIR server IP:PORT [SERVERS TOKEN] | \
-    DIR agent SERVERS TOKEN NAME CIDR | DIR create SERVERS TOKEN NAME IMAGE";
+use app::App;
+use clap::{Parser, Subcommand};
+use luthier_env::{Env, error_chain};
+use luthier_orchestrator::fleet::{Client, Machine};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Job(String);
+type Result = std::result::Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-impl Spec for Job {
-    fn describe(&self, pod: PodInfo) -> PodInfo {
-        pod.with_requests(Resources::new(500, 64 << 20))
-    }
+#[derive(Parser)]
+#[command(about)]
+struct Arguments {
+    /// The directory of this machine's state
+    directory: PathBuf,
+    #[command(subcommand)]
+    command: Command,
 }
 
-impl ContainerSpec for Job {
-    fn container(&self) -> ContainerConfig {
-        ContainerConfig::new("main", &self.0)
-    }
+#[derive(Subcommand)]
+enum Command {
+    /// Runs a server, and prints the tokens
+    Server(server::Options),
+    /// Runs the agent NAME
+    Agent {
+        #[command(flatten)]
+        access: Access,
+        name: String,
+    },
+    /// Creates a container, which the others reach as NAME
+    Create {
+        #[command(flatten)]
+        access: Access,
+        name: String,
+        #[command(flatten)]
+        app: App,
+    },
+    /// Lists the containers
+    List(Access),
+    /// Deletes a container
+    Delete {
+        #[command(flatten)]
+        access: Access,
+        name: String,
+    },
+    /// Removes the containers and the network of a stopped agent from this machine
+    Purge { name: String },
 }
 
-pub(crate) async fn run<D, P>(host: &Machine, args: &[&str], driver: D, print: P) -> Outcome
-where
-    D: Future<Output = Outcome<Containers>>,
-    P: Fn(String),
-{
-    let server = |address| Server::builder::<Job>(host, address);
-    let server = match *args {
-        ["server", own] => server(own).start().await?,
-        ["server", own, servers, token] => server(own).with_join(servers, token).start().await?,
-        ["agent", servers, token, name, _] => {
-            let capacity = Resources::new(4_000, 8 << 30);
-            let agent = Agent::<Job>::new(host, name, capacity, driver.await?);
-            match agent.run(servers, token).await? {}
-        }
-        ["create", servers, token, name, image] => {
-            let client = Client::new(host, servers, token)?;
-            return Ok(client.create(name, &Job(image.into())).await?);
-        }
-        _ => return Err(USAGE.into()),
-    };
-    let tokens = [Role::Server, Role::Agent, Role::Client].map(|role| server.token(role));
-    print(format!("tokens: {}", tokens.join(" ")));
-    Err(server.stopped().await.into())
+#[derive(clap::Args)]
+struct Access {
+    /// The HOST:PORT of one or more servers, separated by commas
+    servers: String,
+    /// The agent token for an agent, and else the client token
+    token: String,
 }
 
-async fn containers(host: &Machine, dir: &str, args: &[&str]) -> Outcome<Containers> {
-    let process = ProcessOptions::new(format!("{dir}/run-{}", args[3])).with_pod_network(true);
-    let options = luthier_runtime_oci::Options::new(format!("{dir}/images"), process);
-    let options = options.with_registries(Default::default());
-    let runtime = luthier_runtime_oci::open(host.env().clone(), options).await?;
-
-    let options = PodNetworkOptions::new(NodeId::new(1), format!("{dir}/network"));
-    let network = PodNetwork::open(host.env(), options).await?;
-    let ranges = NodeRanges::new(vec![args[4].parse()?]);
-    network.configure(&ranges).await?;
-
-    // `docker --config DIR/docker login` writes this file.
-    let logins =
-        Credentials::new(host.env()).with_docker_config([format!("{dir}/docker/config.json")]);
-    Ok(Containers::new(runtime)
-        .with_network(network)
-        .with_credentials(logins)
-        .with_logs(host.env(), LogSettings::new(format!("{dir}/logs"))))
-}
-
-fn main() -> Outcome {
+fn main() -> ExitCode {
+    // This program is started again for the processes that outlive an agent.
+    luthier_net_node::run_if_asked();
+    luthier_rootless::run_if_asked();
     luthier_runtime_oci::run_if_asked();
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let (dir, args) = args.split_first().ok_or(USAGE)?;
 
-    tokio::runtime::Runtime::new()?.block_on(async {
-        let host = Machine::real(&luthier_env::Env::real(), dir);
-        let driver = containers(&host, dir, args);
-        run(&host, args, driver, |line| println!("{line}")).await
-    })
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .init();
+    if let Err(error) = start(Arguments::parse()) {
+        eprintln!("error: {}", error_chain(&*error));
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn start(Arguments { directory, command }: Arguments) -> Result {
+    let directory = std::path::absolute(directory)?;
+
+    // Only a process of one thread can enter namespaces, so this precedes the runtime.
+    if let Command::Agent { name, .. } | Command::Purge { name } = &command {
+        agent::enter_namespaces(&directory, name)?;
+    }
+    tokio::runtime::Runtime::new()?.block_on(run(&directory, command))
+}
+
+async fn run(directory: &Path, command: Command) -> Result {
+    let env = Env::real();
+    let machine = Machine::real(&env, directory);
+    let client = |access: Access| Client::<App>::new(&machine, &access.servers, &access.token);
+
+    match command {
+        Command::Server(options) => server::run(&machine, options).await?,
+        Command::Agent { access, name } => agent::run(&env, directory, &name, access).await?,
+        Command::Create { access, name, app } => client(access)?.create(&name, &app).await?,
+        Command::List(access) => {
+            for work in client(access)?.list().await? {
+                let agent = work.agent.as_deref().unwrap_or("-");
+                println!("{}\t{agent}\t{:?}\t{}", work.name, work.state, work.message);
+            }
+        }
+        Command::Delete { access, name } => client(access)?.delete(&name).await?,
+        Command::Purge { name } => agent::purge(&env, directory, &name).await?,
+    }
+    Ok(())
 }

@@ -1,19 +1,22 @@
-//! The example's `run` on simulated machines, under crashes, power cuts and partitions.
+//! The example's containers on simulated machines, under crashes, power cuts and partitions.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-#[path = "../src/main.rs"]
-#[allow(dead_code, reason = "the simulator has its own main and containers")]
-mod example;
+#[path = "../src/app.rs"]
+mod app;
 
-use example::{Job, run};
+use app::App;
 use luthier_env::{Env, Rng};
 use luthier_lab::few_or_all;
 use luthier_net::MemoryIpam;
-use luthier_orchestrator::fleet::{Client, Containers, Machine, SimulatedMachines, State, Work};
+use luthier_orchestrator::fleet::{
+    Agent, Client, Containers, Machine, Result, Role, Server, SimulatedMachines, State, Work,
+};
 use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
+use luthier_sched::Resources;
 use luthier_sim::Sim;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -23,6 +26,9 @@ use tokio::sync::mpsc;
 const SERVERS: [&str; 3] = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"];
 const AGENTS: [&str; 2] = ["a", "b"];
 const FAULTS: usize = 3;
+
+/// The tokens for servers, agents and clients.
+type Tokens = [String; 3];
 
 /// The machines, each of which is named by its address or its agent.
 struct World {
@@ -34,7 +40,7 @@ struct World {
 }
 
 struct Host {
-    args: Vec<String>,
+    token: Option<String>,
     env: Env,
     /// These two outlive a crash of the program, but not a power cut.
     runtime: Simulated,
@@ -42,12 +48,12 @@ struct Host {
 }
 
 impl World {
-    /// Adds or replaces a machine, and returns the output of its program.
-    fn install(&mut self, name: &'static str, args: &[&str]) -> mpsc::Receiver<String> {
+    /// Adds or replaces a machine, and returns the channel of a server's tokens.
+    fn install(&mut self, name: &'static str, token: Option<String>) -> mpsc::Receiver<Tokens> {
         let ipam = MemoryIpam::new(["10.88.0.0/24".parse().unwrap()]);
         let env = self.sim.env.node(name, None);
         let host = Host {
-            args: args.iter().map(|arg| (*arg).to_owned()).collect(),
+            token,
             runtime: Simulated::new(env.clone()).with_network(NetworkOwner::Agent),
             network: Arc::new(luthier_net::Simulated::new(Arc::new(ipam))),
             env,
@@ -56,18 +62,16 @@ impl World {
         self.restart(name)
     }
 
-    fn restart(&mut self, name: &'static str) -> mpsc::Receiver<String> {
+    fn restart(&mut self, name: &'static str) -> mpsc::Receiver<Tokens> {
         let machine = self.machines.boot(name);
         let host = self.hosts.get_mut(name).unwrap();
         host.env = machine.env().clone();
 
-        let args = host.args.clone();
+        let token = host.token.clone();
         let driver = Containers::new(host.runtime.clone()).with_network(host.network.clone());
-        let (lines, output) = mpsc::channel(1);
+        let (ready, output) = mpsc::channel(1);
         let program = async move {
-            let args: Vec<&str> = args.iter().map(String::as_str).collect();
-            let print = move |line| drop(lines.try_send(line));
-            let result = run(&machine, &args, async { Ok(driver) }, print).await;
+            let result = run(&machine, name, token, driver, ready).await;
             panic!("{name} has ended: {result:?}");
         };
         host.env.spawn::<()>("program", program).detach();
@@ -86,7 +90,7 @@ impl World {
     }
 
     /// Reads all work, and checks that it accounts for each container that ran throughout.
-    async fn audit(&mut self, client: &Client<Job>) -> Vec<Work<Job>> {
+    async fn audit(&mut self, client: &Client<App>) -> Vec<Work<App>> {
         let before = self.running().await;
         let all = client.list().await.unwrap();
         for (agent, id) in self.running().await {
@@ -105,7 +109,7 @@ impl World {
     }
 
     /// Lets up to `seconds` pass.
-    async fn pass(&mut self, client: &Client<Job>, rng: &mut Rng, seconds: u64) {
+    async fn pass(&mut self, client: &Client<App>, rng: &mut Rng, seconds: u64) {
         let end = self.sim.env.now() + Duration::from_millis(rng.below(seconds * 1000));
         while self.sim.env.now() < end {
             self.audit(client).await;
@@ -115,14 +119,40 @@ impl World {
     }
 }
 
-fn prefix(work: &Work<Job>) -> String {
+fn prefix(work: &Work<App>) -> String {
     format!("{}-{}-", work.name, work.uid)
 }
 
+/// Runs the agent or the server `name`. Only the first server has no token.
+async fn run(
+    machine: &Machine,
+    name: &str,
+    token: Option<String>,
+    driver: Containers,
+    ready: mpsc::Sender<Tokens>,
+) -> Result<Infallible> {
+    if AGENTS.contains(&name) {
+        let agent = Agent::<App>::new(machine, name, Resources::new(4_000, 8 << 30), driver);
+        return agent.run(&SERVERS.join(","), &token.unwrap()).await;
+    }
+
+    let mut builder = Server::builder::<App>(machine, name);
+    if let Some(token) = token {
+        builder = builder.with_join(SERVERS[0], &token);
+    }
+    let server = builder.start().await?;
+    // Nobody waits for a server that restarts.
+    let _ = ready.try_send([Role::Server, Role::Agent, Role::Client].map(|r| server.token(r)));
+    Err(server.stopped().await)
+}
+
 async fn create(machine: &Machine, token: &str, name: &str) {
-    let args = ["create", &SERVERS.join(","), token, name, "web"];
-    let created = run(machine, &args, std::future::pending(), drop).await;
-    created.unwrap();
+    let app = App {
+        image: "web".to_owned(),
+        ..App::default()
+    };
+    let client = Client::new(machine, &SERVERS.join(","), token).unwrap();
+    client.create(name, &app).await.unwrap();
 }
 
 /// Returns the final status of all work, and the time at which it was reached.
@@ -135,22 +165,21 @@ async fn history(sim: Sim) -> String {
         seen: BTreeSet::new(),
     };
     let [first, others @ ..] = SERVERS;
-    let mut output = world.install(first, &["server", first]);
-    let line = output.recv().await.unwrap();
-    let tokens: Vec<&str> = line.split(' ').skip(1).collect();
+    let mut output = world.install(first, None);
+    let [server_token, agent_token, client_token] = output.recv().await.unwrap();
     for own in others {
-        let mut output = world.install(own, &["server", own, first, tokens[0]]);
+        let mut output = world.install(own, Some(server_token.clone()));
         output.recv().await.unwrap();
     }
     for name in AGENTS {
-        world.install(name, &["agent", &SERVERS.join(","), tokens[1], name, ""]);
+        world.install(name, Some(agent_token.clone()));
     }
     let laptop = world.machines.boot("laptop");
-    let client = Client::new(&laptop, first, tokens[2]).unwrap();
+    let client = Client::new(&laptop, first, &client_token).unwrap();
 
     for round in 0..FAULTS {
-        create(&laptop, tokens[2], &format!("kept{round}")).await;
-        create(&laptop, tokens[2], "deleted").await;
+        create(&laptop, &client_token, &format!("kept{round}")).await;
+        create(&laptop, &client_token, "deleted").await;
         world.pass(&client, &mut rng, 2).await;
 
         // The leader and an agent fail together, each in its own way.
@@ -171,11 +200,10 @@ async fn history(sim: Sim) -> String {
 
         for (name, fault) in faults {
             let host = &world.hosts[name];
-            let args = host.args.clone();
-            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            let token = host.token.clone();
             match fault {
                 0 => drop(world.restart(name)),
-                1 => drop(world.install(name, &args)),
+                1 => drop(world.install(name, token)),
                 2 => host.env.thaw(),
                 _ => sim.network.rejoin(name),
             }
@@ -189,7 +217,7 @@ async fn history(sim: Sim) -> String {
     let all = loop {
         let all = world.audit(&client).await;
         let running = world.running().await;
-        let is_settled = |work: &Work<Job>| {
+        let is_settled = |work: &Work<App>| {
             matches!(&work.state, State::Running(addresses) if addresses.len() == 1)
                 && work.unconfirmed.is_empty()
         };

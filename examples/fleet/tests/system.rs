@@ -1,13 +1,14 @@
 //! Three servers and two agents as processes, with real containers.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-#[path = "../src/main.rs"]
-#[allow(dead_code, reason = "the test needs only the type of the work")]
-mod example;
+#[path = "../src/app.rs"]
+mod app;
+#[path = "system/network.rs"]
+mod network;
 #[path = "system/running.rs"]
 mod running;
 
-use example::Job;
+use app::App;
 use luthier_env::Env;
 use luthier_lab::{Daemon, Image, Network, output, require};
 use luthier_orchestrator::fleet::{Client, Machine, State, Work};
@@ -69,7 +70,7 @@ impl Lab {
         format!("{}-{host}", unique.trim_start_matches('.').to_lowercase())
     }
 
-    fn host_of(&self, work: &Work<Job>) -> usize {
+    fn host_of(&self, work: &Work<App>) -> usize {
         let is_bound = |host: &usize| work.agent == Some(self.name_of(*host));
         AGENT_HOSTS.into_iter().find(is_bound).unwrap()
     }
@@ -102,7 +103,7 @@ impl Lab {
     }
 
     /// Returns whether the container of `work` accepts a connection from its agent's host.
-    fn serves(&self, work: &Work<Job>) -> bool {
+    fn serves(&self, work: &Work<App>) -> bool {
         let State::Running(addresses) = &work.state else {
             return false;
         };
@@ -116,18 +117,21 @@ impl Drop for Lab {
     fn drop(&mut self) {
         let mut failures = Vec::new();
         for host in AGENT_HOSTS {
-            let directory = self.directory(host);
-            let process =
-                ProcessOptions::new(directory.join(format!("run-{}", self.name_of(host))));
-            let options = luthier_runtime_oci::Options::new(directory.join("images"), process);
-            let purge = luthier_runtime_oci::purge(&self.env, &options);
-            failures.extend(self.runtime.block_on(purge).err());
+            let mut purge = self.command(host, &["purge", &self.name_of(host)]);
+            failures.extend(output(&mut purge).err());
         }
         assert!(
             failures.is_empty() || std::thread::panicking(),
             "{failures:?}"
         );
     }
+}
+
+/// Finds a token in a server's output.
+fn token<'a>(output: &'a str, role: &str) -> &'a str {
+    let prefix = format!("{role} token: ");
+    let mut lines = output.lines();
+    lines.find_map(|line| line.strip_prefix(&prefix)).unwrap()
 }
 
 fn address_of(host: usize) -> String {
@@ -141,27 +145,23 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
 
     let lab = Lab::new();
     let first = address_of(0);
-    let mut servers = vec![lab.start(0, &["server", &first], "tokens: ")];
+    let mut servers = vec![lab.start(0, &["server", &first], "client token")];
     let log = servers[0].log();
-    let [_, server_token, agent_token, client_token] =
-        log.split_whitespace().collect::<Vec<_>>()[..]
-    else {
-        panic!("no tokens in {log}");
-    };
+    let [server_token, agent_token, client_token] =
+        ["server", "agent", "client"].map(|role| token(&log, role));
     for host in [1, 2] {
-        let args = ["server", &address_of(host), &first, server_token];
-        servers.push(lab.start(host, &args, "tokens: "));
+        let args = ["server", &address_of(host), "--join", &first, server_token];
+        servers.push(lab.start(host, &args, "client token"));
     }
 
     // Agents and the client are given only the first server, which leads.
     let start_agent = |host: usize| {
-        let range = format!("10.88.{host}.0/24");
-        let args = ["agent", &first, agent_token, &lab.name_of(host), &range];
+        let args = ["agent", &first, agent_token, &lab.name_of(host)];
         lab.start(host, &args, "")
     };
     let mut agents = Vec::from(AGENT_HOSTS.map(start_agent));
     let machine = Machine::real(&lab.env, lab.directory(5));
-    let client = Client::<Job>::new(&machine, &first, client_token).unwrap();
+    let client = Client::<App>::new(&machine, &first, client_token).unwrap();
     lab.wait("two live agents", async || {
         let agents = client.agents().await.ok()?;
         (agents.iter().filter(|agent| agent.is_live).count() == 2).then_some(())
@@ -170,7 +170,7 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
         let mut command = lab.command(1, &["create", server, client_token, name, IMAGE]);
         output(&mut command).unwrap();
     };
-    let serving = |name: &str, condition: &dyn Fn(&Work<Job>) -> bool| {
+    let serving = |name: &str, condition: &dyn Fn(&Work<App>) -> bool| {
         lab.wait(name, async || {
             let work = client.get(name).await.ok()??;
             (condition(&work) && lab.serves(&work)).then_some(work)
@@ -178,6 +178,11 @@ fn containers_with_addresses_survive_kill_9_of_the_leader_and_of_an_agent() {
     };
     create(&first, "web");
     let before = serving("web", &|_| true);
+    let listed = output(&mut lab.command(1, &["list", &first, client_token])).unwrap();
+    assert!(
+        listed.starts_with("web") && listed.contains("Running"),
+        "{listed}"
+    );
 
     let leader = lab.wait("a leader", async || client.leader().await.ok()?);
     let leader = (0..3).find(|host| address_of(*host) == leader).unwrap();

@@ -44,7 +44,7 @@
 //! Enable the feature `rootless`. In `main`, before any thread starts, call `run_if_asked` and
 //! `Namespaces::enter` of luthier-rootless. The calls above then build the network in the node's own
 //! namespace, where pods have names and service addresses, but cannot reach the pods of peers. The
-//! repository's `examples/fleet-network/src/service_address.rs` runs both ways.
+//! repository's `examples/node-network` runs both ways.
 //!
 //! # Restarts
 //! Stopping changes nothing on the machine, so the kernel goes on forwarding. A standby process

@@ -12,7 +12,7 @@ const LIGHTWEIGHT_CRATES: &[&str] = &[
     "luthier-sched",
     "luthier-runtime",
     "luthier-net",
-    "luthier-example-own-store",
+    "luthier-example-own-loop",
 ];
 /// Crates that may be larger, but have no Kubernetes types either.
 const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
@@ -23,7 +23,7 @@ const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
     "luthier-containers",
     "luthier-orchestrator",
     "luthier-example-fleet",
-    "luthier-example-fleet-network",
+    "luthier-example-node-network",
 ];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 

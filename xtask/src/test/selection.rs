@@ -12,7 +12,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-assembly", ""),
     ("luthier-bench", "busybox ip nft"),
     ("luthier-example-fleet", "busybox docker-registry ip nft"),
-    ("luthier-example-fleet-network", "busybox ip nft"),
+    ("luthier-example-node-network", "ip nft"),
     ("luthier-example-sites", "nft nginx"),
     ("luthier-fstree", ""),
     ("luthier-kubelet", ""),

@@ -77,21 +77,16 @@ fn wrong_password_of_an_agent_is_reported_and_the_right_one_pulls_without_a_rest
             log_in("hunter2");
 
             let address = address_of(0);
-            let server = lab.start(0, &["server", &address], "tokens: ");
+            let server = lab.start(0, &["server", &address], "client token");
             let log = server.log();
-            let tokens = Vec::from_iter(log.split_once("tokens: ").unwrap().1.split_whitespace());
-            let args = [
-                "agent",
-                &address,
-                tokens[1],
-                &lab.name_of(HOST),
-                "10.88.3.0/24",
-            ];
+            let client_token = token(&log, "client");
+            let args = ["agent", &address, token(&log, "agent"), &lab.name_of(HOST)];
             let _agent = lab.start(HOST, &args, "");
-            output(&mut lab.command(1, &["create", &address, tokens[2], "web", PRIVATE])).unwrap();
+            output(&mut lab.command(1, &["create", &address, client_token, "web", PRIVATE]))
+                .unwrap();
 
             let machine = Machine::real(&lab.env, lab.directory(5));
-            let client = Client::<Job>::new(&machine, &address, tokens[2]).unwrap();
+            let client = Client::<App>::new(&machine, &address, client_token).unwrap();
             assert_is_denied(&lab, &client, "web", "agent has no login");
             log_in("secret");
             assert_eq!(

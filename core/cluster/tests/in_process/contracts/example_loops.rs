@@ -1,7 +1,6 @@
 //! The `ControlLoop` contract, run against the examples' loops over a store, and `SchedulingLoop`.
 
-#[allow(dead_code, reason = "the example's `main`")]
-#[path = "../../../../../examples/batch/src/main.rs"]
+#[path = "../../../../../examples/orchestrator-parts/src/agent.rs"]
 mod batch;
 
 use super::{SECOND, networks, runtimes};
@@ -63,7 +62,11 @@ async fn batch_agent_passes_the_contract() {
     verify(work, "nobody".to_owned(), |env, store| {
         let runtime =
             Simulated::new(env.clone()).with_programs(|_| Program::new().with_exit(SECOND, 0));
-        batch::Agent("n", Mirror::start(env, store, "jobs/"), runtime)
+        batch::Agent {
+            host: "n",
+            jobs: Mirror::start(env, store, "jobs/"),
+            runtime,
+        }
     })
     .await;
 }

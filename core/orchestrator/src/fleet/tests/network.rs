@@ -1,4 +1,4 @@
-//! The servers' side of the network. `examples/fleet-network` tests it with real packets.
+//! The servers' side of the network. `examples/fleet` tests it with real packets.
 
 use super::*;
 use crate::fleet::{

@@ -1,11 +1,12 @@
 //! The program that uses a node's network without a fleet.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
-use super::USER;
 use luthier_lab::{Network, Topology, output, require};
 use std::process::Command;
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_luthier-example-service-address");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_luthier-example-node-network");
+const USER: &str = "4321";
 
 fn assert_reaches_both_pods_as(user: &str) {
     require::root();

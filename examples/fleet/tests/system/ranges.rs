@@ -1,29 +1,14 @@
 //! Ranges that change under running agents, or that a machine uses otherwise.
 
 use super::{Fleet, SERVER, until};
+use crate::App;
 use luthier_env::Env;
 use luthier_lab::Topology;
-use luthier_orchestrator::fleet::{Machine, Server, Spec};
-use luthier_sched::PodInfo;
+use luthier_orchestrator::fleet::{Machine, Server};
 use luthier_store::{Put, Store, StoreExt, Txn};
-use serde::{Deserialize, Serialize};
 use std::{path::Path, time::Duration};
 
 const RANGES: [&str; 2] = ["10.88.1.0/24", "10.88.2.0/24"];
-
-/// The program's spec.
-#[derive(Clone, Serialize, Deserialize)]
-struct App {
-    image: String,
-    agent: Option<String>,
-    publish: Option<u16>,
-}
-
-impl Spec for App {
-    fn describe(&self, pod: PodInfo) -> PodInfo {
-        pod
-    }
-}
 
 /// Gives each agent the other's range, in the directory of a stopped server.
 async fn swap_ranges(directory: &Path) {

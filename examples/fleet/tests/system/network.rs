@@ -1,14 +1,8 @@
 //! A server and two agents as processes in network namespaces, with real containers.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests of real processes"
-)]
+#![allow(clippy::disallowed_methods, reason = "tests of real processes")]
 
-#[path = "system/ranges.rs"]
+#[path = "ranges.rs"]
 mod ranges;
-#[path = "system/service_address.rs"]
-mod service_address;
 
 use luthier_lab::{Daemon, Image, Network, Topology, output, require};
 use std::{
@@ -20,7 +14,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_luthier-example-fleet-network");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_luthier-example-fleet");
 const IMAGE: &str = "web:test";
 const SERVER: &str = "10.77.0.1:7000";
 const USER: &str = "4321";
@@ -112,11 +106,7 @@ impl Fleet {
     }
 
     fn token(&self, role: &str) -> &str {
-        let prefix = format!("{role} token: ");
-        self.tokens
-            .lines()
-            .find_map(|line| line.strip_prefix(&prefix))
-            .unwrap()
+        crate::token(&self.tokens, role)
     }
 
     fn command(&self, host: usize, args: &[&str]) -> Command {
@@ -142,7 +132,8 @@ impl Fleet {
     fn start(&mut self, host: usize) {
         let log = self.directory(host).with_extension("log");
         let daemon = if host == 0 {
-            let args = [&["server", SERVER], self.flags].concat();
+            // The containers must keep their names while their agent is down.
+            let args = [&["server", SERVER, "--agent-timeout", "300"], self.flags].concat();
             Daemon::start(self.command(host, &args), &log, "client token")
         } else {
             let args = ["agent", SERVER, self.token("agent"), &self.name(host)];

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use luthier_core::testing::{self, Fixture};
 use luthier_env::Env;
-use luthier_example_own_store::{Ledger, Renewal};
+use luthier_example_own_loop::{Ledger, Renewal};
 use std::sync::{Mutex, PoisonError};
 
 /// A fixture whose ledger starts with one requested certificate.

@@ -7,7 +7,7 @@
 //! ```
 //! use luthier_core::{Options, Runner};
 //! use luthier_env::{Cancel, Env};
-//! use luthier_example_own_store::{Ledger, Renewal};
+//! use luthier_example_own_loop::{Ledger, Renewal};
 //! use std::time::Duration;
 //!
 //! # let mut runtime = tokio::runtime::Builder::new_current_thread();
