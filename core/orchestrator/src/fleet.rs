@@ -3,12 +3,13 @@
 //! | Part | Job |
 //! |---|---|
 //! | [`Spec`] | describes your work to the scheduler |
+//! | [`Policy`] | sets its restarts, its deadline and its expiry |
 //! | [`Server`] | stores the work on Raft, and binds it to agents |
 //! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
 //! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
 //! | [`Service`] | gives several works one name, and ports on every agent |
-//! | [`Client`] | creates, reads and deletes work |
+//! | [`Client`] | creates, reads, updates and deletes work |
 //! | [`Watch`] | follows the work or the agents, as a source for a control loop |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
@@ -27,13 +28,15 @@
 //!   while most agents are silent, and an agent that returns keeps those that nobody has replaced.
 //! - A run takes its room until it has exited or stopped. Waiting work is tried by priority and
 //!   then by age, under any leader.
+//! - A recorded exit is final. Of the updates that name one revision of a work, at most one succeeds.
 //! - A spec is stored and passed on byte for byte. One that does not decode, or whose code panics,
 //!   affects only its own work.
 //! - A server that has lost data stops no work, unless it is [restored](Server::restore) or its
 //!   [`Loss`] is accepted.
 //!
 //! # Caveats
-//! - Work that has exited is not started again, and a spec cannot be changed.
+//! - An [update](Client::update) that changes requests or constraints always takes a new run.
+//! - Use updates and policies only once all servers are of a release that has them.
 //! - Every client may do all that [`Client`] offers.
 //! - A restore forgets the runs since its backup. They stop when their agents reach a server, and
 //!   until then may overlap with others, even of exclusive work, and take room that counts as free.
@@ -47,7 +50,8 @@
 //! | `servers` | an agent or a joining server reaches no server | unready |
 //! | `driver` | the driver cannot list its runs. The agent then gets no new work. | unhealthy |
 //! | `agents` | the leader finds most agents silent | advisory |
-//! | `run` | a run cannot be started, stopped or reported | advisory |
+//! | `run` | a run cannot be started, updated, stopped or reported | advisory |
+//! | `deadlines` | an agent cannot save the deadlines of its runs | advisory |
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `watch` | a [`Watch`] reaches no server, or has ended | unhealthy |
@@ -73,10 +77,11 @@
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
+//! | Updates that a work remembers; unanswered ones that a client does | 16; 256 | Repeating an older one fails |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
 //! | A run's [detail](Driver::detail) | 16 KiB of JSON, 32 levels | It is null, and the message says why |
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
-//! | A driver's `start` or `stop`; its `list` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
+//! | A driver's `start` or `stop`; its `list` or `update` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
@@ -92,6 +97,7 @@ mod driver;
 mod error;
 mod machine;
 mod network;
+mod policy;
 mod protocol;
 mod server;
 mod service;
@@ -104,6 +110,7 @@ pub mod terms;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod unknown;
 mod work;
 
 pub use agent::Agent;
@@ -116,9 +123,10 @@ pub use error::{Error, ErrorKind, Result};
 pub use luthier_membership::{Backup, Backups, Loss, Role};
 pub use machine::Machine;
 pub use network::NetworkSettings;
+pub use policy::{Policy, Restart};
 pub use protocol::Availability;
 pub use server::{Server, ServerBuilder};
 pub use service::Service;
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedMachines;
-pub use work::{Spec, State, Work};
+pub use work::{Exit, Spec, State, Work};

@@ -71,6 +71,8 @@ pub(crate) struct Demand {
     pub(crate) stopping_on: Vec<String>,
     /// Those of them that have failed to stop it.
     pub(crate) stuck_on: Vec<String>,
+    /// Those of them on which the run has another description than `pod`.
+    pub(crate) stopping_as: Vec<(String, PodInfo)>,
     /// The hosts that could not start it. With any, it moves as soon as another has room.
     pub(crate) avoided: Vec<String>,
 }

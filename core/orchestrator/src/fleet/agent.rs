@@ -1,6 +1,7 @@
 //! An agent: it joins, sends heartbeats, and runs its work.
 
 mod assigned;
+mod deadlines;
 mod identity;
 #[cfg(feature = "network")]
 mod network;
@@ -111,6 +112,7 @@ impl<W: Spec> Agent<W> {
             identity.process,
             self.driver.clone(),
             self.start_timeout,
+            deadlines::Deadlines::open(&self.machine.env, self.machine.disk("agent")?),
         );
 
         #[cfg(feature = "network")]
@@ -136,6 +138,7 @@ impl<W: Spec> Agent<W> {
         let error = luthier_env::select! {
             never = network => match never {},
             never = supervise => match never {},
+            never = runs.enforce_deadlines() => match never {},
             never = runs.reporter.send_all() => match never {},
             error = self.send_heartbeats(&connection, &runs, &mut identity) => error,
         };

@@ -1,6 +1,7 @@
 //! The typed client.
 
 mod store;
+mod updates;
 mod waits;
 mod watch;
 
@@ -40,6 +41,7 @@ const RETEST_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Client<W> {
     connection: Arc<Connection>,
     waits: Arc<Waits>,
+    unanswered: Arc<updates::Unanswered>,
     spec: PhantomData<fn() -> W>,
     store: Arc<dyn Store>,
 }
@@ -121,6 +123,7 @@ impl<W: Spec> Client<W> {
             store: Arc::new(store::RemoteStore::new(connection.clone())),
             connection,
             waits: Arc::new(Waits::new()),
+            unanswered: Arc::default(),
             spec: PhantomData,
         }
     }
@@ -167,7 +170,7 @@ impl<W: Spec> Client<W> {
         spec.service().map_or(Ok(()), |service| service.check())?;
         let spec = serde_json::value::to_raw_value(spec);
         let spec = spec.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?;
-        check_spec(name, &spec)?;
+        check_spec("create", name, &spec)?;
         let name = checked(name)?;
         self.call(Request::Create { name, spec }).await
     }
@@ -383,6 +386,7 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
         spec: spec.map_err(|cause| Error::new(ErrorKind::Invalid, "get", &work.name, cause))?,
         name: work.name,
         uid: work.uid,
+        revision: work.revision,
         agent: work.agent,
         state: work.state,
         message: work.message,
@@ -390,6 +394,9 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
         runs: work.runs,
         unconfirmed: work.unconfirmed,
         is_deleting: work.is_deleting,
+        is_outdated: work.is_outdated,
+        restarts: work.restarts,
+        last_exit: work.last_exit,
     })
 }
 
@@ -407,6 +414,7 @@ impl<W> Clone for Client<W> {
             store: self.store.clone(),
             connection: self.connection.clone(),
             waits: self.waits.clone(),
+            unanswered: self.unanswered.clone(),
             spec: PhantomData,
         }
     }

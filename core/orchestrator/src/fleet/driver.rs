@@ -19,7 +19,7 @@ pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
 /// fleet, and consists of at most 105 lowercase letters, digits and hyphens.
 ///
 /// # Guarantees
-/// Calls of `start` and `stop` for one run do not overlap. Those for different runs do, and so
+/// Calls of `start`, `update` and `stop` for one run do not overlap. Those for different runs do, and so
 /// does `list`. A call that fails or panics is repeated after 1 to 30 s. After three failed starts,
 /// the work moves if another agent has room.
 ///
@@ -41,6 +41,24 @@ pub trait Driver<W>: Send + Sync + 'static {
     /// Returns the state of each run by ID, from its start until it is stopped. That includes the
     /// runs of an earlier agent process that are still alive.
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError>;
+
+    /// Applies an [updated](super::Client::update) spec to the run `id`, which was last listed as
+    /// running. Returns `true` once the run follows it. After `false`, which is the default, the
+    /// agent stops the run and starts a new one.
+    ///
+    /// The spec has the same requests and constraints as before. Specs in between may be skipped,
+    /// and one may come twice, also to the driver of a later agent process. The call must not start
+    /// a run that has exited or is absent.
+    ///
+    /// An error becomes the work's message. The run then stays, and the call is repeated. It is
+    /// dropped after a minute, and at the run's deadline.
+    async fn update(&self, id: &str, spec: &W) -> Result<bool, DriverError>
+    where
+        W: Sync,
+    {
+        let _ = (id, spec);
+        Ok(false)
+    }
 
     /// Returns the reason why the run `id`, which is listed as exited, has ended. It becomes the
     /// work's message. By default there is none.

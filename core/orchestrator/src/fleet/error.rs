@@ -41,6 +41,8 @@ pub enum ErrorKind {
     Unavailable,
     /// A file, a socket, the store or the driver failed.
     Failed,
+    /// The work has changed since the revision that a call has named.
+    Conflict,
 }
 
 impl Error {
@@ -57,6 +59,15 @@ impl Error {
             source: Arc::from(source.into()),
             loss: None,
         }
+    }
+
+    pub(super) fn conflict(op: &'static str, name: &str) -> Self {
+        Self::new(
+            ErrorKind::Conflict,
+            op,
+            name,
+            "the work has changed since it was read",
+        )
     }
 
     /// Converts an error of the store.

@@ -14,6 +14,7 @@ use super::{
     error::{Error, ErrorKind, Result},
     network::{Advertisement, Cursor},
     spec::Json,
+    status::Update,
     work::Work,
 };
 use crate::Host;
@@ -64,6 +65,17 @@ pub(super) enum Request {
     Delete {
         name: String,
         uid: u64,
+    },
+    /// A server of an earlier release rejects this, whereas it would ignore a field of `Delete`.
+    DeleteUnchanged {
+        name: String,
+        uid: u64,
+        revision: u64,
+    },
+    /// Returns the work.
+    Update {
+        name: String,
+        update: Box<Update>,
     },
     /// Returns a [`Sighting`], after a wait if the work is at the revision `seen`.
     Wait {
@@ -257,6 +269,7 @@ impl Request {
     pub(super) fn growth(&self) -> u64 {
         match self {
             Self::Create { spec, .. } => spec.get().len() as u64 + STATUS_BYTES,
+            Self::Update { update, .. } => update.spec.get().len() as u64 + STATUS_BYTES,
             Self::Store(store::Operation::Txn(txn)) => {
                 luthier_store::Command::Txn(txn.0.clone()).growth()
             }
@@ -283,7 +296,8 @@ impl Request {
             Self::Create { name, .. } => ("create", name),
             Self::Get { name } | Self::Wait { name, .. } => ("get", name),
             Self::List { .. } => ("list", "the work"),
-            Self::Delete { name, .. } => ("delete", name),
+            Self::Update { name, .. } => ("update", name),
+            Self::Delete { name, .. } | Self::DeleteUnchanged { name, .. } => ("delete", name),
             Self::Watch {
                 topic,
                 bookmark: None,
@@ -382,13 +396,13 @@ pub(super) fn check_name(name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, "use", subject, why))
 }
 
-pub(super) fn check_spec(name: &str, spec: &Json) -> Result<()> {
+pub(super) fn check_spec(op: &'static str, name: &str, spec: &Json) -> Result<()> {
     let bytes = spec.get().len();
     if bytes <= MAX_SPEC_BYTES {
         return Ok(());
     }
     let why = format!("the spec has {bytes} bytes of JSON, and the limit is {MAX_SPEC_BYTES}");
-    Err(Error::new(ErrorKind::Invalid, "create", name, why))
+    Err(Error::new(ErrorKind::Invalid, op, name, why))
 }
 
 pub(super) async fn send(

@@ -13,10 +13,12 @@ mod loops;
 mod membership;
 mod network;
 mod plugged;
+mod policies;
 mod ports;
 mod records;
 mod reports;
 mod space;
+mod updates;
 mod user_keys;
 mod watch;
 
@@ -496,6 +498,7 @@ fn schedule<W: Spec>(
             agent_timeout,
         );
         runner.add(eviction, Options::default());
+        policies::Policies::add(&mut runner, &own, work.fenced(term), agent_timeout);
         runner
     };
     let terms = lead(env.clone(), elector, stop.clone(), loops);

@@ -1,7 +1,7 @@
 //! A spec as its client sent it. Another version of the user's type may not decode it, or only a
 //! part of it, so it is never encoded again.
 
-use super::work::Spec;
+use super::{unknown::Unknown, work::Spec};
 use crate::{
     json::{self, unordered},
     panics::{Panicked, guarded},
@@ -14,8 +14,8 @@ use std::{collections::BTreeMap, fmt};
 /// JSON that is passed on unchanged.
 pub(super) type Json = Box<RawValue>;
 
-/// The demands of a spec when it was created, for the servers that cannot read them from it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// The demands of a spec when it was stored, for the servers that cannot read them from it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Needs {
     cpu: i64,
     memory: i64,
@@ -23,6 +23,8 @@ pub(super) struct Needs {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     others: BTreeMap<String, i64>,
     pub(super) is_exclusive: bool,
+    #[serde(flatten)]
+    unknown: Unknown,
 }
 
 impl Needs {
@@ -35,6 +37,7 @@ impl Needs {
             storage: requests.ephemeral_storage,
             others: others.map(|(name, n)| (name.to_string(), *n)).collect(),
             is_exclusive: spec.is_exclusive(),
+            unknown: Unknown::default(),
         }
     }
 
@@ -80,6 +83,27 @@ pub(super) fn read<W: Spec, T>(spec: &RawValue, read: impl FnOnce(W) -> T) -> Re
 
 pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, SpecError> {
     read(spec, |spec| spec)
+}
+
+/// Returns `after` with the fields of `stored` that `W` does not know. `before` is `stored`, decoded.
+pub(super) fn edit<W: Spec>(
+    stored: &RawValue,
+    before: &W,
+    after: &Json,
+) -> serde_json::Result<Json> {
+    let meaning = |text: &str| {
+        let known = read(serde_json::from_str(text).ok()?, |spec: W| {
+            serde_json::to_string(&spec)
+        });
+        Some(unordered(&serde_json::from_str(&known.ok()?.ok()?).ok()?))
+    };
+    let merged = json::merge(
+        stored.get(),
+        &serde_json::to_string(before)?,
+        after.get(),
+        &meaning,
+    );
+    RawValue::from_string(merged.map_err(<serde_json::Error as serde::ser::Error>::custom)?)
 }
 
 /// Returns whether two specs differ at most in omitted defaults and in the order of sets.

@@ -1,4 +1,4 @@
-//! The stored status of a work, and the rules by which an agent's reports change it.
+//! The stored status of a work, and the rules by which it takes and leaves agents.
 //!
 //! An agent starts or stops a run only on a [`Verdict`], which a server derives from the current
 //! status and stores first. Caches and late messages can therefore delay a run, but not repeat it.
@@ -6,27 +6,37 @@
 //! Two rules follow Nomad's job specification. An agent that returns keeps a run that nobody has
 //! replaced (`disconnect`). Work whose attempts on one agent are used up goes to one that it has
 //! not tried (`reschedule`).
+//!
+//! A drain follows SwarmKit (`manager/orchestrator/replicated/tasks.go` and `restart/restart.go`): all
+//! runs leave at once, without a restart delay, and finished ones stay. Nomad's drainer lets batch
+//! jobs finish (`nomad/drainer/watch_jobs.go`), which a cordon does here.
+
+mod course;
+mod reports;
+mod updates;
+
+pub(super) use reports::{Observation, Received, Verdict};
+pub(super) use updates::{Effect, Update};
 
 use super::{
-    detail::Detail,
     spec::{self, Json, Needs},
+    unknown::Unknown,
     work::{Spec, State, Work},
 };
 use crate::{
     Workload,
     scheduling::{Demand, Fault},
 };
+use course::Course;
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{fmt, marker::PhantomData, net::IpAddr};
+use updates::{Former, Updates};
 
-const MAX_ADDRESSES: usize = 16;
 pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 /// The failed starts of a run after which the work moves, if another agent has room.
 const FAILURES_TO_MOVE: u32 = 3;
-/// The failed starts of a run after which the agents that failed earlier get another chance.
-const FAILURES_TO_RETURN: u32 = 20;
 const MAX_AVOIDED_AGENTS: usize = 64;
 
 /// A work as it is stored.
@@ -36,6 +46,8 @@ pub(super) struct Entry<W> {
     pub(super) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
     needs: Option<Needs>,
+    #[serde(flatten)]
+    unknown: Unknown,
     #[serde(skip)]
     spec_type: PhantomData<fn() -> W>,
 }
@@ -60,6 +72,12 @@ pub(super) struct Status {
     /// The agents that the work has left because they could not start it, since it last ran.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     failed_on: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    course: Option<Box<Course>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    updates: Option<Box<Updates>>,
+    #[serde(flatten)]
+    unknown: Unknown,
 }
 
 /// A run that is no longer wanted, and may still be alive.
@@ -78,6 +96,22 @@ struct Stray {
     /// its own. It is no [`Doubt`], because earlier servers could not decode another variant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     may_finish: bool,
+    /// The verdicts to stop it that an agent of an earlier release has had.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop_orders: Option<u8>,
+    /// It is set if the spec's demands have changed since the run was placed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    former: Option<Box<Former>>,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+impl Stray {
+    /// Rules out that the run is taken back, or that its exit is recorded.
+    fn condemn(&mut self) {
+        self.doubt = None;
+        self.may_finish = false;
+    }
 }
 
 /// A reason to give up a run that its agent can still refute.
@@ -94,25 +128,6 @@ pub(super) struct Stamp {
     /// The revision at which the agent's process registered.
     pub(super) epoch: u64,
     pub(super) sequence: u64,
-}
-
-/// A fact about one run that its agent reports.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Observation {
-    /// The state in the driver's list, which is pending if the run is not listed.
-    Listed(State),
-    StartFailed(String),
-    /// A server of an earlier release rejects this.
-    StopFailed(String),
-    Stopped,
-}
-
-/// The action that an agent must take on a run.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Verdict<W> {
-    Start(W),
-    Keep,
-    Stop,
 }
 
 /// The parts of a run's ID.
@@ -141,18 +156,6 @@ impl fmt::Display for RunId<'_> {
     }
 }
 
-impl Observation {
-    /// Drops what exceeds the bounds.
-    pub(super) fn bounded(mut self) -> Self {
-        match &mut self {
-            Self::Listed(State::Running(addresses)) => addresses.truncate(MAX_ADDRESSES),
-            Self::StartFailed(text) | Self::StopFailed(text) => *text = bounded_message(text),
-            _ => {}
-        }
-        self
-    }
-}
-
 /// Returns as much of `text` as a work's message holds.
 pub(super) fn bounded_message(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
@@ -172,11 +175,16 @@ impl<W> Work<W> {
 
 impl<W: Spec> Entry<W> {
     pub(super) fn new(name: &str, spec: Json) -> Self {
+        // The scheduler meets the same error, and makes it the message.
+        let read = spec::read(&spec, |spec: W| (Needs::of(name, &spec), spec.policy()));
+        let (needs, policy) = read.ok().unzip();
+        let mut status = Status::default();
+        status.set_policy(policy.unwrap_or_default());
         Self {
-            // The scheduler meets the same error, and makes it the message.
-            needs: spec::read(&spec, |spec: W| Needs::of(name, &spec)).ok(),
+            needs,
             spec,
-            status: Status::default(),
+            status,
+            unknown: Unknown::default(),
             spec_type: PhantomData,
         }
     }
@@ -187,14 +195,24 @@ impl<W: Spec> Entry<W> {
         if self.is_finished() && status.strays.is_empty() {
             return None;
         }
-        let mut pod = spec::read(&self.spec, |spec: W| spec.describe(PodInfo::new(name)));
-        if self.host().is_none() && self.awaits_stray() {
+        let mut pod = spec::read(&self.spec, |spec: W| {
+            if self.needs.is_none() {
+                // Work whose policy panics must not run without it.
+                drop(spec.policy());
+            }
+            spec.describe(PodInfo::new(name))
+        });
+        if self.host().is_none() && self.is_held() {
             // It could not use the room that it would take, perhaps from healthy work.
             pod = pod.map(|pod| pod.with_gate("earlier-run"));
         }
 
         let mut avoided = vec![];
-        if status.failures >= FAILURES_TO_MOVE {
+        let is_last_run = status
+            .course
+            .as_deref()
+            .is_some_and(Course::is_at_run_limit);
+        if status.failures >= FAILURES_TO_MOVE && !is_last_run {
             avoided.extend(status.failed_on.iter().chain(&status.agent).cloned());
         }
         let stuck = status.strays.iter().filter(|s| s.failure.is_some());
@@ -202,6 +220,7 @@ impl<W: Spec> Entry<W> {
             pod: pod.map_err(Fault::undescribed),
             last_requests: self.needs.as_ref().map(Needs::requests),
             stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
+            stopping_as: self.former_pods(name),
             stuck_on: stuck.map(|s| s.agent.clone()).collect(),
             avoided,
         })
@@ -214,11 +233,22 @@ impl<W: Spec> Entry<W> {
             || spec::read(&self.spec, |spec: W| spec.is_exclusive()).unwrap_or(stored.is_none())
     }
 
+    /// Returns whether the next run may not begin yet.
+    fn is_held(&self) -> bool {
+        self.status.is_held_by_policy() || self.awaits_stray()
+    }
+
     /// Returns whether the next run must wait for the end of an earlier one.
     fn awaits_stray(&self) -> bool {
-        let mut strays = self.status.strays();
-        self.status.state == State::Pending
-            && strays.any(|(agent, _)| self.host() == Some(agent) || self.is_exclusive())
+        let is_in_the_way = |stray: &Stray| {
+            self.host() == Some(&stray.agent)
+                || stray
+                    .former
+                    .as_ref()
+                    .is_some_and(|it| it.needs.is_exclusive)
+                || self.is_exclusive()
+        };
+        self.status.state == State::Pending && self.status.strays.iter().any(is_in_the_way)
     }
 
     /// Returns the number of the run that `agent` should have.
@@ -230,80 +260,13 @@ impl<W: Spec> Entry<W> {
         if status.state != State::Pending {
             return Some(status.runs);
         }
-        (!self.awaits_stray()).then_some(status.runs + 1)
+        (!self.is_held()).then_some(status.runs + 1)
     }
 
-    /// Applies a report of `agent`. The verdict holds once the changed status is stored.
-    pub(super) fn observe(
-        &mut self,
-        agent: &str,
-        run: u64,
-        stamp: Stamp,
-        observation: Observation,
-    ) -> Verdict<Json> {
-        if let Observation::Listed(listed) = &observation {
-            self.status.take_back(agent, run, listed);
-        }
-
-        let is_wanted = self.wanted_run(agent) == Some(run);
-        let status = &mut self.status;
-        let listed = match observation {
-            Observation::Stopped => {
-                let ends = |s: &Stray| s.agent == agent && s.run == run && s.stamp < stamp;
-                status.strays.retain(|stray| !ends(stray));
-                return Verdict::Stop;
-            }
-            Observation::StopFailed(cause) => {
-                if let Some(at) = status.find_stray(agent, run) {
-                    status.strays[at].failure = Some(cause);
-                }
-                return Verdict::Stop;
-            }
-            _ if !is_wanted => return Verdict::Stop,
-            // The agent has given up on this report, and sent a later one.
-            _ if stamp < status.stamp => return Verdict::Keep,
-            Observation::StartFailed(message) => {
-                status.message = message;
-                status.count_failure(stamp);
-                return Verdict::Keep;
-            }
-            Observation::Listed(listed) => listed,
-        };
-
-        // After a reboot, a run that was only known as starting may have run and vanished.
-        let may_be_absent = match status.state {
-            State::Pending => true,
-            State::Starting => status.stamp.epoch == stamp.epoch,
-            _ => false,
-        };
-        if listed == State::Pending && !may_be_absent {
-            status.bind(None, None);
-            return Verdict::Stop;
-        }
-
-        status.runs = run;
-        if matches!(listed, State::Pending | State::Starting) {
-            if status.state == State::Pending {
-                status.state = State::Starting;
-            }
-            status.stamp = stamp;
-            return Verdict::Start(self.spec.clone());
-        }
-        if status.state != listed {
-            status.state = listed;
-            status.stamp = stamp;
-        }
-        status.message.clear();
-        status.failures = 0;
-        status.failed_on.clear();
-        match status.state {
-            State::Exited(_) => Verdict::Stop,
-            _ => Verdict::Keep,
-        }
-    }
-
-    pub(super) fn into_work(self, name: String, uid: u64) -> Work<Json> {
-        let is_waiting = self.awaits_stray() && !self.is_finished();
+    pub(super) fn into_work(self, name: String, uid: u64, revision: u64) -> Work<Json> {
+        let has_latest_stray = self.status.strays().any(|(_, run)| run == self.status.runs);
+        let is_waiting = !self.is_finished()
+            && (self.awaits_stray() || (has_latest_stray && self.status.is_held_by_policy()));
         let mut status = self.status;
         let unconfirmed = Vec::from_iter(status.strays.iter().map(|s| s.agent.clone()));
         let stuck = status
@@ -315,11 +278,19 @@ impl<W: Spec> Entry<W> {
         } else if is_waiting {
             let agents = unconfirmed.join(", ");
             status.message = format!("waiting for the end of an earlier run on {agents}");
+        } else if let Some(cause) = status.outdated().and_then(|it| it.failure.as_ref())
+            && !status.has_exited()
+        {
+            status.message = bounded_message(&format!("cannot update the run: {cause}"));
         }
         Work {
             name,
             uid,
+            revision,
             spec: self.spec,
+            is_outdated: status.is_outdated(),
+            restarts: status.course.as_ref().map_or(0, |it| it.restarts),
+            last_exit: status.last_exit().cloned(),
             agent: status.agent,
             state: status.state,
             message: status.message,
@@ -357,42 +328,6 @@ impl Status {
         self.detail["ready"] == true
     }
 
-    /// Keeps the message of a report if that has ended the run, whose status was `before`.
-    pub(super) fn explain_exit(&mut self, before: &Self, message: &str) {
-        if self.has_exited() && !before.has_exited() {
-            self.message = bounded_message(message);
-        }
-    }
-
-    /// Keeps the detail of a report if that is the latest on the current run, whose status was `before`.
-    pub(super) fn record_detail(
-        &mut self,
-        before: &Self,
-        agent: &str,
-        run: u64,
-        stamp: Stamp,
-        detail: Option<&Detail>,
-    ) {
-        let is_current = self.agent.as_deref() == Some(agent)
-            && self.runs == run
-            && self.state != State::Pending;
-        if !is_current || before.has_exited() || stamp < self.stamp {
-            return;
-        }
-        self.detail = Value::Null;
-        match detail.cloned().map(Detail::bounded) {
-            Some(Detail::Given(value)) => self.detail = value,
-            Some(Detail::Refused(cause)) => {
-                let message = format!("the run's detail is refused: {cause}; {}", self.message);
-                self.message = bounded_message(message.trim_end_matches("; "));
-            }
-            None => {}
-        }
-        if self.detail != before.detail {
-            self.stamp = stamp;
-        }
-    }
-
     /// Returns whether `agent` has the current run, or is to start the next.
     pub(super) fn is_bound_to(&self, agent: &str) -> bool {
         self.agent.as_deref() == Some(agent) && !self.has_exited()
@@ -400,7 +335,7 @@ impl Status {
 
     /// Returns whether the work waits for an agent.
     pub(super) fn is_unbound(&self) -> bool {
-        self.agent.is_none() && !self.is_deleting
+        self.agent.is_none() && !self.is_deleting && !self.has_exited()
     }
 
     /// Leaves a silent agent if no run has begun there, or if it counts as lost.
@@ -454,44 +389,6 @@ impl Status {
         matches!(self.state, State::Exited(_))
     }
 
-    fn find_stray(&self, agent: &str, run: u64) -> Option<usize> {
-        self.strays().position(|stray| stray == (agent, run))
-    }
-
-    /// Makes a stray the current run again, if the report refutes its doubt and no other has begun.
-    fn take_back(&mut self, agent: &str, run: u64, listed: &State) {
-        let is_latest = run == self.runs && !self.is_deleting;
-        let Some(at) = self.find_stray(agent, run).filter(|_| is_latest) else {
-            return;
-        };
-        let may_finish = std::mem::take(&mut self.strays[at].may_finish);
-        self.state = match (self.strays[at].doubt.take(), listed) {
-            (Some(Doubt::Silent(state)), _) => state,
-            (Some(Doubt::CannotStart), State::Running(_) | State::Exited(_)) => State::Starting,
-            (None, State::Exited(_)) if may_finish => State::Starting,
-            _ => return,
-        };
-        let stray = self.strays.remove(at);
-        self.agent = Some(stray.agent);
-        self.stamp = stray.stamp;
-        self.message.clear();
-    }
-
-    fn count_failure(&mut self, stamp: Stamp) {
-        // A report may arrive twice, and a run that is alive may only have failed to be adopted.
-        if stamp == self.stamp
-            || self.state != State::Starting
-            || self.failures == FAILURES_TO_RETURN
-        {
-            return;
-        }
-        self.stamp = stamp;
-        self.failures += 1;
-        if self.failures == FAILURES_TO_RETURN {
-            self.failed_on.clear();
-        }
-    }
-
     /// Gives up the current run, and binds the next one to `agent`.
     fn bind(&mut self, agent: Option<String>, doubt: Option<Doubt>) {
         let may_be_alive = matches!(self.state, State::Starting | State::Running(_));
@@ -503,6 +400,9 @@ impl Status {
                 doubt,
                 failure: None,
                 may_finish: false,
+                stop_orders: None,
+                former: None,
+                unknown: Unknown::default(),
             });
         }
         self.agent = agent;
@@ -545,3 +445,5 @@ impl<W: Spec> Workload for Entry<W> {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod version_tests;

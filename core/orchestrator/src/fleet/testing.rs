@@ -42,6 +42,13 @@ pub trait Fixture<W>: Send + Sync {
         None
     }
 
+    /// Returns a variant of the [lasting](Self::lasting) work that the driver
+    /// [applies in place](Driver::update). Without one, the tests update to the same spec, and the
+    /// driver may refuse.
+    fn updated(&self) -> Option<W> {
+        None
+    }
+
     /// Returns whether runs stay alive when their driver is dropped. The default is `true`.
     fn runs_outlive_driver(&self) -> bool {
         true

@@ -1,6 +1,6 @@
 //! Work as its author describes it, and as a client sees it.
 
-use super::service::Service;
+use super::{policy::Policy, service::Service};
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::net::IpAddr;
@@ -27,6 +27,14 @@ pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     fn is_exclusive(&self) -> bool {
         false
     }
+
+    /// Returns the rules for the work's restarts, deadline and expiry. By default there are none.
+    ///
+    /// They are stored with the work. A later version of this method can add settings to existing
+    /// work when a run begins or exits, but only an [update](super::Client::update) changes one.
+    fn policy(&self) -> Policy {
+        Policy::new()
+    }
 }
 
 /// The state of a run.
@@ -52,7 +60,11 @@ pub struct Work<W> {
     pub name: String,
     /// The number that distinguishes it from earlier work of the same name.
     pub uid: u64,
-    /// The description that it was created with.
+    /// The store's revision of the last change of its spec or its status. It is 0 from a server of
+    /// a release without updates.
+    #[serde(default)]
+    pub revision: u64,
+    /// The description that it was created or last [updated](super::Client::update) with.
     pub spec: W,
     /// The agent that it is bound to.
     pub agent: Option<String>,
@@ -70,4 +82,31 @@ pub struct Work<W> {
     pub unconfirmed: Vec<String>,
     /// Whether it was deleted. It disappears once no run is unconfirmed.
     pub is_deleting: bool,
+    /// Whether the state and the detail are those of a run that has not applied the latest spec.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
+    /// The number of [restarts](Policy::with_restart) since the spec last changed.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restarts: u32,
+    /// The last exit after which it was restarted. A final exit is its state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_exit: Option<Exit>,
+}
+
+/// An exit that was followed by a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Exit {
+    /// The exit code.
+    pub code: i32,
+    /// The driver's [reason](super::Driver::exit_message), or an empty string.
+    pub message: String,
+    /// The agent that had the run.
+    pub agent: String,
+    /// The number of the run.
+    pub run: u64,
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }

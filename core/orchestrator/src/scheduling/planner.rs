@@ -181,7 +181,9 @@ impl<W: Workload> Planner<W> {
             // A preemptor prefers it to any healthy victim, unless it may never stop.
             let is_stuck = demand.stuck_on.contains(host);
             let priority = if is_stuck { i32::MAX } else { i32::MIN };
-            let run = PodInfo::clone(&pod)
+            let earlier = demand.stopping_as.iter().find(|(on, _)| on == host);
+            let run = PodInfo::clone(earlier.map_or(&pod, |(_, pod)| pod))
+                .with_uid(record.name())
                 .with_priority(priority)
                 .with_terminating(true);
             self.occupy(&Arc::new(run), Use::Stopping(host.clone()), host);
@@ -378,6 +380,7 @@ fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
         last_requests: None,
         stopping_on: vec![],
         stuck_on: vec![],
+        stopping_as: vec![],
         avoided: vec![],
     })
 }

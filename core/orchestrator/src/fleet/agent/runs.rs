@@ -1,6 +1,8 @@
 //! The steps of runs: each reports one to the servers, and applies the verdict through the driver.
 
-use super::{assigned::Assigned, reporter::Reporter};
+mod overdue;
+
+use super::{assigned::Assigned, deadlines::Deadlines, reporter::Reporter};
 use crate::fleet::{
     connection::Connection,
     detail::Detail,
@@ -20,7 +22,7 @@ use futures::{
 use luthier_core::panic_message;
 use luthier_env::{Backoff, Env, error_chain, lock};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     panic::AssertUnwindSafe,
     pin::pin,
@@ -35,6 +37,7 @@ use tokio::sync::{Notify, Semaphore};
 /// The time that the assignments get to show a run that is starting.
 const ASSIGNMENT_DELAY: Duration = Duration::from_millis(50);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const MAX_STARTS_IN_FLIGHT: usize = 8;
@@ -54,6 +57,10 @@ pub(super) struct Runs<W> {
     reassigned: Notify,
     start_timeout: Duration,
     sequence: AtomicU64,
+    deadlines: Deadlines,
+    /// The listed runs whose stop has failed. A server of an earlier release does not record its
+    /// verdict, so another could take such a run back, and record an exit that the stop has caused.
+    half_stopped: Mutex<BTreeSet<String>>,
     starts: Semaphore,
     pub(super) is_driver_failing: AtomicBool,
 }
@@ -61,7 +68,7 @@ pub(super) struct Runs<W> {
 pub(super) enum Progress {
     /// The servers agree with the driver.
     Settled,
-    /// The run was started, so its inputs should change.
+    /// The run was started or updated, so its inputs should change.
     Acted,
     /// The run was stopped, and a server knows that.
     Stopped,
@@ -79,6 +86,7 @@ impl<W: Spec> Runs<W> {
         process: Process,
         driver: Arc<dyn Driver<W>>,
         start_timeout: Duration,
+        deadlines: Deadlines,
     ) -> Arc<Self> {
         Arc::new(Self {
             env: connection.machine.env.clone(),
@@ -88,6 +96,8 @@ impl<W: Spec> Runs<W> {
             changed: Notify::new(),
             reassigned: Notify::new(),
             start_timeout,
+            deadlines,
+            half_stopped: Mutex::default(),
             sequence: AtomicU64::new(1),
             starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
             is_driver_failing: AtomicBool::new(false),
@@ -112,6 +122,9 @@ impl<W: Spec> Runs<W> {
     }
 
     pub(super) fn detail(&self, id: &str) -> Detail {
+        if self.deadlines.has_passed(id) {
+            return Detail::Given(serde_json::Value::Null);
+        }
         match guarded("the driver", || self.driver.detail(id)) {
             Ok(value) => Detail::Given(value),
             Err(panic) => Detail::Refused(bounded_message(&panic.to_string())),
@@ -136,11 +149,15 @@ impl<W: Spec> Runs<W> {
         state: State,
         detail: Option<Detail>,
     ) -> Result<Progress> {
-        match self
-            .report_with(id, Observation::Listed(state), detail)
-            .await?
-        {
-            Verdict::Keep => return Ok(Progress::Settled),
+        let verdict = if lock(&self.half_stopped).contains(id) {
+            Verdict::Stop
+        } else {
+            self.report_with(id, Observation::Listed(state), detail)
+                .await?
+        };
+        match verdict {
+            Verdict::Keep | Verdict::Timed(..) => return Ok(Progress::Settled),
+            Verdict::Update(version, spec) => return self.update(id, version, &spec).await,
             Verdict::Start(spec) => match self.start(id, &spec).await {
                 Ok(Start::Returned) => return Ok(Progress::Acted),
                 Ok(Start::Unwanted) => {}
@@ -154,12 +171,14 @@ impl<W: Spec> Runs<W> {
         }
 
         if let Err(error) = self.stop(id).await {
+            lock(&self.half_stopped).insert(id.to_owned());
             // The driver's error matters more than the report's, and the next step repeats both.
             let _ = self
                 .report(id, Observation::StopFailed(error.cause()))
                 .await;
             return Err(error);
         }
+        self.deadlines.forget(id);
         self.report(id, Observation::Stopped).await?;
         Ok(Progress::Stopped)
     }
@@ -175,6 +194,9 @@ impl<W: Spec> Runs<W> {
         detail: Option<Detail>,
     ) -> Result<Verdict<Json>> {
         let exit_message = match observation {
+            Observation::Listed(State::Exited(_)) if self.deadlines.has_passed(id) => {
+                Some("the agent has stopped the run at its deadline".to_owned())
+            }
             Observation::Listed(State::Exited(_)) => {
                 guarded("the driver", || self.driver.exit_message(id))
                     .unwrap_or_else(|panic| Some(panic.to_string()))
@@ -187,8 +209,31 @@ impl<W: Spec> Runs<W> {
             observation: observation.bounded(),
             exit_message: exit_message.as_deref().map(bounded_message),
             detail: detail.map(Detail::bounded),
+            takes_updates: true,
         };
-        self.reporter.report(report).await
+        match self.reporter.report(report).await? {
+            Verdict::Timed(time_left, verdict) => {
+                self.deadlines.set(id, time_left);
+                Ok(*verdict)
+            }
+            verdict => Ok(verdict),
+        }
+    }
+
+    async fn update(&self, id: &str, version: u64, spec: &Json) -> Result<Progress> {
+        let update = self.deadlines.in_time(id, async {
+            match spec::decode::<W>(spec) {
+                Ok(spec) => self.driver.update(id, &spec).await,
+                // The new run fails to start with this error, and moves to another agent.
+                Err(_) => Ok(false),
+            }
+        });
+        let result = Box::pin(self.drive("update", id, UPDATE_TIMEOUT, update)).await;
+
+        let outcome = result.as_ref().copied().map_err(Error::cause);
+        self.report(id, Observation::Updated(version, outcome))
+            .await?;
+        result.map(|_| Progress::Acted)
     }
 
     async fn start(&self, id: &str, spec: &Json) -> Result<Start> {
@@ -205,7 +250,9 @@ impl<W: Spec> Runs<W> {
             std::future::pending::<Infallible>().await
         };
 
-        let start = async { self.driver.start(id, &spec).await };
+        let start = self
+            .deadlines
+            .in_time(id, async { self.driver.start(id, &spec).await });
         let mut start = pin!(self.drive("start", id, self.start_timeout, start));
         luthier_env::select! {
             result = &mut start => return result.map(|()| Start::Returned),
@@ -236,13 +283,18 @@ impl<W: Spec> Runs<W> {
     }
 
     async fn stop(&self, id: &str) -> Result<()> {
-        let stop = async { self.driver.stop(id).await };
+        let stop = self
+            .deadlines
+            .in_turn(id, async { self.driver.stop(id).await });
         self.drive("stop", id, ACTION_TIMEOUT, stop).await
     }
 
     pub(super) async fn list(&self) -> Result<BTreeMap<String, State>> {
         let list = async { self.driver.list().await };
-        self.drive("list", "the runs", LIST_TIMEOUT, list).await
+        let mut listed = self.drive("list", "the runs", LIST_TIMEOUT, list).await?;
+        self.deadlines.amend(&mut listed);
+        lock(&self.half_stopped).retain(|id| listed.contains_key(id));
+        Ok(listed)
     }
 
     async fn drive<T>(

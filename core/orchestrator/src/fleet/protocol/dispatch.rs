@@ -50,6 +50,9 @@ pub(in crate::fleet) struct Report {
     /// It is present if the run is listed as running or exited, except from earlier agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::fleet) detail: Option<Detail>,
+    /// Whether the agent knows the verdicts for updates and deadlines.
+    #[serde(default)]
+    pub(in crate::fleet) takes_updates: bool,
 }
 
 /// The result of one report of a batch.

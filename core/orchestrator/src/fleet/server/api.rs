@@ -45,12 +45,17 @@ impl<W: Spec> Handler for Api<W> {
     fn validate(&self, request: &Request) -> Result<()> {
         match request {
             Request::Create { name, spec } => {
-                check_spec(name, spec)?;
+                check_spec("create", name, spec)?;
                 spec::decode::<W>(spec)
                     .map_err(|cause| request.error(ErrorKind::Invalid, cause))?;
                 check_name(name)
             }
+            Request::Update { name, update } => {
+                check_spec("update", name, &update.spec)?;
+                check_name(name)
+            }
             Request::Get { name }
+            | Request::DeleteUnchanged { name, .. }
             | Request::Wait { name, .. }
             | Request::SetAvailability { name, .. }
             | Request::Delete { name, .. }
@@ -75,6 +80,17 @@ impl<W: Spec> Handler for Api<W> {
             (Token(Role::Client), Request::List { after }) => json(self.page(after).await?),
             (Token(Role::Client), Request::Delete { name, uid }) => {
                 json(self.delete(name, *uid).await?)
+            }
+            (
+                Token(Role::Client),
+                Request::DeleteUnchanged {
+                    name,
+                    uid,
+                    revision,
+                },
+            ) => json(self.delete_unchanged(name, *uid, *revision).await?),
+            (Token(Role::Client), Request::Update { name, update }) => {
+                json(self.update(name, update).await?)
             }
             (Token(Role::Client), Request::Wait { name, seen }) => {
                 json(watch::wait::<W>(&self.env, &*self.store, name, *seen).await?)
@@ -243,7 +259,13 @@ impl<W: Spec> Api<W> {
     }
 
     /// Stores `entry` if the conditions of `txn` hold, and its last change was at `seen`.
-    async fn write(&self, txn: Txn, name: &str, seen: Revision, entry: &Entry<W>) -> Result<bool> {
+    pub(super) async fn write(
+        &self,
+        txn: Txn,
+        name: &str,
+        seen: Revision,
+        entry: &Entry<W>,
+    ) -> Result<bool> {
         let unchanged = Compare::modified(format!("{WORK}{name}"), seen);
         let write = write_entry(name, entry).map_err(Error::store)?;
         let response = self.store.txn(txn.when(unchanged).then(write)).await;
@@ -253,7 +275,7 @@ impl<W: Spec> Api<W> {
 
 pub(super) fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
     let entry: Entry<W> = decode(kv)?;
-    Ok(entry.into_work(name_of(WORK, kv), kv.created.0))
+    Ok(entry.into_work(name_of(WORK, kv), kv.created.0, kv.modified.0))
 }
 
 pub(super) fn json(value: impl Serialize) -> Result<Json> {

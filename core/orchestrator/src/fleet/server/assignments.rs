@@ -59,6 +59,8 @@ struct Renewal {
 #[derive(PartialEq)]
 struct Assignment {
     is_wanted: bool,
+    /// The version of the spec, if the run is the current one.
+    version: Option<u64>,
 }
 
 /// The runs that have changed, by ID. One that is no longer assigned has `None`.
@@ -244,13 +246,16 @@ fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<
     let strays = strays.map(|(_, run)| (run, false));
     let wanted = entry.wanted_run(agent).map(|run| (run, true));
 
-    let runs = strays.chain(wanted).map(|(run, is_wanted)| {
+    let runs = strays.chain(wanted).map(|(run, is_current)| {
         let id = RunId {
             name: entry.name(),
             uid: entry.kv.created.0,
             run,
         };
-        (id, Assignment { is_wanted })
+        // Nothing but a change of this flag makes an agent of an earlier release report.
+        let is_wanted = is_current && !entry.status.is_outdated();
+        let version = is_current.then(|| entry.status.version());
+        (id, Assignment { is_wanted, version })
     });
     runs.collect()
 }

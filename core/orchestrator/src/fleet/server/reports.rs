@@ -12,14 +12,14 @@ use crate::fleet::{
     error::{Error, ErrorKind, Result},
     protocol::{MAX_BATCH_REPORTS, Outcome, Process, Report, check_name},
     spec::Json,
-    status::{Entry, Observation, RunId, Stamp, Status, Verdict},
-    work::{Spec, State},
+    status::{Entry, Received, RunId, Stamp, Verdict},
+    work::Spec,
 };
 use futures::future::{join_all, try_join_all};
 use luthier_env::error_chain;
 use luthier_membership::{AgentId, Permit};
 use luthier_store::{Compare, Op, Txn};
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 /// The size of the entries after which a transaction takes no more. etcd accepts 1.5 MiB.
 const MAX_TXN_BYTES: usize = 512 << 10;
@@ -29,7 +29,7 @@ struct Decision<'a> {
     verdict: Verdict<Json>,
     write: Option<Write<'a>>,
     /// The line for the log, once the write has succeeded.
-    event: Option<&'static str>,
+    event: Option<Cow<'static, str>>,
 }
 
 struct Write<'a> {
@@ -113,7 +113,17 @@ impl<W: Spec> Api<W> {
             epoch: permit.epoch.0,
             sequence: report.sequence,
         };
-        let verdict = apply(&mut entry, &before, agent, id.run, stamp, report);
+        let received = Received {
+            agent,
+            is_legacy: !report.takes_updates,
+            run: id.run,
+            stamp,
+            observation: &report.observation,
+            exit_message: report.exit_message.as_deref().unwrap_or_default(),
+            detail: report.detail.as_ref(),
+            now: self.env.wall(),
+        };
+        let verdict = entry.receive(&before, &received);
         if entry.status == before {
             return Ok(Decision::unchanged(verdict));
         }
@@ -131,7 +141,11 @@ impl<W: Spec> Api<W> {
         Ok(Decision {
             verdict,
             write: Some(write),
-            event,
+            event: entry
+                .status
+                .decision(&before)
+                .map(Cow::from)
+                .or(event.map(Cow::from)),
         })
     }
 
@@ -143,24 +157,6 @@ impl<W: Spec> Api<W> {
         let response = self.store.txn(batch.txn).await;
         Ok(response.map_err(Error::store)?.succeeded)
     }
-}
-
-/// Changes `entry`, whose status is `before`, as `report` demands.
-fn apply<W: Spec>(
-    entry: &mut Entry<W>,
-    before: &Status,
-    agent: &str,
-    run: u64,
-    stamp: Stamp,
-    report: &Report,
-) -> Verdict<Json> {
-    let verdict = entry.observe(agent, run, stamp, report.observation.clone().bounded());
-    let status = &mut entry.status;
-    status.explain_exit(before, report.exit_message.as_deref().unwrap_or_default());
-    if let Observation::Listed(State::Running(_) | State::Exited(_)) = report.observation {
-        status.record_detail(before, agent, run, stamp, report.detail.as_ref());
-    }
-    verdict
 }
 
 /// Separates the failure of one work, as the inner error, from one of the whole request.

@@ -71,7 +71,7 @@ fn entry_of_the_first_format_decodes() {
         "strays":[{"agent":"a","run":1,"stamp":{"epoch":3,"sequence":2}}]}}"#;
     let entry: Entry<Job> = serde_json::from_str(stored).unwrap();
     assert_eq!(entry.wanted_run("b"), Some(2));
-    assert_eq!(entry.into_work("w".into(), 1).unconfirmed, ["a"]);
+    assert_eq!(entry.into_work("w".into(), 1, 1).unconfirmed, ["a"]);
 }
 
 #[test]

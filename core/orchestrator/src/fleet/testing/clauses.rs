@@ -1,5 +1,7 @@
 //! The clauses of a driver's contract, and their steps.
 
+mod updates;
+
 use super::Fixture;
 use crate::fleet::{
     driver::{Driver, DriverError},
@@ -74,6 +76,11 @@ impl<'a, W: Send + Sync + 'static> Trial<'a, W> {
             dropped_start_can_be_completed,
             dropped_start_can_be_stopped,
             live_run_is_adopted_after_a_restart,
+            update_keeps_a_live_run,
+            repeated_update_succeeds,
+            update_keeps_an_exit,
+            update_starts_no_absent_run,
+            adopted_run_can_be_updated,
         ]
     }
 

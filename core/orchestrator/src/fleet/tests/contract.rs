@@ -49,10 +49,15 @@ enum Fault {
     AbandonsPartial,
     KeepsPartial,
     ForgetsAtOpen,
+    UpdateDoubles,
+    UpdatesOnce,
+    UpdateRevives,
+    UpdateCreates,
+    UpdatesOnlyOwn,
 }
 
 /// The fault that each clause must catch.
-const FAULTS: [(Fault, &str); 13] = [
+const FAULTS: [(Fault, &str); 18] = [
     (ListsForeignRun, "unused_driver_lists_nothing"),
     (NeverRuns, "started_run_stays_running"),
     (StartsTwice, "repeated_start_keeps_a_live_run"),
@@ -66,6 +71,11 @@ const FAULTS: [(Fault, &str); 13] = [
     (AbandonsPartial, "dropped_start_can_be_completed"),
     (KeepsPartial, "dropped_start_can_be_stopped"),
     (ForgetsAtOpen, "live_run_is_adopted_after_a_restart"),
+    (UpdateDoubles, "update_keeps_a_live_run"),
+    (UpdatesOnce, "repeated_update_succeeds"),
+    (UpdateRevives, "update_keeps_an_exit"),
+    (UpdateCreates, "update_starts_no_absent_run"),
+    (UpdatesOnlyOwn, "adopted_run_can_be_updated"),
 ];
 
 #[derive(Clone)]
@@ -75,6 +85,8 @@ struct Table {
     /// The state of each run, and the time at which it exits.
     records: Arc<Mutex<BTreeMap<String, (State, Option<MonotonicTime>)>>>,
     processes: Arc<Mutex<Vec<String>>>,
+    /// The image of each run that this process has started or updated.
+    images: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
 impl Table {
@@ -84,6 +96,7 @@ impl Table {
             fault,
             records: Arc::default(),
             processes: Arc::default(),
+            images: Arc::default(),
         }
     }
 
@@ -111,8 +124,28 @@ impl Driver<Job> for Table {
             let end = (spec.image == "batch").then(|| self.env.now() + Duration::from_secs(2));
             lock(&self.records).insert(id.to_owned(), (State::Running(vec![]), end));
             lock(&self.processes).push(id.to_owned());
+            lock(&self.images).insert(id.to_owned(), spec.image.clone());
         }
         Ok(())
+    }
+
+    async fn update(&self, id: &str, spec: &Job) -> Result<bool, DriverError> {
+        let fault = match self.list().await?.get(id) {
+            None => UpdateCreates,
+            Some(State::Exited(_)) => UpdateRevives,
+            Some(_) => UpdateDoubles,
+        };
+        if self.has(fault) {
+            lock(&self.records).remove(id);
+            self.start(id, spec).await?;
+        }
+        match lock(&self.images).insert(id.to_owned(), spec.image.clone()) {
+            None if self.has(UpdatesOnlyOwn) => Err("unknown run".into()),
+            Some(image) if image == spec.image && self.has(UpdatesOnce) => {
+                Err("claimed already".into())
+            }
+            _ => Ok(true),
+        }
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
@@ -146,10 +179,15 @@ impl Driver<Job> for Table {
 #[async_trait]
 impl Fixture<Job> for Table {
     async fn open(&self) -> Result<Box<dyn Driver<Job>>, DriverError> {
+        lock(&self.images).clear();
         if self.has(ForgetsAtOpen) {
             lock(&self.records).clear();
         }
         Ok(Box::new(self.clone()))
+    }
+
+    fn updated(&self) -> Option<Job> {
+        Some(job("claimed"))
     }
 
     fn lasting(&self) -> Job {

@@ -1,0 +1,258 @@
+//! An agent's copy of the deadlines of its runs, which it keeps for when no server is reachable.
+//!
+//! Servers send the time that is left, so the agent's clock need not agree with theirs.
+
+use crate::fleet::{
+    driver::DriverError,
+    policy::{Policy, Time},
+    work::State,
+};
+use luthier_env::{Cancel, Disk, Env, Impact, MonotonicTime, lock, replace_disk_file};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    io,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::Notify;
+
+const FILE: &str = "deadlines.json";
+const MAGIC: &str = "luthier-fleet-deadlines";
+const VERSION: u32 = 1;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The least time between two saves.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that the leader gets to end a run first.
+const GRACE: Duration = Duration::from_secs(2);
+/// A smaller change of a deadline is due to the delay of a message.
+const TOLERANCE: Duration = Duration::from_millis(500);
+
+pub(super) struct Deadlines {
+    env: Env,
+    disk: Arc<dyn Disk>,
+    runs: Mutex<BTreeMap<String, Deadline>>,
+    rescheduled: Notify,
+    unsaved: Notify,
+}
+
+struct Deadline {
+    at: MonotonicTime,
+    phase: Phase,
+    /// Interrupts the run's start or update.
+    passed: Cancel,
+    /// Held during each call of the driver for the run.
+    turn: Arc<futures::lock::Mutex<()>>,
+}
+
+#[derive(PartialEq)]
+enum Phase {
+    Waiting,
+    Due,
+    /// The run keeps this state, so that an exit which the stop causes is not taken for its own.
+    Stopping(State),
+    Stopped,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    magic: String,
+    version: u32,
+    runs: BTreeMap<String, Time>,
+}
+
+impl Deadlines {
+    pub(super) fn open(env: &Env, disk: Arc<dyn Disk>) -> Self {
+        let saved = read(&*disk).unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "cannot read {FILE}, so deadlines wait for a server");
+            }
+            BTreeMap::new()
+        });
+        let runs = saved
+            .into_iter()
+            .map(|(id, at)| (id, Deadline::new(env.now() + at.left(env.wall()))));
+        Self {
+            env: env.clone(),
+            disk,
+            runs: Mutex::new(runs.collect()),
+            rescheduled: Notify::new(),
+            unsaved: Notify::new(),
+        }
+    }
+
+    /// Sets or clears the deadline of a run, unless its stop has begun.
+    pub(super) fn set(&self, id: &str, time_left: Option<Duration>) {
+        let mut runs = lock(&self.runs);
+        match (
+            runs.get_mut(id),
+            time_left.map(|left| self.env.now() + left),
+        ) {
+            (None, None) => return,
+            (None, Some(at)) => drop(runs.insert(id.to_owned(), Deadline::new(at))),
+            (Some(run), _) if run.passed.is_cancelled() => return,
+            (Some(_), None) => drop(runs.remove(id)),
+            (Some(run), Some(at)) if run.at.max(at) - run.at.min(at) < TOLERANCE => return,
+            (Some(run), Some(at)) => {
+                run.at = at;
+                run.phase = Phase::Waiting;
+            }
+        }
+        self.rescheduled.notify_one();
+        self.unsaved.notify_one();
+    }
+
+    /// Forgets a run that was stopped on a verdict.
+    pub(super) fn forget(&self, id: &str) {
+        if lock(&self.runs).remove(id).is_some() {
+            self.unsaved.notify_one();
+        }
+    }
+
+    /// Waits for runs whose deadline has passed, and returns each once. Dropping the future loses none.
+    pub(super) async fn next_due(&self) -> Vec<String> {
+        loop {
+            let mut due = vec![];
+            let mut next = None::<MonotonicTime>;
+            let now = self.env.now();
+            for (id, run) in lock(&self.runs)
+                .iter_mut()
+                .filter(|(_, run)| run.phase == Phase::Waiting)
+            {
+                let at = run.at + GRACE;
+                if at <= now {
+                    run.phase = Phase::Due;
+                    due.push(id.clone());
+                }
+                next = Some(next.map_or(at, |next| next.min(at)));
+            }
+
+            let rescheduled = self.rescheduled.notified();
+            match next {
+                _ if !due.is_empty() => return due,
+                Some(next) => drop(self.env.timeout(next - now, rescheduled).await),
+                None => rescheduled.await,
+            }
+        }
+    }
+
+    /// Commits to the stop of a run, and returns `true`, unless it is no longer due.
+    pub(super) fn begin_stop(&self, id: &str, state: State) -> bool {
+        let mut runs = lock(&self.runs);
+        let Some(run) = runs.get_mut(id).filter(|run| run.phase == Phase::Due) else {
+            return false;
+        };
+        run.phase = Phase::Stopping(state);
+        run.passed.cancel();
+        true
+    }
+
+    pub(super) fn end_stop(&self, id: &str) {
+        if let Some(run) = lock(&self.runs).get_mut(id) {
+            run.phase = Phase::Stopped;
+        }
+    }
+
+    /// Returns whether the run is being stopped at its deadline, or was.
+    pub(super) fn has_passed(&self, id: &str) -> bool {
+        lock(&self.runs)
+            .get(id)
+            .is_some_and(|run| run.passed.is_cancelled())
+    }
+
+    /// Adds the runs that are stopped at their deadline to a list of the driver.
+    pub(super) fn amend(&self, listed: &mut BTreeMap<String, State>) {
+        for (id, run) in lock(&self.runs).iter() {
+            let state = match &run.phase {
+                Phase::Waiting | Phase::Due => continue,
+                Phase::Stopping(state) => state.clone(),
+                Phase::Stopped => State::Exited(Policy::DEADLINE_EXIT_CODE),
+            };
+            listed.insert(id.clone(), state);
+        }
+    }
+
+    /// Makes a call for a run once no other is under way.
+    pub(super) async fn in_turn<T>(&self, id: &str, call: impl Future<Output = T>) -> T {
+        let turn = lock(&self.runs).get(id).map(|run| run.turn.clone());
+        let _held = match &turn {
+            Some(turn) => Some(turn.lock().await),
+            None => None,
+        };
+        call.await
+    }
+
+    /// Makes a call for a run in turn, and drops it at the deadline.
+    pub(super) async fn in_time<T>(
+        &self,
+        id: &str,
+        call: impl Future<Output = Result<T, DriverError>>,
+    ) -> Result<T, DriverError> {
+        let passed = lock(&self.runs).get(id).map(|run| run.passed.clone());
+        let Some(passed) = passed else {
+            return call.await;
+        };
+        luthier_env::select! {
+            () = passed.cancelled() => Err("the deadline has passed".into()),
+            result = self.in_turn(id, call) => result,
+        }
+    }
+
+    pub(super) async fn keep_saved(&self) -> Infallible {
+        let mut failure = None;
+        loop {
+            if failure.is_none() {
+                self.unsaved.notified().await;
+            }
+            match self.save().await {
+                Ok(()) => failure = None,
+                Err(error) => {
+                    let new = || self.env.check("deadlines", FILE, Impact::Advisory);
+                    failure.get_or_insert_with(new).failed(error.to_string());
+                }
+            }
+            self.env.sleep(SAVE_INTERVAL).await;
+        }
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let on_wall = |at| Time::after(self.env.wall(), at - self.env.now());
+        let runs = lock(&self.runs)
+            .iter()
+            .map(|(id, run)| (id.clone(), on_wall(run.at)))
+            .collect();
+        let json = serde_json::to_vec(&Saved {
+            magic: MAGIC.to_owned(),
+            version: VERSION,
+            runs,
+        })?;
+
+        let disk = self.disk.clone();
+        let write = move || replace_disk_file(&*disk, FILE, |file| file.write(0, &json)).map(drop);
+        self.env.blocking(write).await.map_err(io::Error::other)?
+    }
+}
+
+impl Deadline {
+    fn new(at: MonotonicTime) -> Self {
+        Self {
+            at,
+            phase: Phase::Waiting,
+            passed: Cancel::new(),
+            turn: Arc::default(),
+        }
+    }
+}
+
+fn read(disk: &dyn Disk) -> io::Result<BTreeMap<String, Time>> {
+    let file = disk.open(FILE)?;
+    let mut json = vec![0; file.len()?.min(MAX_FILE_BYTES) as usize];
+    file.read(0, &mut json)?;
+
+    let saved: Saved = serde_json::from_slice(&json)?;
+    if saved.magic != MAGIC || saved.version > VERSION {
+        return Err(io::Error::other("it has a foreign or newer format"));
+    }
+    Ok(saved.runs)
+}

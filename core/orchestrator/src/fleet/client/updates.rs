@@ -1,0 +1,156 @@
+//! The calls that change a work by compare-and-swap.
+
+use super::{Client, checked, decode};
+use crate::fleet::{
+    error::{Error, ErrorKind, Result},
+    protocol::{Request, check_spec},
+    spec,
+    status::{Effect, Update},
+    work::{Spec, Work},
+};
+use luthier_env::lock;
+use std::{collections::VecDeque, sync::Mutex};
+
+const MAX_UNANSWERED: usize = 256;
+
+/// The updates that ended without a known outcome, oldest first.
+pub(super) type Unanswered = Mutex<VecDeque<Attempt>>;
+
+pub(super) struct Attempt {
+    name: String,
+    revision: u64,
+    spec: spec::Json,
+    nonce: u64,
+}
+
+/// A guard that leaves its attempt for a repeated call, unless it is taken out.
+struct InFlight<'a> {
+    attempt: Option<Attempt>,
+    unanswered: &'a Unanswered,
+}
+
+impl<W: Spec> Client<W> {
+    /// Replaces the spec of a work that is still at the [revision](Work::revision) of `seen`.
+    /// Returns the work as it is afterwards.
+    ///
+    /// # Expected flow
+    /// The call does not wait for the run, which is [outdated](Work::is_outdated) until it has
+    /// applied the spec or is replaced.
+    ///
+    /// | Case | Effect on the run |
+    /// |---|---|
+    /// | The spec is the same | None |
+    /// | Its [description](Spec::describe) changes in more than priority and preferences | It stops, and the work is scheduled anew |
+    /// | The work ceases to be exclusive, or becomes so while a run is unconfirmed | The same |
+    /// | The run is starting, or its agent's release has no updates | It stops, and a new one starts on that agent |
+    /// | Any other | [`Driver::update`](crate::fleet::Driver::update) decides |
+    ///
+    /// # Guarantees
+    /// - Of all calls with the same `seen`, at most one succeeds, even if their specs are equal.
+    /// - A lost response does not turn a success into a conflict. After
+    ///   [`Unavailable`](ErrorKind::Unavailable) or a dropped call, repeat it with the same
+    ///   arguments on this client or a clone to learn the outcome.
+    /// - Stored fields that `W` does not know are kept, as by [`Mirror::update`](crate::Mirror::update).
+    ///
+    /// # Assumptions
+    /// No server is of a release without updates. If such a server writes the work, it drops the
+    /// record of who has won, and of whether the run is outdated.
+    ///
+    /// # Errors
+    /// - [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed. Read it again.
+    /// - [`NotFound`](ErrorKind::NotFound) if the work is gone, even if another has its name.
+    /// - [`Invalid`](ErrorKind::Invalid) if it has exited, is past its deadline or is being deleted,
+    ///   if unknown fields cannot be kept, if the server cannot decode either spec,
+    ///   and from a server of a release without updates.
+    /// - [`Failed`](ErrorKind::Failed) if 16 further updates came before the outcome was known.
+    pub async fn update(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
+        let name = seen.name.as_str();
+        let invalid = |cause| Error::new(ErrorKind::Invalid, "update", name, cause);
+        let encoded = serde_json::value::to_raw_value(spec).map_err(invalid)?;
+
+        let stored = self.get_json(name).await?.filter(|it| it.uid == seen.uid);
+        let stored = stored
+            .ok_or_else(|| Error::new(ErrorKind::NotFound, "update", name, "no such work"))?;
+        if stored.revision == 0 {
+            let why = "the server's release has no updates";
+            return Err(Error::new(ErrorKind::Invalid, "update", name, why));
+        }
+        let is_current = stored.revision == seen.revision;
+        // The caller may have edited the spec in `seen`. A stale request only asks for its outcome.
+        let (before, merged) = if is_current {
+            let before: W = serde_json::from_str(stored.spec.get()).map_err(invalid)?;
+            let merged = spec::edit(&stored.spec, &before, &encoded).map_err(invalid)?;
+            (before, merged)
+        } else {
+            (spec.clone(), encoded.clone())
+        };
+        check_spec("update", name, &merged)?;
+
+        let attempt = match self.take_unanswered(seen, &encoded) {
+            Some(attempt) => attempt,
+            None if is_current => Attempt {
+                name: name.to_owned(),
+                revision: seen.revision,
+                spec: encoded,
+                nonce: self.env().fresh_rng("fleet update").next_u64(),
+            },
+            None => return Err(Error::conflict("update", name)),
+        };
+        let update = Box::new(Update {
+            uid: seen.uid,
+            revision: seen.revision,
+            nonce: attempt.nonce,
+            spec: merged,
+            effect: Effect::of(name, &before, spec),
+        });
+
+        let mut in_flight = InFlight {
+            attempt: Some(attempt),
+            unanswered: &self.unanswered,
+        };
+        let name = name.to_owned();
+        let result = self.call(Request::Update { name, update }).await;
+        if matches!(
+            result.as_ref().map_err(Error::kind),
+            Ok(_) | Err(ErrorKind::Conflict)
+        ) {
+            in_flight.attempt = None;
+        }
+        decode(result?)
+    }
+
+    /// [Deletes](Self::delete) a work that is still at the [revision](Work::revision) of `seen`. It
+    /// also succeeds if that work is gone or is being deleted.
+    ///
+    /// # Errors
+    /// [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed, and
+    /// [`Invalid`](ErrorKind::Invalid) from a server of a release without this call.
+    pub async fn delete_unchanged(&self, seen: &Work<W>) -> Result<()> {
+        let request = Request::DeleteUnchanged {
+            name: checked(&seen.name)?,
+            uid: seen.uid,
+            revision: seen.revision,
+        };
+        self.call(request).await
+    }
+
+    fn take_unanswered(&self, seen: &Work<W>, spec: &spec::Json) -> Option<Attempt> {
+        let mut unanswered = lock(&self.unanswered);
+        let at = unanswered.iter().position(|it| {
+            it.name == seen.name
+                && it.revision == seen.revision
+                && spec::is_same::<W>(&it.spec, spec)
+        })?;
+        unanswered.remove(at)
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        let mut unanswered = lock(self.unanswered);
+        unanswered.extend(self.attempt.take());
+        if unanswered.len() > MAX_UNANSWERED {
+            unanswered.pop_front();
+        }
+    }
+}

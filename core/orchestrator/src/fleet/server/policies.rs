@@ -1,0 +1,80 @@
+//! The loop that takes the timed steps of policies: restarts, deadlines and expiry.
+
+use super::records::write_entry;
+use crate::{
+    Mirror, Record,
+    fleet::{status::Entry, work::Spec},
+};
+use async_trait::async_trait;
+use luthier_core::{ControlLoop, Ctx, Next, Options, Runner, Sources};
+use luthier_env::{Env, MonotonicTime, WallTime};
+use luthier_store::{Error, Result, Txn};
+use std::time::Duration;
+
+const MAX_WRITES_IN_FLIGHT: usize = 64;
+
+pub(super) struct Policies<W> {
+    work: Mirror<Entry<W>>,
+    /// The time by which agents have reported the exits of an outage before this term.
+    informed_at: MonotonicTime,
+}
+
+impl<W: Spec> Policies<W> {
+    pub(super) fn add(
+        runner: &mut Runner,
+        env: &Env,
+        work: Mirror<Entry<W>>,
+        agent_timeout: Duration,
+    ) {
+        let informed_at = env.now() + agent_timeout;
+        let options = Options::default().with_workers(MAX_WRITES_IN_FLIGHT);
+        runner.add(Self { work, informed_at }, options);
+    }
+}
+
+#[async_trait]
+impl<W: Spec> ControlLoop for Policies<W> {
+    /// The name of a work.
+    type Key = String;
+    type Error = Error;
+
+    fn name(&self) -> &'static str {
+        "policies"
+    }
+
+    fn sources(&self, sources: &mut Sources<String>) {
+        sources.watch(&self.work, |entry: &Record<Entry<W>>| {
+            let due = entry.due_in(WallTime::default());
+            Vec::from_iter(due.map(|_| entry.name().to_owned()))
+        });
+    }
+
+    async fn reconcile(&self, cx: &Ctx, name: &String) -> Result<Next> {
+        let Some(seen) = self.work.get(name) else {
+            return Ok(Next::Done);
+        };
+        let now = cx.env.wall();
+        let wait = match seen.due_in(now) {
+            None => return Ok(Next::Done),
+            Some(_) if seen.status.is_overdue(now) => self.informed_at - cx.env.now(),
+            Some(wait) => wait,
+        };
+        if !wait.is_zero() {
+            return Ok(Next::After(wait));
+        }
+
+        let mut entry = seen.value().clone();
+        entry.advance(now);
+
+        // This write, or the one that it conflicts with, causes the next reconcile.
+        let txn = Txn::new()
+            .when(seen.unchanged())
+            .then(write_entry(name, &entry)?);
+        if self.work.store.txn(txn).await?.succeeded
+            && let Some(decision) = entry.status.decision(&seen.status)
+        {
+            tracing::info!(work = name, "{decision}");
+        }
+        Ok(Next::Done)
+    }
+}

@@ -1,0 +1,66 @@
+//! The requests that change a work only if it is as their client has seen it.
+
+use super::{api::Api, records::decode};
+use crate::{
+    Workload,
+    fleet::{
+        error::{Error, ErrorKind, Result},
+        spec::Json,
+        status::{Entry, Update},
+        work::{Spec, Work},
+    },
+};
+use luthier_store::Txn;
+
+impl<W: Spec> Api<W> {
+    pub(super) async fn update(&self, name: &str, update: &Update) -> Result<Work<Json>> {
+        let refusal = |kind, why: &str| Error::new(kind, "update", name, why);
+        // The read after a write finds its receipt, even if an earlier attempt has stored that.
+        loop {
+            let found = self
+                .read(name)
+                .await?
+                .filter(|kv| kv.created.0 == update.uid);
+            let kv = found.ok_or_else(|| refusal(ErrorKind::NotFound, "no such work"))?;
+            let mut entry: Entry<W> = decode(&kv)?;
+            if kv.modified.0 != update.revision {
+                return match entry.status.has_applied(update) {
+                    Some(true) => Ok(entry.into_work(name.to_owned(), update.uid, kv.modified.0)),
+                    Some(false) => Err(Error::conflict("update", name)),
+                    None => Err(refusal(
+                        ErrorKind::Failed,
+                        "too many updates have followed to tell whether this one was applied",
+                    )),
+                };
+            }
+
+            let now = self.env.wall();
+            if entry.is_finished() || entry.status.is_overdue(now) {
+                let why = "it has exited, is past its deadline or is being deleted";
+                return Err(refusal(ErrorKind::Invalid, why));
+            }
+            let updated = entry.update(name, update, now);
+            updated.map_err(|cause| Error::new(ErrorKind::Invalid, "update", name, cause))?;
+            if self.write(Txn::new(), name, kv.modified, &entry).await? {
+                tracing::info!(work = name, agent = entry.host(), "the spec is updated");
+            }
+        }
+    }
+
+    pub(super) async fn delete_unchanged(&self, name: &str, uid: u64, revision: u64) -> Result<()> {
+        while let Some(kv) = self.read(name).await?.filter(|kv| kv.created.0 == uid) {
+            let mut entry: Entry<W> = decode(&kv)?;
+            if entry.status.is_deleting() {
+                break;
+            }
+            if kv.modified.0 != revision {
+                return Err(Error::conflict("delete", name));
+            }
+            entry.status.delete();
+            if self.write(Txn::new(), name, kv.modified, &entry).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,385 @@
+//! The course of a work under its [`Policy`].
+//!
+//! - A restart is a new run that is scheduled anew, and a changed spec resets the count. Source:
+//!   SwarmKit's `manager/orchestrator/restart/restart.go`.
+//! - A restart that the fleet itself causes does not count. Source: Nomad's
+//!   `client/allocrunner/taskrunner/restarts/restarts.go`.
+//! - A deadline counts from the first start, and expiry from the end. Source: Kubernetes'
+//!   `pkg/kubelet/active_deadline.go` and `pkg/controller/ttlafterfinished`.
+//! - The loss delay and the run limit do the job of `LostAfter` and `Replace` in Nomad's
+//!   `DisconnectStrategy`.
+
+use super::{Doubt, Entry, Stamp, Status, bounded_message};
+use crate::fleet::{
+    policy::{Policy, Restart, Time},
+    spec,
+    unknown::Unknown,
+    work::{Exit, Spec, State},
+};
+use luthier_env::{Backoff, WallTime};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+const RESTART_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The length of a run after which the next restart has the first delay again.
+const STABLE_RUN: Duration = Duration::from_secs(600);
+
+/// A policy with its counts and times. Only work that has had a policy has one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Course {
+    pub(super) policy: Policy,
+    /// The runs that have begun. Their numbers may have gaps.
+    runs: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) restarts: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    doublings: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    failed_starts: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) last_exit: Option<Box<Exit>>,
+    #[serde(skip_serializing_if = "is_default")]
+    stable_at: Option<Time>,
+    #[serde(skip_serializing_if = "is_default")]
+    restart_at: Option<Time>,
+    #[serde(skip_serializing_if = "is_default")]
+    end_at: Option<Time>,
+    #[serde(skip_serializing_if = "is_default")]
+    delete_at: Option<Time>,
+    #[serde(skip_serializing_if = "is_default")]
+    silence: Silence,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// The wait for the silent agent of the latest run.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+enum Silence {
+    #[default]
+    Unnoticed,
+    Until(Time),
+    Over,
+}
+
+/// A change that the policy makes without a report.
+#[derive(Copy, Clone, PartialEq)]
+enum Step {
+    StartDeadline(Duration),
+    EndAtDeadline(Duration),
+    EndAtRunLimit,
+    Restart,
+    AwaitAgent(Duration),
+    GiveUpAgent,
+    StartExpiry(Duration),
+    Expire,
+}
+
+impl<W: Spec> Entry<W> {
+    /// Returns the time until [`advance`](Self::advance) changes the work, if it ever does.
+    pub(in crate::fleet) fn due_in(&self, now: WallTime) -> Option<Duration> {
+        if self.has_lost_policy() {
+            return Some(Duration::ZERO);
+        }
+        self.status.next_step(now).map(|(wait, _)| wait)
+    }
+
+    /// Takes the steps of the policy that are due.
+    pub(in crate::fleet) fn advance(&mut self, now: WallTime) {
+        if self.has_lost_policy() {
+            self.complete_policy();
+        }
+        while let Some((Duration::ZERO, step)) = self.status.next_step(now) {
+            self.status.take_step(step, now);
+        }
+    }
+
+    /// Adds the settings that the server which stored the work did not know.
+    pub(super) fn complete_policy(&mut self) {
+        let mut policy = self.own_policy();
+        if let Some(course) = &self.status.course {
+            policy.merge(&Policy::new(), &course.policy);
+        }
+        self.status.set_policy(policy);
+    }
+
+    /// A server of an earlier release drops the needs together with the course.
+    fn has_lost_policy(&self) -> bool {
+        self.needs.is_none() && self.status.course.is_none() && !is_default(&self.own_policy())
+    }
+
+    fn own_policy(&self) -> Policy {
+        spec::read(&self.spec, |spec: W| spec.policy()).unwrap_or_default()
+    }
+}
+
+impl Status {
+    /// Returns the last exit after which the work was restarted.
+    pub(in crate::fleet) fn last_exit(&self) -> Option<&Exit> {
+        self.course.as_ref()?.last_exit.as_deref()
+    }
+
+    /// Returns whether the deadline has passed for a run that may have exited in time.
+    pub(in crate::fleet) fn is_overdue(&self, now: WallTime) -> bool {
+        self.time_left(now) == Some(Duration::ZERO)
+            && !self.has_exited()
+            && !self.agents().is_empty()
+    }
+
+    /// Describes what the policy has decided since `before`, for the log.
+    pub(super) fn policy_decision(&self, before: &Self) -> Option<String> {
+        let course = self.course.as_ref()?;
+        let silence = before.course.as_ref().map(|course| course.silence);
+        if self.is_deleting && !before.is_deleting {
+            Some("the finished work has expired".to_owned())
+        } else if self.has_exited() && !before.has_exited() && !self.message.is_empty() {
+            Some(format!("the work has ended: {}", self.message))
+        } else if self.last_exit() != before.last_exit() {
+            Some(self.message.clone())
+        } else if Some(course.silence) == silence {
+            None
+        } else {
+            match course.silence {
+                Silence::Unnoticed => None,
+                Silence::Until(_) => Some("the work waits for its silent agent".to_owned()),
+                Silence::Over => Some("the work waits no longer for its silent agent".to_owned()),
+            }
+        }
+    }
+
+    pub(super) fn set_policy(&mut self, policy: Policy) {
+        if self.course.is_none() && is_default(&policy) {
+            return;
+        }
+        let new = || {
+            Box::new(Course {
+                runs: self.runs,
+                ..Course::default()
+            })
+        };
+        let course = self.course.get_or_insert_with(new);
+        if policy.deadline != course.policy.deadline {
+            course.end_at = None;
+        }
+        if policy.loss_delay != course.policy.loss_delay {
+            course.silence = Silence::Unnoticed;
+        }
+        course.policy = policy;
+    }
+
+    pub(super) fn time_left(&self, now: WallTime) -> Option<Duration> {
+        Some(self.course.as_ref()?.end_at?.left(now))
+    }
+
+    /// Returns whether the policy forbids the next run, for now or for good.
+    pub(super) fn is_held_by_policy(&self) -> bool {
+        let course = self
+            .course
+            .as_ref()
+            .filter(|_| self.state == State::Pending);
+        course.is_some_and(|it| {
+            it.restart_at.is_some() || it.is_at_run_limit() || self.awaits_agent()
+        })
+    }
+
+    /// Counts a failed start, whose cause is the message.
+    pub(super) fn limit_starts(&mut self, stamp: Stamp) {
+        let Some(course) = &mut self.course else {
+            return;
+        };
+        let Some(limit) = course.policy.start_limit else {
+            return;
+        };
+        self.stamp = stamp;
+        course.failed_starts += 1;
+        if course.failed_starts >= limit {
+            let why = format!(
+                "the limit of {limit} failed starts is reached: {}",
+                self.message
+            );
+            self.end(Policy::LIMIT_EXIT_CODE, &why);
+        }
+    }
+
+    /// Accounts for what a report has changed since `before`.
+    pub(super) fn follow_policy(&mut self, before: &Self, now: WallTime) {
+        let Some(course) = &mut self.course else {
+            return;
+        };
+        if self.runs != before.runs {
+            course.runs = before.course.as_ref().map_or(before.runs, |it| it.runs) + 1;
+            course.stable_at = (course.doublings > 0).then(|| Time::after(now, STABLE_RUN));
+        }
+        if self.state != State::Pending {
+            course.silence = Silence::Unnoticed;
+        }
+        if matches!(self.state, State::Running(_) | State::Exited(_)) {
+            course.failed_starts = 0;
+        }
+        if let State::Exited(code) = self.state
+            && !before.has_exited()
+        {
+            self.restart(code, now);
+        }
+    }
+
+    /// Turns an exit that is not yet stored into the wait for a restart, if the policy allows one.
+    fn restart(&mut self, code: i32, now: WallTime) {
+        let Some(course) = &mut self.course else {
+            return;
+        };
+        match (course.policy.restart.unwrap_or_default(), code) {
+            (Restart::Never, _) | (Restart::OnFailure, 0) => return,
+            _ => {}
+        }
+        let with_cause = |text: String| match self.message.as_str() {
+            "" => text,
+            cause => bounded_message(&format!("{text}: {cause}")),
+        };
+        if let Some(obstacle) = course.obstacle_to_restart(now) {
+            self.message = with_cause(format!("not restarted, because {obstacle}"));
+            return;
+        }
+
+        let delay = course.plan_restart(now);
+        let message = with_cause(format!("restarting in {delay:?} after exit code {code}"));
+        course.last_exit = Some(Box::new(Exit {
+            code,
+            message: self.message.clone(),
+            agent: self.agent.clone().unwrap_or_default(),
+            run: self.runs,
+        }));
+        self.bind(None, None);
+        self.message = message;
+    }
+
+    /// Returns whether the latest run is with a silent agent, within the loss delay.
+    fn awaits_agent(&self) -> bool {
+        let is_patient =
+            |it: &Course| it.policy.loss_delay.is_some() && it.silence != Silence::Over;
+        let mut latest = self.strays.iter().filter(|stray| stray.run == self.runs);
+        self.course.as_deref().is_some_and(is_patient)
+            && latest.any(|stray| matches!(stray.doubt, Some(Doubt::Silent(_))))
+    }
+
+    /// Returns the next step, after the time until it is due.
+    fn next_step(&self, now: WallTime) -> Option<(Duration, Step)> {
+        let course = self.course.as_ref().filter(|_| !self.is_deleting)?;
+        let policy = &course.policy;
+        if self.has_exited() {
+            return Some(match course.delete_at {
+                Some(at) => (at.left(now), Step::Expire),
+                None => (Duration::ZERO, Step::StartExpiry(policy.expiry?)),
+            });
+        }
+
+        let deadline = policy.deadline.filter(|_| course.runs > 0);
+        let deadline = deadline.map(|deadline| match course.end_at {
+            Some(at) => (at.left(now), Step::EndAtDeadline(deadline.after)),
+            None => (Duration::ZERO, Step::StartDeadline(deadline.after)),
+        });
+        let restart = course.restart_at.map(|at| (at.left(now), Step::Restart));
+        let loss = policy.loss_delay.filter(|_| self.awaits_agent());
+        let loss = loss.map(|delay| match course.silence {
+            Silence::Until(at) => (at.left(now), Step::GiveUpAgent),
+            _ => (Duration::ZERO, Step::AwaitAgent(delay)),
+        });
+
+        let may_return =
+            course.silence != Silence::Over && self.strays().any(|(_, run)| run == self.runs);
+        let is_spent = self.state == State::Pending && course.is_at_run_limit() && !may_return;
+        let limit = is_spent.then_some((Duration::ZERO, Step::EndAtRunLimit));
+
+        let steps = [deadline, limit, restart, loss].into_iter().flatten();
+        steps.min_by_key(|(wait, _)| *wait)
+    }
+
+    fn take_step(&mut self, step: Step, now: WallTime) {
+        let Some(course) = &mut self.course else {
+            return;
+        };
+        match step {
+            Step::StartDeadline(wait) => course.end_at = Some(Time::after(now, wait)),
+            Step::EndAtDeadline(after) => {
+                let why = format!("the deadline of {after:?} has passed");
+                self.end(Policy::DEADLINE_EXIT_CODE, &why);
+            }
+            Step::EndAtRunLimit => {
+                let why = "the run was lost or had to stop, and the run limit allows no other";
+                self.end(Policy::LIMIT_EXIT_CODE, why);
+            }
+            Step::Restart => course.restart_at = None,
+            Step::AwaitAgent(wait) => course.silence = Silence::Until(Time::after(now, wait)),
+            Step::GiveUpAgent => course.silence = Silence::Over,
+            Step::StartExpiry(wait) => course.delete_at = Some(Time::after(now, wait)),
+            Step::Expire => self.delete(),
+        }
+    }
+
+    /// Ends the work for good. A run that may be alive takes its room until it has stopped.
+    fn end(&mut self, code: i32, why: &str) {
+        self.bind(None, None);
+        let latest = self.strays.iter().find(|stray| stray.run == self.runs);
+        self.agent = latest.map(|stray| stray.agent.clone());
+        self.state = State::Exited(code);
+        self.message = bounded_message(why);
+    }
+}
+
+impl Course {
+    pub(super) fn renew_deadline(&mut self) {
+        if self.policy.deadline.is_some_and(|it| it.is_renewable) {
+            self.end_at = None;
+        }
+    }
+
+    /// Forgets the failures of an earlier spec.
+    pub(super) fn forget_failures(&mut self) {
+        self.restarts = 0;
+        self.doublings = 0;
+        self.failed_starts = 0;
+        self.restart_at = None;
+    }
+
+    pub(super) fn is_at_run_limit(&self) -> bool {
+        self.policy
+            .run_limit
+            .is_some_and(|limit| self.runs >= limit.into())
+    }
+
+    fn obstacle_to_restart(&self, now: WallTime) -> Option<&'static str> {
+        if self.end_at.is_some_and(|at| at.left(now).is_zero()) {
+            Some("the deadline has passed")
+        } else if self
+            .policy
+            .restart_limit
+            .is_some_and(|limit| self.restarts >= limit)
+        {
+            Some("the restart limit is reached")
+        } else {
+            self.is_at_run_limit().then_some("the run limit is reached")
+        }
+    }
+
+    /// Counts a restart, and returns its delay.
+    fn plan_restart(&mut self, now: WallTime) -> Duration {
+        if self
+            .stable_at
+            .take()
+            .is_some_and(|at| at.left(now).is_zero())
+        {
+            self.doublings = 0;
+        }
+        let (first, max) = self.policy.restart_delay.unwrap_or(RESTART_DELAY);
+        let delay = Backoff::new(first, max).nth(self.doublings);
+
+        self.doublings = self.doublings.saturating_add(1);
+        self.restarts = self.restarts.saturating_add(1);
+        self.restart_at = Some(Time::after(now, delay));
+        delay
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

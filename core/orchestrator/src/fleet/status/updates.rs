@@ -1,0 +1,246 @@
+//! The rules by which a spec is replaced, and by which its run follows.
+//!
+//! A run stays only if the scheduler's decision still holds for the new spec. Otherwise it becomes
+//! a stray that takes the room of the earlier spec, and the work is scheduled anew.
+
+use super::{Doubt, Entry, Status, Stray};
+use crate::fleet::{
+    policy::Policy,
+    spec::{self, Json, Needs, SpecError},
+    unknown::Unknown,
+    work::{Spec, State},
+};
+use luthier_env::WallTime;
+use luthier_sched::PodInfo;
+use serde::{Deserialize, Serialize};
+
+const MAX_RECEIPTS: usize = 16;
+/// The strays that keep their whole spec. Older ones keep only their needs.
+const MAX_FORMER_SPECS: usize = 2;
+
+/// A client's request to replace a spec.
+#[derive(Serialize, Deserialize)]
+pub(in crate::fleet) struct Update {
+    pub(in crate::fleet) uid: u64,
+    pub(in crate::fleet) revision: u64,
+    /// A random number, by which a repeated request is told from a rival's.
+    pub(in crate::fleet) nonce: u64,
+    pub(in crate::fleet) spec: Json,
+    /// The client's version of the type may know fields that the server's does not.
+    pub(in crate::fleet) effect: Effect,
+}
+
+/// The meaning of an update to one version of the spec's type.
+#[derive(Serialize, Deserialize)]
+pub(in crate::fleet) struct Effect {
+    needs_placement: bool,
+    is_exclusive: [bool; 2],
+    policies: [Policy; 2],
+}
+
+/// The record of a work's updates. Only work that has had one has it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Updates {
+    /// The revision that each of the last updates replaced, and its nonce. The oldest is first.
+    receipts: Vec<(u64, u64)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outdated: Option<Outdated>,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// A run that has not applied the latest spec.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Outdated {
+    run: u64,
+    /// The last version that changed the spec.
+    pub(super) version: u64,
+    pub(super) failure: Option<String>,
+}
+
+/// The spec for which a stray was placed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Former {
+    pub(super) needs: Needs,
+    spec: Option<String>,
+}
+
+impl Effect {
+    pub(in crate::fleet) fn of<W: Spec>(name: &str, before: &W, after: &W) -> Self {
+        Self {
+            needs_placement: placement(name, before) != placement(name, after),
+            is_exclusive: [before, after].map(W::is_exclusive),
+            policies: [before, after].map(W::policy),
+        }
+    }
+}
+
+/// Returns the part of a description that decides where the work may run.
+fn placement(name: &str, spec: &impl Spec) -> PodInfo {
+    let pod = spec.describe(PodInfo::new(name));
+    let mut pod = pod.with_priority(0).with_never_preempt(false);
+    pod.preferred.clear();
+    pod.company.clear();
+    pod.images.clear();
+    pod
+}
+
+impl<W: Spec> Entry<W> {
+    /// Replaces the spec of unfinished work. After an error nothing has changed.
+    pub(in crate::fleet) fn update(
+        &mut self,
+        name: &str,
+        update: &Update,
+        now: WallTime,
+    ) -> Result<(), SpecError> {
+        let before: W = spec::decode(&self.spec)?;
+        let (own, [former, mut needs]) = spec::read(&update.spec, |after: W| {
+            let needs = [&before, &after].map(|spec| Needs::of(name, spec));
+            (Effect::of(name, &before, &after), needs)
+        })?;
+        let effects = [&own, &update.effect];
+        self.record(update, effects);
+
+        let mut former = self.needs.clone().unwrap_or(former);
+        former.is_exclusive = self.is_exclusive();
+        let ends_exclusion = effects.iter().any(|it| it.is_exclusive == [true, false]);
+        let is_exclusive =
+            effects.iter().any(|it| it.is_exclusive[1]) || (former.is_exclusive && !ends_exclusion);
+        let may_overlap = is_exclusive && !former.is_exclusive && !self.status.strays.is_empty();
+
+        if ends_exclusion || may_overlap || effects.iter().any(|it| it.needs_placement) {
+            self.status.unplace(former, &self.spec);
+        } else {
+            // A later version of the type may have stored them.
+            needs = former;
+        }
+        needs.is_exclusive = is_exclusive;
+        self.needs = Some(needs);
+
+        if !spec::is_same::<W>(&self.spec, &update.spec) {
+            self.status.outdate();
+        }
+        self.spec = update.spec.clone();
+        self.advance(now);
+        Ok(())
+    }
+
+    /// Stores the receipt and the policy of an update.
+    fn record(&mut self, update: &Update, effects: [&Effect; 2]) {
+        let receipts = &mut self.status.updates.get_or_insert_default().receipts;
+        receipts.push((update.revision, update.nonce));
+        receipts.drain(..receipts.len().saturating_sub(MAX_RECEIPTS));
+
+        self.complete_policy();
+        let course = self.status.course.as_ref();
+        let mut policy = course.map(|it| it.policy.clone()).unwrap_or_default();
+        for [before, after] in effects.map(|it| &it.policies) {
+            policy.merge(before, after);
+        }
+        self.status.set_policy(policy);
+        if let Some(course) = &mut self.status.course {
+            course.renew_deadline();
+        }
+    }
+
+    /// Returns the agent and the description of each stray that was placed for an earlier spec.
+    pub(super) fn former_pods(&self, name: &str) -> Vec<(String, PodInfo)> {
+        let describe = |stray: &Stray| {
+            let former = stray.former.as_ref()?;
+            let described = former.spec.as_ref().and_then(|text| {
+                let json = serde_json::from_str(text).ok()?;
+                spec::read(json, |spec: W| spec.describe(PodInfo::new(name))).ok()
+            });
+            let plain = || PodInfo::new(name).with_requests(former.needs.requests());
+            Some((stray.agent.clone(), described.unwrap_or_else(plain)))
+        };
+        self.status.strays.iter().filter_map(describe).collect()
+    }
+}
+
+impl Status {
+    /// Returns a number that each update raises, and that is 0 before the first.
+    pub(in crate::fleet) fn version(&self) -> u64 {
+        self.receipts().last().map_or(0, |(revision, _)| *revision)
+    }
+
+    /// Returns whether `update` was applied, or `None` if too many others have followed to tell.
+    pub(in crate::fleet) fn has_applied(&self, update: &Update) -> Option<bool> {
+        let receipts = self.receipts();
+        let is_known = receipts.len() < MAX_RECEIPTS || receipts[0].0 <= update.revision;
+        is_known.then(|| receipts.contains(&(update.revision, update.nonce)))
+    }
+
+    pub(in crate::fleet) fn is_outdated(&self) -> bool {
+        self.outdated().is_some()
+    }
+
+    pub(super) fn outdated(&self) -> Option<&Outdated> {
+        let outdated = self.updates.as_ref()?.outdated.as_ref()?;
+        (outdated.run == self.runs && self.state != State::Pending).then_some(outdated)
+    }
+
+    /// Applies the result of the driver's update of the current run.
+    pub(super) fn conclude_update(&mut self, version: u64, result: Result<bool, String>) {
+        let Some(outdated) = self.outdated().filter(|it| it.version == version) else {
+            return;
+        };
+        let remaining = match result {
+            Ok(true) => None,
+            Ok(false) => return self.replace_run(),
+            Err(cause) => Some(Outdated {
+                failure: Some(cause),
+                ..*outdated
+            }),
+        };
+        self.updates.get_or_insert_default().outdated = remaining;
+    }
+
+    /// Gives up the run. The next keeps its room, and starts once it has stopped.
+    pub(super) fn replace_run(&mut self) {
+        self.bind(self.agent.clone(), None);
+    }
+
+    fn receipts(&self) -> &[(u64, u64)] {
+        self.updates.as_ref().map_or(&[], |it| &it.receipts)
+    }
+
+    /// Gives up the agent and all runs, which were placed for `spec`.
+    fn unplace(&mut self, needs: Needs, spec: &Json) {
+        self.bind(None, None);
+        let placed = Former {
+            needs,
+            spec: Some(spec.get().to_owned()),
+        };
+        for (age, stray) in self.strays.iter_mut().rev().enumerate() {
+            stray.condemn();
+            let former = stray.former.get_or_insert_with(|| Box::new(placed.clone()));
+            if age >= MAX_FORMER_SPECS {
+                former.spec = None;
+            }
+        }
+    }
+
+    fn outdate(&mut self) {
+        // A start cannot be completed with another spec than it began with.
+        if self.state == State::Starting {
+            self.replace_run();
+        }
+        for stray in &mut self.strays {
+            if !matches!(stray.doubt, None | Some(Doubt::Silent(State::Running(_)))) {
+                stray.condemn();
+            }
+        }
+
+        self.failed_on.clear();
+        if let Some(course) = &mut self.course {
+            course.forget_failures();
+        }
+        let outdated = Outdated {
+            run: self.runs,
+            version: self.version(),
+            failure: None,
+        };
+        self.updates.get_or_insert_default().outdated = Some(outdated);
+    }
+}

@@ -1,0 +1,131 @@
+//! Entries among the agents and servers of other releases.
+
+use super::*;
+use crate::fleet::policy::Policy;
+use luthier_env::WallTime;
+use serde_json::{json, value::to_raw_value};
+use std::time::Duration;
+
+/// The spec is the deadline in seconds.
+#[derive(Clone, Serialize, Deserialize)]
+struct Job(Option<u64>);
+
+impl Spec for Job {
+    fn describe(&self, pod: PodInfo) -> PodInfo {
+        pod
+    }
+
+    fn policy(&self) -> Policy {
+        let deadline = self.0.map(Duration::from_secs);
+        deadline.map_or_else(Policy::new, |after| Policy::new().with_deadline(after))
+    }
+}
+
+/// Applies a report on the first run by an agent of the earlier release.
+fn report(entry: &mut Entry<Job>, state: State) -> Verdict<Json> {
+    let received = Received {
+        agent: "a",
+        is_legacy: true,
+        run: 1,
+        stamp: Stamp::default(),
+        observation: &Observation::Listed(state),
+        exit_message: "",
+        detail: None,
+        now: WallTime(0),
+    };
+    entry.receive(&entry.status.clone(), &received)
+}
+
+fn running(job: Job) -> Entry<Job> {
+    let mut entry = Entry::new("w", to_raw_value(&job).unwrap());
+    entry.set_host(Some("a".into()));
+    assert!(matches!(
+        report(&mut entry, State::Pending),
+        Verdict::Start(_)
+    ));
+    assert!(matches!(
+        report(&mut entry, State::Running(vec![])),
+        Verdict::Keep
+    ));
+    entry
+}
+
+#[test]
+fn earlier_agent_gets_a_new_run_for_an_update() {
+    let mut entry = running(Job(None));
+    let next = Job(Some(9));
+    let update = Update {
+        uid: 1,
+        revision: 1,
+        nonce: 1,
+        spec: to_raw_value(&next).unwrap(),
+        effect: Effect::of("w", &Job(None), &next),
+    };
+    entry.update("w", &update, WallTime(0)).unwrap();
+
+    assert!(matches!(
+        report(&mut entry, State::Running(vec![])),
+        Verdict::Stop
+    ));
+    assert_eq!(entry.status.state, State::Pending);
+}
+
+#[test]
+fn run_that_an_earlier_agent_keeps_listing_counts_as_stuck() {
+    let mut entry = running(Job(None));
+    entry.set_host(None);
+    for _ in 0..3 {
+        assert!(entry.demand("w").unwrap().stuck_on.is_empty());
+        report(&mut entry, State::Running(vec![]));
+    }
+    assert_eq!(entry.demand("w").unwrap().stuck_on, ["a"]);
+}
+
+#[test]
+fn kill_that_an_earlier_server_may_have_ordered_is_not_recorded() {
+    for (code, expected) in [(143, State::Pending), (1, State::Exited(1))] {
+        let mut entry = running(Job(None));
+        entry.status.leave_silent("a", true);
+        report(&mut entry, State::Exited(code));
+        assert_eq!(entry.status.state, expected);
+    }
+}
+
+#[test]
+fn deadline_that_an_earlier_server_has_dropped_starts_again() {
+    let mut entry = running(Job(Some(9)));
+    entry.needs = None;
+    entry.status.course = None;
+
+    assert_eq!(entry.due_in(WallTime(5)), Some(Duration::ZERO));
+    entry.advance(WallTime(5));
+    assert_eq!(entry.due_in(WallTime(5)), Some(Duration::from_secs(9)));
+}
+
+#[test]
+fn work_without_a_policy_stores_none() {
+    let stored = json!(running(Job(None))).to_string();
+    assert!(!stored.contains("course") && !stored.contains("updates"));
+}
+
+#[test]
+fn fields_of_a_later_release_are_written_back() {
+    let mut entry = running(Job(Some(9)));
+    entry.set_host(None);
+    let mut stored = json!(entry);
+    for path in [
+        "",
+        "/needs",
+        "/status",
+        "/status/strays/0",
+        "/status/course",
+        "/status/course/policy",
+    ] {
+        stored.pointer_mut(path).unwrap()["later"] = json!([path]);
+    }
+
+    let mut entry: Entry<Job> = serde_json::from_str(&stored.to_string()).unwrap();
+    entry.complete_policy();
+
+    assert_eq!(json!(entry), stored);
+}
