@@ -15,7 +15,7 @@ mod network;
 mod plugged;
 mod policies;
 mod ports;
-mod records;
+pub(super) mod records;
 mod reports;
 mod space;
 mod updates;

@@ -249,14 +249,20 @@ impl Transport for Peers {
     }
 }
 
-#[cfg(test)]
+#[cfg(feature = "testing")]
 impl SimulatedMachines {
     /// Gives the machine `name` empty disks.
     pub(super) fn erase_disks(&self, name: &str) {
         lock(&lock(&self.machines)[name].disks).clear();
     }
 
+    /// Empties one folder of the machine `name`.
+    pub(super) fn erase_folder(&self, name: &str, folder: &str) {
+        lock(&lock(&self.machines)[name].disks).remove(folder);
+    }
+
     /// Makes every later write to the disks of the machine `name` fail.
+    #[cfg(test)]
     pub(super) fn fail_disks(&self, name: &str, kind: io::ErrorKind) {
         let disks = lock(&self.machines)[name].disks.clone();
         lock(&disks).values().for_each(|disk| disk.fail(Some(kind)));

@@ -2,8 +2,15 @@
 //!
 //! `docs/sdk/orchestrator.md` has an example. The tests need no server, and run in real or in
 //! virtual time.
+//!
+//! With the feature `simulated`, `Simulation` tests a whole fleet under seeded faults.
 
 mod clauses;
+#[cfg(feature = "simulated")]
+pub(super) mod simulation;
+
+#[cfg(feature = "simulated")]
+pub use simulation::Simulation;
 
 use super::driver::{Driver, DriverError};
 use async_trait::async_trait;

@@ -22,6 +22,7 @@ mod recovery;
 mod renewal;
 mod schedulers;
 mod seeds;
+mod simulation;
 mod site;
 mod specs;
 mod updates;

@@ -11,11 +11,11 @@ use luthier_store::{Delete, KeyRange, KeyValue, Op, Put};
 use serde::de::DeserializeOwned;
 
 /// The prefix of each [`Entry`]. The revision that created one is the work's UID.
-pub(super) const WORK: &str = "fleet/work/";
+pub(in crate::fleet) const WORK: &str = "fleet/work/";
 /// The prefix of each [`Registration`].
-pub(super) const AGENTS: &str = "fleet/agents/";
+pub(in crate::fleet) const AGENTS: &str = "fleet/agents/";
 /// The prefix of the availability of each agent that is not active. It outlasts the agent's lease.
-pub(super) const AVAILABILITY: &str = "fleet/availability/";
+pub(in crate::fleet) const AVAILABILITY: &str = "fleet/availability/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
 pub(super) const LEADER: &str = "fleet/leader";
@@ -35,7 +35,7 @@ pub(super) const BACKLOG: &str = "backlog";
 /// An agent's claim to its name. Only the roster reads its content.
 pub(super) type Registration = serde::de::IgnoredAny;
 
-pub(super) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T> {
+pub(in crate::fleet) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T> {
     let key = || String::from_utf8_lossy(&kv.key);
     let decoded = serde_json::from_slice(&kv.value);
     decoded.map_err(|e| Error::new(ErrorKind::Failed, "decode", key(), e))

@@ -98,17 +98,6 @@ pub(super) struct Ledger {
     pub(super) finished: BTreeSet<String>,
 }
 
-impl Ledger {
-    /// Allows the replacement of those runs of a silent agent that are not exclusive.
-    pub(super) fn excuse(&mut self, agent: &str) {
-        let runs = self
-            .runs
-            .iter()
-            .filter(|(_, run)| run.agent == agent && !run.task.is_exclusive);
-        self.excused.extend(runs.map(|(id, _)| id.clone()));
-    }
-}
-
 fn work_of(id: &str) -> &str {
     RunId::parse(id).unwrap().name
 }

@@ -1,0 +1,269 @@
+//! A user's fleet in the simulator, under seeded faults.
+
+pub(in crate::fleet) mod checked;
+mod deployment;
+mod history;
+pub(in crate::fleet) mod ledger;
+pub(in crate::fleet) mod model;
+mod settings;
+mod settling;
+
+use crate::fleet::{Agent, Client, Driver, Machine, ServerBuilder, Spec, Work};
+use history::History;
+use luthier_env::{Env, Rng, lock};
+use luthier_sched::{Resources, Scheduler};
+use luthier_sim::Failure;
+use model::{Behaviour, ModelDriver};
+use settings::{Settings, Version};
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+/// The virtual time that a seed gets for each round, and for its checks.
+const ROUND_TIME_LIMIT: Duration = Duration::from_secs(1800);
+
+/// A test of a whole fleet in virtual time, under faults that a seed determines.
+///
+/// ```
+/// use luthier_orchestrator::fleet::{Client, Spec, State, testing::Simulation};
+/// use luthier_sched::{PodInfo, Resources};
+/// use std::time::Duration;
+///
+/// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+/// struct Job {
+///     seconds: u64,
+/// }
+///
+/// impl Spec for Job {
+///     fn describe(&self, pod: PodInfo) -> PodInfo {
+///         pod.with_requests(Resources::new(1_000, 0))
+///     }
+/// }
+///
+/// Simulation::new(async |client: Client<Job>, round, mut rng| {
+///     let job = Job { seconds: rng.below(30) };
+///     client.create(&format!("job-{round}"), &job).await.unwrap();
+/// })
+/// .with_exits(|job| Some((Duration::from_secs(job.seconds), 0)))
+/// .with_check(async |client| {
+///     client.until("job-0", |work| work.state == State::Exited(0)).await.unwrap();
+/// })
+/// .run(0..2);
+/// ```
+///
+/// # Expected flow
+/// Each round calls the workload on a healthy fleet, and then injects one or two faults for up to
+/// 45 s. A machine crashes, loses power, is paused, is cut off or loses packets; all servers fail at
+/// once; or a driver fails. After the last round the fleet must settle, pass
+/// [your checks](Self::with_check), and settle again.
+///
+/// # Guarantees
+/// A seed fails if any task panics, or if one of these invariants is broken:
+/// - Runs of exclusive work never overlap, and no run's ID is used twice.
+/// - No run is stopped or repeated unless it has ended, was preempted, was replaced while its agent
+///   had a fault, or a client or its policy asked for that.
+/// - A recorded exit is final.
+/// - No agent's runs request more than its capacity.
+/// - A spec changes only by an update.
+/// - In the end, all work that fits runs, and nothing else does.
+///
+/// # Assumptions
+/// - Your code takes time, tasks and random numbers from an [`Env`], and does no real I/O.
+/// - Without faults, a run starts or stops within four minutes.
+#[must_use = "nothing runs before run()"]
+pub struct Simulation<W> {
+    settings: Settings<W>,
+    ignored_panics: Vec<String>,
+}
+
+impl<W: Spec> Simulation<W> {
+    /// Creates a simulation that calls `workload` in each round, with the round's number from 0 and
+    /// random numbers of its own. No fault is in force during the call.
+    pub fn new(workload: impl AsyncFn(Client<W>, usize, Rng) + Send + Sync + 'static) -> Self {
+        let workload = Arc::new(workload);
+        let settings = Settings::new(Arc::new(move |client, round, rng| {
+            let workload = workload.clone();
+            Box::pin(async move { workload(client, round, rng).await })
+        }));
+        Self {
+            settings,
+            ignored_panics: vec![],
+        }
+    }
+
+    /// Sets the number of rounds. The default is 4.
+    pub fn with_rounds(mut self, rounds: usize) -> Self {
+        self.settings.rounds = rounds;
+        self
+    }
+
+    /// Sets the number of servers, whose machines are `s1`, `s2` and so on. By default the seed
+    /// chooses one or three.
+    ///
+    /// # Panics
+    /// Panics unless `count` is from 1 to 5.
+    pub fn with_servers(mut self, count: usize) -> Self {
+        assert!(
+            (1..=5).contains(&count),
+            "a fleet has 1 to 5 servers, not {count}"
+        );
+        self.settings.servers = Some(count);
+        self
+    }
+
+    /// Sets the function that configures each start of a server, for example with control loops.
+    /// Give a scheduler to [`with_scheduler`](Self::with_scheduler) instead.
+    pub fn with_server(
+        mut self,
+        configure: impl Fn(ServerBuilder<W>) -> ServerBuilder<W> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.versions[0].server = settings::server(configure);
+        self
+    }
+
+    /// Sets the scheduler of all servers. It also judges whether waiting work would fit.
+    pub fn with_scheduler<S: Scheduler>(
+        mut self,
+        new: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.scheduler = Arc::new(move || Box::new(new()));
+        self
+    }
+
+    /// Sets the number of agents, which are `a1`, `a2` and so on, and the capacity of each. The
+    /// default is three, with 4 cores and 8 GiB.
+    ///
+    /// # Panics
+    /// Panics if `count` is zero.
+    pub fn with_agents(mut self, count: usize, capacity: Resources) -> Self {
+        assert!(count > 0, "a simulation needs an agent");
+        self.settings.agents = count;
+        self.settings.capacity = capacity;
+        self
+    }
+
+    /// Sets the function that configures each start of an agent, whose name it receives.
+    pub fn with_agent(
+        mut self,
+        configure: impl Fn(&str, Agent<W>) -> Agent<W> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.versions[0].agent = settings::agent(configure);
+        self
+    }
+
+    /// Uses a model as the driver, whose runs exit after the time and with the code that `exit`
+    /// returns. By default, and for `None`, they last until they are stopped.
+    pub fn with_exits(
+        self,
+        exit: impl Fn(&W) -> Option<(Duration, i32)> + Send + Sync + 'static,
+    ) -> Self {
+        let exit = Arc::new(exit);
+        self.with_driver(move |env| {
+            let exit = exit.clone();
+            let driver = ModelDriver::new(env, move |spec| Behaviour::new(exit(spec)));
+            move |_: &Machine| driver.clone()
+        })
+    }
+
+    /// Uses your own driver. `power_on` is called at each boot of an agent's machine, and makes what
+    /// outlives a crash of the agent, such as a simulated runtime. The function that it returns makes
+    /// the driver for each process of the agent. A power cut kills the tasks of the [`Env`], and ends
+    /// all runs.
+    pub fn with_driver<D: Driver<W>, F: Fn(&Machine) -> D + 'static>(
+        mut self,
+        power_on: impl Fn(&Env) -> F + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.power_on = Arc::new(move |env| {
+            let open = power_on(env);
+            Box::new(move |machine| Box::new(open(machine)))
+        });
+        self
+    }
+
+    /// Adds a version of your program whose spec has the type `V`, with its own settings. Each start
+    /// of a server or an agent draws one of the versions. `W` must decode all that `V` encodes.
+    pub fn with_version<V: Spec>(
+        mut self,
+        server: impl Fn(ServerBuilder<V>) -> ServerBuilder<V> + Send + Sync + 'static,
+        agent: impl Fn(&str, Agent<V>) -> Agent<V> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.versions.push(Version::new(server, agent));
+        self
+    }
+
+    /// Adds two faults: a server loses its store, and all servers are replaced from an older backup.
+    /// The second undoes the writes since that backup, including recorded exits. The last of several
+    /// agents then joins only after the first round's workload, so that a backup may lack it.
+    pub fn with_restores(mut self) -> Self {
+        self.settings.has_restores = true;
+        self
+    }
+
+    /// Adds an invariant, which receives all work after each change of any, and panics if it is broken.
+    pub fn with_invariant(
+        mut self,
+        invariant: impl Fn(&[Work<W>]) + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.invariants.push(Arc::new(invariant));
+        self
+    }
+
+    /// Adds a check, which is called once the faults are over and all that fits has started. It may
+    /// wait, for example for a control loop or an exit, and panics to fail.
+    pub fn with_check(mut self, check: impl AsyncFn(Client<W>) + Send + Sync + 'static) -> Self {
+        let check = Arc::new(check);
+        self.settings.checks.push(Arc::new(move |client| {
+            let check = check.clone();
+            Box::pin(async move { check(client).await })
+        }));
+        self
+    }
+
+    /// Lets your spec, driver and loops panic with a message that contains `text`. Calls add up.
+    pub fn with_ignored_panic(mut self, text: impl Into<String>) -> Self {
+        self.ignored_panics.push(text.into());
+        self
+    }
+
+    /// Runs one seed after the other.
+    ///
+    /// # Panics
+    /// Panics at the first failure, with its cause, its seed and the faults that preceded it.
+    #[track_caller]
+    pub fn run(&self, seeds: impl IntoIterator<Item = u64>) {
+        for seed in seeds {
+            let log = Arc::default();
+            if let Err(failure) = self.simulate(seed, Arc::clone(&log)) {
+                let log = lock(&log).join("\n");
+                panic!("{failure}\n{log}\nRepeat it with `.run([{seed}])`.");
+            }
+        }
+    }
+
+    /// Runs one seed.
+    ///
+    /// # Errors
+    /// Returns the first broken invariant or panic. A seed also fails once it has taken 30 minutes of
+    /// virtual time for each round, and 30 more.
+    pub fn try_run(&self, seed: u64) -> Result<(), Failure> {
+        self.simulate(seed, Arc::default())
+    }
+
+    fn simulate(&self, seed: u64, log: Arc<Mutex<Vec<String>>>) -> Result<(), Failure> {
+        let settings = self.settings.clone();
+        let limit = ROUND_TIME_LIMIT.mul_f64(settings.rounds as f64 + 1.0);
+        let mut simulation = luthier_sim::Simulation::new(seed).with_time_limit(limit);
+        for text in &self.ignored_panics {
+            simulation = simulation.with_ignored_panic(text);
+        }
+        simulation.try_run(async move |sim| History::new(sim, settings, log).run().await)
+    }
+}
+
+impl<W> fmt::Debug for Simulation<W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Simulation({} rounds)", self.settings.rounds)
+    }
+}

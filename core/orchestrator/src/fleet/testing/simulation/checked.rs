@@ -1,0 +1,102 @@
+//! A driver that reports each call of another to the ledger, and fails on request.
+
+use super::ledger::{Defect, Ledger};
+use crate::fleet::{Driver, DriverError, Spec, State};
+use async_trait::async_trait;
+use futures::stream::BoxStream;
+use luthier_env::lock;
+use luthier_sched::Resources;
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+pub(in crate::fleet) struct Checked<W> {
+    pub(in crate::fleet) agent: String,
+    pub(in crate::fleet) capacity: Resources,
+    pub(in crate::fleet) inner: Box<dyn Driver<W>>,
+    pub(in crate::fleet) ledger: Arc<Mutex<Ledger<W>>>,
+}
+
+impl<W> Checked<W> {
+    fn defect(&self) -> Option<Defect> {
+        lock(&self.ledger).defects.get(self.agent.as_str()).copied()
+    }
+}
+
+/// It serves agents of any version `V` of the spec's type.
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<W: Spec, V: Spec> Driver<V> for Checked<W> {
+    async fn start(&self, id: &str, spec: &V) -> Result<(), DriverError> {
+        if self.defect() == Some(Defect::StartFails) {
+            lock(&self.ledger).excuse(id);
+            return Err("no space left, by a simulated fault".into());
+        }
+        let spec = convert(spec);
+        lock(&self.ledger).begin_start(&self.agent, &self.capacity, id, &spec);
+        let mut call = StartCall {
+            ledger: &self.ledger,
+            id,
+            has_succeeded: false,
+        };
+        let result = self.inner.start(id, &spec).await;
+        call.has_succeeded = result.is_ok();
+        result
+    }
+
+    async fn stop(&self, id: &str) -> Result<(), DriverError> {
+        lock(&self.ledger).begin_stop(&self.agent, id);
+        self.inner.stop(id).await?;
+        lock(&self.ledger).end_run(&self.agent, id);
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+        match self.defect() {
+            Some(Defect::ListHangs) => std::future::pending().await,
+            // This skips the panic hook, which would fail the simulation.
+            Some(Defect::ListPanics) => std::panic::resume_unwind(Box::new("a simulated fault")),
+            _ => {}
+        }
+        let expected = lock(&self.ledger).listable(&self.agent);
+        let listed = self.inner.list().await?;
+        lock(&self.ledger).listed(&self.agent, &expected, &listed);
+        Ok(listed)
+    }
+
+    async fn update(&self, id: &str, spec: &V) -> Result<bool, DriverError> {
+        self.inner.update(id, &convert::<W>(spec)).await
+    }
+
+    fn exit_message(&self, id: &str) -> Option<String> {
+        self.inner.exit_message(id)
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        self.inner.changes()
+    }
+
+    fn detail(&self, id: &str) -> Value {
+        self.inner.detail(id)
+    }
+}
+
+/// Records the end of a start, also if it panics or is dropped.
+struct StartCall<'a, W: Spec> {
+    ledger: &'a Mutex<Ledger<W>>,
+    id: &'a str,
+    has_succeeded: bool,
+}
+
+impl<W: Spec> Drop for StartCall<'_, W> {
+    fn drop(&mut self) {
+        lock(self.ledger).end_start(self.id, self.has_succeeded);
+    }
+}
+
+fn convert<W: Spec>(spec: &impl Spec) -> W {
+    let converted = serde_json::to_string(spec).and_then(|json| serde_json::from_str(&json));
+    converted.expect("the spec's type should decode what each of its versions encodes")
+}

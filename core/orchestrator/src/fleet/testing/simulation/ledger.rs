@@ -1,0 +1,243 @@
+//! The invariants that must hold at every moment. Each method panics if its event breaks one.
+//!
+//! The ledger learns what runs from the drivers' calls, and what was asked for from the store's
+//! history. That the servers have given up a run is by itself no cause to stop it.
+
+mod records;
+
+pub(in crate::fleet) use records::follow;
+pub(super) use records::{Invariant, Recorded};
+
+use crate::{
+    fleet::{Spec, State, status::RunId},
+    panics::guarded,
+};
+use luthier_env::Env;
+use luthier_sched::{PodInfo, Resources};
+use luthier_store::Revision;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A fault of an agent's driver.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub(in crate::fleet) enum Defect {
+    StartFails,
+    ListHangs,
+    ListPanics,
+}
+
+pub(in crate::fleet) struct Ledger<W> {
+    pub(super) env: Env,
+    /// The runs of which anything may exist, by ID.
+    pub(in crate::fleet) runs: BTreeMap<String, Run>,
+    /// The name of the work of each completed start.
+    pub(in crate::fleet) started: Vec<String>,
+    pub(in crate::fleet) defects: BTreeMap<String, Defect>,
+    /// The agents that a fault may silence, so that their runs may be replaced.
+    pub(in crate::fleet) suspects: BTreeSet<String>,
+    /// The works whose last start has not succeeded, through no defect.
+    pub(super) unstartable: BTreeSet<String>,
+    pub(super) work: BTreeMap<String, Recorded<W>>,
+    pub(super) removed: BTreeSet<String>,
+    draining: BTreeSet<String>,
+    revision: Revision,
+    /// The runs that any history of the store has had.
+    recorded: BTreeSet<String>,
+    /// The runs that may be stopped.
+    excused: BTreeSet<String>,
+    /// The runs that may be stopped once a later one has begun.
+    replaceable: BTreeSet<String>,
+    /// The runs that must not start again.
+    ended: BTreeSet<String>,
+    invariants: Vec<Invariant<W>>,
+}
+
+pub(in crate::fleet) struct Run {
+    pub(in crate::fleet) agent: String,
+    pub(super) phase: Phase,
+    requests: Resources,
+    is_exclusive: bool,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub(super) enum Phase {
+    Starting,
+    /// Its start has failed or was dropped, and may have left something behind.
+    Interrupted,
+    Started,
+    Exited,
+}
+
+impl<W: Spec> Ledger<W> {
+    pub(in crate::fleet) fn new(env: &Env, invariants: Vec<Invariant<W>>) -> Self {
+        Self {
+            env: env.clone(),
+            runs: BTreeMap::new(),
+            started: vec![],
+            defects: BTreeMap::new(),
+            suspects: BTreeSet::new(),
+            unstartable: BTreeSet::new(),
+            work: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            draining: BTreeSet::new(),
+            revision: Revision(0),
+            recorded: BTreeSet::new(),
+            excused: BTreeSet::new(),
+            replaceable: BTreeSet::new(),
+            ended: BTreeSet::new(),
+            invariants,
+        }
+    }
+
+    pub(super) fn excuse(&mut self, id: &str) {
+        self.excused.insert(id.to_owned());
+    }
+
+    pub(super) fn begin_start(&mut self, agent: &str, capacity: &Resources, id: &str, spec: &W) {
+        assert!(
+            self.recorded.contains(id),
+            "the run {id} starts before it is recorded"
+        );
+        let is_elsewhere = self.runs.get(id).is_some_and(|run| run.agent != agent);
+        assert!(
+            !is_elsewhere && !self.ended.contains(id),
+            "the run {id} starts twice"
+        );
+
+        let pod = guarded("describe", || spec.describe(PodInfo::new(work_name(id))));
+        let run = Run {
+            agent: agent.to_owned(),
+            phase: Phase::Starting,
+            requests: pod.map(|pod| pod.requests).unwrap_or_default(),
+            is_exclusive: spec.is_exclusive(),
+        };
+        self.runs.insert(id.to_owned(), run);
+        self.check_overlap(id);
+        self.check_capacity(agent, capacity);
+    }
+
+    pub(super) fn end_start(&mut self, id: &str, has_succeeded: bool) {
+        let work = work_name(id).to_owned();
+        let phase = if has_succeeded {
+            self.unstartable.remove(&work);
+            self.started.push(work);
+            Phase::Started
+        } else {
+            self.unstartable.insert(work);
+            self.excuse(id);
+            Phase::Interrupted
+        };
+        if let Some(run) = self
+            .runs
+            .get_mut(id)
+            .filter(|run| run.phase == Phase::Starting)
+        {
+            run.phase = phase;
+        }
+    }
+
+    pub(super) fn begin_stop(&self, agent: &str, id: &str) {
+        let Some(run) = self.runs.get(id).filter(|run| run.agent == agent) else {
+            return;
+        };
+        let work = self.work.get(work_name(id));
+        let is_overdue = work.is_some_and(|it| it.entry.status.is_overdue(self.env.wall()));
+        if self.excused.contains(id) || is_overdue || self.removed.contains(agent) {
+            return;
+        }
+        match run.phase {
+            Phase::Exited => panic!("the exit of the run {id} on {agent} is not recorded"),
+            _ => panic!("the run {id} on {agent} is stopped without a cause"),
+        }
+    }
+
+    pub(super) fn end_run(&mut self, agent: &str, id: &str) {
+        if self.runs.get(id).is_some_and(|run| run.agent == agent) {
+            self.runs.remove(id);
+            self.ended.insert(id.to_owned());
+        }
+    }
+
+    /// Returns the runs that a list which begins now shows, unless they are gone.
+    pub(super) fn listable(&self, agent: &str) -> Vec<(String, Phase)> {
+        let own = self
+            .runs
+            .iter()
+            .filter(|(_, run)| run.agent == agent && run.phase != Phase::Starting);
+        own.map(|(id, run)| (id.clone(), run.phase)).collect()
+    }
+
+    pub(super) fn listed(
+        &mut self,
+        agent: &str,
+        expected: &[(String, Phase)],
+        listed: &BTreeMap<String, State>,
+    ) {
+        for (id, phase) in expected.iter().filter(|(id, _)| !listed.contains_key(id)) {
+            if *phase != Phase::Interrupted {
+                self.end_run(agent, id);
+            } else if self.runs.get(id).is_some_and(|run| run.phase == *phase) {
+                self.runs.remove(id);
+            }
+        }
+        for (id, state) in listed {
+            if let (Some(run), State::Exited(_)) = (self.runs.get_mut(id), state) {
+                run.phase = Phase::Exited;
+            }
+        }
+    }
+
+    pub(in crate::fleet) fn cut_power(&mut self, agent: &str) {
+        let lost = self.runs.extract_if(.., |_, run| run.agent == agent);
+        self.ended.extend(lost.map(|(id, _)| id));
+    }
+
+    /// The runs of a removed agent count as stopped.
+    fn alive(&self) -> impl Iterator<Item = (&String, &Run)> {
+        self.runs
+            .iter()
+            .filter(|(_, run)| run.phase != Phase::Exited && !self.removed.contains(&run.agent))
+    }
+
+    fn check_overlap(&self, id: &str) {
+        let runs = self
+            .alive()
+            .filter(|(other, _)| work_name(other) == work_name(id));
+        let runs = Vec::from_iter(runs.map(|(id, run)| (id, &run.agent)));
+        assert!(
+            !self.runs[id].is_exclusive || runs.len() < 2,
+            "runs of exclusive work overlap: {runs:?}"
+        );
+    }
+
+    fn check_capacity(&self, agent: &str, capacity: &Resources) {
+        let mut free = BTreeMap::from_iter(amounts(capacity, capacity.pods));
+        let mut ids = vec![];
+        for (id, run) in self.alive().filter(|(_, run)| run.agent == agent) {
+            ids.push(id);
+            for (resource, amount) in amounts(&run.requests, 1) {
+                *free.entry(resource).or_default() -= amount;
+            }
+        }
+        for (resource, amount) in free {
+            assert!(
+                amount >= 0,
+                "{agent} is over its capacity of {resource} with the runs {ids:?}"
+            );
+        }
+    }
+}
+
+fn amounts(resources: &Resources, works: i64) -> impl Iterator<Item = (&str, i64)> {
+    let basic = [
+        ("cpu", resources.cpu),
+        ("memory", resources.memory),
+        ("storage", resources.ephemeral_storage),
+        ("works", works),
+    ];
+    let others = resources.others.iter().map(|(name, n)| (&**name, *n));
+    basic.into_iter().chain(others)
+}
+
+pub(super) fn work_name(id: &str) -> &str {
+    RunId::parse(id).map_or(id, |id| id.name)
+}

@@ -1,0 +1,158 @@
+//! The invariant that holds in the end: all work that fits runs, and nothing else does.
+
+use super::{
+    deployment::Deployment,
+    ledger::{Ledger, Phase, Recorded, work_name},
+};
+use crate::{
+    Host,
+    fleet::{AgentStatus, Client, Result, Spec, State, protocol::Offer},
+};
+use luthier_env::{Env, lock};
+use luthier_sched::{Decision, NodeInfo, PodInfo, Snapshot};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// This is shorter than the periodic retries, which would hide a missed change.
+const PATIENCE: Duration = Duration::from_secs(240);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Waits until nothing is outstanding, and panics if one thing stays so. A fleet whose loops keep
+/// it busy passes after twice the patience.
+pub(super) async fn settle<W: Spec>(
+    env: &Env,
+    fleet: &Deployment<W>,
+    client: &Client<W>,
+) -> Result<()> {
+    let end = env.now() + 2 * PATIENCE;
+    let mut since = BTreeMap::new();
+    loop {
+        let agents = client.agents().await?;
+        let outstanding = Audit {
+            fleet,
+            ledger: &lock(&fleet.ledger),
+            agents,
+        }
+        .outstanding();
+        if outstanding.is_empty() || env.now() > end {
+            return Ok(());
+        }
+
+        since.retain(|item, _| outstanding.contains_key(item));
+        for (item, context) in outstanding {
+            let waited = env.now() - *since.entry(item.clone()).or_insert(env.now());
+            assert!(
+                waited < PATIENCE,
+                "the fleet does not settle: {item}: {context}"
+            );
+        }
+        env.sleep(AUDIT_INTERVAL).await;
+    }
+}
+
+struct Audit<'a, W> {
+    fleet: &'a Deployment<W>,
+    ledger: &'a Ledger<W>,
+    agents: Vec<AgentStatus>,
+}
+
+impl<W: Spec> Audit<'_, W> {
+    /// Returns what the fleet has yet to do, each item with its context.
+    fn outstanding(&self) -> BTreeMap<String, String> {
+        let ledger = self.ledger;
+        let mut items = BTreeMap::new();
+        for name in &self.fleet.agent_names {
+            let agent = self.agents.iter().find(|agent| agent.name == *name);
+            if !agent.is_some_and(|agent| agent.is_live) && !ledger.removed.contains(name) {
+                items.insert(
+                    format!("the agent {name} is not live"),
+                    format!("{agent:?}"),
+                );
+            }
+        }
+        for (id, run) in ledger
+            .runs
+            .iter()
+            .filter(|(_, run)| !ledger.removed.contains(&run.agent))
+        {
+            let wanted = ledger
+                .work
+                .get(work_name(id))
+                .and_then(Recorded::current_run);
+            if wanted.as_ref() != Some(id) {
+                items.insert(
+                    format!("the run {id} is unwanted"),
+                    format!("it is on {}", run.agent),
+                );
+            }
+        }
+        for (name, recorded) in &ledger.work {
+            if let Some(flaw) = self.flaw(recorded) {
+                let work = &recorded.work;
+                items.insert(
+                    format!("{name} {flaw}, after {} runs", work.runs),
+                    format!("{work:?}"),
+                );
+            }
+        }
+        items
+    }
+
+    fn flaw(&self, recorded: &Recorded<W>) -> Option<&'static str> {
+        let work = &recorded.work;
+        if work.is_deleting || !work.unconfirmed.is_empty() {
+            return Some("waits for the end of a run");
+        }
+        match work.state {
+            State::Exited(_) => return None,
+            State::Running(_) => {
+                let run = work.run_id().and_then(|id| self.ledger.runs.get(&id));
+                let has_ended = run.is_none_or(|run| run.phase == Phase::Exited);
+                return has_ended.then_some("is recorded as running, but has ended");
+            }
+            _ => {}
+        }
+
+        // The delay before a restart may be of any length.
+        let next_step = recorded.entry.due_in(self.ledger.env.wall());
+        if work.restarts > 0 && work.agent.is_none() && next_step > Some(Duration::ZERO) {
+            return None;
+        }
+
+        let versions = &self.fleet.settings.versions;
+        let is_readable = versions.iter().all(|version| (version.decodes)(&work.spec));
+        let can_run = match (&recorded.pod, &work.agent) {
+            (Some(_), Some(_)) => !self.ledger.unstartable.contains(&work.name),
+            (Some(pod), None) if !pod.gates.is_empty() => return None,
+            (Some(pod), None) => self.fits(pod),
+            (None, _) => false,
+        };
+        if is_readable && can_run {
+            return Some("fits, but does not run");
+        }
+        work.message
+            .is_empty()
+            .then_some("does not run, and has no message")
+    }
+
+    /// Asks a new scheduler, which has missed no event.
+    fn fits(&self, pod: &Arc<PodInfo>) -> bool {
+        let mut cluster = Snapshot::default();
+        for agent in self.agents.iter().filter(|agent| agent.is_live) {
+            let mut offer = Offer::new(&agent.capacity());
+            offer.labels = agent.labels.clone();
+            offer.availability = agent.availability;
+            cluster.set_node(Arc::new(offer.describe(NodeInfo::new(agent.name.as_str()))));
+        }
+
+        let mut scheduler = (self.fleet.settings.scheduler)();
+        for Recorded { work, pod, .. } in self.ledger.work.values() {
+            if let (Some(pod), Some(agent)) = (pod, &work.agent)
+                && !matches!(work.state, State::Exited(_))
+            {
+                scheduler.reserve(pod, cluster.slot(agent), &mut cluster);
+            }
+        }
+        let decision = scheduler.schedule(std::slice::from_ref(pod), &cluster);
+        matches!(decision, Decision::Bind(_) | Decision::Group(_))
+    }
+}

@@ -1,0 +1,87 @@
+//! The simulation as a user calls it.
+
+use super::*;
+use crate::fleet::testing::Simulation;
+use luthier_sched::{Decision, Explanation, FirstFit, Rejection, Scheduler, Snapshot};
+
+fn one_job(image: &'static str) -> Simulation<Job> {
+    Simulation::new(async move |client, _, _| client.create("job", &job(image)).await.unwrap())
+        .with_servers(1)
+        .with_rounds(1)
+}
+
+#[test]
+fn own_driver_runs_the_work() {
+    one_job("batch")
+        .with_driver(|env| {
+            let host = Host::new(env);
+            move |_: &Machine| {
+                Containers::new(host.runtime.clone()).with_network(host.network.clone())
+            }
+        })
+        .with_check(async |client| {
+            client
+                .until("job", |work| work.state == State::Exited(3))
+                .await
+                .unwrap();
+        })
+        .run(0..4);
+}
+
+#[test]
+fn broken_invariant_fails_at_the_same_instant_in_each_run_of_its_seed() {
+    let simulation = one_job("web")
+        .with_servers(3)
+        .with_exits(|_| Some((MINUTE, 1)))
+        .with_invariant(|all| assert!(all[0].state != State::Exited(1), "the job has failed"))
+        .with_check(async |_| std::future::pending().await);
+    let [first, second] = [7, 7].map(|seed| simulation.try_run(seed).unwrap_err().to_string());
+    assert!(first.contains("the job has failed"), "{first}");
+    assert_eq!(first, second);
+}
+
+#[test]
+#[should_panic(expected = "Repeat it with `.run([5])`")]
+fn failed_check_names_its_seed() {
+    one_job("web")
+        .with_check(async |_| panic!("wrong"))
+        .run(5..9);
+}
+
+#[derive(Debug)]
+struct Fixed(Option<&'static str>);
+
+impl Scheduler for Fixed {
+    fn schedule(&mut self, _: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        let node = self.0.and_then(|name| cluster.node(name));
+        node.map_or(Decision::Wait(Rejection::default()), Decision::Bind)
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        FirstFit.explain(pod, cluster)
+    }
+}
+
+#[test]
+fn scheduler_that_overfills_an_agent_is_found() {
+    let simulation = one_job("web")
+        .with_agents(1, Resources::new(99, 0))
+        .with_scheduler(|| Fixed(Some("a1")));
+    let failure = simulation.try_run(0).unwrap_err();
+    assert!(
+        failure.message().contains("a1 is over its capacity of cpu"),
+        "{failure}"
+    );
+}
+
+#[test]
+fn waiting_work_fails_a_seed_only_if_the_given_scheduler_would_place_it() {
+    one_job("web").with_scheduler(|| Fixed(None)).run([0]);
+
+    let simulation = one_job("web").with_server(|server| server.with_scheduler(|| Fixed(None)));
+    let failure = simulation.try_run(0).unwrap_err();
+    assert!(
+        failure.message().contains("job fits, but does not run"),
+        "{failure}"
+    );
+}
