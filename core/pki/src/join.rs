@@ -10,7 +10,7 @@ use crate::{
     verify::{RootSource, ServerVerifier},
 };
 use luthier_env::{Env, hex};
-use rustls::ClientConfig;
+use rustls::{ClientConfig, crypto::CryptoProvider};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::{
     fmt,
@@ -118,6 +118,19 @@ impl JoinToken {
     /// # Errors
     /// `Crypto` if rustls rejects the configuration.
     pub fn client_config(&self, env: &Env) -> Result<(ClientConfig, PinnedAuthority)> {
+        self.client_config_with(env, provider())
+    }
+
+    /// Returns a configuration like that of [`client_config`](Self::client_config), with the cipher
+    /// suites and key exchange groups of `crypto`.
+    ///
+    /// # Errors
+    /// `Crypto` if rustls rejects the configuration.
+    pub fn client_config_with(
+        &self,
+        env: &Env,
+        crypto: Arc<CryptoProvider>,
+    ) -> Result<(ClientConfig, PinnedAuthority)> {
         let failed =
             |e| Error::new(ErrorKind::Crypto, "configure", "joining client").with_source(e);
         let pinned = PinnedAuthority::default();
@@ -125,7 +138,7 @@ impl JoinToken {
             hash: self.authority.clone(),
             pinned: pinned.clone(),
         });
-        let config = ClientConfig::builder_with_details(provider(), tls::time(env))
+        let config = ClientConfig::builder_with_details(crypto, tls::time(env))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .dangerous()

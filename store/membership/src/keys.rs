@@ -76,7 +76,7 @@ impl Keys {
     pub(crate) fn generate(env: &Env, system: &str) -> Result<Self> {
         let failed = |e| Error::new(ErrorKind::Failed, "create", "the CA", e);
         // `CertificateAuthority::create` does not disclose its key, which other servers need.
-        let key = rcgen::KeyPair::generate().map_err(failed)?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = rcgen::CertificateParams::default();
         let name = &mut params.distinguished_name;
         name.push(rcgen::DnType::CommonName, format!("luthier-{system}-ca"));

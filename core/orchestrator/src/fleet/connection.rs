@@ -26,7 +26,11 @@ use std::{
     time::Duration,
 };
 use tokio::{io::AsyncReadExt, sync::Semaphore};
-use tokio_rustls::{TlsConnector, client::TlsStream, rustls::client::Resumption};
+use tokio_rustls::{
+    TlsConnector,
+    client::TlsStream,
+    rustls::{NamedGroup, client::Resumption},
+};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -404,7 +408,15 @@ fn connector(
     identity: Option<&ServerIdentity>,
 ) -> Result<TlsConnector> {
     let failed = |e| Error::new(ErrorKind::Failed, "configure", "TLS", e);
-    let (mut config, _) = token.client_config(&machine.env).map_err(failed)?;
+    // A server asks for P-384 if that is offered, which costs a round trip and milliseconds of CPU.
+    let mut crypto = Arc::unwrap_or_clone(luthier_pki::provider());
+    crypto
+        .kx_groups
+        .retain(|group| group.name() == NamedGroup::X25519);
+
+    let (mut config, _) = token
+        .client_config_with(&machine.env, crypto.into())
+        .map_err(failed)?;
     if let Some(identity) = identity {
         config.client_auth_cert_resolver = Arc::new(identity.clone());
         // A resumed session would keep a certificate that has been replaced.
