@@ -4,12 +4,12 @@
 //! |---|---|
 //! | [`Spec`] | describes your work to the scheduler |
 //! | [`Policy`] | sets its restarts, its deadline and its expiry |
-//! | [`Server`] | stores the work on Raft, and binds it to agents |
+//! | [`Server`] | stores the work on Raft or a [store of yours](ServerBuilder::with_store), binds it to agents, and runs [your loops](ServerBuilder::with_loop) |
 //! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
 //! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
 //! | [`Service`] | gives several works one name, and ports on every agent |
-//! | [`Client`] | creates, reads, updates and deletes work |
+//! | [`Client`] | creates, reads, updates and deletes work, and has a [store](Client::store) for your objects |
 //! | [`Watch`] | follows the work or the agents, as a source for a control loop |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
@@ -19,7 +19,7 @@
 //! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.
 //! - An agent makes its own key. Its certificate lets it read and report on the work that is bound
 //!   to it, follow the fleet's network if there is one, and nothing else.
-//!   Only servers reach the store.
+//!   Only servers reach the fleet's keys in the store.
 //! - A *run* is one execution of a work. It is recorded before it starts, and stays recorded until
 //!   it has exited or its agent has confirmed that it stopped. So [`Work::runs`] counts every
 //!   repetition, and [`Work::unconfirmed`] names every agent on which an earlier run may be alive.
@@ -37,7 +37,9 @@
 //! # Caveats
 //! - An [update](Client::update) that changes requests or constraints always takes a new run.
 //! - Use updates and policies only once all servers are of a release that has them.
-//! - Every client may do all that [`Client`] offers.
+//! - A client token allows all that [`Client`] offers, and a [reader's](Role::Reader) all reads.
+//! - For the bounds below, a *caller* is one token at one IP address. Issue a token to each program
+//!   that must not share them.
 //! - A restore forgets the runs since its backup. They stop when their agents reach a server, and
 //!   until then may overlap with others, even of exclusive work, and take room that counts as free.
 //! - Specs are stored unencrypted. An agent declares its own labels and capacity.
@@ -55,6 +57,9 @@
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `watch` | a [`Watch`] reaches no server, or has ended | unhealthy |
+//! | `control-loop` | a loop of yours cannot be made, or a panic has stopped it | unhealthy |
+//! | `store` | a server cannot start on your store; later, cannot compact it or list itself | unready; advisory |
+//! | `space` | the store is full, or its size cannot be read | advisory |
 //! | `accept` | a server cannot accept connections | advisory |
 //! | `snapshots` | a server cannot save its scheduled backup | advisory |
 //! | `certificates` | an agent cannot renew its key, or join again | advisory |
@@ -65,9 +70,11 @@
 //! | Resource | Bound | At the bound |
 //! |---|---|---|
 //! | A spec as JSON | 64 KiB | It is rejected |
-//! | A greeting; a request; a response | 1 KiB; 128 KiB; 16 MiB | The connection is closed |
-//! | Handshakes of a server | 128, for 5 s each | The oldest is closed |
-//! | Authenticated connections of a server | 16,384 of clients and as many of agents, idle for 60 s | A new one is refused |
+//! | A greeting; a request; a response | 1 KiB; 128 KiB, or 2 MiB from a client; 16 MiB | The connection is closed |
+//! | Handshakes of a server | 128, for 5 s each | New ones wait while others succeed; else the oldest is closed |
+//! | Authenticated connections of a server | 65,536 of agents; 16,384 of clients, or 3/4 of the limit on open files; idle for 60 s | A new one is refused |
+//! | Connections of one caller | 7/8 of those that other clients leave | A new one is refused |
+//! | Clients' requests that a server handles; those above 128 KiB | 512, and 128 of one caller; 64 and 8 | It waits for 2 s, and is refused as unavailable |
 //! | Requests in flight from a client | 4 | Further ones wait |
 //! | Reports in flight from an agent | One batch of 120 | Further ones form the next |
 //! | Lists of a driver | One in 2 ms plus 50 µs for each run, after a burst of 500 ms' worth | Changes share the next |
@@ -75,7 +82,7 @@
 //! | Resolving and connecting to one server; its response | 3 s; 5 s | The next server is tried |
 //! | Calls of [`Client::until`] that wait on a server, for one client | 64 | Further ones share a feed of changed names |
 //! | A client's call | 30 s | It fails as unavailable |
-//! | Agents; work bound to one; its labels and extended resources | 4,096; 1,024; 64 | It is refused |
+//! | Agents; work bound to one; its labels and extended resources | 16,384; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
 //! | Updates that a work remembers; unanswered ones that a client does | 16; 256 | Repeating an older one fails |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
@@ -85,7 +92,8 @@
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
-//! | The store | 2 GiB | Writes fail |
+//! | A transaction of [`Client::store`] | 1.25 MiB, 127 operations | It is rejected |
+//! | The store | 2.5 GiB, or [`ServerBuilder::with_quota`] | From 80% the callers that add most are refused, and from 90% all; deletions work |
 
 mod address;
 mod agent;

@@ -297,7 +297,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     ///
     /// From 80% on, each token can add only 1% more from one host, and from 90% on nothing. A write
     /// then fails as [`Failed`](ErrorKind::Failed), until work or keys are deleted. The rest is kept
-    /// for elections, reports and deletions.
+    /// for elections, reports and deletions. The room of a few deletions may take a minute to return.
     pub fn with_quota(mut self, bytes: u64) -> Self {
         self.membership.quota = Some(bytes);
         self

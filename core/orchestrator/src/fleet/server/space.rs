@@ -23,7 +23,9 @@ const MEASUREMENTS_PER_QUOTA: u64 = 256;
 /// The age from which a measurement is repeated, since agents and other servers write too.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_secs(10);
 const MAX_RATIONED_CLIENTS: usize = 4096;
-/// The pause between compactions, each of which makes the watches that lag list again.
+/// The time after which the history is discarded even if that promises little.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause between two attempts to make room. It slows down a client that is refused.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -46,6 +48,8 @@ struct Usage {
     rations: BTreeMap<String, u64>,
     reclaimed: Option<MonotonicTime>,
     reclaims: u64,
+    /// The time of the last compaction, and the status after it.
+    compacted: Option<(MonotonicTime, StoreStatus)>,
 }
 
 impl Space {
@@ -159,6 +163,19 @@ impl Space {
         Ok(())
     }
 
+    /// A compaction restarts the lists that are under way, so refusals alone must not cause many.
+    fn is_worth_compacting(&self, now: &StoreStatus) -> bool {
+        lock(&self.usage)
+            .compacted
+            .as_ref()
+            .is_none_or(|(at, then)| {
+                now.no_space
+                    || now.keys < then.keys - then.keys / 256
+                    || now.bytes > then.bytes + self.quota / 100
+                    || *at + COMPACTION_INTERVAL < self.env.now()
+            })
+    }
+
     /// Discards the history, and disarms the alarm if there is room. Concurrent calls share a round.
     async fn reclaim(&self) -> Result<StoreStatus> {
         let before = lock(&self.usage).reclaims;
@@ -180,9 +197,10 @@ impl Space {
         }
 
         let mut status = self.store.status().await?;
-        if status.compacted < status.revision {
+        if status.compacted < status.revision && self.is_worth_compacting(&status) {
             self.store.compact(status.revision).await?;
             status = self.store.status().await?;
+            lock(&self.usage).compacted = Some((self.env.now(), status.clone()));
         }
         if let Some(quota) = self.store.quota()
             && status.no_space

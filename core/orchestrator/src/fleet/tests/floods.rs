@@ -80,6 +80,10 @@ fn client_that_fills_the_store_is_refused_before_others_and_recovers_by_deleting
         other.create("web", &job("web")).await.unwrap();
         other.until("web", is_running).await.unwrap();
 
+        let compacted = server.store().status().await.unwrap().compacted;
+        flooder.create("more", &large).await.unwrap_err();
+        assert_eq!(server.store().status().await.unwrap().compacted, compacted);
+
         for n in 0..10 {
             flooder.delete(&format!("w{n}")).await.unwrap();
         }

@@ -330,3 +330,52 @@ fn store_without_needed_features_is_refused_by_their_names() {
         assert_eq!(store.status().await.unwrap().keys, 0);
     });
 }
+
+#[tokio::test]
+async fn fleet_on_etcd_fails_over_and_a_loop_can_send_the_largest_transaction() {
+    use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, ServerOptions};
+
+    let env = Env::real();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let etcd = EtcdServer::new(
+        &env,
+        Arc::new(MemoryStore::new(&env)),
+        ServerOptions::default(),
+    );
+    let serving = async move { etcd.serve(listener, None, Cancel::new()).await };
+    env.spawn("etcd", serving).detach();
+
+    let directory = tempfile::tempdir().unwrap();
+    let machine = |name: &str| Machine::real(&env, directory.path().join(name));
+    let (terms, mut fenced) = tokio::sync::mpsc::unbounded_channel();
+    let server = async |name: &str| {
+        let store = EtcdStore::connect(&env, ClientOptions::new([&url])).await;
+        let terms = terms.clone();
+        Server::builder(&machine(name), "127.0.0.1:0")
+            .with_store(Arc::new(store.unwrap()))
+            .with_network(NetworkSettings::new("10.88.0.0/16"))
+            .with_loop(move |client| {
+                terms.send(client.store()).unwrap();
+                Apps::new(client)
+            })
+    };
+
+    let first = server("first").await.start().await.unwrap();
+    let puts = (0..127).map(|n| store::Put::new(n.to_string(), vec![0; 10_300]));
+    let store = fenced.recv().await.unwrap();
+    store.txn(puts.fold(Txn::new(), Txn::then)).await.unwrap();
+
+    let address = first.address();
+    let second = server("second")
+        .await
+        .with_join(&address, &first.token(Role::Server));
+    let _second = second.start().await.unwrap();
+    start_agent(&machine("a"), &first);
+    let client = Client::new(&machine("client"), &address, &first.token(Role::Client)).unwrap();
+    env.timeout(MINUTE, deploy(&client, "web")).await.unwrap();
+
+    first.stop().await;
+    assert_eq!(client.store().status().await.unwrap().keys, 128);
+    env.timeout(MINUTE, deploy(&client, "db")).await.unwrap();
+}
