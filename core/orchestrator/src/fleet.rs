@@ -11,6 +11,7 @@
 //! | [`Service`] | gives several works one name, and ports on every agent |
 //! | [`Client`] | creates, reads, updates and deletes work, and has a [store](Client::store) for your objects |
 //! | [`Watch`] | follows the work or the agents, as a source for a control loop |
+//! | [`Stream`] | joins a client to a run's driver, for logs, commands and the like |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
 //! `docs/sdk/orchestrator.md` has a program, and `examples/fleet` runs real containers.
@@ -18,7 +19,7 @@
 //! # Guarantees
 //! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.
 //! - An agent makes its own key. Its certificate lets it read and report on the work that is bound
-//!   to it, follow the fleet's network if there is one, and nothing else.
+//!   to it, serve that work's streams, follow the fleet's network if there is one, and nothing else.
 //!   Only servers reach the fleet's keys in the store.
 //! - A *run* is one execution of a work. It is recorded before it starts, and stays recorded until
 //!   it has exited or its agent has confirmed that it stopped. So [`Work::runs`] counts every
@@ -89,6 +90,10 @@
 //! | A run's [detail](Driver::detail) | 16 KiB of JSON, 32 levels | It is null, and the message says why |
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
 //! | A driver's `start` or `stop`; its `list` or `update` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
+//! | Calls of a driver that block their threads | 64, and as many of `open` | Further calls fail |
+//! | Streams of a server; of an agent | 1,024; 256 | The next server is tried; it is refused |
+//! | A stream's request; its unread bytes in one direction | 64 KiB; about 300 KiB | It is rejected; the writer waits |
+//! | A driver's `open`; the silence of a stream's peer | 30 s; 20 s | The client gets an error |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
@@ -113,6 +118,7 @@ mod service;
 mod simulated;
 mod spec;
 mod status;
+mod stream;
 pub mod terms;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -137,4 +143,5 @@ pub use server::{Server, ServerBuilder};
 pub use service::Service;
 #[cfg(feature = "simulated")]
 pub use simulated::SimulatedMachines;
+pub use stream::Stream;
 pub use work::{Exit, Spec, State, Work};

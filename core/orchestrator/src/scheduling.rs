@@ -18,7 +18,7 @@ use futures::{
     future::{BoxFuture, Shared, join_all},
     stream::BoxStream,
 };
-use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
+use luthier_core::{Cache, ControlLoop, CounterFamily, Ctx, Delta, MetricRecorder, Next, Sources};
 use luthier_env::{Check, Env, Impact, MonotonicTime, TimeSlice, error_chain, lock};
 use luthier_sched::{NodeInfo, PodInfo, Resources, Scheduler};
 use luthier_store::{
@@ -32,6 +32,11 @@ use tokio::task::yield_now;
 /// The time for which the loop computes before other tasks get a turn, such as that which renews
 /// its term.
 const TIME_SLICE: Duration = Duration::from_millis(20);
+pub(crate) const DECISIONS: CounterFamily<1> = CounterFamily::new(
+    "luthier_fleet_decisions_total",
+    "Decisions of the server as the leader",
+    ["decision"],
+);
 
 /// A stored unit of work that a [`SchedulingLoop`] binds to a host.
 pub trait Workload: Clone + Serialize + Send + Sync + 'static {
@@ -161,6 +166,7 @@ pub struct SchedulingLoop<W, H> {
     workloads: Mirror<W>,
     hosts: Mirror<H>,
     state: Mutex<State<W, H>>,
+    metrics: MetricRecorder,
 }
 
 struct State<W, H> {
@@ -210,6 +216,7 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
             workloads,
             hosts,
             state: Mutex::new(state),
+            metrics: MetricRecorder::default(),
         }
     }
 
@@ -219,6 +226,12 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     pub(crate) fn supervised(self, supervisor: Supervisor<W>) -> Self {
         lock(&self.state).planner.supervisor = Some(supervisor);
         self
+    }
+
+    /// Counts its [`DECISIONS`] in `metrics`.
+    #[cfg(feature = "fleet")]
+    pub(crate) fn counting(self, metrics: MetricRecorder) -> Self {
+        Self { metrics, ..self }
     }
 
     async fn refresh(&self) {
@@ -319,7 +332,7 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
                         if write.host.is_some() {
                             state.failing.remove(write.name());
                         }
-                        log(write);
+                        log(write, &self.metrics);
                     }
                     Ok(_) => {
                         // The conflict may be with an earlier attempt of this write.
@@ -347,20 +360,29 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     }
 }
 
-fn log<W: Workload>(write: &Write<W>) {
+fn log<W: Workload>(write: &Write<W>, metrics: &MetricRecorder) {
     for (seen, value) in &write.updates {
         let workload = seen.name();
-        match (seen.host(), value.host()) {
-            (None, Some(host)) => tracing::info!(workload, host, "bound"),
+        let decision = match (seen.host(), value.host()) {
+            (None, Some(host)) => {
+                tracing::info!(workload, host, "bound to the scheduler's choice");
+                "bound"
+            }
             (Some(from), Some(host)) => {
                 tracing::info!(workload, from, host, "moved after failed starts");
+                "moved"
             }
             (Some(host), None) if workload == write.name() => {
                 tracing::warn!(workload, host, "unbound from a missing host");
+                "unbound"
             }
-            (Some(host), None) => tracing::info!(workload, host, by = write.name(), "preempted"),
-            (None, None) => {}
-        }
+            (Some(host), None) => {
+                tracing::info!(workload, host, by = write.name(), "preempted");
+                "preempted"
+            }
+            (None, None) => continue,
+        };
+        metrics.add(&DECISIONS, [decision], 1);
     }
 }
 

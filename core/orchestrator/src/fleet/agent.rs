@@ -1,12 +1,14 @@
 //! An agent: it joins, sends heartbeats, and runs its work.
 
 mod assigned;
+mod confined;
 mod deadlines;
 mod identity;
 #[cfg(feature = "network")]
 mod network;
 mod reporter;
 mod runs;
+mod streams;
 mod supervisor;
 
 #[cfg(test)]
@@ -25,7 +27,8 @@ use super::{
 use luthier_env::{Backoff, Impact, error_chain};
 use luthier_sched::Resources;
 use runs::{ACTION_TIMEOUT, Runs};
-use std::{convert::Infallible, fmt, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt, net::IpAddr, ops::ControlFlow, sync::Arc, time::Duration};
+use streams::Streams;
 
 /// The pauses after failed heartbeats. With jitter, they spread the return of agents after an outage.
 const HEARTBEAT_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));
@@ -72,6 +75,13 @@ impl<W: Spec> Agent<W> {
         self
     }
 
+    /// Sets the address of the machine, which clients [see](super::AgentStatus::address) and may use to
+    /// reach its work. The default is the one that its part of the fleet's network advertises, if any.
+    pub fn with_address(mut self, address: IpAddr) -> Self {
+        self.offer.address = Some(address);
+        self
+    }
+
     /// Sets the time after which a call of [`Driver::start`] is dropped and counts as failed. The
     /// default is 10 minutes.
     pub fn with_start_timeout(mut self, timeout: Duration) -> Self {
@@ -99,11 +109,12 @@ impl<W: Spec> Agent<W> {
     /// - [`Revoked`](super::ErrorKind::Revoked) if it was removed or replaced. It stops its runs
     ///   first, as it does if a restored fleet refuses its token or its name.
     /// - [`Failed`](super::ErrorKind::Failed) if the directory cannot be used.
-    pub async fn run(self, servers: &str, token: &str) -> Result<Infallible> {
+    pub async fn run(mut self, servers: &str, token: &str) -> Result<Infallible> {
         check_name(&self.name)?;
         self.offer.check()?;
         let seeds = parse_addresses(servers)?;
         let token = parse_token(token)?;
+        self.driver = confined::confine(&self.machine.env, self.driver);
 
         let (mut identity, connection) =
             identity::Identity::connect(&self.machine, &self.name, seeds, &token).await?;
@@ -155,15 +166,18 @@ impl<W: Spec> Agent<W> {
     ) -> Error {
         let env = &self.machine.env;
         let check = env.check("servers", "the heartbeat", Impact::Unready);
+        let streams = Streams::new(connection.sibling(), identity.process, self.driver.clone());
         let mut known = vec![];
         let mut backoff = HEARTBEAT_BACKOFF;
         let mut rng = env.rng("heartbeats");
         loop {
             let mut offer = self.offer.clone();
             offer.is_failing = runs.is_driver_failing();
+            offer.has_streams = true;
             #[cfg(feature = "network")]
             if let Some(network) = &self.network {
                 network.limit(&mut offer);
+                offer.address = offer.address.or_else(|| network.advertised_address());
             }
             let heartbeat = Request::Heartbeat {
                 process: identity.process,
@@ -175,7 +189,8 @@ impl<W: Spec> Agent<W> {
                 Ok(changed) => {
                     check.passed();
                     backoff = HEARTBEAT_BACKOFF;
-                    if let Some(assignments) = changed {
+                    if let Some(mut assignments) = changed {
+                        streams.answer(std::mem::take(&mut assignments.invitations));
                         known = assignments.digest.clone();
                         runs.assign(assignments);
                     }

@@ -1,6 +1,7 @@
 //! The typed client.
 
 mod store;
+mod streams;
 mod updates;
 mod waits;
 mod watch;
@@ -61,6 +62,9 @@ pub struct AgentStatus {
     /// Whether it is cordoned or draining.
     #[serde(default)]
     pub availability: Availability,
+    /// The [address](super::Agent::with_address) of its machine. It is known only while it is live.
+    #[serde(default)]
+    pub address: Option<std::net::IpAddr>,
     /// The rest of its offer.
     #[serde(default)]
     offer: Offer,
@@ -74,6 +78,7 @@ impl AgentStatus {
             name: name.to_owned(),
             is_live,
             availability: offer.availability,
+            address: offer.address.take(),
             labels: std::mem::take(&mut offer.labels),
             offer,
         }
@@ -323,6 +328,14 @@ impl<W: Spec> Client<W> {
     /// Returns the address of the server that schedules, or `None` during an election.
     pub async fn leader(&self) -> Result<Option<String>> {
         self.call(Request::Leader).await
+    }
+
+    /// Returns the [metrics](super::Server::metrics) of the server that responds.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) from a server of a release without this call.
+    pub async fn metrics(&self) -> Result<String> {
+        self.call(Request::Metrics).await
     }
 
     async fn wait(

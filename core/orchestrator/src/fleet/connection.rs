@@ -1,5 +1,7 @@
 //! Requests to whichever server responds.
 
+mod upgrade;
+
 use super::{
     address::Address,
     error::{Error, ErrorKind, Result},
@@ -193,14 +195,17 @@ impl Connection {
 
     /// Sends `request` to one server after the other, until one serves or rejects it.
     pub(super) async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        if self.term.is_cancelled() {
-            return Err(request.error(
-                ErrorKind::Revoked,
-                "the loop's term of leadership has ended",
-            ));
-        }
+        self.check_term(request)?;
         let value = self.call_untyped(request).await?;
         serde_json::from_str(value.get()).map_err(|e| request.error(ErrorKind::Invalid, e))
+    }
+
+    fn check_term(&self, request: &Request) -> Result<()> {
+        if self.term.is_cancelled() {
+            let why = "the loop's term of leadership has ended";
+            return Err(request.error(ErrorKind::Revoked, why));
+        }
+        Ok(())
     }
 
     #[compiled_once]

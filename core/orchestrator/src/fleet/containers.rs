@@ -1,23 +1,32 @@
 //! The driver that runs each work as one container in a sandbox of its own.
 
+mod exec;
 mod images;
 mod logs;
 mod probes;
+mod stopping;
+mod streams;
+mod updates;
 mod verdicts;
 
 pub use logs::LogSettings;
 
 use super::{
     driver::{Driver, DriverError},
+    stream::Stream,
     work::State,
 };
 use async_trait::async_trait;
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use logs::Logs;
 use luthier_containers::{
     credentials::Credentials,
     probes::{Probe, ProbeType},
 };
-use luthier_env::{Task, lock};
+use luthier_env::{Env, Task, lock};
 use luthier_net::{AttachKey, AttachRequest, AttachTarget, HostPort, NetworkPlugin, Protocol};
 use luthier_runtime::{
     Auth, ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, PortMapping,
@@ -34,7 +43,6 @@ use tokio::sync::OnceCell;
 
 /// The name of the network, and the namespace of the sandboxes.
 const OWNER: &str = "fleet";
-const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The reason that a runtime gives a container whose end it has not seen, as after a reboot.
 const UNKNOWN_EXIT_REASON: &str = "ContainerStatusUnknown";
 
@@ -62,13 +70,22 @@ pub trait ContainerSpec: Send + Sync + 'static {
         let _ = probe_type;
         None
     }
+
+    /// Returns the time between the container's stop signal and its kill, up to a day. The default
+    /// is 10 s.
+    fn stop_grace(&self) -> Duration {
+        stopping::DEFAULT_GRACE
+    }
 }
 
 /// The [`Driver`] for any [`ContainerRuntime`], with an optional [`NetworkPlugin`].
 ///
-/// It pulls an image that is missing, and gives a container 10 s to stop. It adopts the containers
-/// of an earlier agent process if the runtime does. Clones share their runs, so the agent's program
-/// can keep one to [read logs](Self::read_log) and [readiness](Self::is_ready).
+/// It pulls an image that is missing, and gives a container its [grace period](ContainerSpec::stop_grace)
+/// to stop. It adopts the containers of an earlier agent process if the runtime does.
+///
+/// A client can read a run's [logs](super::Client::logs) and [readiness](super::Work::is_ready), and
+/// [run commands](super::Client::exec) in it. Clones share their runs, so the agent's program can keep
+/// one to read [logs](Self::read_log) and [readiness](Self::is_ready) too.
 ///
 /// # Assumptions
 /// The network plugin has its address ranges, and serves this driver alone. Routes between agents
@@ -90,6 +107,9 @@ pub struct Containers {
     credentials: Option<Arc<Credentials>>,
     logs: Option<Arc<Logs>>,
     probes: Option<Arc<Probes>>,
+    /// The owner of the tasks of commands, if clients may run any.
+    exec: Option<Env>,
+    stop_delay: Option<(Env, Duration)>,
 }
 
 /// A task that ends with its owner.
@@ -117,6 +137,8 @@ impl Containers {
             credentials: None,
             logs: None,
             probes: None,
+            exec: None,
+            stop_delay: None,
         }
     }
 
@@ -188,8 +210,11 @@ impl Containers {
             probes.stop(id);
         }
         let pod = self.runtime.view(id).await?;
+        self.delay_stop(&pod).await;
         for container in &pod.containers {
-            self.runtime.stop(&container.id, STOP_GRACE).await?;
+            self.runtime
+                .stop(&container.id, stopping::grace_of(&pod))
+                .await?;
         }
         let has_exited = |pod: &PodStatus| {
             let mut containers = pod.containers.iter();
@@ -238,6 +263,8 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         let mut config = spec.sandbox(SandboxConfig::new(id, 0u32).with_name(id));
         config.pod_uid = id.to_owned();
         config.namespace = OWNER.to_owned();
+        stopping::record_grace(&mut config, spec.stop_grace())?;
+        updates::record_digest(&mut config, spec);
         #[cfg(feature = "network")]
         if let Some(network) = &self.fleet_network
             && config.dns.is_none()
@@ -298,6 +325,43 @@ impl<W: ContainerSpec> Driver<W> for Containers {
 
         let states = pods.iter().map(|p| (p.pod_uid.clone(), self.state_of(p)));
         Ok(states.collect())
+    }
+
+    /// Keeps the container if `spec` has the same container, sandbox, probes and grace period.
+    async fn update(&self, id: &str, spec: &W) -> Result<bool, DriverError> {
+        self.follows(id, spec).await
+    }
+
+    /// Serves [`Client::logs`](super::Client::logs) and [`Client::exec`](super::Client::exec).
+    async fn open(&self, id: &str, request: serde_json::Value) -> Result<Stream, DriverError> {
+        self.open_stream(id, request).await
+    }
+
+    /// Yields at the runtime's hints, and when a probe's verdict or the agent's range changes.
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let mut others = vec![];
+        others.extend(
+            self.probes
+                .as_ref()
+                .map(|it| it.changes.subscribe().map(drop).boxed()),
+        );
+        #[cfg(feature = "network")]
+        others.extend(
+            self.fleet_network
+                .as_ref()
+                .map(super::AgentNetwork::range_changes),
+        );
+
+        // It ends with the hints, so that the agent then lists by itself.
+        let hints = self
+            .runtime
+            .hints()
+            .map(|_| true)
+            .chain(stream::iter([false]));
+        let all = stream::select(hints, stream::select_all(others).map(|()| true));
+        all.take_while(|goes_on| std::future::ready(*goes_on))
+            .map(drop)
+            .boxed()
     }
 
     /// Returns `{"ready": true}` or `{"ready": false}`, by [`is_ready`](Containers::is_ready).

@@ -1,6 +1,6 @@
 //! The interface between an agent and what runs its work.
 
-use super::work::State;
+use super::{stream::Stream, work::State};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use serde_json::Value;
@@ -26,7 +26,11 @@ pub type DriverError = Box<dyn std::error::Error + Send + Sync>;
 /// # Assumptions
 /// - Dropping the future of `start` ends the start, or `stop` ends what is left of it. It is dropped
 ///   at its [timeout](super::Agent::with_start_timeout), and 10 s after the run became unwanted.
-/// - No method blocks its thread.
+/// - Only the async methods may block their thread, and not while they hold a lock that the others
+///   take. The agent polls them on threads of its own, so up to 63 blocked calls delay no heartbeat
+///   and no other run. A blocked call cannot be dropped: it counts as failed at its timeout, and so
+///   do further calls for its run until it returns. The other methods, the driver's streams
+///   and tasks, and all code in the simulator must not block.
 /// - Only one agent uses the driver: it stops every listed run that the servers do not know.
 #[async_trait]
 pub trait Driver<W>: Send + Sync + 'static {
@@ -58,6 +62,17 @@ pub trait Driver<W>: Send + Sync + 'static {
     {
         let _ = (id, spec);
         Ok(false)
+    }
+
+    /// Serves a client's [`open`](super::Client::open) for the run `id`, which may be starting or may
+    /// have been stopped. The driver defines `request` and the bytes. By default it refuses.
+    ///
+    /// An error goes to the client, and the call is not repeated. It may overlap with any other, and
+    /// is dropped after 30 s. The stream is dropped when the client has gone, which must not end the
+    /// run. It must not hold up `stop`, and must end after it.
+    async fn open(&self, id: &str, request: Value) -> Result<Stream, DriverError> {
+        let _ = (id, request);
+        Err("the driver has no streams".into())
     }
 
     /// Returns the reason why the run `id`, which is listed as exited, has ended. It becomes the

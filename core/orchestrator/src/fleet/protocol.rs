@@ -96,6 +96,17 @@ pub(super) enum Request {
         availability: Availability,
     },
     Leader,
+    Metrics,
+    /// Returns the ID of the work's latest run once its agent has answered. The connection then
+    /// carries a stream.
+    Open {
+        name: String,
+    },
+    /// Accepts an invitation, and goes on as `Open` does.
+    Answer {
+        process: Process,
+        ticket: u64,
+    },
     /// Returns the fleet's secrets.
     JoinServer,
     /// Returns them to a server on the user's store.
@@ -211,6 +222,11 @@ pub(super) struct Offer {
     others: BTreeMap<String, i64>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_failing: bool,
+    /// Whether the agent answers invitations. A server that cannot pass them on drops this field.
+    #[serde(default)]
+    pub(super) has_streams: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) address: Option<std::net::IpAddr>,
     /// The servers' copy of the agent's availability, for the loops that read only offers.
     #[serde(default, skip_serializing_if = "Availability::is_active")]
     pub(super) availability: Availability,
@@ -243,6 +259,7 @@ impl Request {
             Self::JoinAgent { .. } => Some(Role::Agent),
             Self::Renew { .. }
             | Self::Heartbeat { .. }
+            | Self::Answer { .. }
             | Self::Network { .. }
             | Self::Reports { .. }
             | Self::Report { .. } => None,
@@ -254,7 +271,7 @@ impl Request {
     pub(super) fn is_read(&self) -> bool {
         match self {
             Self::Get { .. } | Self::List { .. } | Self::Wait { .. } | Self::Watch { .. } => true,
-            Self::Agents | Self::Leader => true,
+            Self::Agents | Self::Leader | Self::Metrics => true,
             Self::Store(operation) => !operation.writes(),
             _ => false,
         }
@@ -307,10 +324,13 @@ impl Request {
             Self::RemoveAgent { name } => ("remove", name),
             Self::SetAvailability { name, .. } => ("set the availability of", name),
             Self::Leader => ("get", "the leader"),
+            Self::Metrics => ("get", "the metrics"),
             Self::Store(_) => ("use", "the store"),
             Self::JoinServer | Self::JoinPluggedServer | Self::JoinAgent { .. } => {
                 ("join", "the fleet")
             }
+            Self::Open { name } => ("open a stream to", name),
+            Self::Answer { .. } => ("answer", "an invitation"),
             Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
             Self::Network { .. } => ("follow", "the network"),

@@ -11,6 +11,7 @@ mod listener;
 mod liveness;
 mod loops;
 mod membership;
+mod metrics;
 mod network;
 mod plugged;
 mod policies;
@@ -18,6 +19,8 @@ mod ports;
 pub(super) mod records;
 mod reports;
 mod space;
+mod streams;
+mod transitions;
 mod updates;
 mod user_keys;
 mod watch;
@@ -40,15 +43,16 @@ use backend::Backend;
 use eviction::Eviction;
 use listener::Gate;
 use loops::UserLoop;
-use luthier_core::{ControlLoop, Leadership, Options, Runner, lead};
+use luthier_core::{ControlLoop, Leadership, MetricRecorder, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
 use luthier_membership::{Backup, Backups, Loss, Role};
 use luthier_sched::{Scheduler, plugins};
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
 use membership::{Membership, Open};
+use metrics::Metrics;
 use ports::Ports;
-use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, LEADER, WORK};
+use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, LEADER, Registration, WORK};
 use space::Space;
 use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -68,6 +72,7 @@ const LEADER_TTL: Duration = Duration::from_secs(6);
 pub struct Server<S: ?Sized = RaftStore> {
     store: Arc<S>,
     backend: Backend,
+    metrics: Arc<Metrics>,
     address: String,
     stop: CancelOnDrop,
     tasks: Vec<Task<()>>,
@@ -88,7 +93,8 @@ pub struct ServerBuilder<W, S: ?Sized = RaftStore> {
     add_scheduler: AddScheduler<W>,
 }
 
-type AddScheduler<W> = Box<dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>) + Send + Sync>;
+type AddScheduler<W> =
+    Box<dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>, MetricRecorder) + Send + Sync>;
 
 impl Server {
     /// Returns the settings of a server at `address`, a `HOST:PORT` that all others can reach. Raft
@@ -165,6 +171,25 @@ impl<S: ?Sized> Server<S> {
         self.backend.authority.token(role).to_string()
     }
 
+    /// Returns this server's metrics in Prometheus' text format. The cost does not grow with the work.
+    ///
+    /// | `luthier_fleet_` | Label | Counts |
+    /// |---|---|---|
+    /// | `works` | `state` | work that is `pending`, `starting`, `running`, `succeeded`, `failed` or `deleting` |
+    /// | `backlog` | | work that waits for an agent |
+    /// | `agents` | `state` | agents that are `active`, `cordoned`, `draining`, `failing` or `silent` |
+    /// | `leader` | | 1 while this server schedules |
+    /// | `streams` | | streams through this server |
+    /// | `requests_total` | `request` | requests that it has received |
+    /// | `refusals_total` | `kind` | errors that it has sent, by [`ErrorKind`] |
+    /// | `decisions_total` | `decision` | work that it has `bound`, `moved`, `unbound`, `preempted` or `evicted`; `agent_silent`, `agent_lost`, `agent_failing` and `agent_returned`; times that it has `held` all evictions |
+    ///
+    /// The first three describe the whole fleet, as this server has last seen it. The metrics of its
+    /// health checks and of the fleet's own control loops follow.
+    pub fn metrics(&self) -> String {
+        self.metrics.to_string()
+    }
+
     /// Issues a token that expires after `ttl`.
     ///
     /// # Errors
@@ -223,6 +248,7 @@ impl From<Server> for Server<dyn Store> {
         Self {
             store: server.store,
             backend: server.backend,
+            metrics: server.metrics,
             address: server.address,
             stop: server.stop,
             tasks: server.tasks,
@@ -425,13 +451,29 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             roster: backend.roster.clone().with_store(store.clone()),
             timeout: self.agent_timeout,
         };
+        let hosts = Mirror::start(env, store.clone(), HOSTS);
+        let registrations = Mirror::start(env, store.clone(), AGENTS);
+        let streams = Arc::new(streams::Streams::new(env, store.clone(), address.clone()));
+        let metrics = Metrics::start(
+            env,
+            work.clone(),
+            hosts.clone(),
+            registrations.clone(),
+            streams.clone(),
+        );
         let api = Api {
             env: env.clone(),
             store: store.clone(),
             authority: authority.clone(),
             agents,
             network: network::Network::new(env, store.clone(), work.clone()),
-            sessions: Arc::new(assignments::Sessions::new(env, work.clone())),
+            sessions: Arc::new(assignments::Sessions::new(
+                env,
+                work.clone(),
+                streams.clone(),
+            )),
+            streams,
+            metrics: metrics.clone(),
             work: work.clone(),
             backlog_limit: self.backlog_limit,
         };
@@ -444,7 +486,12 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             &store,
             &address,
             loops::adding(self.loops, api, gate.clone()),
-            work,
+            Mirrors {
+                work,
+                hosts,
+                agents: registrations,
+            },
+            metrics.clone(),
             self.add_scheduler,
             self.agent_timeout,
             &stop.0,
@@ -454,6 +501,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         Ok(Server {
             store: own_store,
             backend,
+            metrics,
             address,
             stop,
             tasks: vec![terms, serving, recovery],
@@ -462,10 +510,17 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
 }
 
 fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) -> AddScheduler<W> {
-    Box::new(move |runner, work, hosts| {
+    Box::new(move |runner, work, hosts, metrics| {
         let scheduling = SchedulingLoop::new(new(), work, hosts).supervised(Entry::demand);
-        runner.add(scheduling, Options::default());
+        runner.add(scheduling.counting(metrics), Options::default());
     })
+}
+
+/// The caches of a leader's loops.
+struct Mirrors<W> {
+    work: Mirror<Entry<W>>,
+    hosts: Mirror<Offer>,
+    agents: Mirror<Registration>,
 }
 
 /// Campaigns in a task, and runs the control loops while elected.
@@ -474,21 +529,30 @@ fn schedule<W: Spec>(
     store: &Arc<dyn Store>,
     address: &str,
     add_user_loops: impl Fn(&mut Runner, &Leadership) + Send + Sync + 'static,
-    work: Mirror<Entry<W>>,
+    Mirrors {
+        work,
+        hosts,
+        agents,
+    }: Mirrors<W>,
+    metrics: Arc<Metrics>,
     add_scheduler: AddScheduler<W>,
     agent_timeout: Duration,
     stop: &Cancel,
 ) -> Result<Task<()>> {
     let elector = StoreElector::new(env, store.clone(), LEADER, address);
     let elector = elector.map_err(Error::store)?.with_ttl(LEADER_TTL);
-    let hosts = Mirror::start(env, store.clone(), HOSTS);
-    let agents = Mirror::start(env, store.clone(), AGENTS);
 
     let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
+        metrics.lead(term, &mut runner);
         add_user_loops(&mut runner, term);
-        add_scheduler(&mut runner, work.fenced(term), hosts.clone());
+        add_scheduler(
+            &mut runner,
+            work.fenced(term),
+            hosts.clone(),
+            metrics.recorder.clone(),
+        );
         let eviction = Eviction::new(
             &own,
             store.clone(),
@@ -496,6 +560,7 @@ fn schedule<W: Spec>(
             hosts.clone(),
             agents.clone(),
             agent_timeout,
+            metrics.recorder.clone(),
         );
         runner.add(eviction, Options::default());
         policies::Policies::add(&mut runner, &own, work.fenced(term), agent_timeout);

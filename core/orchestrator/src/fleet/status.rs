@@ -333,6 +333,25 @@ impl Status {
         self.agent.as_deref() == Some(agent) && !self.has_exited()
     }
 
+    pub(super) fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Returns the agent and the number of the latest run whose agent is known.
+    pub(super) fn latest_run(&self) -> Option<(&str, u64)> {
+        let agent = self
+            .agent
+            .as_deref()
+            .filter(|_| self.state != State::Pending);
+        let current = agent.map(|agent| (agent, self.runs));
+        let exited = self.last_exit().map(|exit| (exit.agent.as_str(), exit.run));
+        current
+            .into_iter()
+            .chain(self.strays())
+            .chain(exited)
+            .max_by_key(|(_, run)| *run)
+    }
+
     /// Returns whether the work waits for an agent.
     pub(super) fn is_unbound(&self) -> bool {
         self.agent.is_none() && !self.is_deleting && !self.has_exited()

@@ -56,6 +56,12 @@ pub trait Fixture<W>: Send + Sync {
         None
     }
 
+    /// Returns a request that [`Driver::open`] accepts for the [lasting](Self::lasting) work. Prefer
+    /// one whose stream stays open, such as a followed log.
+    fn request(&self) -> Option<serde_json::Value> {
+        None
+    }
+
     /// Returns whether runs stay alive when their driver is dropped. The default is `true`.
     fn runs_outlive_driver(&self) -> bool {
         true

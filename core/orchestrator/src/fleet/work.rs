@@ -110,3 +110,11 @@ pub struct Exit {
 fn is_zero(count: &u32) -> bool {
     *count == 0
 }
+
+impl<W> Work<W> {
+    /// Returns whether it is running, and its [`detail`](Self::detail) has `"ready": true`, as
+    /// [`Containers`](super::Containers) reports while the probes pass.
+    pub fn is_ready(&self) -> bool {
+        matches!(self.state, State::Running(_)) && self.detail["ready"] == true
+    }
+}

@@ -12,6 +12,7 @@ use crate::fleet::{
     protocol::Offer,
 };
 use async_trait::async_trait;
+use futures::{StreamExt, stream::BoxStream};
 use ipnet::{IpAdd, IpNet};
 use luthier_env::{Env, lock};
 use luthier_net::{
@@ -150,6 +151,21 @@ impl AgentNetwork {
         let _ = env
             .timeout(START_TIMEOUT, self.is_confirmed.other_than(&false))
             .await;
+    }
+
+    /// Returns the address at which other agents reach this one, once the network runs.
+    pub(super) fn advertised_address(&self) -> Option<IpAddr> {
+        self.running.get()?.node.advertised().via.first().copied()
+    }
+
+    /// Returns a stream that yields when addresses may have become [stale](Self::is_stale).
+    pub(in crate::fleet) fn range_changes(&self) -> BoxStream<'static, ()> {
+        let next = |(network, known): (Self, Vec<IpNet>)| async move {
+            network.is_confirmed.other_than(&false).await;
+            let ranges = network.running.get()?.ranges.other_than(&known).await;
+            Some(((), (network, ranges)))
+        };
+        futures::stream::unfold((self.clone(), vec![]), next).boxed()
     }
 
     /// Offers no more work than can be attached.

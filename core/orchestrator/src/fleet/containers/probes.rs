@@ -1,13 +1,16 @@
 //! The probes of runs: one task for each container that has any.
 
 use super::{
-    ContainerSpec, Containers, DriverError, OwnedTask, STOP_GRACE,
+    ContainerSpec, Containers, DriverError, OwnedTask,
+    stopping::grace_of,
     verdicts::{Verdict, Verdicts},
 };
 use crate::fleet::machine::Machine;
 use luthier_containers::probes::{Origin, Outcome, Probe, ProbeType, Prober};
 use luthier_env::{Env, Impact, WallTime, error_chain, lock};
-use luthier_runtime::{ContainerId, ContainerRuntime, Sandbox, SandboxNetwork, State};
+use luthier_runtime::{
+    ContainerId, ContainerRuntime, HintBroadcaster, Sandbox, SandboxNetwork, State,
+};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
@@ -25,6 +28,7 @@ const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Probes {
     env: Env,
     pub(super) verdicts: Arc<Verdicts>,
+    pub(super) changes: HintBroadcaster,
     runs: Mutex<BTreeMap<String, (Arc<ProbedRun>, OwnedTask)>>,
 }
 
@@ -46,6 +50,7 @@ struct ProbedRun {
     plan: Plan,
     verdicts: Arc<Verdicts>,
     health: Mutex<Health>,
+    changes: HintBroadcaster,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -62,14 +67,15 @@ impl Containers {
     /// A container that fails its startup or liveness probe is stopped. Its run exits with the
     /// container's code, or with 137 in place of 0, and the work's message has the cause.
     ///
-    /// That failure, and the success of a startup probe, are recorded in the machine's directory. A
-    /// restarted agent resumes the probes once a server has sent it the spec.
+    /// The verdicts are recorded in the machine's directory. A restarted agent resumes the probes once
+    /// a server has sent it the spec, and a run that was ready stays so until its probe fails.
     #[must_use]
     pub fn with_probes(mut self, machine: &Machine) -> Self {
         self.probes = Some(Arc::new(Probes {
             env: machine.env.clone(),
             verdicts: Arc::new(Verdicts::new(machine)),
             runs: Mutex::default(),
+            changes: HintBroadcaster::default(),
         }));
         self
     }
@@ -154,6 +160,19 @@ impl Containers {
             _ => probes.env.wall(),
         };
 
+        // A restart of the agent must not take a healthy container out of service.
+        let has_passed = |probe_type, verdict| {
+            !plan.probes.contains_key(&probe_type) || probes.verdicts.has(id, verdict)
+        };
+        let is_ready = has_passed(ProbeType::Startup, Verdict::Started)
+            && has_passed(ProbeType::Readiness, Verdict::Ready)
+            && !probes.verdicts.has(id, Verdict::Failed);
+        let health = if is_ready {
+            Health::Ready
+        } else {
+            Health::Unready
+        };
+
         let run = Arc::new(ProbedRun {
             env: probes.env.clone(),
             runtime: self.runtime.clone(),
@@ -163,7 +182,8 @@ impl Containers {
             started,
             plan,
             verdicts: probes.verdicts.clone(),
-            health: Mutex::new(Health::Unready),
+            health: Mutex::new(health),
+            changes: probes.changes.clone(),
         });
         let mut runs = lock(&probes.runs);
         let known = runs.get(id).map(|(known, _)| known.plan.address);
@@ -173,6 +193,20 @@ impl Containers {
             runs.insert(id.to_owned(), (run, OwnedTask(task)));
         }
         Ok(())
+    }
+
+    /// Returns whether the run `id` has the probes of `spec`, and no others.
+    pub(super) fn has_probes_of(&self, id: &str, spec: &impl ContainerSpec) -> bool {
+        let run = self
+            .probes
+            .as_ref()
+            .and_then(|probes| Some(lock(&probes.runs).get(id)?.0.clone()));
+        ProbeType::ALL.into_iter().all(|probe_type| {
+            let running = run
+                .as_ref()
+                .and_then(|run| run.plan.probes.get(&probe_type));
+            running == spec.probe(probe_type).as_ref()
+        })
     }
 
     fn health(&self, id: &str) -> Option<Health> {
@@ -296,8 +330,7 @@ impl ProbedRun {
 
             match (probe_type, report.verdict) {
                 (_, None) | (ProbeType::Liveness, Some(true)) => {}
-                (ProbeType::Readiness, Some(true)) => self.set_health(Health::Ready),
-                (ProbeType::Readiness, Some(false)) => self.set_health(Health::Unready),
+                (ProbeType::Readiness, Some(is_ready)) => self.set_readiness(is_ready).await,
                 (ProbeType::Startup, Some(true)) => return Ok(()),
                 (_, Some(false)) => return Err((probe_type, report.outcome)),
             }
@@ -313,14 +346,29 @@ impl ProbedRun {
         self.verdicts
             .record(&self.id, Verdict::Failed, cause.to_owned())
             .await;
-        self.runtime.stop(&self.container, STOP_GRACE).await
+        self.runtime.stop(&self.container, grace_of(&pod)).await
+    }
+
+    async fn set_readiness(&self, is_ready: bool) {
+        if !is_ready {
+            self.set_health(Health::Unready);
+            return self.verdicts.withdraw(&self.id, Verdict::Ready).await;
+        }
+        self.set_health(Health::Ready);
+        if !self.verdicts.has(&self.id, Verdict::Ready) {
+            self.verdicts
+                .record(&self.id, Verdict::Ready, String::new())
+                .await;
+        }
     }
 
     /// Changes the health, unless the run is ending.
     fn set_health(&self, new: Health) {
         let mut health = lock(&self.health);
-        if matches!(*health, Health::Ready | Health::Unready) {
+        if *health != Health::Stopping && *health != new {
             *health = new;
+            drop(health);
+            self.changes.changed(&self.id);
         }
     }
 }

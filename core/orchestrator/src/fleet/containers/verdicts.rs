@@ -1,5 +1,5 @@
 //! The verdicts of probes that a restarted agent must know. Each is a file in the folder
-//! `probes`, named `<run>.started` or `<run>.failed`. The latter contains the cause.
+//! `probes`, named `<run>.started`, `<run>.ready` or `<run>.failed`. The last contains the cause.
 
 use crate::fleet::{machine::Machine, status::MAX_MESSAGE_BYTES};
 use luthier_env::{Disk, lock};
@@ -14,6 +14,8 @@ use std::{
 pub(super) enum Verdict {
     /// The startup probe has passed.
     Started,
+    /// The readiness probe passes.
+    Ready,
     /// A startup or liveness probe has failed.
     Failed,
 }
@@ -29,6 +31,7 @@ impl Verdict {
     fn file(self, id: &str) -> String {
         match self {
             Self::Started => format!("{id}.started"),
+            Self::Ready => format!("{id}.ready"),
             Self::Failed => format!("{id}.failed"),
         }
     }
@@ -82,11 +85,16 @@ impl Verdicts {
     }
 
     pub(super) async fn forget(&self, id: &str) {
-        for name in [Verdict::Started.file(id), Verdict::Failed.file(id)] {
-            if lock(&self.files).remove(&name).is_some() {
-                // The next agent process removes a file that stays.
-                let _ = self.on_disk(move |disk| disk.remove(&name)).await;
-            }
+        for verdict in [Verdict::Started, Verdict::Ready, Verdict::Failed] {
+            self.withdraw(id, verdict).await;
+        }
+    }
+
+    pub(super) async fn withdraw(&self, id: &str, verdict: Verdict) {
+        let name = verdict.file(id);
+        if lock(&self.files).remove(&name).is_some() {
+            // The next agent process removes a file that stays, or its probe does.
+            let _ = self.on_disk(move |disk| disk.remove(&name)).await;
         }
     }
 

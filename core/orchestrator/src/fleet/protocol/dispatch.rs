@@ -5,6 +5,7 @@ use crate::fleet::{
     error::ErrorKind,
     spec::Json,
     status::{Observation, Verdict},
+    stream::Invitation,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,6 +25,9 @@ pub(in crate::fleet) struct Assignments {
     /// The runs that a delta takes out of the set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in crate::fleet) removed: Vec<String>,
+    /// The clients that wait for a stream.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(in crate::fleet) invitations: Vec<Invitation>,
 }
 
 /// The part of an agent's runs that [`Assignments`] name.

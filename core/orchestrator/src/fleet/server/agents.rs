@@ -139,7 +139,9 @@ impl Agents {
         self.roster
             .remove(name, &owned)
             .await
-            .map_err(Error::membership)
+            .map_err(Error::membership)?;
+        tracing::info!(agent = name, "the agent is removed at a client's request");
+        Ok(())
     }
 
     async fn names(&self, prefix: &'static str) -> Result<BTreeSet<String>> {

@@ -4,8 +4,10 @@ use super::{
     agents::Agents,
     assignments::Sessions,
     listener::Handler,
+    metrics::Metrics,
     network::Network,
     records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
+    streams::{Leg, Streams},
     user_keys, watch,
 };
 use crate::{
@@ -14,7 +16,7 @@ use crate::{
         error::{Error, ErrorKind, Result},
         protocol::{Request, check_name, check_spec},
         spec::{self, Json},
-        status::Entry,
+        status::{Entry, RunId},
         work::{Spec, Work},
     },
 };
@@ -34,6 +36,8 @@ pub(super) struct Api<W> {
     pub(super) store: Arc<dyn Store>,
     pub(super) authority: Arc<Authority>,
     pub(super) agents: Agents,
+    pub(super) streams: Arc<Streams>,
+    pub(super) metrics: Arc<Metrics>,
     pub(super) network: Network<W>,
     pub(super) sessions: Arc<Sessions<W>>,
     pub(super) work: Mirror<Entry<W>>,
@@ -57,6 +61,7 @@ impl<W: Spec> Handler for Api<W> {
             Request::Get { name }
             | Request::DeleteUnchanged { name, .. }
             | Request::Wait { name, .. }
+            | Request::Open { name }
             | Request::SetAvailability { name, .. }
             | Request::Delete { name, .. }
             | Request::RemoveAgent { name } => check_name(name),
@@ -65,6 +70,37 @@ impl<W: Spec> Handler for Api<W> {
                 .map_err(Error::membership),
             _ => Ok(()),
         }
+    }
+
+    async fn upgrade(&self, caller: &Caller<'_>, request: &Request) -> Result<Leg> {
+        match (caller, request) {
+            (Caller::Token(Role::Client), Request::Open { name }) => {
+                let missing = |why| request.error(ErrorKind::NotFound, why);
+                let kv = self
+                    .read(name)
+                    .await?
+                    .ok_or_else(|| missing("no such work"))?;
+                let entry: Entry<W> = decode(&kv)?;
+                let latest = entry.status.latest_run();
+                let (agent, run) =
+                    latest.ok_or_else(|| missing("the work has no run on any agent"))?;
+                let id = RunId {
+                    name,
+                    uid: kv.created.0,
+                    run,
+                };
+                self.streams.open(agent, &id.to_string()).await
+            }
+            (Caller::Agent(agent), Request::Answer { process, ticket }) => {
+                let permit = self.agents.permit(agent, *process).await?;
+                self.streams.answer(permit.name, *ticket)
+            }
+            _ => Err(request.error(ErrorKind::Denied, "an agent may only answer invitations")),
+        }
+    }
+
+    fn metrics(&self) -> &Metrics {
+        &self.metrics
     }
 
     async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json> {
@@ -106,6 +142,7 @@ impl<W: Spec> Handler for Api<W> {
             (Token(Role::Client), Request::SetAvailability { name, availability }) => {
                 json(self.agents.set_availability(name, *availability).await?)
             }
+            (Token(Role::Client), Request::Metrics) => json(self.metrics.to_string()),
             (Token(Role::Client), Request::Leader) => {
                 let leader = self.store.get(LEADER).await.map_err(Error::store)?;
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
@@ -195,6 +232,8 @@ impl<W: Spec> Api<W> {
             },
             network: Network::new(&self.env, store.clone(), self.work.fenced(term)),
             sessions: self.sessions.clone(),
+            streams: self.streams.clone(),
+            metrics: self.metrics.clone(),
             work: self.work.fenced(term),
             backlog_limit: self.backlog_limit,
             store,

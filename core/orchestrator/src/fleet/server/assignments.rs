@@ -5,13 +5,14 @@
 //! comes from another server, gets a new session. Unlike there, no timer collects changes: a
 //! message has those that are ready.
 
-use super::{agents::Agents, records::BY_AGENT};
+use super::{agents::Agents, records::BY_AGENT, streams::Streams};
 use crate::{
     Mirror, Record,
     fleet::{
         error::Result,
         protocol::{Assignments, EXCHANGE_TIMEOUT, Extent, HEARTBEAT_INTERVAL, Offer},
         status::{Entry, RunId},
+        stream::Invitation,
         work::Spec,
     },
 };
@@ -34,6 +35,7 @@ const MAX_DELTA_CHANGES: usize = 4096;
 pub(super) struct Sessions<W> {
     env: Env,
     work: Mirror<Entry<W>>,
+    streams: Arc<Streams>,
     /// The sessions between two heartbeats, by agent.
     idle: Arc<Mutex<BTreeMap<String, Session<W>>>>,
     /// It starts at random, so that no digest of another server or start is taken for one of these.
@@ -45,6 +47,7 @@ struct Session<W> {
     /// The digest of the last message, which `changes` continue.
     digest: Vec<u8>,
     changes: BoxStream<'static, Delta<Record<Entry<W>>>>,
+    invitations: BoxStream<'static, Invitation>,
     renewal: Renewal,
 }
 
@@ -67,11 +70,12 @@ struct Assignment {
 type Changed = BTreeMap<String, Option<Assignment>>;
 
 impl<W: Spec> Sessions<W> {
-    pub(super) fn new(env: &Env, work: Mirror<Entry<W>>) -> Self {
+    pub(super) fn new(env: &Env, work: Mirror<Entry<W>>, streams: Arc<Streams>) -> Self {
         let idle = Arc::default();
         Self {
             env: env.clone(),
             work,
+            streams,
             expiry: env.spawn("fleet sessions", expire(env.clone(), Arc::clone(&idle))),
             idle,
             next_digest: env.fresh_rng("fleet sessions").next_u64().into(),
@@ -107,8 +111,13 @@ impl<W: Spec> Sessions<W> {
         }
 
         let due = self.env.sleep_until(session.renewal.next);
+        let mut invitations = vec![];
         let changed = luthier_env::select! {
-            changed = session.next_changes(agent) => changed,
+            changed = next_changes(&mut session.changes, agent) => changed,
+            Some(first) = session.invitations.next() => {
+                invitations.push(first);
+                Changed::new()
+            }
             () = due => {
                 self.keep(agent, session);
                 return Ok(None);
@@ -117,7 +126,14 @@ impl<W: Spec> Sessions<W> {
         if !takes_deltas {
             return Ok(self.open(agent, session.renewal).await);
         }
-        Ok(Some(self.send(agent, session, Extent::Delta, changed)))
+        invitations.extend(std::iter::from_fn(|| {
+            session.invitations.next().now_or_never().flatten()
+        }));
+        let delta = self.send(agent, session, Extent::Delta, changed);
+        Ok(Some(Assignments {
+            invitations,
+            ..delta
+        }))
     }
 
     async fn renew(&self, agents: &Agents, permit: &Permit<'_>, offer: &Offer) -> Result<Renewal> {
@@ -148,6 +164,7 @@ impl<W: Spec> Sessions<W> {
         let session = Session {
             digest: vec![],
             changes,
+            invitations: self.streams.invitations(agent),
             renewal,
         };
         Some(self.send(agent, session, Extent::Complete, all))
@@ -190,22 +207,23 @@ impl<W> Drop for Sessions<W> {
     }
 }
 
-impl<W: Spec> Session<W> {
-    /// Waits for a change of a run, and adds those that are ready. Dropping the future loses none.
-    async fn next_changes(&mut self, agent: &str) -> Changed {
-        let mut changed = Changed::new();
-        while changed.is_empty() {
-            match self.changes.next().await {
-                Some(delta) => note(&mut changed, agent, delta),
-                None => std::future::pending().await,
-            }
+/// Waits for a change of a run, and adds those that are ready. Dropping the future loses none.
+async fn next_changes<W: Spec>(
+    changes: &mut BoxStream<'static, Delta<Record<Entry<W>>>>,
+    agent: &str,
+) -> Changed {
+    let mut changed = Changed::new();
+    while changed.is_empty() {
+        match changes.next().await {
+            Some(delta) => note(&mut changed, agent, delta),
+            None => std::future::pending().await,
         }
-        let ready = std::iter::from_fn(|| self.changes.next().now_or_never().flatten());
-        for delta in ready.take(MAX_DELTA_CHANGES) {
-            note(&mut changed, agent, delta);
-        }
-        changed
     }
+    let ready = std::iter::from_fn(|| changes.next().now_or_never().flatten());
+    for delta in ready.take(MAX_DELTA_CHANGES) {
+        note(&mut changed, agent, delta);
+    }
+    changed
 }
 
 /// Drops the sessions of agents that have left, since changes would pile up in them.

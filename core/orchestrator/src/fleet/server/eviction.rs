@@ -3,6 +3,7 @@
 use super::{
     liveness::{Liveness, Presence, Survey},
     records::{AGENTS, BY_AGENT, HOSTS, Registration, write_entry},
+    transitions::Transitions,
 };
 use crate::{
     Mirror, Record, Workload,
@@ -14,7 +15,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use futures::{StreamExt, future::try_join_all, stream};
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+use luthier_core::{Cache, ControlLoop, Ctx, MetricRecorder, Next, Sources};
 use luthier_env::{Check, Env, Impact, lock};
 use luthier_store::{Compare, Error, ErrorKind, Lease, Result, Store, Txn};
 use std::{
@@ -40,6 +41,7 @@ pub(super) struct Eviction<W> {
     /// Held during a survey, so that other reconciles wait for its result.
     surveying: Arc<futures::lock::Mutex<()>>,
     check: Arc<Check>,
+    transitions: Arc<Mutex<Transitions>>,
 }
 
 impl<W: Spec> Eviction<W> {
@@ -50,6 +52,7 @@ impl<W: Spec> Eviction<W> {
         hosts: Mirror<Offer>,
         agents: Mirror<Registration>,
         timeout: Duration,
+        metrics: MetricRecorder,
     ) -> Self {
         let liveness = Arc::new(Mutex::new(Liveness::new(env.now(), timeout)));
         let term_poll = poll_raft_term(
@@ -66,6 +69,7 @@ impl<W: Spec> Eviction<W> {
             agents,
             liveness,
             surveying: Arc::default(),
+            transitions: Arc::new(Mutex::new(Transitions::new(metrics))),
             check: Arc::new(env.check("agents", "the heartbeats", Impact::Advisory)),
         }
     }
@@ -84,7 +88,9 @@ impl<W: Spec> Eviction<W> {
             }
         };
         liveness.observe(self.env.now(), agent, presence);
-        (presence, liveness.patience(self.env.now(), agent))
+        let patience = liveness.patience(self.env.now(), agent);
+        lock(&self.transitions).agent(agent, presence, patience.is_some());
+        (presence, patience)
     }
 
     /// Surveys the leases of the live agents, if that could shorten the wait for `agent`.
@@ -182,6 +188,7 @@ impl<W: Spec> Eviction<W> {
         let txn = txn.when(seen.unchanged()).then(write_entry(work, &entry)?);
         if self.work.store.txn(txn).await?.succeeded && entry.host() != seen.host() {
             tracing::warn!(work, agent, "the work leaves its agent, which {cause}");
+            lock(&self.transitions).count("evicted");
         }
         Ok(())
     }
@@ -258,7 +265,9 @@ impl<W: Spec> ControlLoop for Eviction<W> {
         };
         let (presence, patience) = self.observe(agent);
 
-        if lock(&self.liveness).is_disrupted() {
+        let is_disrupted = lock(&self.liveness).is_disrupted();
+        lock(&self.transitions).hold(is_disrupted);
+        if is_disrupted {
             self.check.failed(
                 "most agents are silent, so their work stays; remove those that are gone for good",
             );

@@ -4,7 +4,9 @@ use super::{
     backend::{Backend, Servers},
     fairness::{Fairness, Share},
     handshakes::{Handshake, Handshakes},
+    metrics::Metrics,
     space::Space,
+    streams::Leg,
     user_keys,
 };
 use crate::fleet::{
@@ -21,6 +23,7 @@ use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Role, Session};
+use serde_json::value::to_raw_value;
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use tokio::{
     io::AsyncReadExt,
@@ -42,6 +45,11 @@ pub(super) trait Handler: Send + Sync {
     fn validate(&self, request: &Request) -> Result<()>;
 
     async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json>;
+
+    /// Handles a request for a stream, and returns the caller's leg of it.
+    async fn upgrade(&self, caller: &Caller<'_>, request: &Request) -> Result<Leg>;
+
+    fn metrics(&self) -> &Metrics;
 }
 
 pub(super) struct Gate {
@@ -140,7 +148,7 @@ impl Gate {
         source: &str,
         mut handshake: Handshake,
     ) -> io::Result<()> {
-        let (stream, session, seat) = luthier_env::select! {
+        let (mut stream, session, seat) = luthier_env::select! {
             admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket, source)) => {
                 admitted.map_err(io::Error::other)??
             }
@@ -149,22 +157,28 @@ impl Gate {
         handshake.succeeded();
 
         // The caller learns the cause when it connects again.
-        luthier_env::select! {
-            result = self.attend(stream, &session, &seat) => result,
-            end = self.authority.ended(&session) => Err(io::Error::other(end.reason())),
-        }
+        let leg = luthier_env::select! {
+            result = self.attend(&mut stream, &session, &seat) => result?,
+            end = self.authority.ended(&session) => return Err(io::Error::other(end.reason())),
+        };
+        // It is boxed, so that other connections do not pay for its size.
+        Box::pin(leg.relay(Box::new(stream), &self.authority, &session)).await;
+        Ok(())
     }
 
+    /// Serves requests until one turns the connection into a stream.
     async fn attend(
         &self,
-        mut stream: TlsStream<Socket>,
+        stream: &mut TlsStream<Socket>,
         session: &Session,
         seat: &Seat<'_>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Leg> {
         loop {
-            let exchange = self.exchange(&mut stream, session, seat);
+            let exchange = self.exchange(stream, session, seat);
             let result = self.env.timeout(EXCHANGE_TIMEOUT, exchange).await;
-            result.map_err(io::Error::other)??;
+            if let Some(leg) = result.map_err(io::Error::other)?? {
+                return Ok(leg);
+            }
         }
     }
 
@@ -180,6 +194,7 @@ impl Gate {
         let chain = stream.get_ref().1.peer_certificates();
         let leaf = chain.and_then(|chain| chain.first());
         let admitted = self.authenticate(&greeting, leaf, source).await;
+        let admitted = admitted.inspect_err(|e| self.handler.metrics().count_refusal(e));
         let welcome = Response {
             servers: vec![],
             names: vec![],
@@ -311,7 +326,7 @@ impl Gate {
         stream: &mut TlsStream<Socket>,
         session: &Session,
         seat: &Seat<'_>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<Leg>> {
         let length = stream.read_u32().await? as usize;
         let is_large = (MAX_REQUEST_BYTES + 1..=MAX_STORE_REQUEST_BYTES).contains(&length);
         let (limit, _turn) = match seat {
@@ -320,18 +335,39 @@ impl Gate {
                 Err(error) => {
                     let mut body = (&mut *stream).take(length as u64);
                     tokio::io::copy(&mut body, &mut tokio::io::sink()).await?;
-                    return self.respond(stream, Err(error)).await;
+                    return self.respond(stream, Err(error)).await.map(|()| None);
                 }
             },
             _ => (MAX_REQUEST_BYTES, None),
         };
 
         let json = receive_body(stream, length, limit).await?;
-        let result = match serde_json::from_slice::<Request>(&json) {
+        let request = serde_json::from_slice::<Request>(&json);
+        let mut upgraded = None;
+        let result = match request.inspect(|it| self.handler.metrics().count_request(it)) {
+            Ok(request @ (Request::Open { .. } | Request::Answer { .. })) => {
+                let leg = self.upgrade(session, &request).await;
+                leg.map(|leg| {
+                    to_raw_value(&upgraded.insert(leg).run).expect("a string should encode")
+                })
+            }
             Ok(request) => self.dispatch(session, seat, &request).await,
             Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
         };
-        self.respond(stream, result).await
+        self.respond(stream, result).await?;
+        Ok(upgraded)
+    }
+
+    async fn upgrade(&self, session: &Session, request: &Request) -> Result<Leg> {
+        if let Some(role) = session.role() {
+            self.authorize(role, request)?;
+        }
+        let caller = self
+            .authority
+            .authenticate(session)
+            .await
+            .map_err(Error::membership)?;
+        self.handler.upgrade(&caller, request).await
     }
 
     async fn dispatch(
@@ -354,6 +390,7 @@ impl Gate {
         stream: &mut TlsStream<Socket>,
         result: Result<Json>,
     ) -> io::Result<()> {
+        let result = result.inspect_err(|e| self.handler.metrics().count_refusal(e));
         let position = match result {
             Ok(_) => self.authority.position().await,
             Err(_) => None,

@@ -18,6 +18,8 @@ pub(in crate::fleet) const AGENTS: &str = "fleet/agents/";
 pub(in crate::fleet) const AVAILABILITY: &str = "fleet/availability/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
+/// The prefix of each invitation to a stream, which is under a lease.
+pub(super) const STREAMS: &str = "fleet/streams/";
 pub(super) const LEADER: &str = "fleet/leader";
 /// The prefix of each server's addresses, unless the store is Raft.
 pub(super) const SERVERS: &str = "fleet/servers/";

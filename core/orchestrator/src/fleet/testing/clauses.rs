@@ -1,5 +1,6 @@
 //! The clauses of a driver's contract, and their steps.
 
+mod streams;
 mod updates;
 
 use super::Fixture;
@@ -81,6 +82,8 @@ impl<'a, W: Send + Sync + 'static> Trial<'a, W> {
             update_keeps_an_exit,
             update_starts_no_absent_run,
             adopted_run_can_be_updated,
+            stream_of_an_unknown_run_is_refused,
+            stream_neither_ends_nor_outlasts_its_run,
         ]
     }
 

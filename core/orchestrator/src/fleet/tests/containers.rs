@@ -255,3 +255,22 @@ fn probed_work_that_selects_upgraded_agents_waits_visibly_for_one() {
         assert_eq!(world.until("web", has_exited).await.runs, 1);
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn update_keeps_a_container_unless_its_settings_or_probes_differ() {
+    let (env, directory, runtime) = node();
+    let driver = Containers::new(runtime).with_probes(&Machine::real(&env, directory.path()));
+    let probes = &[ProbeType::Readiness];
+    driver
+        .start("a", &script("sleep 99", probes))
+        .await
+        .unwrap();
+    for (spec, is_kept) in [
+        (script("sleep 99", probes), true),
+        (script("sleep 98", probes), false),
+        (script("sleep 99", &[]), false),
+        (Script("sleep 99", probes, Check::command(["true"])), false),
+    ] {
+        assert_eq!(driver.update("a", &spec).await.unwrap(), is_kept);
+    }
+}

@@ -5,12 +5,13 @@ use crate::fleet::testing::{Fixture, verify};
 use Fault::*;
 use async_trait::async_trait;
 use luthier_env::{MonotonicTime, contract::Status, lock};
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Mutex};
 
 #[async_trait]
 impl Fixture<Job> for Host {
     async fn open(&self) -> Result<Box<dyn Driver<Job>>, DriverError> {
-        let driver = Containers::new(self.runtime.clone());
+        let driver = Containers::new(self.runtime.clone()).with_exec(&Env::simulated(1));
         Ok(Box::new(driver.with_network(self.network.clone())))
     }
 
@@ -24,6 +25,14 @@ impl Fixture<Job> for Host {
 
     fn unstartable(&self) -> Option<Job> {
         Some(job("typo"))
+    }
+
+    fn updated(&self) -> Option<Job> {
+        Some(self.lasting())
+    }
+
+    fn request(&self) -> Option<Value> {
+        Some(json!({ "exec": { "command": ["cat"] } }))
     }
 
     async fn instances(&self, id: &str) -> Result<Option<Vec<String>>, DriverError> {
@@ -54,10 +63,12 @@ enum Fault {
     UpdateRevives,
     UpdateCreates,
     UpdatesOnlyOwn,
+    OpensAnyRun,
+    KeepsStream,
 }
 
 /// The fault that each clause must catch.
-const FAULTS: [(Fault, &str); 18] = [
+const FAULTS: [(Fault, &str); 20] = [
     (ListsForeignRun, "unused_driver_lists_nothing"),
     (NeverRuns, "started_run_stays_running"),
     (StartsTwice, "repeated_start_keeps_a_live_run"),
@@ -76,6 +87,8 @@ const FAULTS: [(Fault, &str); 18] = [
     (UpdateRevives, "update_keeps_an_exit"),
     (UpdateCreates, "update_starts_no_absent_run"),
     (UpdatesOnlyOwn, "adopted_run_can_be_updated"),
+    (OpensAnyRun, "stream_of_an_unknown_run_is_refused"),
+    (KeepsStream, "stream_neither_ends_nor_outlasts_its_run"),
 ];
 
 #[derive(Clone)]
@@ -174,6 +187,18 @@ impl Driver<Job> for Table {
         }
         Ok(listed)
     }
+
+    async fn open(&self, id: &str, _: Value) -> Result<Stream, DriverError> {
+        if !lock(&self.records).contains_key(id) && !self.has(OpensAnyRun) {
+            return Err("no such run".into());
+        }
+        let (near, far) = Stream::pair();
+        Ok(if self.has(KeepsStream) {
+            Stream::new(tokio::io::join(near, far))
+        } else {
+            near
+        })
+    }
 }
 
 #[async_trait]
@@ -188,6 +213,10 @@ impl Fixture<Job> for Table {
 
     fn updated(&self) -> Option<Job> {
         Some(job("claimed"))
+    }
+
+    fn request(&self) -> Option<Value> {
+        Some(Value::Null)
     }
 
     fn lasting(&self) -> Job {

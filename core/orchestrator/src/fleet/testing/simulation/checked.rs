@@ -1,7 +1,7 @@
 //! A driver that reports each call of another to the ledger, and fails on request.
 
 use super::ledger::{Defect, Ledger};
-use crate::fleet::{Driver, DriverError, Spec, State};
+use crate::fleet::{Driver, DriverError, Spec, State, Stream};
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use luthier_env::lock;
@@ -68,6 +68,10 @@ impl<W: Spec, V: Spec> Driver<V> for Checked<W> {
 
     async fn update(&self, id: &str, spec: &V) -> Result<bool, DriverError> {
         self.inner.update(id, &convert::<W>(spec)).await
+    }
+
+    async fn open(&self, id: &str, request: Value) -> Result<Stream, DriverError> {
+        self.inner.open(id, request).await
     }
 
     fn exit_message(&self, id: &str) -> Option<String> {

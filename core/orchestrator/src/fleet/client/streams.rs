@@ -1,0 +1,49 @@
+//! The client's call for a stream.
+
+use super::{Client, checked};
+use crate::fleet::{
+    error::{ErrorKind, Result},
+    protocol::Request,
+    stream::{self, Fault, Stream},
+    work::Spec,
+};
+use serde_json::{Value, value::to_raw_value};
+
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+impl<W: Spec> Client<W> {
+    /// Opens a stream to the latest run of the work `name`, also after its exit. The run's
+    /// [driver](crate::fleet::Driver::open) defines `request` and the bytes.
+    ///
+    /// # Guarantees
+    /// The driver gets the request at most once, and it is not stored. The agent needs no open port:
+    /// it connects to the advertised address of the client's server.
+    ///
+    /// # Errors
+    /// - [`NotFound`](ErrorKind::NotFound) if there is no such work, or no agent has its latest run.
+    /// - [`Failed`](ErrorKind::Failed) if the driver refuses, panics or takes 30 s, if the agent has
+    ///   256 streams, and if it or its server is of a release without streams.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the agent stays silent for 30 s.
+    /// - [`Denied`](ErrorKind::Denied) without a client's token, since a stream may change the run.
+    /// - [`Invalid`](ErrorKind::Invalid) if `request` exceeds 64 KiB, or no server has streams.
+    pub async fn open(&self, name: &str, request: Value) -> Result<Stream> {
+        let open = Request::Open {
+            name: checked(name)?,
+        };
+        let request = to_raw_value(&request).map_err(|e| open.error(ErrorKind::Invalid, e))?;
+        let bytes = request.get().len();
+        if bytes > MAX_REQUEST_BYTES {
+            let why = format!(
+                "the request has {bytes} bytes of JSON, and the limit is {MAX_REQUEST_BYTES}"
+            );
+            return Err(open.error(ErrorKind::Invalid, why));
+        }
+
+        let socket = self.connection.upgrade(&open).await?;
+        let connected = stream::connect(self.env(), socket, request).await;
+        connected.map_err(|fault| match fault {
+            Fault::Denied(cause) => open.error(ErrorKind::Denied, cause),
+            Fault::Failed(cause) => open.error(ErrorKind::Failed, cause),
+        })
+    }
+}

@@ -1,0 +1,208 @@
+//! A server's metrics. Work is counted as it changes, so a scrape reads none of it.
+
+use super::{
+    records::{BACKLOG, Registration},
+    streams::Streams,
+};
+use crate::{
+    Mirror,
+    fleet::{
+        error::Error,
+        protocol::{Availability, Offer, Request},
+        status::Entry,
+        work::{Spec, State},
+    },
+};
+use futures::StreamExt;
+use luthier_core::{Cache, CounterFamily, Delta, Leadership, MetricRecorder, MetricSet, Runner};
+use luthier_env::{CancelOnDrop, Env, lock};
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+};
+
+const REQUESTS: CounterFamily<1> = CounterFamily::new(
+    "luthier_fleet_requests_total",
+    "Requests that the server has received",
+    ["request"],
+);
+const REFUSALS: CounterFamily<1> = CounterFamily::new(
+    "luthier_fleet_refusals_total",
+    "Connections and requests that were refused or have failed",
+    ["kind"],
+);
+const WORK_STATES: [&str; 6] = [
+    "pending",
+    "starting",
+    "running",
+    "succeeded",
+    "failed",
+    "deleting",
+];
+const AGENT_STATES: [&str; 5] = ["active", "cordoned", "draining", "failing", "silent"];
+const CHANGES_PER_TURN: usize = 4096;
+
+/// The number of works in each of the [`WORK_STATES`].
+type Census = Arc<Mutex<[i64; WORK_STATES.len()]>>;
+
+pub(super) struct Metrics {
+    env: Env,
+    pub(super) recorder: MetricRecorder,
+    loops: luthier_core::Metrics,
+    /// The server's last term, which may have ended.
+    term: Mutex<Option<Leadership>>,
+    _counting: CancelOnDrop,
+}
+
+impl Metrics {
+    pub(super) fn start<W: Spec>(
+        env: &Env,
+        work: Mirror<Entry<W>>,
+        hosts: Mirror<Offer>,
+        agents: Mirror<Registration>,
+        streams: Arc<Streams>,
+    ) -> Arc<Self> {
+        let census = Census::default();
+        let counting = CancelOnDrop::default();
+        let mut changes = Box::pin(
+            work.subscribe()
+                .ready_chunks(CHANGES_PER_TURN)
+                .take_until(counting.0.cancelled()),
+        );
+        let counts = census.clone();
+        let count = async move {
+            while let Some(deltas) = changes.next().await {
+                for delta in &deltas {
+                    count(&mut *lock(&counts), delta);
+                }
+                if deltas.len() == CHANGES_PER_TURN {
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        env.spawn("fleet metrics", count).detach();
+
+        let recorder = MetricRecorder::enabled();
+        recorder.add_source(move |set| {
+            let works = *lock(&census);
+            let works = WORK_STATES
+                .into_iter()
+                .zip(works)
+                .map(|(state, n)| ([("state", state)], n as f64));
+            let states = Vec::from_iter(
+                agents
+                    .list()
+                    .iter()
+                    .map(|it| agent_state(&hosts, it.name())),
+            );
+            let agents = AGENT_STATES.map(|state| {
+                (
+                    [("state", state)],
+                    states.iter().filter(|it| **it == state).count() as f64,
+                )
+            });
+            set.with_gauge("luthier_fleet_works", "Works by state", works)
+                .with_gauge(
+                    "luthier_fleet_backlog",
+                    "Works that wait for an agent",
+                    [([], work.count(BACKLOG, "") as f64)],
+                )
+                .with_gauge("luthier_fleet_agents", "Agents by state", agents)
+                .with_gauge(
+                    "luthier_fleet_streams",
+                    "Streams through the server",
+                    [([], streams.count() as f64)],
+                )
+        });
+        Arc::new(Self {
+            env: env.clone(),
+            recorder,
+            loops: luthier_core::Metrics::default(),
+            term: Mutex::default(),
+            _counting: counting,
+        })
+    }
+
+    /// Records that the server leads for `term`, with the loops of `runner`.
+    pub(super) fn lead(&self, term: &Leadership, runner: &mut Runner) {
+        *lock(&self.term) = Some(term.clone());
+        runner.count_into(self.loops.clone());
+    }
+
+    pub(super) fn count_request(&self, request: &Request) {
+        self.recorder.add(&REQUESTS, [name_of(request)], 1);
+    }
+
+    pub(super) fn count_refusal(&self, error: &Error) {
+        self.recorder
+            .add(&REFUSALS, [&format!("{:?}", error.kind())], 1);
+    }
+}
+
+impl fmt::Display for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_leader = lock(&self.term)
+            .as_ref()
+            .is_some_and(|term| !term.lost.is_cancelled());
+        let own = MetricSet::default()
+            .with_gauge(
+                "luthier_fleet_leader",
+                "Whether the server schedules",
+                [([], f64::from(is_leader))],
+            )
+            .with_health(self.env.health());
+        write!(f, "{}{own}{}", self.recorder, self.loops)
+    }
+}
+
+fn count<W>(census: &mut [i64], delta: &Delta<crate::Record<Entry<W>>>) {
+    let mut add = |entry: &Entry<W>, amount| {
+        let state = work_state(entry);
+        if let Some(at) = WORK_STATES.iter().position(|it| *it == state) {
+            census[at] += amount;
+        }
+    };
+    if let Delta::Upsert { old: Some(old), .. } | Delta::Delete(old) = delta {
+        add(old, -1);
+    }
+    if let Delta::Upsert { new, .. } = delta {
+        add(new, 1);
+    }
+}
+
+fn work_state<W>(entry: &Entry<W>) -> &'static str {
+    match entry.status.state() {
+        _ if entry.status.is_deleting() => "deleting",
+        State::Pending => "pending",
+        State::Starting => "starting",
+        State::Running(_) => "running",
+        State::Exited(0) => "succeeded",
+        State::Exited(_) => "failed",
+    }
+}
+
+fn agent_state(hosts: &Mirror<Offer>, name: &str) -> &'static str {
+    let Some(offer) = hosts.get(name) else {
+        return "silent";
+    };
+    match offer.availability {
+        Availability::Draining => "draining",
+        _ if offer.is_failing => "failing",
+        Availability::Cordoned => "cordoned",
+        Availability::Active => "active",
+    }
+}
+
+fn name_of(request: &Request) -> &'static str {
+    match request {
+        Request::Wait { .. } => "wait",
+        Request::SetAvailability { .. } => "set_availability",
+        Request::Open { .. } => "open",
+        Request::Metrics => "metrics",
+        Request::Store(_) => "store",
+        Request::Heartbeat { .. } => "heartbeat",
+        Request::Network { .. } => "network",
+        Request::Report { .. } | Request::Reports { .. } => "report",
+        _ => request.describe().0,
+    }
+}
