@@ -267,14 +267,7 @@ impl DataDir {
         };
 
         // Pods have their mounts below the path that they know, which a bind mount does not show.
-        let mut directory = shared.directory;
-        if directory.path() != self.path
-            && luthier_fstree::is_same_file(directory.path(), &self.path).unwrap_or(false)
-        {
-            drop(directory);
-            directory = Directory::open(&self.path)?;
-        }
-        Ok(directory.remove()?)
+        Ok(shared.directory.with_alias(self.path).remove()?)
     }
 
     /// Takes the paths of `part` for Luthier. Fails if a foreign file is at one of them.

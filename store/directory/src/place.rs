@@ -146,6 +146,6 @@ fn boot_id() -> String {
 }
 
 /// Returns whether both paths are known to lead to one file.
-fn is_same_file(a: &Path, b: &Path) -> bool {
+pub(crate) fn is_same_file(a: &Path, b: &Path) -> bool {
     luthier_fstree::is_same_file(a, b).unwrap_or(false)
 }

@@ -7,6 +7,7 @@ use crate::{
         Layout, Pattern, Proof, TEMPORARY, matching,
         proof::{fits, is_own_entry},
     },
+    place::is_same_file,
 };
 use luthier_env::lock;
 use luthier_fstree::{MountTable, names};
@@ -20,6 +21,18 @@ use std::{
 const MAX_SOCKET_LEVELS: usize = 8;
 
 impl<L: Layout> Directory<L> {
+    /// Replaces the path with another that leads to the directory, such as the source of its bind
+    /// mount. [`remove`](Self::remove) looks for mounts below that one. Any other path is ignored.
+    ///
+    /// The lock is kept, so no other process can use the directory before its removal.
+    #[must_use]
+    pub fn with_alias(mut self, path: PathBuf) -> Self {
+        if is_same_file(&path, &self.path) {
+            self.path = path;
+        }
+        self
+    }
+
     /// Deletes the program's files, and then the directory if it is empty. Returns the relative
     /// paths of what stays. Symbolic links stay, and so does all that is behind them.
     ///
