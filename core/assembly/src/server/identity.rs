@@ -5,12 +5,12 @@
 use super::{Options, Setting, datastore::Choice, settings, store};
 use crate::{
     DataDir, Error, ErrorKind,
-    data_dir::{CLUSTER_ID_FILE, remove_file},
+    data_dir::{CLUSTER_ID_FILE, PEER_ADDRESS_FILE, remove_file},
     remote::{
         ClusterGuard,
         guard::{POSITION_FILE, Refusal},
     },
-    terms::DATASTORE_ENDPOINTS,
+    terms::{CHANGE_DATASTORE, CHANGE_HISTORY, DATASTORE_ENDPOINTS},
 };
 use kube::Client;
 use luthier_apiserver::timelines::{self, Mismatch, Start};
@@ -70,7 +70,7 @@ impl Remembered {
             return Ok(StorePlan::Open);
         }
 
-        // The directory does not record whether there were peers.
+        // Peers are left out: an operator who has lost all servers accepts that with these settings.
         let mut evidence = StoreEvidence::default();
         evidence.has_store = self.data.has_store();
         evidence.remembers_cluster = self.had_store || self.had_cluster;
@@ -82,7 +82,24 @@ impl Remembered {
         if plan == StorePlan::Found {
             remove_file(&self.data.join(CLUSTER_ID_FILE))?;
         }
+        self.warn_of_split(options);
         Ok(plan)
+    }
+
+    /// A setting that is left in a service would also accept the next loss.
+    fn warn_of_split(&self, options: &Options) {
+        let acceptances = [
+            (Setting::Datastore, CHANGE_DATASTORE),
+            (Setting::History, CHANGE_HISTORY),
+        ];
+        for (setting, term) in acceptances {
+            if options.changes.contains(&setting) && self.data.join(PEER_ADDRESS_FILE).exists() {
+                warn!(
+                    "with {term}, this server accepts a loss of data even if other servers have \
+                     it, and may then run apart from them: remove it after this start"
+                );
+            }
+        }
     }
 
     /// Rejects a store that has become empty. Call it before anything is written to it.
