@@ -2,7 +2,7 @@
 
 use crate::{Error, ErrorKind, Result, marks, reader::Reader};
 use luthier_directory::{
-    Directory, Error as DirectoryError, Layout, Place, Proof, layout::Classified,
+    Directory, Error as DirectoryError, Layout, Lock, Place, Proof, layout::Classified,
 };
 use luthier_env::{Disk, DiskLock, Env, RealDisk, replace_disk_file};
 use luthier_store_recovery::Witness;
@@ -16,8 +16,8 @@ use std::{
 
 const FILE: &str = "identity.json";
 const IN_USE: &str = "another process uses it";
-const PLACE_FILE: &str = "place.json";
-const POSITION_FILE: &str = "position";
+const PLACE_FILE: &str = "luthier-place.json";
+const POSITION_FILE: &str = "luthier-position";
 /// The version of the folder's files and, on a server, of the values in its store.
 const VERSION: u32 = 1;
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -49,7 +49,8 @@ impl Layout for Files {
 }
 
 /// A directory that is locked while this value exists. It has a machine's identity in
-/// `identity.json`, and what the machine has seen of its cluster in `position`, with mode 0600.
+/// `identity.json`, and what the machine has seen of its cluster in `luthier-position`, with
+/// mode 0600.
 ///
 /// # Errors
 /// A method that cannot use the disk fails as [`Failed`](ErrorKind::Failed).
@@ -70,8 +71,9 @@ impl Folder {
     /// `system` names your orchestrator, and must never change. The files of another system are
     /// refused, and a server's keys in the store begin with `system/`.
     ///
-    /// It is opened as a [`Directory`], so a user's file under one of its names is never replaced.
-    /// Such a file is reported as [`Damaged`](ErrorKind::Damaged).
+    /// It is opened as a [`Directory`], so a user's files are never replaced. One that is in the way
+    /// of `identity.json` or of a name that begins with `luthier-` is reported as
+    /// [`Damaged`](ErrorKind::Damaged).
     pub fn at(env: &Env, path: &Path, name: &str, system: &'static str) -> Result<Self> {
         let unusable = |e| cannot_open(name, format!("{}: {e}", path.display()));
         let disk = RealDisk::new(path).map_err(unusable)?;
@@ -80,6 +82,12 @@ impl Folder {
             Ok(locked) => DiskLock::new(locked),
             Err(held @ DirectoryError::Locked(_, Some(_))) => {
                 return Err(cannot_open(name, format!("{IN_USE}: {held}")));
+            }
+            // The disk's lock writes nothing, so the user's text can stay.
+            Err(DirectoryError::Foreign(file, _))
+                if file.ends_with(Lock::FILE) && file.is_file() =>
+            {
+                lock_disk(&disk, name)?
             }
             Err(DirectoryError::Foreign(file, _)) => {
                 let file = format!("{name}/{}", file.file_name().unwrap_or_default().display());
@@ -113,7 +121,7 @@ impl Folder {
         })
     }
 
-    /// Records the folder's [`Place`] in `place.json`. Call it when an agent starts: a
+    /// Records the folder's [`Place`] in `luthier-place.json`. Call it when an agent starts: a
     /// [`Member`](crate::Member) does so itself.
     ///
     /// If `is_known`, other machines know its identity and would take a copy for its original. A

@@ -1,16 +1,16 @@
 //! Empty files whose names state facts. Those in a store's folder move with the store, and can be
-//! read without a quorum.
+//! read without a quorum. The prefix of the names keeps a user's file from passing for one.
 
 use crate::{Error, ErrorKind, Result};
 use luthier_env::{Disk, Env};
 use std::{io, sync::Arc};
 
 /// In a store's folder, followed by the ID of the cluster that it belongs to.
-pub(crate) const CLUSTER: &str = "cluster-";
+pub(crate) const CLUSTER: &str = "luthier-cluster-";
 /// In a store's folder: it was replaced on purpose, and its history does not record that yet.
-pub(crate) const RESTORED: &str = "restored";
+pub(crate) const RESTORED: &str = "luthier-restored";
 /// In a server's folder: its store had other members.
-pub(crate) const PEERS: &str = "peers";
+pub(crate) const PEERS: &str = "luthier-peers";
 /// The start of the files that Raft creates when it first opens a store.
 pub(crate) const LOG: &str = "log-";
 

@@ -313,7 +313,7 @@ impl Connection {
             }
             return Err(io::Error::other(match mismatch {
                 Mismatch::WentBack => "the fleet was restored without this server",
-                _ => "agent/position is of another fleet; remove that file",
+                _ => "agent/luthier-position is of another fleet; remove that file",
             }));
         }
         self.learn(&response.servers, &response.names);

@@ -41,7 +41,7 @@ fn agent_survives_damage_to_each_path() {
         let mut agent = site.agent("a", &victim);
         site.run("web", "a").await;
 
-        for case in all_cases(&site, "a", "agent/position") {
+        for case in all_cases(&site, "a", "agent/luthier-position") {
             site.stop(agent).await;
             case.apply(&site.path("a"));
             agent = site.agent("a", &victim);
@@ -69,7 +69,7 @@ fn agent_survives_damage_to_each_path() {
 fn users_file_under_a_name_of_the_server_is_kept_and_stops_the_start() {
     on_site(async |site| {
         std::fs::create_dir_all(site.path("s1/server")).unwrap();
-        for name in ["lock", "peers", "place.json", "position"] {
+        for name in ["luthier-peers", "luthier-place.json", "luthier-position"] {
             let file = site.path("s1/server").join(name);
             std::fs::write(&file, "my notes").unwrap();
 
@@ -79,6 +79,32 @@ fn users_file_under_a_name_of_the_server_is_kept_and_stops_the_start() {
             move_away(&site, "s1", &error);
         }
         site.found().await;
+    });
+}
+
+#[test]
+fn users_files_with_ordinary_names_are_kept_and_stop_no_start() {
+    on_site(async |site| {
+        let files = [
+            "s1/server/lock",
+            "s1/server/peers",
+            "s1/server/place.json",
+            "s1/server/position",
+            "s1/store/cluster-notes",
+            "s1/store/restored",
+        ]
+        .map(|name| site.path(name));
+        for file in &files {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "my notes").unwrap();
+        }
+
+        site.found().await.stop().await;
+        site.server(1).start().await.unwrap().stop().await;
+
+        for file in &files {
+            assert_eq!(std::fs::read(file).unwrap(), b"my notes", "{file:?}");
+        }
     });
 }
 

@@ -194,7 +194,7 @@ fn restarted_agents_keep_their_work_until_an_older_copy_of_the_server_is_accepte
         server.stop().await;
 
         // Without a position, an agent has only the server's word, which is not that it was removed.
-        site.remove("b/agent/position");
+        site.remove("b/agent/luthier-position");
         site.copy("older", "s1");
         let server = site.server(1).start().await.unwrap();
         site.agent("a", &known).detach();
@@ -227,7 +227,7 @@ fn removed_agent_stops_its_work_if_either_its_position_or_the_record_shows_the_r
 
             if has_record {
                 site.client().remove_agent(name).await.unwrap();
-                site.remove("a/agent/position");
+                site.remove("a/agent/luthier-position");
             } else {
                 assert!(server.store().delete("fleet/agents/b").await.unwrap());
             }
@@ -249,7 +249,7 @@ fn removed_server_is_forgotten_by_callers_and_by_its_peer() {
         let (identity, connection) = site.identity("a", "a").await;
         site.sleep(10 * SECOND).await;
         assert_eq!(connection.servers().len(), 2);
-        assert!(site.path("s1/server/peers").exists());
+        assert!(site.path("s1/server/luthier-peers").exists());
 
         first
             .store()

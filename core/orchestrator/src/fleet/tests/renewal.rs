@@ -51,7 +51,7 @@ fn replaced_key_is_refused_once_its_successor_was_shown_and_returns_only_with_a_
         heartbeat(&connection, identity.process).await.unwrap();
         site.copy("a", "older");
         // As on another machine, the copy cannot see its original.
-        site.remove("older/agent/place.json");
+        site.remove("older/agent/luthier-place.json");
         let (mut older, former) = site.identity("older", "a").await;
 
         site.clock.jump(92 * DAY_NANOS);

@@ -19,15 +19,9 @@ fn earlier_folder_starts_with_its_store_and_gets_a_harmless_remedy_without() {
         site.found().await.stop().await;
         let earlier = json!({"secrets": site.stored("s1/server")["secrets"], "seeds": []});
         site.remove("s1/server");
-        let mark = site
-            .machine("s1")
-            .disk("store")
-            .unwrap()
-            .list()
-            .unwrap()
-            .remove(0);
-        assert!(mark.starts_with("cluster-"));
-        site.remove(&format!("s1/store/{mark}"));
+        let names = site.machine("s1").disk("store").unwrap().list().unwrap();
+        let mark = names.iter().find(|one| one.starts_with("luthier-cluster-"));
+        site.remove(&format!("s1/store/{}", mark.unwrap()));
         for name in ["s1", "s2"] {
             site.machine(name)
                 .folder("server")
