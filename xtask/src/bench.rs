@@ -34,6 +34,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         return succeed(&mut run);
     }
     if args.first().is_some_and(|name| name == "fleet") {
+        if args.len() == 1 {
+            tools::nomad()?;
+        }
         let mut run = cargo(&["run", "--release", "--package", "luthier-bench-fleet", "--"]);
         return succeed(run.args(&args[1..]));
     }

@@ -218,11 +218,19 @@ pub(crate) fn install() -> PathBuf {
 
 /// Installs cargo-deny if it is missing, and returns its path.
 pub(crate) fn cargo_deny() -> Result<PathBuf, String> {
-    const NAME: &str = "cargo-deny";
-    let path = tools_dir().join(NAME);
+    conda_program("cargo-deny=0.19", "cargo-deny")
+}
+
+/// Installs Nomad if it is missing, and returns its path. Only a benchmark runs it.
+pub(crate) fn nomad() -> Result<PathBuf, String> {
+    conda_program("nomad=1.11", "nomad")
+}
+
+fn conda_program(package: &str, name: &str) -> Result<PathBuf, String> {
+    let path = tools_dir().join(name);
     if !path.exists() {
-        announce_download(NAME, &tools_dir());
-        conda("cargo-deny=0.19", &[(NAME, NAME)], &tools_dir())?;
+        announce_download(name, &tools_dir());
+        conda(package, &[(name, name)], &tools_dir())?;
     }
     Ok(path)
 }
