@@ -41,8 +41,9 @@
 //! - A client token allows all that [`Client`] offers, and a [reader's](Role::Reader) all reads.
 //! - For the bounds below, a *caller* is one token at one IP address. Issue a token to each program
 //!   that must not share them.
-//! - A restore forgets the runs since its backup. They stop when their agents reach a server, and
-//!   until then may overlap with others, even of exclusive work, and take room that counts as free.
+//! - A restore forgets the runs and exits since its backup, so exclusive work then waits for
+//!   [`Client::confirm_restore`]. An agent of a release without that call may exceed its capacity
+//!   while it stops those runs.
 //! - Specs are stored unencrypted. An agent declares its own labels and capacity.
 //! - Work that fits goes ahead of earlier work that does not, unless that can preempt.
 //!

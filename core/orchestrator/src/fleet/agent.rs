@@ -10,6 +10,7 @@ mod reporter;
 mod runs;
 mod streams;
 mod supervisor;
+mod sweep;
 
 #[cfg(test)]
 pub(super) use identity::Identity;
@@ -174,6 +175,7 @@ impl<W: Spec> Agent<W> {
             let mut offer = self.offer.clone();
             offer.is_failing = runs.is_driver_failing();
             offer.has_streams = true;
+            runs.sweep().describe(&mut offer);
             #[cfg(feature = "network")]
             if let Some(network) = &self.network {
                 network.limit(&mut offer);

@@ -325,6 +325,22 @@ impl<W: Spec> Client<W> {
         self.call(Request::RemoveAgent { name }).await
     }
 
+    /// Lets [exclusive](Spec::is_exclusive) work start again after a
+    /// [restore](super::Server::restore) or an accepted loss. Otherwise it does nothing.
+    ///
+    /// # Assumptions
+    /// - [`agents`](Self::agents) lists every agent that may have runs. The servers cannot check this,
+    ///   because one that has joined since the backup is unknown until it reaches them.
+    /// - Agents of a release without this call have stopped the runs that the backup lacks. They begin
+    ///   that when they reach a server, but do not report its end.
+    ///
+    /// # Errors
+    /// [`Unavailable`](ErrorKind::Unavailable), with their names, while listed agents are silent or
+    /// still stopping such runs. Repeat the call until it succeeds.
+    pub async fn confirm_restore(&self) -> Result<()> {
+        self.call(Request::ConfirmRestore).await
+    }
+
     /// Returns the address of the server that schedules, or `None` during an election.
     pub async fn leader(&self) -> Result<Option<String>> {
         self.call(Request::Leader).await
@@ -405,6 +421,7 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
         message: work.message,
         detail: work.detail,
         runs: work.runs,
+        run_number: work.run_number,
         unconfirmed: work.unconfirmed,
         is_deleting: work.is_deleting,
         is_outdated: work.is_outdated,

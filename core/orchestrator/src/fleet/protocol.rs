@@ -95,6 +95,7 @@ pub(super) enum Request {
         name: String,
         availability: Availability,
     },
+    ConfirmRestore,
     Leader,
     Metrics,
     /// Returns the ID of the work's latest run once its agent has answered. The connection then
@@ -227,6 +228,9 @@ pub(super) struct Offer {
     pub(super) has_streams: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) address: Option<std::net::IpAddr>,
+    /// The revision of the last restore whose lost runs it has stopped. Earlier agents send none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) swept: Option<u64>,
     /// The servers' copy of the agent's availability, for the loops that read only offers.
     #[serde(default, skip_serializing_if = "Availability::is_active")]
     pub(super) availability: Availability,
@@ -323,6 +327,7 @@ impl Request {
             Self::Agents => ("list", "the agents"),
             Self::RemoveAgent { name } => ("remove", name),
             Self::SetAvailability { name, .. } => ("set the availability of", name),
+            Self::ConfirmRestore => ("confirm", "the restore"),
             Self::Leader => ("get", "the leader"),
             Self::Metrics => ("get", "the metrics"),
             Self::Store(_) => ("use", "the store"),

@@ -18,6 +18,7 @@ mod policies;
 mod ports;
 pub(super) mod records;
 mod reports;
+mod restore;
 mod space;
 mod streams;
 mod transitions;
@@ -123,7 +124,14 @@ impl Server {
     /// Makes the stopped server of `machine` the only one of a backup's fleet, with the same tokens.
     /// Start it at an address that the agents know, and let further servers join with empty stores.
     ///
-    /// Agents keep the runs that the backup has, and stop the others.
+    /// Agents keep the runs that the backup has, and offer their driver its specs as updates. They stop
+    /// the other runs before they begin any. [Exclusive](Spec::is_exclusive) work starts nowhere until
+    /// [`confirm_restore`](super::Client::confirm_restore) is called. No run's ID is used again.
+    ///
+    /// # Caveats
+    /// Work that has finished since the backup runs again, whatever its run limit. The first start
+    /// rewrites all unfinished work, which needs room in the store. Use no server of a release without
+    /// this method from then on: it would drop these rules.
     ///
     /// # Errors
     /// - [`Exists`](ErrorKind::Exists) if the folder `store` has files.
@@ -354,6 +362,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// Gives up what the server has lost, instead of refusing to start. Use it for one start of the
     /// only server. Agents then stop the work that it lacks. Left in place, it has no effect on
     /// later starts. A server that remembers others does not give up its store.
+    ///
+    /// As after a [restore](Server::restore), exclusive work then waits for a confirmation.
     pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
         self.membership.accepted.push(loss);
         self
@@ -440,6 +450,14 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             return Err(error);
         }
 
+        let restored = match restore::prepare::<W>(env, &*store).await {
+            Ok(revision) => revision,
+            Err(error) => {
+                backend.stop().await;
+                return Err(error);
+            }
+        };
+
         let work = Mirror::<Entry<W>>::builder(env, store.clone(), WORK)
             .with_index(BY_AGENT, |entry| entry.status.agents())
             .with_index(BACKLOG, |entry| {
@@ -476,6 +494,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             metrics: metrics.clone(),
             work: work.clone(),
             backlog_limit: self.backlog_limit,
+            restored,
         };
         let api = Arc::new(api);
         let gate = Gate::new(&self.machine, &backend, space.clone(), api.clone());

@@ -13,6 +13,7 @@
 
 mod course;
 mod reports;
+mod restore;
 mod updates;
 
 pub(super) use reports::{Observation, Received, Verdict};
@@ -76,6 +77,11 @@ pub(super) struct Status {
     course: Option<Box<Course>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     updates: Option<Box<Updates>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gap: Option<Box<restore::Gap>>,
+    /// Whether no run may begin until the last restore is confirmed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    awaits_confirmation: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -167,7 +173,7 @@ impl<W> Work<W> {
         let id = RunId {
             name: &self.name,
             uid: self.uid,
-            run: self.runs,
+            run: self.run_number.unwrap_or(self.runs),
         };
         (self.runs > 0).then(|| id.to_string())
     }
@@ -227,7 +233,7 @@ impl<W: Spec> Entry<W> {
     }
 
     /// Returns whether this version of the spec's type, or the one that stored it, forbids overlaps.
-    fn is_exclusive(&self) -> bool {
+    pub(super) fn is_exclusive(&self) -> bool {
         let stored = self.needs.as_ref().map(|needs| needs.is_exclusive);
         stored == Some(true)
             || spec::read(&self.spec, |spec: W| spec.is_exclusive()).unwrap_or(stored.is_none())
@@ -235,7 +241,7 @@ impl<W: Spec> Entry<W> {
 
     /// Returns whether the next run may not begin yet.
     fn is_held(&self) -> bool {
-        self.status.is_held_by_policy() || self.awaits_stray()
+        self.status.is_held_by_policy() || self.awaits_stray() || self.status.is_held_by_restore()
     }
 
     /// Returns whether the next run must wait for the end of an earlier one.
@@ -260,7 +266,7 @@ impl<W: Spec> Entry<W> {
         if status.state != State::Pending {
             return Some(status.runs);
         }
-        (!self.is_held()).then_some(status.runs + 1)
+        (!self.is_held()).then_some(status.next_run())
     }
 
     pub(super) fn into_work(self, name: String, uid: u64, revision: u64) -> Work<Json> {
@@ -275,6 +281,8 @@ impl<W: Spec> Entry<W> {
             .find_map(|s| Some((&s.agent, s.failure.as_ref()?)));
         if let Some((agent, cause)) = stuck.filter(|_| status.state == State::Pending) {
             status.message = bounded_message(&format!("cannot stop the run on {agent}: {cause}"));
+        } else if status.is_held_by_restore() {
+            status.message = restore::HELD_MESSAGE.to_owned();
         } else if is_waiting {
             let agents = unconfirmed.join(", ");
             status.message = format!("waiting for the end of an earlier run on {agents}");
@@ -288,6 +296,8 @@ impl<W: Spec> Entry<W> {
             uid,
             revision,
             spec: self.spec,
+            runs: status.run_count(),
+            run_number: status.gap.is_some().then_some(status.runs),
             is_outdated: status.is_outdated(),
             restarts: status.course.as_ref().map_or(0, |it| it.restarts),
             last_exit: status.last_exit().cloned(),
@@ -295,7 +305,7 @@ impl<W: Spec> Entry<W> {
             state: status.state,
             message: status.message,
             detail: status.detail,
-            runs: status.runs,
+
             unconfirmed,
             is_deleting: status.is_deleting,
         }

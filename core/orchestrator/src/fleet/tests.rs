@@ -22,6 +22,7 @@ mod policies;
 mod pool;
 mod recovery;
 mod renewal;
+mod restores;
 mod schedulers;
 mod seeds;
 mod simulation;

@@ -78,6 +78,9 @@ pub struct Work<W> {
     pub detail: serde_json::Value,
     /// The number of runs that agents were allowed to start.
     pub runs: u64,
+    /// The number in the ID of the latest run, if a restore has made it differ from `runs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) run_number: Option<u64>,
     /// The agents that have not yet confirmed the end of an earlier run.
     pub unconfirmed: Vec<String>,
     /// Whether it was deleted. It disappears once no run is unconfirmed.
@@ -103,7 +106,7 @@ pub struct Exit {
     pub message: String,
     /// The agent that had the run.
     pub agent: String,
-    /// The number of the run.
+    /// The number at the end of the run's ID.
     pub run: u64,
 }
 

@@ -1,5 +1,6 @@
 //! An agent's copy of its assignments.
 
+use super::sweep::Sweep;
 use crate::fleet::protocol::{Assignments, Extent};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +12,12 @@ pub(super) struct Assigned {
     pub(super) prompted: BTreeSet<String>,
     /// Whether the server is of an earlier release, which never asks for reports that it has lost.
     pub(super) is_sessionless: bool,
+    pub(super) sweep: Sweep,
 }
 
 impl Assigned {
     pub(super) fn apply(&mut self, message: Assignments) {
+        self.sweep.restored = message.restored;
         let was_sessionless = self.is_sessionless;
         self.is_sessionless = message.extent == Extent::Sessionless;
         let repeats_runs = was_sessionless && self.is_sessionless;

@@ -110,6 +110,10 @@ impl<W: Spec> Runs<W> {
         self.changed.notify_one();
     }
 
+    pub(super) fn sweep(&self) -> super::sweep::Sweep {
+        lock(&self.assigned).sweep
+    }
+
     pub(super) fn is_driver_failing(&self) -> bool {
         self.is_driver_failing.load(Ordering::Relaxed)
     }

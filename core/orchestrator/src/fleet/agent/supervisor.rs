@@ -190,6 +190,7 @@ impl<W: Spec> Supervisor<W> {
         let run = self.tracked.get_mut(id)?;
         let cause = match (&result, run.phase) {
             (Ok(Progress::Acted), _) => Some(Cause::Change),
+            _ if self.runs.sweep().is_due() => Some(Cause::Change),
             (_, Phase::Stepping { is_behind: true }) => Some(Cause::CatchUp),
             _ => None,
         };
@@ -199,6 +200,23 @@ impl<W: Spec> Supervisor<W> {
             .due
             .map_or(self.next_list, |due| due.min(self.next_list));
         cause
+    }
+
+    /// After a restore, records whether a run that is not assigned may be alive or about to start.
+    fn find_lost_runs(&self, listed: &BTreeMap<String, State>) {
+        let mut assigned = lock(&self.runs.assigned);
+        if !assigned.sweep.is_due() {
+            return;
+        }
+        let mut unassigned = self
+            .tracked
+            .iter()
+            .filter(|(id, _)| !assigned.runs.contains_key(*id));
+        let has_lost_runs = unassigned.any(|(id, run)| match listed.get(id) {
+            Some(state) => !matches!(state, State::Exited(_)),
+            None => matches!(run.phase, Phase::Stepping { .. }),
+        });
+        assigned.sweep.observe(has_lost_runs);
     }
 
     /// Starts a step for each run that needs one.
@@ -212,6 +230,8 @@ impl<W: Spec> Supervisor<W> {
             }
         }
 
+        self.find_lost_runs(listed);
+
         let now = self.env.now();
         self.tracked.retain(|id, run| {
             // A step that is under way may have stopped the run since the list.
@@ -223,6 +243,10 @@ impl<W: Spec> Supervisor<W> {
             let Some(state) = listed.get(id).or(is_wanted.map(|_| &State::Pending)) else {
                 return false;
             };
+
+            if *state == State::Pending && is_wanted == Some(true) && self.runs.sweep().delays(id) {
+                return true;
+            }
 
             let has_detail = matches!(state, State::Running(_) | State::Exited(_));
             let detail = has_detail.then(|| self.runs.detail(id));

@@ -28,6 +28,9 @@ pub(in crate::fleet) struct Assignments {
     /// The clients that wait for a stream.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in crate::fleet) invitations: Vec<Invitation>,
+    /// The revision of the store's last restore, or 0.
+    #[serde(default)]
+    pub(in crate::fleet) restored: u64,
 }
 
 /// The part of an agent's runs that [`Assignments`] name.

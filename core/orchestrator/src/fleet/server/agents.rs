@@ -144,7 +144,7 @@ impl Agents {
         Ok(())
     }
 
-    async fn names(&self, prefix: &'static str) -> Result<BTreeSet<String>> {
+    pub(super) async fn names(&self, prefix: &'static str) -> Result<BTreeSet<String>> {
         let request = RangeRequest::new(KeyRange::prefix(prefix)).with_keys_only();
         let found = self.store.range(request).await.map_err(Error::store)?;
         Ok(found.kvs.iter().map(|kv| name_of(prefix, kv)).collect())

@@ -42,6 +42,8 @@ pub(super) struct Api<W> {
     pub(super) sessions: Arc<Sessions<W>>,
     pub(super) work: Mirror<Entry<W>>,
     pub(super) backlog_limit: Option<usize>,
+    /// The revision of the store's last restore, or 0.
+    pub(super) restored: u64,
 }
 
 #[async_trait]
@@ -143,6 +145,7 @@ impl<W: Spec> Handler for Api<W> {
                 json(self.agents.set_availability(name, *availability).await?)
             }
             (Token(Role::Client), Request::Metrics) => json(self.metrics.to_string()),
+            (Token(Role::Client), Request::ConfirmRestore) => json(self.confirm_restore().await?),
             (Token(Role::Client), Request::Leader) => {
                 let leader = self.store.get(LEADER).await.map_err(Error::store)?;
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
@@ -186,7 +189,11 @@ impl<W: Spec> Handler for Api<W> {
                 let changed =
                     self.sessions
                         .heartbeat(&self.agents, &permit, offer, known, *takes_deltas);
-                json(changed.await?)
+                let mut changed = changed.await?;
+                if let Some(assignments) = &mut changed {
+                    assignments.restored = self.restored;
+                }
+                json(changed)
             }
             (Agent(agent), Request::Report { process, report }) => {
                 json(self.report(agent, *process, report).await?)
@@ -236,12 +243,13 @@ impl<W: Spec> Api<W> {
             metrics: self.metrics.clone(),
             work: self.work.fenced(term),
             backlog_limit: self.backlog_limit,
+            restored: self.restored,
             store,
         }
     }
 
     async fn create(&self, name: &str, spec: &Json) -> Result<()> {
-        let entry = Entry::new(name, spec.clone());
+        let mut entry = Entry::new(name, spec.clone());
         let existing: Entry<W> = loop {
             if let Some(kv) = self.read(name).await? {
                 break decode(&kv)?;
@@ -253,7 +261,8 @@ impl<W: Spec> Api<W> {
                     format!("the backlog is at its limit of {limit} works that wait for an agent");
                 return Err(Error::new(ErrorKind::Unavailable, "create", name, why));
             }
-            if self.write(Txn::new(), name, Revision(0), &entry).await? {
+            let txn = self.hold_after_restore(&mut entry).await?;
+            if self.write(txn, name, Revision(0), &entry).await? {
                 return Ok(());
             }
         };

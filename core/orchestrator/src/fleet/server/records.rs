@@ -27,6 +27,8 @@ pub(super) const SERVERS: &str = "fleet/servers/";
 pub(super) const USER: &str = "fleet/user/";
 /// The revision up to which a client has compacted that store.
 pub(super) const USER_COMPACTED: &str = "fleet/user-compacted";
+/// The last restore, and whether it is confirmed.
+pub(super) const RESTORE: &str = "fleet/restore";
 /// The record of starts and restores, which the membership writes.
 pub(super) const TIMELINES: &str = "fleet/timelines";
 /// The index of work by the agents that have a run of it.

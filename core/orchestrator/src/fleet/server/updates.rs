@@ -41,7 +41,8 @@ impl<W: Spec> Api<W> {
             }
             let updated = entry.update(name, update, now);
             updated.map_err(|cause| Error::new(ErrorKind::Invalid, "update", name, cause))?;
-            if self.write(Txn::new(), name, kv.modified, &entry).await? {
+            let txn = self.hold_after_restore(&mut entry).await?;
+            if self.write(txn, name, kv.modified, &entry).await? {
                 tracing::info!(work = name, agent = entry.host(), "the spec is updated");
             }
         }

@@ -151,9 +151,10 @@ impl Status {
         if self.course.is_none() && is_default(&policy) {
             return;
         }
+        let runs = self.run_count();
         let new = || {
             Box::new(Course {
-                runs: self.runs,
+                runs,
                 ..Course::default()
             })
         };
@@ -207,7 +208,11 @@ impl Status {
             return;
         };
         if self.runs != before.runs {
-            course.runs = before.course.as_ref().map_or(before.runs, |it| it.runs) + 1;
+            course.runs = before
+                .course
+                .as_ref()
+                .map_or(before.run_count(), |it| it.runs)
+                + 1;
             course.stable_at = (course.doublings > 0).then(|| Time::after(now, STABLE_RUN));
         }
         if self.state != State::Pending {

@@ -109,8 +109,11 @@ impl<W: Spec> Entry<W> {
         {
             self.status.limit_starts(stamp);
         }
-        if is_current && report.is_legacy && self.status.is_outdated() {
-            self.status.replace_run();
+        if is_current
+            && report.is_legacy
+            && let Some(outdated) = self.status.outdated()
+        {
+            self.status.conclude_update(outdated.version, Ok(false));
         }
         // Only the state of the latest run shows whether that has met its deadline.
         let is_latest_state =

@@ -56,6 +56,10 @@ pub(super) struct Outdated {
     /// The last version that changed the spec.
     pub(super) version: u64,
     pub(super) failure: Option<String>,
+    /// Whether the run has this version unless a restore has lost an update. A driver that declines
+    /// it has applied no such update, so the run stays.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_resent: bool,
 }
 
 /// The spec for which a stray was placed.
@@ -187,6 +191,7 @@ impl Status {
         };
         let remaining = match result {
             Ok(true) => None,
+            Ok(false) if outdated.is_resent => None,
             Ok(false) => return self.replace_run(),
             Err(cause) => Some(Outdated {
                 failure: Some(cause),
@@ -194,6 +199,20 @@ impl Status {
             }),
         };
         self.updates.get_or_insert_default().outdated = remaining;
+    }
+
+    /// Offers the spec to the latest run once more.
+    pub(super) fn resend_spec(&mut self) {
+        let resent = Outdated {
+            run: self.runs,
+            version: self.version(),
+            failure: None,
+            is_resent: true,
+        };
+        let outdated = &mut self.updates.get_or_insert_default().outdated;
+        if outdated.as_ref().is_none_or(|it| it.run != self.runs) {
+            *outdated = Some(resent);
+        }
     }
 
     /// Gives up the run. The next keeps its room, and starts once it has stopped.
@@ -240,6 +259,7 @@ impl Status {
             run: self.runs,
             version: self.version(),
             failure: None,
+            is_resent: false,
         };
         self.updates.get_or_insert_default().outdated = Some(outdated);
     }

@@ -5,7 +5,7 @@ mod deployment;
 mod history;
 pub(in crate::fleet) mod ledger;
 pub(in crate::fleet) mod model;
-mod settings;
+pub(in crate::fleet) mod settings;
 mod settling;
 
 use crate::fleet::{Agent, Client, Driver, Machine, ServerBuilder, Spec, Work};
@@ -66,7 +66,7 @@ const ROUND_TIME_LIMIT: Duration = Duration::from_secs(1800);
 ///   had a fault, or a client or its policy asked for that.
 /// - A recorded exit is final.
 /// - No agent's runs request more than its capacity.
-/// - A spec changes only by an update.
+/// - A spec changes only by an update, and its run follows it.
 /// - In the end, all work that fits runs, and nothing else does.
 ///
 /// # Assumptions
@@ -196,6 +196,7 @@ impl<W: Spec> Simulation<W> {
     /// Adds two faults: a server loses its store, and all servers are replaced from an older backup.
     /// The second undoes the writes since that backup, including recorded exits. The last of several
     /// agents then joins only after the first round's workload, so that a backup may lack it.
+    /// The simulation [confirms](Client::confirm_restore) a restore before the next round.
     pub fn with_restores(mut self) -> Self {
         self.settings.has_restores = true;
         self
@@ -259,6 +260,19 @@ impl<W: Spec> Simulation<W> {
             simulation = simulation.with_ignored_panic(text);
         }
         simulation.try_run(async move |sim| History::new(sim, settings, log).run().await)
+    }
+}
+
+#[cfg(test)]
+impl<W: Spec> Simulation<W> {
+    /// Adds a version that differs only in its agent.
+    pub(in crate::fleet) fn with_agent_main(mut self, agent: settings::AgentMain<W>) -> Self {
+        let versions = &mut self.settings.versions;
+        versions.push(Version {
+            agent,
+            ..versions[0].clone()
+        });
+        self
     }
 }
 

@@ -43,7 +43,6 @@ fn drain_moves_exclusive_work_after_its_stop_and_repeats_no_finished_work() {
         fleet.agent("b", 2);
         fleet.sleep(5).await;
 
-        fleet.ledger().excused.insert("db".to_owned());
         fleet.client.set_availability("a", Draining).await.unwrap();
         fleet.sleep(2).await;
         assert_eq!(fleet.get("db").await.unconfirmed, ["a"]);

@@ -1,10 +1,16 @@
-//! A fleet whose driver checks the invariants at each start and stop.
+//! A fleet for scripted faults, under the invariants of the seeded simulation.
+
+pub(super) use crate::fleet::testing::simulation::ledger::Defect;
 
 use super::{site::SECOND, *};
-use crate::fleet::status::RunId;
-use luthier_env::{MonotonicTime, lock};
+use crate::fleet::testing::simulation::{
+    checked::Checked,
+    ledger::{Ledger, follow},
+    model::{Behaviour, ModelDriver},
+};
+use luthier_env::{MemoryDisk, lock};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Mutex, MutexGuard},
 };
 
@@ -18,6 +24,10 @@ pub(super) struct Task {
     pub(super) start_seconds: u32,
     pub(super) stop_seconds: u32,
     pub(super) run_seconds: Option<u32>,
+    pub(super) restarts: u32,
+    pub(super) deadline_seconds: Option<u32>,
+    pub(super) loss_seconds: Option<u32>,
+    pub(super) updates_in_place: bool,
     pub(super) panics_in: String,
 }
 
@@ -36,15 +46,33 @@ pub(super) enum Newer {
     },
 }
 
+impl Task {
+    /// Panics if `method` should. It skips the panic hook, whose output would bury a failure.
+    fn enter(&self, method: &str) {
+        if self.panics_in == method {
+            std::panic::resume_unwind(Box::new("planted"));
+        }
+    }
+}
+
 impl From<Newer> for Task {
     fn from((Newer::Task { task, .. } | Newer::Wasm { module: task }): Newer) -> Self {
         task
     }
 }
 
+impl From<Task> for Newer {
+    fn from(task: Task) -> Self {
+        Self::Task {
+            task,
+            is_offline: false,
+        }
+    }
+}
+
 impl Spec for Task {
     fn describe(&self, pod: PodInfo) -> PodInfo {
-        assert!(self.panics_in != "describe", "planted");
+        self.enter("describe");
         pod.with_requests(Resources::new(1 + self.extra_slots, 0))
             .with_priority(self.priority)
             .with_never_preempt(!self.may_preempt)
@@ -52,6 +80,22 @@ impl Spec for Task {
 
     fn is_exclusive(&self) -> bool {
         self.is_exclusive
+    }
+
+    fn policy(&self) -> Policy {
+        let mut policy = Policy::new();
+        if self.restarts > 0 {
+            policy = policy
+                .with_restart(Restart::Always)
+                .with_restart_limit(self.restarts);
+        }
+        if let Some(seconds) = self.deadline_seconds {
+            policy = policy.with_deadline(seconds * SECOND);
+        }
+        if let Some(seconds) = self.loss_seconds {
+            policy = policy.with_loss_delay(seconds * SECOND);
+        }
+        policy
     }
 }
 
@@ -63,137 +107,22 @@ impl Spec for Newer {
     fn is_exclusive(&self) -> bool {
         Task::from(self.clone()).is_exclusive
     }
-}
 
-#[derive(Copy, Clone, PartialEq)]
-pub(super) enum Defect {
-    StartFails,
-    ListHangs,
-    ListPanics,
-}
-
-pub(super) struct Run {
-    pub(super) agent: &'static str,
-    pub(super) task: Task,
-    end: Option<MonotonicTime>,
-}
-
-impl Run {
-    fn is_alive(&self, now: MonotonicTime) -> bool {
-        self.end.is_none_or(|end| now < end)
+    fn policy(&self) -> Policy {
+        Task::from(self.clone()).policy()
     }
 }
 
-/// The runs of all machines, which outlive their agents.
-#[derive(Default)]
-pub(super) struct Ledger {
-    pub(super) runs: BTreeMap<String, Run>,
-    pub(super) defects: BTreeMap<&'static str, Defect>,
-    /// The name of the work of each completed start.
-    pub(super) started: Vec<String>,
-    /// The IDs of runs, and the names of works, that may be stopped or repeated. So may all work of
-    /// a negative priority.
-    pub(super) excused: BTreeSet<String>,
-    /// The works that have had their last run.
-    pub(super) finished: BTreeSet<String>,
-}
-
-fn work_of(id: &str) -> &str {
-    RunId::parse(id).unwrap().name
-}
-
-struct Checked {
-    env: Env,
-    agent: &'static str,
-    slots: i64,
-    ledger: Arc<Mutex<Ledger>>,
-}
-
-#[async_trait::async_trait]
-impl<W: Spec + Into<Task>> Driver<W> for Checked {
-    async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError> {
-        let task: Task = spec.clone().into();
-        assert!(task.panics_in != "start", "planted");
-        if lock(&self.ledger).defects.get(self.agent) == Some(&Defect::StartFails) {
-            lock(&self.ledger).excused.insert(id.to_owned());
-            return Err("no space left".into());
-        }
-        self.env.sleep(task.start_seconds * SECOND).await;
-
-        let now = self.env.now();
-        let mut ledger = lock(&self.ledger);
-        let mut load = 1 + task.extra_slots;
-        for (other, run) in ledger.runs.iter().filter(|(_, run)| run.is_alive(now)) {
-            assert!(
-                !task.is_exclusive || work_of(other) != work_of(id),
-                "{id} overlaps {other}"
-            );
-            if run.agent == self.agent {
-                load += 1 + run.task.extra_slots;
-            }
-        }
-        assert!(load <= self.slots, "{id} overfills {}", self.agent);
-        assert!(
-            !ledger.finished.contains(work_of(id)),
-            "{id} repeats finished work"
-        );
-
-        let end = task.run_seconds.map(|seconds| now + seconds * SECOND);
-        let run = Run {
-            agent: self.agent,
-            task,
-            end,
-        };
-        assert!(
-            ledger.runs.insert(id.to_owned(), run).is_none(),
-            "{id} starts twice"
-        );
-        ledger.started.push(work_of(id).to_owned());
-        Ok(())
-    }
-
-    async fn stop(&self, id: &str) -> Result<(), DriverError> {
-        let task = match lock(&self.ledger).runs.get(id) {
-            Some(run) if run.agent == self.agent => run.task.clone(),
-            _ => return Ok(()),
-        };
-        assert!(task.panics_in != "stop", "planted");
-        self.env.sleep(task.stop_seconds * SECOND).await;
-
-        let mut ledger = lock(&self.ledger);
-        let is_excused = task.priority < 0
-            || [id, work_of(id)]
-                .iter()
-                .any(|it| ledger.excused.contains(*it));
-        if let Some(run) = ledger.runs.remove(id).filter(|_| !is_excused) {
-            assert!(
-                !run.is_alive(self.env.now()),
-                "{id} is stopped without a cause"
-            );
-            ledger.finished.insert(work_of(id).to_owned());
-        }
-        Ok(())
-    }
-
-    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
-        let defect = lock(&self.ledger).defects.get(self.agent).copied();
-        assert!(defect != Some(Defect::ListPanics), "planted");
-        if defect == Some(Defect::ListHangs) {
-            std::future::pending::<()>().await;
-        }
-        let state = |run: &Run| {
-            if run.is_alive(self.env.now()) {
-                State::Running(vec![])
-            } else {
-                State::Exited(0)
-            }
-        };
-        let ledger = lock(&self.ledger);
-        let own = ledger
-            .runs
-            .iter()
-            .filter(|(_, run)| run.agent == self.agent);
-        Ok(own.map(|(id, run)| (id.clone(), state(run))).collect())
+pub(super) fn behaviour(spec: &Newer) -> Behaviour {
+    let task = Task::from(spec.clone());
+    task.enter("start");
+    Behaviour {
+        start: task.start_seconds * SECOND,
+        stop: (task.panics_in != "stop")
+            .then(|| task.stop_seconds * SECOND)
+            .ok_or("planted"),
+        exit: task.run_seconds.map(|seconds| (seconds * SECOND, 0)),
+        updates_in_place: task.updates_in_place,
     }
 }
 
@@ -204,7 +133,9 @@ pub(super) struct Model {
     pub(super) server: Server,
     pub(super) client: Client<Task>,
     pub(super) newer: Client<Newer>,
-    ledger: Arc<Mutex<Ledger>>,
+    ledger: Arc<Mutex<Ledger<Newer>>>,
+    /// The runs of each machine, which outlive its agent.
+    drivers: Mutex<BTreeMap<&'static str, ModelDriver<Newer>>>,
 }
 
 pub(super) fn model(seed: u64, test: impl AsyncFnOnce(Model) + Send + 'static) {
@@ -213,8 +144,14 @@ pub(super) fn model(seed: u64, test: impl AsyncFnOnce(Model) + Send + 'static) {
         .with_ignored_panic("planted");
     simulation.run(async |sim: Sim| {
         let machines = SimulatedMachines::new(&sim);
-        let server = Server::builder::<Newer>(&machines.boot("s1"), FIRST);
-        let server = server.start().await.unwrap();
+        let ledger = Arc::new(Mutex::new(Ledger::new(&sim.env, vec![])));
+        let machine = machines.boot("s1");
+        let server = Server::builder::<Newer>(&machine, FIRST)
+            .start()
+            .await
+            .unwrap();
+        follow(&machine.env, server.store().clone(), ledger.clone(), true).await;
+
         let laptop = machines.boot("laptop");
         let token = server.token(Role::Client);
         let model = Model {
@@ -223,14 +160,15 @@ pub(super) fn model(seed: u64, test: impl AsyncFnOnce(Model) + Send + 'static) {
             sim,
             machines,
             server,
-            ledger: Arc::default(),
+            ledger,
+            drivers: Mutex::default(),
         };
         test(model).await;
     });
 }
 
 impl Model {
-    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger<Newer>> {
         lock(&self.ledger)
     }
 
@@ -245,10 +183,11 @@ impl Model {
         configure: fn(Agent<W>) -> Agent<W>,
     ) {
         let machine = self.machines.boot(name);
+        let new = || ModelDriver::new(&self.sim.env, behaviour);
         let driver = Checked {
-            env: self.sim.env.clone(),
-            agent: name,
-            slots,
+            agent: name.to_owned(),
+            capacity: Resources::new(slots, 0),
+            inner: Box::new(lock(&self.drivers).entry(name).or_insert_with(new).clone()),
             ledger: self.ledger.clone(),
         };
         let agent = configure(Agent::new(&machine, name, Resources::new(slots, 0), driver));
@@ -262,8 +201,42 @@ impl Model {
         &mut self,
         configure: fn(ServerBuilder<Task>) -> ServerBuilder<Task>,
     ) {
-        let builder = configure(Server::builder(&self.machines.boot("s1"), FIRST));
-        self.server = builder.start().await.unwrap();
+        let machine = self.machines.boot("s1");
+        self.server = configure(Server::builder(&machine, FIRST))
+            .start()
+            .await
+            .unwrap();
+        follow(
+            &machine.env,
+            self.server.store().clone(),
+            self.ledger.clone(),
+            false,
+        )
+        .await;
+    }
+
+    pub(super) async fn back_up(&self) -> Backup {
+        let backups = Backups::on(Arc::new(MemoryDisk::new()));
+        let name = self.server.back_up(&backups).await.unwrap();
+        backups.read(&self.sim.env, &name).await.unwrap()
+    }
+
+    /// Replaces the first server.
+    pub(super) async fn restore(&mut self, backup: Backup) {
+        let machine = self.machines.boot("s1");
+        self.machines.erase_disks("s1");
+        Server::restore(&machine, backup).await.unwrap();
+        self.server = Server::builder::<Newer>(&machine, FIRST)
+            .start()
+            .await
+            .unwrap();
+        follow(
+            &machine.env,
+            self.server.store().clone(),
+            self.ledger.clone(),
+            true,
+        )
+        .await;
     }
 
     pub(super) async fn create(&self, name: &str, configure: impl FnOnce(&mut Task)) {
@@ -294,7 +267,6 @@ impl Model {
     }
 
     pub(super) async fn delete(&self, name: &str) {
-        self.ledger().excused.insert(name.to_owned());
         self.client.delete(name).await.unwrap();
     }
 

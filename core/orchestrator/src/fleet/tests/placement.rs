@@ -73,7 +73,9 @@ fn work_leaves_a_broken_agent_under_a_scheduler_that_prefers_it() {
         model(1, async move |mut m| {
             m.roll_back(|server| server.with_scheduler(|| luthier_sched::FirstFit))
                 .await;
-            m.ledger().defects.extend([("a", defect), ("b", defect)]);
+            m.ledger()
+                .defects
+                .extend(["a", "b"].map(|name| (name.into(), defect)));
             for name in ["a", "b", "c"] {
                 m.agent(name, 4);
                 m.sleep(1).await;
@@ -90,7 +92,7 @@ fn work_that_failed_everywhere_returns_to_a_mended_agent() {
     model(1, async |m| {
         m.ledger()
             .defects
-            .extend(["a", "b"].map(|name| (name, Defect::StartFails)));
+            .extend(["a", "b"].map(|name| (name.into(), Defect::StartFails)));
         m.agent("a", 1);
         m.create("web", |_| {}).await;
         m.expect_message("web", "no space").await;

@@ -48,6 +48,19 @@ fn failed_check_names_its_seed() {
         .run(5..9);
 }
 
+#[test]
+fn panic_of_the_driver_fails_a_seed_unless_it_is_ignored() {
+    let simulation = one_job("web").with_exits(|_| panic!("planted"));
+    assert!(
+        simulation
+            .try_run(0)
+            .unwrap_err()
+            .message()
+            .contains("planted")
+    );
+    simulation.with_ignored_panic("planted").run([0]);
+}
+
 #[derive(Debug)]
 struct Fixed(Option<&'static str>);
 

@@ -48,7 +48,8 @@ fn watch_delivers_only_differences_through_a_failover_and_a_restore() {
         site.restore().await.unwrap();
         let _restored = site.server(1).start().await.unwrap();
         site.sleep(10 * SECOND).await;
-        assert_eq!(changed(&mut deltas), ["-late", "-reused", "reused"]);
+        // A restore gives all unfinished work a new revision.
+        assert_eq!(changed(&mut deltas), ["-late", "-reused", "kept", "reused"]);
     });
 }
 

@@ -67,7 +67,12 @@ impl<W: Spec, V: Spec> Driver<V> for Checked<W> {
     }
 
     async fn update(&self, id: &str, spec: &V) -> Result<bool, DriverError> {
-        self.inner.update(id, &convert::<W>(spec)).await
+        let spec: W = convert(spec);
+        let is_applied = self.inner.update(id, &spec).await?;
+        if is_applied && let Some(run) = lock(&self.ledger).runs.get_mut(id) {
+            run.spec = spec;
+        }
+        Ok(is_applied)
     }
 
     async fn open(&self, id: &str, request: Value) -> Result<Stream, DriverError> {
@@ -100,7 +105,7 @@ impl<W: Spec> Drop for StartCall<'_, W> {
     }
 }
 
-fn convert<W: Spec>(spec: &impl Spec) -> W {
+pub(super) fn convert<W: Spec>(spec: &impl Spec) -> W {
     let converted = serde_json::to_string(spec).and_then(|json| serde_json::from_str(&json));
     converted.expect("the spec's type should decode what each of its versions encodes")
 }

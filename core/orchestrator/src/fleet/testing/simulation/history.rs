@@ -6,7 +6,7 @@ use super::{
     settings::Settings,
     settling::settle,
 };
-use crate::fleet::{Backups, Client, Error, Result, Spec};
+use crate::fleet::{Backups, Client, Error, ErrorKind, Result, Spec};
 use luthier_env::{Env, MemoryDisk, Rng, lock};
 use luthier_sim::Sim;
 use std::{
@@ -130,8 +130,33 @@ impl<W: Spec> History<W> {
 
         self.sim.env.sleep(RECOVERY_TIME).await;
         client.agents().await?;
+        if is_restore {
+            self.confirm_restore(client).await?;
+        }
         lock(&self.fleet.ledger).suspects.clear();
         Ok(())
+    }
+
+    /// Acts as an operator, who knows all machines and waits until the servers do too.
+    async fn confirm_restore(&self, client: &Client<W>) -> Result<()> {
+        loop {
+            let listed = client.agents().await?;
+            let is_known = |name: &String| {
+                listed.iter().any(|agent| agent.name == *name)
+                    || lock(&self.fleet.ledger).removed.contains(name)
+            };
+            if self.fleet.agent_names.iter().all(is_known) {
+                let removed = lock(&self.fleet.ledger).removed.clone();
+                for name in &removed {
+                    client.remove_agent(name).await?;
+                }
+                match client.confirm_restore().await {
+                    Err(error) if *error.kind() == ErrorKind::Unavailable => {}
+                    result => return result,
+                }
+            }
+            self.sim.env.sleep(Duration::from_secs(1)).await;
+        }
     }
 
     fn draw_faults(&mut self) -> Vec<Fault> {

@@ -28,7 +28,7 @@ pub(in crate::fleet) enum Defect {
 pub(in crate::fleet) struct Ledger<W> {
     pub(super) env: Env,
     /// The runs of which anything may exist, by ID.
-    pub(in crate::fleet) runs: BTreeMap<String, Run>,
+    pub(in crate::fleet) runs: BTreeMap<String, Run<W>>,
     /// The name of the work of each completed start.
     pub(in crate::fleet) started: Vec<String>,
     pub(in crate::fleet) defects: BTreeMap<String, Defect>,
@@ -46,16 +46,19 @@ pub(in crate::fleet) struct Ledger<W> {
     excused: BTreeSet<String>,
     /// The runs that may be stopped once a later one has begun.
     replaceable: BTreeSet<String>,
+    /// The runs from before the last restore, which may have undone that their work is exclusive.
+    before_restore: BTreeSet<String>,
     /// The runs that must not start again.
     ended: BTreeSet<String>,
     invariants: Vec<Invariant<W>>,
 }
 
-pub(in crate::fleet) struct Run {
+pub(in crate::fleet) struct Run<W> {
     pub(in crate::fleet) agent: String,
     pub(super) phase: Phase,
     requests: Resources,
-    is_exclusive: bool,
+    /// The last spec that its driver has applied.
+    pub(in crate::fleet) spec: W,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq)]
@@ -83,6 +86,7 @@ impl<W: Spec> Ledger<W> {
             recorded: BTreeSet::new(),
             excused: BTreeSet::new(),
             replaceable: BTreeSet::new(),
+            before_restore: BTreeSet::new(),
             ended: BTreeSet::new(),
             invariants,
         }
@@ -108,7 +112,7 @@ impl<W: Spec> Ledger<W> {
             agent: agent.to_owned(),
             phase: Phase::Starting,
             requests: pod.map(|pod| pod.requests).unwrap_or_default(),
-            is_exclusive: spec.is_exclusive(),
+            spec: spec.clone(),
         };
         self.runs.insert(id.to_owned(), run);
         self.check_overlap(id);
@@ -192,7 +196,7 @@ impl<W: Spec> Ledger<W> {
     }
 
     /// The runs of a removed agent count as stopped.
-    fn alive(&self) -> impl Iterator<Item = (&String, &Run)> {
+    fn alive(&self) -> impl Iterator<Item = (&String, &Run<W>)> {
         self.runs
             .iter()
             .filter(|(_, run)| run.phase != Phase::Exited && !self.removed.contains(&run.agent))
@@ -202,9 +206,13 @@ impl<W: Spec> Ledger<W> {
         let runs = self
             .alive()
             .filter(|(other, _)| work_name(other) == work_name(id));
-        let runs = Vec::from_iter(runs.map(|(id, run)| (id, &run.agent)));
+        let runs = Vec::from_iter(runs);
+        let is_exclusive = runs
+            .iter()
+            .any(|(id, run)| run.spec.is_exclusive() && !self.before_restore.contains(*id));
+        let runs = Vec::from_iter(runs.into_iter().map(|(id, run)| (id, &run.agent)));
         assert!(
-            !self.runs[id].is_exclusive || runs.len() < 2,
+            !is_exclusive || runs.len() < 2,
             "runs of exclusive work overlap: {runs:?}"
         );
     }

@@ -17,6 +17,7 @@ pub(in crate::fleet) struct Behaviour {
     /// The time that a stop takes, or the message with which it panics.
     pub(in crate::fleet) stop: Result<Duration, &'static str>,
     pub(in crate::fleet) exit: Option<(Duration, i32)>,
+    pub(in crate::fleet) updates_in_place: bool,
 }
 
 impl Behaviour {
@@ -26,6 +27,7 @@ impl Behaviour {
             start: Duration::from_secs(1),
             stop: Ok(Duration::from_secs(2)),
             exit,
+            updates_in_place: false,
         }
     }
 }
@@ -95,6 +97,12 @@ impl<W: Spec> Driver<W> for ModelDriver<W> {
             .iter()
             .map(|(id, (state, _))| (id.clone(), state.clone()))
             .collect())
+    }
+
+    async fn update(&self, id: &str, _: &W) -> Result<bool, DriverError> {
+        Ok(lock(&self.runs)
+            .get(id)
+            .is_some_and(|(_, run)| run.updates_in_place))
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {

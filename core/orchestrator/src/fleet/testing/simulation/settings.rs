@@ -1,7 +1,7 @@
 //! The user's program and tests, without the types of their closures.
 
 use super::{
-    checked::Checked,
+    checked::{Checked, convert},
     ledger::Invariant,
     model::{Behaviour, ModelDriver},
 };
@@ -24,7 +24,7 @@ type NewScheduler = Arc<dyn Fn() -> Box<dyn Scheduler> + Send + Sync>;
 type PowerOn<W> = Arc<dyn Fn(&Env) -> OpenDriver<W> + Send + Sync>;
 pub(super) type OpenDriver<W> = Box<dyn Fn(&Machine) -> Box<dyn Driver<W>>>;
 type ServerMain = Arc<dyn Fn(ServerArgs) -> LocalBoxFuture<'static, Result<Server>> + Send + Sync>;
-type AgentMain<W> =
+pub(in crate::fleet) type AgentMain<W> =
     Arc<dyn Fn(AgentArgs<W>) -> BoxFuture<'static, Result<Infallible>> + Send + Sync>;
 
 #[derive(Clone)]
@@ -48,7 +48,8 @@ pub(super) struct Settings<W> {
 pub(super) struct Version<W> {
     pub(super) server: ServerMain,
     pub(super) agent: AgentMain<W>,
-    pub(super) decodes: fn(&Json) -> bool,
+    /// Returns what this version knows of a spec, if it can decode it.
+    pub(super) view: fn(&Json) -> Option<W>,
 }
 
 pub(super) struct ServerArgs {
@@ -95,7 +96,7 @@ impl<W: Spec> Version<W> {
         Self {
             server: server(configure_server),
             agent: agent(configure_agent),
-            decodes: |json| spec::decode::<V>(json).is_ok(),
+            view: |json| Some(convert(&spec::decode::<V>(json).ok()?)),
         }
     }
 }

@@ -6,10 +6,15 @@ use super::{
 };
 use crate::{
     Host,
-    fleet::{AgentStatus, Client, Result, Spec, State, protocol::Offer},
+    fleet::{
+        AgentStatus, Client, Result, Spec, State,
+        protocol::Offer,
+        spec::{self, Json},
+    },
 };
 use luthier_env::{Env, lock};
 use luthier_sched::{Decision, NodeInfo, PodInfo, Snapshot};
+use serde_json::value::to_raw_value;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// This is shorter than the periodic retries, which would hide a missed change.
@@ -106,8 +111,13 @@ impl<W: Spec> Audit<'_, W> {
             State::Exited(_) => return None,
             State::Running(_) => {
                 let run = work.run_id().and_then(|id| self.ledger.runs.get(&id));
-                let has_ended = run.is_none_or(|run| run.phase == Phase::Exited);
-                return has_ended.then_some("is recorded as running, but has ended");
+                let Some(run) = run.filter(|run| run.phase != Phase::Exited) else {
+                    return Some("is recorded as running, but has ended");
+                };
+                // An update that the driver fails to apply has a message.
+                let is_current = !work.is_outdated && self.is_view_of(&run.spec, &work.spec);
+                return (!is_current && work.message.is_empty())
+                    .then_some("runs with another spec");
             }
             _ => {}
         }
@@ -119,7 +129,9 @@ impl<W: Spec> Audit<'_, W> {
         }
 
         let versions = &self.fleet.settings.versions;
-        let is_readable = versions.iter().all(|version| (version.decodes)(&work.spec));
+        let is_readable = versions
+            .iter()
+            .all(|version| (version.view)(&work.spec).is_some());
         let can_run = match (&recorded.pod, &work.agent) {
             (Some(_), Some(_)) => !self.ledger.unstartable.contains(&work.name),
             (Some(pod), None) if !pod.gates.is_empty() => return None,
@@ -132,6 +144,15 @@ impl<W: Spec> Audit<'_, W> {
         work.message
             .is_empty()
             .then_some("does not run, and has no message")
+    }
+
+    /// Returns whether an agent of some version would make `applied` of the spec `stored`.
+    fn is_view_of(&self, applied: &W, stored: &Json) -> bool {
+        let versions = self.fleet.settings.versions.iter();
+        let views = versions.filter_map(|version| (version.view)(stored));
+        let mut views = views.flat_map(|view| to_raw_value(&view));
+        to_raw_value(applied)
+            .is_ok_and(|applied| views.any(|view| spec::is_same::<W>(&view, &applied)))
     }
 
     /// Asks a new scheduler, which has missed no event.

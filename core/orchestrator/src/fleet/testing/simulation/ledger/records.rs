@@ -109,6 +109,7 @@ impl<W: Spec> Ledger<W> {
             lost.remove(&id);
         }
         self.excused.append(&mut lost);
+        self.before_restore = self.recorded.clone();
     }
 
     /// Applies the events of one transaction, unless another server has delivered them.
@@ -132,7 +133,7 @@ impl<W: Spec> Ledger<W> {
     fn apply(&mut self, Event { kind, kv, .. }: &Event) {
         let key = String::from_utf8_lossy(&kv.key);
         if let Some(name) = key.strip_prefix(WORK) {
-            tracing::trace!(name, entry = %String::from_utf8_lossy(&kv.value), "the work is stored");
+            tracing::trace!(at = ?self.env.now().0, name, entry = %String::from_utf8_lossy(&kv.value), "the work is stored");
             let old = self.work.remove(name);
             let Some(new) = Recorded::decode(name, kv) else {
                 return self.excused.extend(old.and_then(|old| old.work.run_id()));
