@@ -379,3 +379,58 @@ async fn fleet_on_etcd_fails_over_and_a_loop_can_send_the_largest_transaction() 
     assert_eq!(client.store().status().await.unwrap().keys, 128);
     env.timeout(MINUTE, deploy(&client, "db")).await.unwrap();
 }
+
+#[test]
+fn preemption_that_exceeds_one_transaction_of_etcd_takes_several() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    enum Ranked {
+        Filler(String),
+        Urgent,
+    }
+
+    impl Spec for Ranked {
+        fn describe(&self, pod: PodInfo) -> PodInfo {
+            match self {
+                Self::Filler(_) => pod.with_requests(Resources::new(10, 0)),
+                Self::Urgent => pod.with_requests(Resources::new(300, 0)).with_priority(1),
+            }
+        }
+    }
+
+    impl ContainerSpec for Ranked {
+        fn container(&self) -> ContainerConfig {
+            ContainerConfig::new("main", "web")
+        }
+    }
+
+    on_site(async |site| {
+        let mut limits = Limits::default();
+        limits.txn = 1536 << 10;
+        let store = Arc::new(MemoryStore::with_limits(&site.sim.env, limits));
+        let machine = site.machine("s1");
+        let server = Server::builder::<Ranked>(&machine, FIRST).with_store(store);
+        let server = server.start().await.unwrap();
+
+        let host = Host::new(machine.env());
+        let driver = Containers::new(host.runtime).with_network(host.network);
+        let agent = Agent::<Ranked>::new(&machine, "a", Resources::new(300, 0), driver);
+        let token = server.token(Role::Agent);
+        let run = async move { agent.run(FIRST, &token).await };
+        machine.env().spawn("agent", run).detach();
+
+        let client = Client::new(&machine, FIRST, &server.token(Role::Client)).unwrap();
+        let mut specs = vec![Ranked::Filler("x".repeat(60_000)); 30];
+        specs.push(Ranked::Urgent);
+        for (n, spec) in specs.iter().enumerate() {
+            let name = format!("w{n}");
+            client.create(&name, spec).await.unwrap();
+            let running = client.until(&name, |work| matches!(work.state, State::Running(_)));
+            machine
+                .env()
+                .timeout(MINUTE, running)
+                .await
+                .unwrap()
+                .unwrap();
+        }
+    });
+}

@@ -9,6 +9,10 @@ use luthier_env::MonotonicTime;
 use luthier_sched::{Decision, ExtenderResponse, PodInfo, PodUid, Rejection};
 use std::sync::Arc;
 
+/// The victims of one write, which must fit a transaction of etcd: 128 operations and 1.5 MiB.
+const MAX_VICTIMS: usize = 120;
+const MAX_VICTIM_BYTES: usize = 1 << 20;
+
 /// A valid decision of the scheduler.
 enum Choice {
     Bind(String),
@@ -154,7 +158,12 @@ impl<W: Workload> Planner<W> {
 
         let mut unbound = vec![];
         let mut may_fit_now = false;
+        let mut bytes = 0;
         for victim in victims {
+            // The rest follow once these have stopped.
+            if unbound.len() >= MAX_VICTIMS || bytes >= MAX_VICTIM_BYTES {
+                break;
+            }
             let Some(room) = self.rooms.get(victim) else {
                 continue;
             };
@@ -163,7 +172,11 @@ impl<W: Workload> Planner<W> {
                 .awaited
                 .push(Use::Stopping(claim.host.clone()).uid(&owner));
             match room.usage {
-                Use::Bound => unbound.push(with_host(&self.known[&owner].record, None)),
+                Use::Bound => {
+                    let record = &self.known[&owner].record;
+                    bytes += record.kv.value.len();
+                    unbound.push(with_host(record, None));
+                }
                 Use::Stopping(_) => {}
                 Use::Claimed => {
                     self.rooms.free(victim);
