@@ -109,7 +109,9 @@ fn each_write_of_a_leader_that_has_not_noticed_its_end_is_rejected() {
             server.store().delete("fleet/leader").await.unwrap();
             client
         };
+        let web = site.client().get("web").await.unwrap().unwrap();
         for result in [
+            deposed().await.update(&web, &job("db")).await.map(drop),
             deposed().await.create("late", &job("web")).await,
             deposed().await.delete("web").await,
             deposed().await.remove_agent("a").await,

@@ -379,3 +379,30 @@ async fn stream_passes_real_sockets_and_ends_with_its_removed_agent() {
     assert!(lock(&driver.runs).is_empty());
     server.stop().await;
 }
+
+#[test]
+fn stream_of_a_loop_ends_with_its_term() {
+    simulate(async |world| {
+        let driver = Ends::on(&world).await;
+        world.server.stop().await;
+        let (terms, mut clients) = tokio::sync::mpsc::unbounded_channel();
+        let server =
+            Server::builder(&world.machines.boot("server"), FIRST).with_loop(move |client| {
+                terms.send(client.clone()).unwrap();
+                super::loops::Apps::new(client)
+            });
+        let server = server.start().await.unwrap();
+        let client = clients.recv().await.unwrap();
+        let (mut near, mut far) = driver.connect(&client).await;
+        transfer(&mut near, &mut far, 100_000).await;
+
+        server.store().delete("fleet/leader").await.unwrap();
+
+        near.read_u8().await.unwrap_err();
+        assert_fails(
+            client.open("web", Value::Null).await,
+            ErrorKind::Revoked,
+            "term of leadership",
+        );
+    });
+}
