@@ -1,0 +1,149 @@
+//! The settings of a server.
+
+use super::{ServerBuilder, adding, loops::UserLoop, membership};
+use crate::fleet::{client::Client, network::NetworkSettings, work::Spec};
+use luthier_core::ControlLoop;
+use luthier_membership::{Backups, Loss};
+use luthier_sched::Scheduler;
+use luthier_store::Store;
+use std::{sync::Arc, time::Duration};
+
+impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
+    /// Keeps the fleet in `store`, such as an external etcd, instead of Raft.
+    ///
+    /// # Expected flow
+    /// The first server founds the fleet. Further ones get the same store and
+    /// [`with_join`](Self::with_join). The store has the fleet's keys, encrypted with the first
+    /// [server token](super::Role::Server) until that is revoked. So this token joins even if all servers
+    /// are lost. Keep it, and back the store up by its own means.
+    ///
+    /// A restore of the store [stops](super::Server::stopped) the servers. Start one of them with
+    /// [`Loss::History`] [accepted](Self::with_accepted_loss), and then the others.
+    ///
+    /// # Assumptions
+    /// The store passes `verify_strict`, with leases and progress notifications. Nothing else writes
+    /// below `fleet/`.
+    ///
+    /// # Caveats
+    /// - The servers compact the whole store: to 5 minutes of history, and to none near the
+    ///   [quota](Self::with_quota).
+    /// - On a [volatile](Store::is_volatile) store that has become empty, the first server starts
+    ///   without a refusal, as if the loss were [accepted](Self::with_accepted_loss).
+    ///
+    /// # Errors
+    /// The start waits while the store is unavailable. It fails as [`Invalid`](super::ErrorKind::Invalid)
+    /// if the store lacks a feature, with [`with_backups`](Self::with_backups), and if a directory or
+    /// a fleet would change between Raft and such a store.
+    pub fn with_store(self, store: Arc<dyn Store>) -> ServerBuilder<W, dyn Store> {
+        ServerBuilder {
+            open: membership::plugged(store),
+            loops: self.loops,
+            machine: self.machine,
+            address: self.address,
+            bound: self.bound,
+            membership: self.membership,
+            agent_timeout: self.agent_timeout,
+            backlog_limit: self.backlog_limit,
+            network: self.network,
+            add_scheduler: self.add_scheduler,
+        }
+    }
+
+    /// Adds a control loop that runs on the server that schedules. `new` makes one for each term of
+    /// leadership, from a client that needs no token and no network. Give all servers the same.
+    ///
+    /// # Guarantees
+    /// - The store checks the term together with each write of that client, to work, agents or
+    ///   [your keys](Client::store). So none is applied once a successor is elected.
+    /// - After the term, the client's calls fail as [`Revoked`](super::ErrorKind::Revoked), and its watches
+    ///   and streams end. A reconcile is dropped within a second.
+    /// - A panic affects only its loop. After one in `new` or `reconcile`, that call is repeated with
+    ///   a backoff. After any other, the loop stops for the term, and fails the check `control-loop`.
+    ///
+    /// # Assumptions
+    /// Neither `new` nor the loop blocks its thread.
+    pub fn with_loop<L: ControlLoop>(
+        mut self,
+        new: impl Fn(Client<W>) -> L + Send + Sync + 'static,
+    ) -> Self {
+        self.loops.push(Arc::new(UserLoop::new(new)));
+        self
+    }
+
+    /// Sets the size of the store in bytes, at least 1 MiB. Give all servers the same. The default is
+    /// 2.5 GiB on Raft. For a store of your own it is that store's limit, or else etcd's 2 GiB.
+    ///
+    /// From 80% on, each token can add only 1% more from one host, and from 90% on nothing. A write
+    /// then fails as [`Failed`](super::ErrorKind::Failed), until work or keys are deleted. The rest is kept
+    /// for elections, reports and deletions. The room of a few deletions may take a minute to return.
+    pub fn with_quota(mut self, bytes: u64) -> Self {
+        self.membership.quota = Some(bytes);
+        self
+    }
+
+    /// Binds `address`, an `IP:PORT` such as `0.0.0.0:7000`, and the next port for Raft. The server
+    /// still advertises the address of [`Server::builder`](super::Server::builder), whose two ports must lead to these.
+    ///
+    /// A simulated machine checks `address`, and is reached only at the advertised one.
+    pub fn listen(mut self, address: &str) -> Self {
+        self.bound = Some(address.to_owned());
+        self
+    }
+
+    /// Joins the fleet of `servers`, a list of `HOST:PORT` separated by commas, with its
+    /// [server token](super::Role::Server). Without this, an empty directory starts a new fleet.
+    pub fn with_join(mut self, servers: &str, token: &str) -> Self {
+        self.membership.join = Some((servers.to_owned(), token.to_owned()));
+        self
+    }
+
+    /// Saves the store and the keys on the schedule of `backups`. By default nothing is saved.
+    pub fn with_backups(mut self, backups: Backups) -> Self {
+        self.membership.backups = Some(backups);
+        self
+    }
+
+    /// Gives up what the server has lost, instead of refusing to start. Use it for one start of the
+    /// only server. Agents then stop the work that it lacks. Left in place, it has no effect on
+    /// later starts. A server that remembers others does not give up its store.
+    ///
+    /// As after a [restore](super::Server::restore), exclusive work then waits for a confirmation.
+    pub fn with_accepted_loss(mut self, loss: Loss) -> Self {
+        self.membership.accepted.push(loss);
+        self
+    }
+
+    /// Sets the function that makes a scheduler for each term of leadership. The default is
+    /// [`plugins::kubernetes`](luthier_sched::plugins::kubernetes).
+    pub fn with_scheduler<S: Scheduler>(
+        mut self,
+        new: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        self.add_scheduler = adding(new);
+        self
+    }
+
+    /// Sets the silence after which an agent's work moves, from 10 s to a day. The default is 15 s.
+    /// Give all servers the same.
+    ///
+    /// No run moves while most agents are silent. If the leader cannot rule out that they are about
+    /// to be, it waits up to 5 s longer.
+    pub fn with_agent_timeout(mut self, timeout: Duration) -> Self {
+        self.agent_timeout = timeout;
+        self
+    }
+
+    /// Sets the number of works without an agent at which this server refuses to create more. The
+    /// default is no limit. Concurrent requests can exceed it slightly.
+    pub fn with_backlog_limit(mut self, works: usize) -> Self {
+        self.backlog_limit = Some(works);
+        self
+    }
+
+    /// Gives the fleet a network. The first server that has this setting stores it for all, and a
+    /// server with another fails to start as [`Invalid`](super::ErrorKind::Invalid).
+    pub fn with_network(mut self, settings: NetworkSettings) -> Self {
+        self.network = Some(settings);
+        self
+    }
+}
