@@ -11,7 +11,7 @@ use luthier_macros::compiled_once;
 use std::{io, net::SocketAddr, ops::Range};
 
 /// The file in the folder `server` with the port that was chosen for port 0.
-const PORT_FILE: &str = "port";
+const PORT_FILE: &str = "luthier-port";
 /// Linux gives none of these to an outgoing connection, so they stay free across a restart.
 const CHOSEN_PORTS: Range<u16> = 20_000..30_000;
 const MAX_ATTEMPTS: usize = 100;
