@@ -469,3 +469,10 @@ impl<W> ServerBuilder<W> {
         self.backlog_limit
     }
 }
+
+#[cfg(test)]
+impl Server {
+    pub(super) fn acceptor(&self) -> tokio_rustls::TlsAcceptor {
+        self.backend.tls.server.clone().into()
+    }
+}

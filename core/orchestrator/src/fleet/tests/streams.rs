@@ -4,8 +4,9 @@ use super::{
     site::{SECOND, heartbeat, on_site},
     *,
 };
-use crate::fleet::protocol::Request;
+use crate::fleet::protocol::{Request, receive, send};
 use async_trait::async_trait;
+use futures::StreamExt;
 use luthier_env::lock;
 use luthier_store::StoreExt;
 use serde_json::{Value, json};
@@ -404,5 +405,46 @@ fn stream_of_a_loop_ends_with_its_term() {
             ErrorKind::Revoked,
             "term of leadership",
         );
+    });
+}
+
+#[test]
+fn server_without_streams_is_passed_over_or_named_in_the_error() {
+    simulate(async |world| {
+        const EARLIER: &str = "10.0.0.9:7000";
+        let driver = Ends::on(&world).await;
+        let machine = world.machines.boot("earlier");
+        let mut sockets = machine
+            .platform
+            .listen(EARLIER.parse().unwrap())
+            .await
+            .unwrap();
+        let tls = world.server.acceptor();
+        let serve = async move {
+            for servers in [vec![EARLIER], vec![EARLIER, FIRST]] {
+                let (socket, _) = sockets.next().await.unwrap().unwrap();
+                let mut socket = tls.accept(socket).await.unwrap();
+                for result in [
+                    json!({"Ok": null}),
+                    json!({"Err": ["Invalid", "unknown variant"]}),
+                ] {
+                    receive(&mut socket, 1024).await.unwrap();
+                    send(&mut socket, &json!({"servers": servers, "result": result}))
+                        .await
+                        .unwrap();
+                }
+            }
+        };
+        machine.env().spawn("server", serve).detach();
+
+        let client =
+            Client::new(&world.laptop, EARLIER, &world.server.token(Role::Client)).unwrap();
+        assert_fails(
+            client.open("web", Value::Null).await,
+            ErrorKind::Invalid,
+            "10.0.0.9:7000: the server is of a release without streams",
+        );
+        let (mut near, mut far) = driver.connect(&client).await;
+        transfer(&mut near, &mut far, 10).await;
     });
 }
