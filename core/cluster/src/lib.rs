@@ -235,6 +235,22 @@ struct ControllersGuide;
 #[doc = include_str!("../../../docs/sdk/orchestrator.md")]
 struct OrchestratorGuide;
 
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-containers.md")]
+struct FleetContainersGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-operations.md")]
+struct FleetOperationsGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-testing.md")]
+struct FleetTestingGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/orchestrator-parts.md")]
+struct OrchestratorPartsGuide;
+
 /// Runs the examples of the guide to the five traits as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/traits.md")]

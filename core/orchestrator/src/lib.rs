@@ -12,7 +12,8 @@
 //! The module `fleet`, behind the feature of that name, combines them into servers on Raft, agents
 //! and a client. With the feature `simulated`, those also run in the simulator.
 //!
-//! This crate builds neither kube nor k8s-openapi. `docs/sdk/orchestrator.md` shows both levels.
+//! This crate builds neither kube nor k8s-openapi. `docs/sdk/orchestrator.md` shows the fleet,
+//! and `docs/sdk/orchestrator-parts.md` the parts.
 //!
 //! # Health checks
 //!

@@ -1,6 +1,6 @@
 //! Contract tests for a [`Driver`]: implement [`Fixture`], and pass it to [`verify`].
 //!
-//! `docs/sdk/orchestrator.md` has an example. The tests need no server, and run in real or in
+//! `docs/sdk/fleet-testing.md` has an example. The tests need no server, and run in real or in
 //! virtual time.
 //!
 //! With the feature `simulated`, `Simulation` tests a whole fleet under seeded faults.
