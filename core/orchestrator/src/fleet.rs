@@ -37,7 +37,9 @@
 //!
 //! # Caveats
 //! - An [update](Client::update) that changes requests or constraints always takes a new run.
-//! - Use updates and policies only once all servers are of a release that has them.
+//! - While a server of the release without policies is a member, even a stopped one, updates and new
+//!   work with a policy are refused. An agent that returns then keeps a run that was given up only
+//!   if it is of a later release and has not restarted. Such a server re-encodes the specs it writes.
 //! - A client token allows all that [`Client`] offers, and a [reader's](Role::Reader) all reads.
 //! - For the bounds below, a *caller* is one token at one IP address. Issue a token to each program
 //!   that must not share them.

@@ -12,10 +12,12 @@ use super::{
     connection::{Connection, RETRY_DELAY, parse_addresses, parse_token},
     error::{Error, ErrorKind, Result},
     machine::Machine,
+    policy::Policy,
     protocol::{Availability, Offer, Page, Request, Sighting, Topic, check_name, check_spec},
     spec::{self, Json},
     work::{Spec, Work},
 };
+use crate::panics::guarded;
 use luthier_core::MemoryCache;
 use luthier_env::Env;
 use luthier_sched::Resources;
@@ -171,13 +173,36 @@ impl<W: Spec> Client<W> {
     /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted, and
     /// [`Unavailable`](ErrorKind::Unavailable) while the
     /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
+    /// [`Invalid`](ErrorKind::Invalid) if it has a [`Policy`] while a server of a release without
+    /// policies is a member of the fleet.
     pub async fn create(&self, name: &str, spec: &W) -> Result<()> {
         spec.service().map_or(Ok(()), |service| service.check())?;
+        // The servers meet the same panic, and make it the work's message.
+        let policy = guarded("the spec", || spec.policy()).unwrap_or_default();
         let spec = serde_json::value::to_raw_value(spec);
         let spec = spec.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?;
         check_spec("create", name, &spec)?;
         let name = checked(name)?;
-        self.call(Request::Create { name, spec }).await
+        if policy == Policy::new() {
+            return self.call(Request::Create { name, spec }).await;
+        }
+
+        let policy = Box::new(policy);
+        match self
+            .call(Request::CreateWithPolicy { name, spec, policy })
+            .await
+        {
+            Err(error) if error.is_unknown_request("CreateWithPolicy") => {
+                let why = "the server's release has no policies; upgrade all servers";
+                Err(Error::new(
+                    ErrorKind::Invalid,
+                    "create",
+                    error.subject(),
+                    why,
+                ))
+            }
+            result => result,
+        }
     }
 
     /// Returns the work called `name`, if any.

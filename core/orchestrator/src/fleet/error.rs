@@ -150,6 +150,14 @@ impl Error {
         &self.subject
     }
 
+    /// Returns whether a server has rejected a request that its release does not know.
+    pub(super) fn is_unknown_request(&self, variant: &str) -> bool {
+        self.kind == ErrorKind::Invalid
+            && self
+                .cause()
+                .contains(&format!("unknown variant `{variant}`"))
+    }
+
     /// Returns the text of all causes.
     pub(super) fn cause(&self) -> String {
         luthier_env::error_chain(&*self.source)

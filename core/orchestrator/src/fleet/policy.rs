@@ -27,11 +27,13 @@ use std::time::Duration;
 /// - [`State::Exited`](super::State::Exited) is final. A work that will be restarted is pending,
 ///   and has a [`last_exit`](super::Work::last_exit).
 /// - The policy, its counts and its times are stored with the work, so they hold under any leader.
+/// - Work with a policy is refused while a server of a release without policies is a member. Once
+///   there is such work, no such server can join.
 ///
 /// # Assumptions
 /// - The servers' wall clocks agree. A time is off by as much as they differ.
-/// - No server is of a release without policies. Such a server records each exit as final, and its
-///   writes make the counts and times of a work start again.
+/// - No member is rolled back to that release while work has a policy. It would record each exit as
+///   final, and its writes would make the counts and times start again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct Policy {
@@ -111,13 +113,15 @@ impl Policy {
     /// After an [update](super::Client::update) that sets or changes the duration, it counts from
     /// that update. So it can be the time to live of a claim.
     ///
-    /// An agent that reaches no server stops the run itself 2 to 5 s later, even after a restart. It
+    /// An agent that reaches no server stops the run itself 2 to 6 s later, even after a restart. It
     /// goes by the last deadline that it has received.
     ///
+    /// A run that has exited before it is stopped keeps its exit and its result, however late they are
+    /// reported. So the work waits for a silent agent to return or to be removed, or for the
+    /// [loss delay](Self::with_loss_delay) if there is one. No run begins after the deadline.
+    ///
     /// # Caveats
-    /// An exit that a silent agent has not reported by the deadline is not recorded. A new leader
-    /// waits one agent timeout for such reports. An agent of a release without policies stops the
-    /// run only when it reaches a server.
+    /// An agent of a release without policies stops the run only when it reaches a server.
     pub fn with_deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(Deadline {
             after,

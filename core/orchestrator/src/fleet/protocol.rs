@@ -13,6 +13,7 @@ pub(super) use dispatch::{Assignments, Extent, MAX_BATCH_REPORTS, Outcome, Repor
 use super::{
     error::{Error, ErrorKind, Result},
     network::{Advertisement, Cursor},
+    policy::Policy,
     spec::Json,
     status::Update,
     work::Work,
@@ -54,6 +55,13 @@ pub(super) enum Request {
     Create {
         name: String,
         spec: Json,
+    },
+    /// A server of an earlier release rejects this, whereas it would ignore the policy of a `Create`.
+    CreateWithPolicy {
+        name: String,
+        spec: Json,
+        /// The client's version of the type may know settings that the server's does not.
+        policy: Box<Policy>,
     },
     Get {
         name: String,
@@ -110,6 +118,8 @@ pub(super) enum Request {
     },
     /// Returns the fleet's secrets.
     JoinServer,
+    /// Returns them to a server of a release with policies and updates.
+    JoinServerV2,
     /// Returns them to a server on the user's store.
     JoinPluggedServer,
     Store(store::Operation),
@@ -259,7 +269,7 @@ impl Request {
     /// Returns the role whose token allows it. The others need the certificate of an agent.
     pub(super) fn role(&self) -> Option<Role> {
         match self {
-            Self::JoinServer | Self::JoinPluggedServer => Some(Role::Server),
+            Self::JoinServer | Self::JoinServerV2 | Self::JoinPluggedServer => Some(Role::Server),
             Self::JoinAgent { .. } => Some(Role::Agent),
             Self::Renew { .. }
             | Self::Heartbeat { .. }
@@ -289,7 +299,9 @@ impl Request {
     /// Estimates the bytes that a client adds to the store with it.
     pub(super) fn growth(&self) -> u64 {
         match self {
-            Self::Create { spec, .. } => spec.get().len() as u64 + STATUS_BYTES,
+            Self::Create { spec, .. } | Self::CreateWithPolicy { spec, .. } => {
+                spec.get().len() as u64 + STATUS_BYTES
+            }
             Self::Update { update, .. } => update.spec.get().len() as u64 + STATUS_BYTES,
             Self::Store(store::Operation::Txn(txn)) => {
                 luthier_store::Command::Txn(txn.0.clone()).growth()
@@ -314,7 +326,7 @@ impl Request {
     /// Returns the operation and its object, for an error.
     pub(super) fn describe(&self) -> (&'static str, &str) {
         match self {
-            Self::Create { name, .. } => ("create", name),
+            Self::Create { name, .. } | Self::CreateWithPolicy { name, .. } => ("create", name),
             Self::Get { name } | Self::Wait { name, .. } => ("get", name),
             Self::List { .. } => ("list", "the work"),
             Self::Update { name, .. } => ("update", name),
@@ -331,9 +343,10 @@ impl Request {
             Self::Leader => ("get", "the leader"),
             Self::Metrics => ("get", "the metrics"),
             Self::Store(_) => ("use", "the store"),
-            Self::JoinServer | Self::JoinPluggedServer | Self::JoinAgent { .. } => {
-                ("join", "the fleet")
-            }
+            Self::JoinServer
+            | Self::JoinServerV2
+            | Self::JoinPluggedServer
+            | Self::JoinAgent { .. } => ("join", "the fleet"),
             Self::Open { name } => ("open a stream to", name),
             Self::Answer { .. } => ("answer", "an invitation"),
             Self::Renew { .. } => ("renew", "the certificate"),

@@ -17,6 +17,7 @@ mod plugged;
 mod policies;
 mod ports;
 pub(super) mod records;
+mod releases;
 mod reports;
 mod restore;
 mod settings;
@@ -343,6 +344,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         );
         let api = Api {
             env: env.clone(),
+            servers: backend.servers.clone(),
             store: store.clone(),
             authority: authority.clone(),
             agents,
@@ -371,6 +373,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
                 work,
                 hosts,
                 agents: registrations,
+                servers: backend.servers.clone(),
             },
             metrics.clone(),
             self.add_scheduler,
@@ -402,6 +405,7 @@ struct Mirrors<W> {
     work: Mirror<Entry<W>>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
+    servers: backend::Servers,
 }
 
 /// Campaigns in a task, and runs the control loops while elected.
@@ -414,6 +418,7 @@ fn schedule<W: Spec>(
         work,
         hosts,
         agents,
+        servers,
     }: Mirrors<W>,
     metrics: Arc<Metrics>,
     add_scheduler: AddScheduler<W>,
@@ -440,11 +445,12 @@ fn schedule<W: Spec>(
             work.fenced(term),
             hosts.clone(),
             agents.clone(),
+            servers.clone(),
             agent_timeout,
             metrics.recorder.clone(),
         );
         runner.add(eviction, Options::default());
-        policies::Policies::add(&mut runner, &own, work.fenced(term), agent_timeout);
+        policies::Policies::add(&mut runner, work.fenced(term));
         runner
     };
     let terms = lead(env.clone(), elector, stop.clone(), loops);

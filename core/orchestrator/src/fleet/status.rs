@@ -73,6 +73,9 @@ pub(super) struct Status {
     /// The agents that the work has left because they could not start it, since it last ran.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     failed_on: Vec<String>,
+    /// A run whose stop a server of an earlier release may order, which leaves no record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exposed_run: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     course: Option<Box<Course>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,6 +116,11 @@ struct Stray {
 }
 
 impl Stray {
+    /// Returns whether an exit that its agent reports would be recorded, if it is the latest run.
+    fn is_revocable(&self) -> bool {
+        self.doubt.is_some() || self.may_finish
+    }
+
     /// Rules out that the run is taken back, or that its exit is recorded.
     fn condemn(&mut self) {
         self.doubt = None;
@@ -283,6 +291,8 @@ impl<W: Spec> Entry<W> {
             status.message = bounded_message(&format!("cannot stop the run on {agent}: {cause}"));
         } else if status.is_held_by_restore() {
             status.message = restore::HELD_MESSAGE.to_owned();
+        } else if status.is_marked_overdue() && !status.has_exited() && !status.is_deleting {
+            status.message = course::OVERDUE_MESSAGE.to_owned();
         } else if is_waiting {
             let agents = unconfirmed.join(", ");
             status.message = format!("waiting for the end of an earlier run on {agents}");
@@ -407,6 +417,11 @@ impl Status {
 
     pub(super) fn is_deleting(&self) -> bool {
         self.is_deleting
+    }
+
+    /// Returns whether it has a policy or an update, which a server of an earlier release would drop.
+    pub(super) fn needs_current_servers(&self) -> bool {
+        self.course.is_some() || self.updates.is_some()
     }
 
     /// Returns whether the work was deleted, and none of its runs can be alive.

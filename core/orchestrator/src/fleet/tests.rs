@@ -21,6 +21,7 @@ mod plugged;
 mod policies;
 mod pool;
 mod recovery;
+mod releases;
 mod renewal;
 mod restores;
 mod schedulers;

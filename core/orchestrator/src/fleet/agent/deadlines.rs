@@ -10,13 +10,13 @@ use crate::fleet::{
 use luthier_env::{Cancel, Disk, Env, Impact, MonotonicTime, lock, replace_disk_file};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 const FILE: &str = "deadlines.json";
 const MAGIC: &str = "luthier-fleet-deadlines";
@@ -28,6 +28,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(2);
 /// A smaller change of a deadline is due to the delay of a message.
 const TOLERANCE: Duration = Duration::from_millis(500);
+/// The usual lag of this copy of a deadline behind the servers'.
+const LAG: Duration = Duration::from_millis(100);
+/// The longest time for which a slow disk delays a stop.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Deadlines {
     env: Env,
@@ -35,6 +39,8 @@ pub(super) struct Deadlines {
     runs: Mutex<BTreeMap<String, Deadline>>,
     rescheduled: Notify,
     unsaved: Notify,
+    /// Wakes the stops that wait for a save that has begun after them.
+    waiting: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
 struct Deadline {
@@ -55,11 +61,14 @@ enum Phase {
     Stopped,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Saved {
     magic: String,
     version: u32,
     runs: BTreeMap<String, Time>,
+    /// The runs whose stop has begun, so that their exits are not their own.
+    #[serde(default)]
+    stopping: BTreeSet<String>,
 }
 
 impl Deadlines {
@@ -68,17 +77,23 @@ impl Deadlines {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot read {FILE}, so deadlines wait for a server");
             }
-            BTreeMap::new()
+            Saved::default()
         });
-        let runs = saved
-            .into_iter()
-            .map(|(id, at)| (id, Deadline::new(env.now() + at.left(env.wall()))));
+        let runs = saved.runs.into_iter().map(|(id, at)| {
+            let mut run = Deadline::new(env.now() + at.left(env.wall()));
+            if saved.stopping.contains(&id) {
+                run.phase = Phase::Stopping(State::Starting);
+                run.passed.cancel();
+            }
+            (id, run)
+        });
         Self {
             env: env.clone(),
             disk,
             runs: Mutex::new(runs.collect()),
             rescheduled: Notify::new(),
             unsaved: Notify::new(),
+            waiting: Mutex::default(),
         }
     }
 
@@ -148,6 +163,28 @@ impl Deadlines {
         true
     }
 
+    /// Waits until the stops that have begun are saved, or that has failed.
+    pub(super) async fn save_stops(&self) {
+        let (saved, wait) = oneshot::channel();
+        lock(&self.waiting).push(saved);
+        self.unsaved.notify_one();
+        let _ = self.env.timeout(SAVE_TIMEOUT, wait).await;
+    }
+
+    /// Returns the runs that are being stopped at their deadline, or were.
+    pub(super) fn stopping(&self) -> BTreeSet<String> {
+        let runs = lock(&self.runs);
+        let stopping = runs.iter().filter(|(_, run)| run.passed.is_cancelled());
+        stopping.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns whether the time of the run is up, whether or not its stop has begun.
+    pub(super) fn is_reached(&self, id: &str) -> bool {
+        lock(&self.runs)
+            .get(id)
+            .is_some_and(|run| run.passed.is_cancelled() || run.at <= self.env.now() + LAG)
+    }
+
     pub(super) fn end_stop(&self, id: &str) {
         if let Some(run) = lock(&self.runs).get_mut(id) {
             run.phase = Phase::Stopped;
@@ -205,6 +242,7 @@ impl Deadlines {
             if failure.is_none() {
                 self.unsaved.notified().await;
             }
+            let waiting = std::mem::take(&mut *lock(&self.waiting));
             match self.save().await {
                 Ok(()) => failure = None,
                 Err(error) => {
@@ -212,6 +250,7 @@ impl Deadlines {
                     failure.get_or_insert_with(new).failed(error.to_string());
                 }
             }
+            drop(waiting);
             self.env.sleep(SAVE_INTERVAL).await;
         }
     }
@@ -226,6 +265,7 @@ impl Deadlines {
             magic: MAGIC.to_owned(),
             version: VERSION,
             runs,
+            stopping: self.stopping(),
         })?;
 
         let disk = self.disk.clone();
@@ -245,7 +285,7 @@ impl Deadline {
     }
 }
 
-fn read(disk: &dyn Disk) -> io::Result<BTreeMap<String, Time>> {
+fn read(disk: &dyn Disk) -> io::Result<Saved> {
     let file = disk.open(FILE)?;
     let mut json = vec![0; file.len()?.min(MAX_FILE_BYTES) as usize];
     file.read(0, &mut json)?;
@@ -254,5 +294,5 @@ fn read(disk: &dyn Disk) -> io::Result<BTreeMap<String, Time>> {
     if saved.magic != MAGIC || saved.version > VERSION {
         return Err(io::Error::other("it has a foreign or newer format"));
     }
-    Ok(saved.runs)
+    Ok(saved)
 }

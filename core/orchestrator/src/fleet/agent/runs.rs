@@ -214,6 +214,7 @@ impl<W: Spec> Runs<W> {
             exit_message: exit_message.as_deref().map(bounded_message),
             detail: detail.map(Detail::bounded),
             takes_updates: true,
+            is_past_deadline: self.deadlines.is_reached(id),
         };
         match self.reporter.report(report).await? {
             Verdict::Timed(time_left, verdict) => {

@@ -52,16 +52,12 @@ impl<W: Spec> Client<W> {
     ///   arguments on this client or a clone to learn the outcome.
     /// - Stored fields that `W` does not know are kept, as by [`Mirror::update`](crate::Mirror::update).
     ///
-    /// # Assumptions
-    /// No server is of a release without updates. If such a server writes the work, it drops the
-    /// record of who has won, and of whether the run is outdated.
-    ///
     /// # Errors
     /// - [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed. Read it again.
     /// - [`NotFound`](ErrorKind::NotFound) if the work is gone, even if another has its name.
     /// - [`Invalid`](ErrorKind::Invalid) if it has exited, is past its deadline or is being deleted,
     ///   if unknown fields cannot be kept, if the server cannot decode either spec,
-    ///   and from a server of a release without updates.
+    ///   and while a server of a release without updates is a member of the fleet.
     /// - [`Failed`](ErrorKind::Failed) if 16 further updates came before the outcome was known.
     pub async fn update(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
         let name = seen.name.as_str();
@@ -72,7 +68,7 @@ impl<W: Spec> Client<W> {
         let stored = stored
             .ok_or_else(|| Error::new(ErrorKind::NotFound, "update", name, "no such work"))?;
         if stored.revision == 0 {
-            let why = "the server's release has no updates";
+            let why = "the server's release has no updates; upgrade all servers";
             return Err(Error::new(ErrorKind::Invalid, "update", name, why));
         }
         let is_current = stored.revision == seen.revision;

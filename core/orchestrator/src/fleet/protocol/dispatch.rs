@@ -60,6 +60,9 @@ pub(in crate::fleet) struct Report {
     /// Whether the agent knows the verdicts for updates and deadlines.
     #[serde(default)]
     pub(in crate::fleet) takes_updates: bool,
+    /// Whether it was made after the run's deadline. An earlier one may have been delayed past an exit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::fleet) is_past_deadline: bool,
 }
 
 /// The result of one report of a batch.

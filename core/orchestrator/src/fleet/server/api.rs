@@ -3,6 +3,7 @@
 use super::{
     agents::Agents,
     assignments::Sessions,
+    backend::Servers,
     listener::Handler,
     metrics::Metrics,
     network::Network,
@@ -14,6 +15,7 @@ use crate::{
     FencedStore, Mirror,
     fleet::{
         error::{Error, ErrorKind, Result},
+        policy::Policy,
         protocol::{Request, check_name, check_spec},
         spec::{self, Json},
         status::{Entry, RunId},
@@ -33,6 +35,7 @@ pub(super) const PAGE_ENTRIES: usize = 128;
 
 pub(super) struct Api<W> {
     pub(super) env: Env,
+    pub(super) servers: Servers,
     pub(super) store: Arc<dyn Store>,
     pub(super) authority: Arc<Authority>,
     pub(super) agents: Agents,
@@ -50,7 +53,7 @@ pub(super) struct Api<W> {
 impl<W: Spec> Handler for Api<W> {
     fn validate(&self, request: &Request) -> Result<()> {
         match request {
-            Request::Create { name, spec } => {
+            Request::Create { name, spec } | Request::CreateWithPolicy { name, spec, .. } => {
                 check_spec("create", name, spec)?;
                 spec::decode::<W>(spec)
                     .map_err(|cause| request.error(ErrorKind::Invalid, cause))?;
@@ -109,7 +112,10 @@ impl<W: Spec> Handler for Api<W> {
         use Caller::{Agent, Token};
         match (caller, request) {
             (Token(Role::Client), Request::Create { name, spec }) => {
-                json(self.create(name, spec).await?)
+                json(self.create(name, spec, None).await?)
+            }
+            (Token(Role::Client), Request::CreateWithPolicy { name, spec, policy }) => {
+                json(self.create(name, spec, Some(&**policy)).await?)
             }
             (Token(Role::Client), Request::Get { name }) => {
                 let found = self.read(name).await?;
@@ -153,7 +159,11 @@ impl<W: Spec> Handler for Api<W> {
             (Token(Role::Client), Request::Store(operation)) => {
                 user_keys::serve(&self.env, &*self.store, operation).await
             }
-            (Token(Role::Server), Request::JoinServer | Request::JoinPluggedServer) => {
+            (Token(Role::Server), Request::JoinServer) => {
+                self.check_earlier_join().await?;
+                json(self.authority.keys())
+            }
+            (Token(Role::Server), Request::JoinServerV2 | Request::JoinPluggedServer) => {
                 json(self.authority.keys())
             }
             (
@@ -231,6 +241,7 @@ impl<W: Spec> Api<W> {
         let store: Arc<dyn Store> = Arc::new(FencedStore::new(self.store.clone(), term));
         Self {
             env: self.env.clone(),
+            servers: self.servers.clone(),
             authority: self.authority.clone(),
             agents: Agents {
                 store: store.clone(),
@@ -248,11 +259,17 @@ impl<W: Spec> Api<W> {
         }
     }
 
-    async fn create(&self, name: &str, spec: &Json) -> Result<()> {
+    async fn create(&self, name: &str, spec: &Json, policy: Option<&Policy>) -> Result<()> {
         let mut entry = Entry::new(name, spec.clone());
+        if let Some(policy) = policy {
+            entry.status.add_settings(policy.clone());
+        }
         let existing: Entry<W> = loop {
             if let Some(kv) = self.read(name).await? {
                 break decode(&kv)?;
+            }
+            if entry.status.needs_current_servers() {
+                self.check_releases("create", name).await?;
             }
             if let Some(limit) = self.backlog_limit
                 && self.work.count(BACKLOG, "") >= limit

@@ -271,7 +271,8 @@ fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<
             run,
         };
         // Nothing but a change of this flag makes an agent of an earlier release report.
-        let is_wanted = is_current && !entry.status.is_outdated();
+        let is_wanted =
+            is_current && !entry.status.is_outdated() && !entry.status.is_marked_overdue();
         let version = is_current.then(|| entry.status.version());
         (id, Assignment { is_wanted, version })
     });

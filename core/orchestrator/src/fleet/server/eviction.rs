@@ -1,6 +1,7 @@
 //! The loop that takes work from agents that are lost, failing, draining or removed.
 
 use super::{
+    backend::Servers,
     liveness::{Liveness, Presence, Survey},
     records::{AGENTS, BY_AGENT, HOSTS, Registration, write_entry},
     transitions::Transitions,
@@ -37,6 +38,7 @@ pub(super) struct Eviction<W> {
     work: Mirror<Entry<W>>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
+    servers: Servers,
     liveness: Arc<Mutex<Liveness>>,
     /// Held during a survey, so that other reconciles wait for its result.
     surveying: Arc<futures::lock::Mutex<()>>,
@@ -51,6 +53,7 @@ impl<W: Spec> Eviction<W> {
         work: Mirror<Entry<W>>,
         hosts: Mirror<Offer>,
         agents: Mirror<Registration>,
+        servers: Servers,
         timeout: Duration,
         metrics: MetricRecorder,
     ) -> Self {
@@ -67,6 +70,7 @@ impl<W: Spec> Eviction<W> {
             work,
             hosts,
             agents,
+            servers,
             liveness,
             surveying: Arc::default(),
             transitions: Arc::new(Mutex::new(Transitions::new(metrics))),
@@ -181,6 +185,9 @@ impl<W: Spec> Eviction<W> {
         };
         if entry.status == seen.status {
             return Ok(());
+        }
+        if !self.servers.earlier().await?.is_empty() {
+            entry.status.expose(agent);
         }
 
         // After a conflict, the other write causes another reconcile.

@@ -256,7 +256,7 @@ impl Gate {
         }
 
         let why = match (request, &self.servers) {
-            (Request::JoinServer, Some(Servers::Plugged(_))) => {
+            (Request::JoinServer | Request::JoinServerV2, Some(Servers::Plugged(_))) => {
                 "its servers share a store; pass that to `with_store`"
             }
             (Request::JoinPluggedServer, Some(Servers::Raft(_))) => {

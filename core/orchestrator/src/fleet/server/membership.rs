@@ -5,6 +5,7 @@ use super::{
     plugged::{Upkeep, check_features},
     ports::{Ports, cannot_listen},
     records::SERVERS,
+    releases::member_name,
 };
 use crate::Mirror;
 use crate::fleet::{
@@ -36,6 +37,8 @@ pub(super) struct Membership {
     pub(super) backups: Option<Backups>,
     pub(super) accepted: Vec<Loss>,
     pub(super) quota: Option<u64>,
+    #[cfg(test)]
+    pub(super) poses_as_earlier: bool,
 }
 
 /// A function that starts a backend, and returns it with its store.
@@ -82,8 +85,15 @@ impl Membership {
         let peers = machine.platform.peers(own, tls.clone()).await;
         let peers = peers.map_err(|e| cannot_listen(own, e))?;
         let network = Network::new(peers.clone(), ports.advertised.clone().peer().to_string())
+            .with_name(member_name(&ports.advertised.to_string()))
             .with_client_urls(ports.published())
             .with_join(seeds);
+        #[cfg(test)]
+        let network = if self.poses_as_earlier {
+            network.with_name("")
+        } else {
+            network
+        };
 
         match prepared.start(network).await {
             Ok(member) => {
@@ -122,7 +132,14 @@ impl Membership {
             let seeds = parse_addresses(servers)?;
             let token = parse_token(token)?;
             let stored = builder.stored_keys().map_err(Error::membership)?;
-            let keys = keys(machine, stored, &seeds, &token, Request::JoinServer).await?;
+            let request = Request::JoinServerV2;
+            #[cfg(test)]
+            let request = if self.poses_as_earlier {
+                Request::JoinServer
+            } else {
+                request
+            };
+            let keys = keys(machine, stored, &seeds, &token, request).await?;
             builder = builder.with_join(keys, seeds.iter().map(Address::to_string).collect());
         }
         builder.prepare().map_err(Error::membership)
@@ -217,7 +234,12 @@ async fn keys(
         Some(keys) => keys,
         None => {
             let fleet = Connection::new(machine, seeds.to_vec(), token)?;
-            fleet.call_until_available(&request).await?
+            match fleet.call_until_available(&request).await {
+                Err(error) if error.is_unknown_request("JoinServerV2") => {
+                    fleet.call_until_available(&Request::JoinServer).await?
+                }
+                result => result?,
+            }
         }
     };
     check_same_fleet(token, keys.certificate())?;

@@ -7,28 +7,19 @@ use crate::{
 };
 use async_trait::async_trait;
 use luthier_core::{ControlLoop, Ctx, Next, Options, Runner, Sources};
-use luthier_env::{Env, MonotonicTime, WallTime};
+use luthier_env::WallTime;
 use luthier_store::{Error, Result, Txn};
-use std::time::Duration;
 
 const MAX_WRITES_IN_FLIGHT: usize = 64;
 
 pub(super) struct Policies<W> {
     work: Mirror<Entry<W>>,
-    /// The time by which agents have reported the exits of an outage before this term.
-    informed_at: MonotonicTime,
 }
 
 impl<W: Spec> Policies<W> {
-    pub(super) fn add(
-        runner: &mut Runner,
-        env: &Env,
-        work: Mirror<Entry<W>>,
-        agent_timeout: Duration,
-    ) {
-        let informed_at = env.now() + agent_timeout;
+    pub(super) fn add(runner: &mut Runner, work: Mirror<Entry<W>>) {
         let options = Options::default().with_workers(MAX_WRITES_IN_FLIGHT);
-        runner.add(Self { work, informed_at }, options);
+        runner.add(Self { work }, options);
     }
 }
 
@@ -54,10 +45,8 @@ impl<W: Spec> ControlLoop for Policies<W> {
             return Ok(Next::Done);
         };
         let now = cx.env.wall();
-        let wait = match seen.due_in(now) {
-            None => return Ok(Next::Done),
-            Some(_) if seen.status.is_overdue(now) => self.informed_at - cx.env.now(),
-            Some(wait) => wait,
+        let Some(wait) = seen.due_in(now) else {
+            return Ok(Next::Done);
         };
         if !wait.is_zero() {
             return Ok(Next::After(wait));

@@ -109,6 +109,12 @@ impl<W: Spec> Api<W> {
         let agent = permit.name;
         let mut entry: Entry<W> = decode(&kv)?;
         let before = entry.status.clone();
+        if before.is_in_doubt(&report.observation) {
+            let earlier = self.servers.earlier().await.map_err(Error::store)?;
+            if !earlier.is_empty() {
+                entry.status.expose(agent);
+            }
+        }
         let stamp = Stamp {
             epoch: permit.epoch.0,
             sequence: report.sequence,
@@ -116,6 +122,7 @@ impl<W: Spec> Api<W> {
         let received = Received {
             agent,
             is_legacy: !report.takes_updates,
+            is_past_deadline: report.is_past_deadline,
             run: id.run,
             stamp,
             observation: &report.observation,

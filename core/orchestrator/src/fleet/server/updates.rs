@@ -34,6 +34,7 @@ impl<W: Spec> Api<W> {
                 };
             }
 
+            self.check_releases("update", name).await?;
             let now = self.env.wall();
             if entry.is_finished() || entry.status.is_overdue(now) {
                 let why = "it has exited, is past its deadline or is being deleted";

@@ -9,7 +9,7 @@
 //! - The loss delay and the run limit do the job of `LostAfter` and `Replace` in Nomad's
 //!   `DisconnectStrategy`.
 
-use super::{Doubt, Entry, Stamp, Status, bounded_message};
+use super::{Doubt, Entry, Stamp, Status, Stray, bounded_message};
 use crate::fleet::{
     policy::{Policy, Restart, Time},
     spec,
@@ -19,6 +19,9 @@ use crate::fleet::{
 use luthier_env::{Backoff, WallTime};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+
+pub(super) const OVERDUE_MESSAGE: &str =
+    "the deadline has passed; waiting for the agent to report whether the run has exited";
 
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// The length of a run after which the next restart has the first delay again.
@@ -45,6 +48,9 @@ pub(super) struct Course {
     restart_at: Option<Time>,
     #[serde(skip_serializing_if = "is_default")]
     end_at: Option<Time>,
+    /// Whether a server has seen `end_at` pass. Its change makes the agent report.
+    #[serde(skip_serializing_if = "is_default")]
+    is_overdue: bool,
     #[serde(skip_serializing_if = "is_default")]
     delete_at: Option<Time>,
     #[serde(skip_serializing_if = "is_default")]
@@ -66,6 +72,7 @@ enum Silence {
 #[derive(Copy, Clone, PartialEq)]
 enum Step {
     StartDeadline(Duration),
+    MarkOverdue,
     EndAtDeadline(Duration),
     EndAtRunLimit,
     Restart,
@@ -96,11 +103,7 @@ impl<W: Spec> Entry<W> {
 
     /// Adds the settings that the server which stored the work did not know.
     pub(super) fn complete_policy(&mut self) {
-        let mut policy = self.own_policy();
-        if let Some(course) = &self.status.course {
-            policy.merge(&Policy::new(), &course.policy);
-        }
-        self.status.set_policy(policy);
+        self.status.add_settings(self.own_policy());
     }
 
     /// A server of an earlier release drops the needs together with the course.
@@ -119,11 +122,31 @@ impl Status {
         self.course.as_ref()?.last_exit.as_deref()
     }
 
-    /// Returns whether the deadline has passed for a run that may have exited in time.
+    /// Adds the settings of `policy` that the stored one lacks.
+    pub(in crate::fleet) fn add_settings(&mut self, mut policy: Policy) {
+        if let Some(course) = &self.course {
+            policy.merge(&Policy::new(), &course.policy);
+        }
+        self.set_policy(policy);
+    }
+
+    /// Returns whether the deadline has passed for work that has not ended.
     pub(in crate::fleet) fn is_overdue(&self, now: WallTime) -> bool {
-        self.time_left(now) == Some(Duration::ZERO)
-            && !self.has_exited()
-            && !self.agents().is_empty()
+        self.time_left(now) == Some(Duration::ZERO) && !self.has_exited()
+    }
+
+    pub(in crate::fleet) fn is_marked_overdue(&self) -> bool {
+        self.course.as_ref().is_some_and(|it| it.is_overdue)
+    }
+
+    /// Forbids further runs, and frees the room of one that has not begun.
+    pub(super) fn mark_overdue(&mut self) {
+        if let Some(course) = &mut self.course {
+            course.is_overdue = true;
+        }
+        if self.state == State::Pending {
+            self.agent = None;
+        }
     }
 
     /// Describes what the policy has decided since `before`, for the log.
@@ -169,7 +192,7 @@ impl Status {
     }
 
     pub(super) fn time_left(&self, now: WallTime) -> Option<Duration> {
-        Some(self.course.as_ref()?.end_at?.left(now))
+        self.course.as_ref()?.time_left(now)
     }
 
     /// Returns whether the policy forbids the next run, for now or for good.
@@ -179,7 +202,7 @@ impl Status {
             .as_ref()
             .filter(|_| self.state == State::Pending);
         course.is_some_and(|it| {
-            it.restart_at.is_some() || it.is_at_run_limit() || self.awaits_agent()
+            it.is_overdue || it.restart_at.is_some() || it.is_at_run_limit() || self.awaits_agent()
         })
     }
 
@@ -267,6 +290,16 @@ impl Status {
             && latest.any(|stray| matches!(stray.doubt, Some(Doubt::Silent(_))))
     }
 
+    /// Returns whether the latest run may have an exit of its own that is not reported yet.
+    fn may_have_exited(&self) -> bool {
+        let is_awaited = self
+            .course
+            .as_ref()
+            .is_some_and(|it| it.silence != Silence::Over);
+        let mut latest = self.strays.iter().filter(|stray| stray.run == self.runs);
+        self.state != State::Pending || (is_awaited && latest.any(Stray::is_revocable))
+    }
+
     /// Returns the next step, after the time until it is due.
     fn next_step(&self, now: WallTime) -> Option<(Duration, Step)> {
         let course = self.course.as_ref().filter(|_| !self.is_deleting)?;
@@ -279,9 +312,11 @@ impl Status {
         }
 
         let deadline = policy.deadline.filter(|_| course.runs > 0);
-        let deadline = deadline.map(|deadline| match course.end_at {
-            Some(at) => (at.left(now), Step::EndAtDeadline(deadline.after)),
-            None => (Duration::ZERO, Step::StartDeadline(deadline.after)),
+        let deadline = deadline.and_then(|deadline| match course.end_at {
+            None => Some((Duration::ZERO, Step::StartDeadline(deadline.after))),
+            Some(at) if !course.is_overdue => Some((at.left(now), Step::MarkOverdue)),
+            Some(_) if self.may_have_exited() => None,
+            Some(_) => Some((Duration::ZERO, Step::EndAtDeadline(deadline.after))),
         });
         let restart = course.restart_at.map(|at| (at.left(now), Step::Restart));
         let loss = policy.loss_delay.filter(|_| self.awaits_agent());
@@ -305,6 +340,7 @@ impl Status {
         };
         match step {
             Step::StartDeadline(wait) => course.end_at = Some(Time::after(now, wait)),
+            Step::MarkOverdue => self.mark_overdue(),
             Step::EndAtDeadline(after) => {
                 let why = format!("the deadline of {after:?} has passed");
                 self.end(Policy::DEADLINE_EXIT_CODE, &why);
@@ -352,8 +388,16 @@ impl Course {
             .is_some_and(|limit| self.runs >= limit.into())
     }
 
+    fn time_left(&self, now: WallTime) -> Option<Duration> {
+        // The server that has marked it may have a faster clock.
+        if self.is_overdue {
+            return Some(Duration::ZERO);
+        }
+        Some(self.end_at?.left(now))
+    }
+
     fn obstacle_to_restart(&self, now: WallTime) -> Option<&'static str> {
-        if self.end_at.is_some_and(|at| at.left(now).is_zero()) {
+        if self.time_left(now) == Some(Duration::ZERO) {
             Some("the deadline has passed")
         } else if self
             .policy

@@ -17,14 +17,14 @@ const FAILURES_TO_RETURN: u32 = 20;
 /// The verdicts to stop a run after which an agent that reports no failed stops has had one. A single
 /// repetition may be due to a lost response.
 const STOP_ORDERS_TO_FAIL: u8 = 3;
-/// The exit codes of SIGKILL and SIGTERM.
-const KILL_CODES: [i32; 2] = [137, 143];
 
 /// A report with its circumstances.
 pub(in crate::fleet) struct Received<'a> {
     pub(in crate::fleet) agent: &'a str,
     /// Whether the agent's release knows no updates, deadlines or failed stops.
     pub(in crate::fleet) is_legacy: bool,
+    /// Whether the agent has made it after the deadline that it knows.
+    pub(in crate::fleet) is_past_deadline: bool,
     pub(in crate::fleet) run: u64,
     pub(in crate::fleet) stamp: Stamp,
     pub(in crate::fleet) observation: &'a Observation,
@@ -60,6 +60,14 @@ pub(in crate::fleet) enum Verdict<W> {
     Timed(Option<Duration>, Box<Self>),
 }
 
+impl Received<'_> {
+    /// Returns whether a run that is still current after this report has outlasted its deadline.
+    fn shows_overrun(&self) -> bool {
+        matches!(self.observation, Observation::Listed(_))
+            && (self.is_past_deadline || self.is_legacy)
+    }
+}
+
 impl Observation {
     /// Drops what exceeds the bounds.
     pub(in crate::fleet) fn bounded(mut self) -> Self {
@@ -89,7 +97,10 @@ impl<W: Spec> Entry<W> {
             now,
             ..
         } = *report;
-        self.status.distrust_kill(report);
+        if self.status.is_overdue(now) {
+            self.status.mark_overdue();
+        }
+        self.status.condemn_if_exposed(report);
         let verdict = self.observe(agent, run, stamp, report.observation.clone().bounded());
         self.status.explain_exit(before, report.exit_message);
         if let Observation::Listed(State::Running(_) | State::Exited(_)) = report.observation {
@@ -115,12 +126,10 @@ impl<W: Spec> Entry<W> {
         {
             self.status.conclude_update(outdated.version, Ok(false));
         }
-        // Only the state of the latest run shows whether that has met its deadline.
-        let is_latest_state =
-            run == self.status.runs && matches!(report.observation, Observation::Listed(_));
-        if is_latest_state || !self.status.is_overdue(now) {
-            self.advance(now);
+        if is_current && self.status.is_overdue(now) && report.shows_overrun() {
+            self.status.bind(None, None);
         }
+        self.advance(now);
 
         match report.observation {
             Observation::Listed(_) => self.complete_verdict(verdict, report),
@@ -143,6 +152,7 @@ impl<W: Spec> Entry<W> {
         }
 
         let action = match (verdict, self.status.outdated()) {
+            _ if self.status.is_marked_overdue() => Verdict::Keep,
             (Verdict::Keep, Some(outdated)) => Verdict::Update(outdated.version, self.spec.clone()),
             (verdict, _) => verdict,
         };
@@ -218,6 +228,7 @@ impl<W: Spec> Entry<W> {
         status.message.clear();
         status.failures = 0;
         status.failed_on.clear();
+        status.exposed_run = None;
         match status.state {
             State::Exited(_) => Verdict::Stop,
             _ => Verdict::Keep,
@@ -236,15 +247,30 @@ impl Status {
         self.policy_decision(before).or(update.map(str::to_owned))
     }
 
-    /// A server of an earlier release orders a stop without recording that. An agent remembers the
-    /// order, unless it has restarted or is of that release too.
-    fn distrust_kill(&mut self, report: &Received) {
-        if let Observation::Listed(State::Exited(code)) = report.observation
-            && KILL_CODES.contains(code)
-            && let Some(at) = self.find_stray(report.agent, report.run)
-            && (report.is_legacy || self.strays[at].stamp.epoch != report.stamp.epoch)
-        {
-            self.strays[at].condemn();
+    /// Returns whether the work has a stray that can be taken back, or gets closer to one by a report.
+    pub(in crate::fleet) fn is_in_doubt(&self, observation: &Observation) -> bool {
+        matches!(observation, Observation::StartFailed(_))
+            || self.strays.iter().any(Stray::is_revocable)
+    }
+
+    /// Notes that a server of an earlier release may order `agent` to stop the latest run.
+    pub(in crate::fleet) fn expose(&mut self, agent: &str) {
+        if self.latest_run() == Some((agent, self.runs)) {
+            self.exposed_run = Some(self.runs);
+        }
+    }
+
+    /// An agent of this release reports no state of a run that it has begun to stop, except that it
+    /// is gone. That rules out an unrecorded order only if the agent has not restarted.
+    fn condemn_if_exposed(&mut self, report: &Received) {
+        let found = self.find_stray(report.agent, report.run);
+        let Some(at) = found.filter(|_| self.exposed_run == Some(report.run)) else {
+            return;
+        };
+        let stray = &mut self.strays[at];
+        let is_gone = matches!(report.observation, Observation::Listed(State::Pending));
+        if report.is_legacy || stray.stamp.epoch != report.stamp.epoch || is_gone {
+            stray.condemn();
         }
     }
 

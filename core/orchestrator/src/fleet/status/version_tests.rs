@@ -26,6 +26,7 @@ fn report(entry: &mut Entry<Job>, state: State) -> Verdict<Json> {
     let received = Received {
         agent: "a",
         is_legacy: true,
+        is_past_deadline: false,
         run: 1,
         stamp: Stamp::default(),
         observation: &Observation::Listed(state),
@@ -82,12 +83,41 @@ fn run_that_an_earlier_agent_keeps_listing_counts_as_stuck() {
 }
 
 #[test]
-fn kill_that_an_earlier_server_may_have_ordered_is_not_recorded() {
-    for (code, expected) in [(143, State::Pending), (1, State::Exited(1))] {
+fn earlier_agent_keeps_a_run_in_any_state_unless_an_earlier_server_may_have_stopped_it() {
+    for state in [State::Exited(0), State::Exited(137), State::Running(vec![])] {
         let mut entry = running(Job(None));
         entry.status.leave_silent("a", true);
-        report(&mut entry, State::Exited(code));
-        assert_eq!(entry.status.state, expected);
+        let mut exposed = entry.clone();
+        exposed.status.expose("a");
+
+        report(&mut entry, state.clone());
+        assert_eq!(entry.status.state, state);
+        assert!(matches!(report(&mut exposed, state), Verdict::Stop));
+        assert_eq!(exposed.status.state, State::Pending);
+    }
+}
+
+#[test]
+fn overdue_run_is_ended_by_a_later_report_and_not_by_a_delayed_one() {
+    for (is_legacy, is_past_deadline, has_ended) in [
+        (false, false, false),
+        (false, true, true),
+        (true, false, true),
+    ] {
+        let mut entry = running(Job(Some(9)));
+        let received = Received {
+            agent: "a",
+            is_legacy,
+            is_past_deadline,
+            run: 1,
+            stamp: Stamp::default(),
+            observation: &Observation::Listed(State::Running(vec![])),
+            exit_message: "",
+            detail: None,
+            now: WallTime(u64::MAX),
+        };
+        entry.receive(&entry.status.clone(), &received);
+        assert_eq!(entry.status.has_exited(), has_ended);
     }
 }
 

@@ -200,6 +200,7 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
                 process: identity.process,
                 report: Report {
                     takes_updates: false,
+                    is_past_deadline: false,
                     sequence: 1_000,
                     run: format!("web-{}-1", web.uid),
                     observation: Observation::Listed(state),

@@ -197,3 +197,86 @@ fn run_of_a_silent_agent_is_replaced_after_the_loss_delay() {
         assert_eq!(p.seconds_since(lost_at), 60);
     });
 }
+
+#[test]
+fn cut_that_outlasts_the_deadline_keeps_a_timely_exit_and_its_result() {
+    // The deadline passes before the agent counts as lost, and after.
+    for seconds in [8, 40] {
+        pool(async move |p| {
+            let policy = Policy::new().with_deadline(seconds * SECOND);
+            p.run("late", |it| it.policy = policy.clone()).await;
+            p.run("timely", |it| {
+                it.exit = Some(0);
+                it.policy = policy;
+            })
+            .await;
+            p.sim.network.isolate("a");
+            p.sleep(90).await;
+            assert!(p.get("timely").await.message.contains("deadline"));
+
+            p.sim.network.heal();
+            let timely = p.exited("timely").await;
+            assert_eq!((timely.state, timely.runs), (State::Exited(0), 1));
+            assert_eq!(timely.detail, "result");
+            assert_eq!(p.exited("late").await.state, OVERDUE);
+        });
+    }
+}
+
+#[test]
+fn overdue_work_of_a_dead_agent_ends_at_its_loss_delay_or_the_removal_and_never_moves() {
+    pool(async |p| {
+        let set_b = async |to| p.client.set_availability("b", to).await.unwrap();
+        p.sleep(5).await;
+        set_b(Availability::Cordoned).await;
+        let policy = Policy::new().with_deadline(8 * SECOND);
+        let bounded = policy.clone().with_loss_delay(MINUTE);
+        for (name, policy) in [("patient", policy), ("bounded", bounded)] {
+            p.run(name, |it| {
+                it.place = None;
+                it.policy = policy;
+            })
+            .await;
+        }
+        set_b(Availability::Active).await;
+        p.machines.boot("a");
+
+        assert_eq!(p.exited("bounded").await.state, OVERDUE);
+        assert_eq!(p.get("patient").await.state, State::Pending);
+
+        p.client.remove_agent("a").await.unwrap();
+        let done = p.exited("patient").await;
+        assert_eq!((done.state, done.runs), (OVERDUE, 1));
+    });
+}
+
+#[test]
+fn exit_that_the_stop_at_a_deadline_causes_is_not_recorded_after_the_agent_restarts() {
+    pool(async |mut p| {
+        p.run("w", |it| {
+            it.image = "graceful".into();
+            it.policy = Policy::new().with_deadline(20 * SECOND);
+        })
+        .await;
+        p.machines.boot("server");
+        p.sleep(30).await;
+        assert_eq!(p.runs()[0].exit, Some(0));
+
+        p.boot_agent("a");
+        p.server = boot_server(&p.machines).await;
+
+        assert_eq!(p.exited("w").await.state, OVERDUE);
+    });
+}
+
+#[test]
+fn deadline_ends_work_whose_driver_cannot_list() {
+    pool(async |p| {
+        p.create("w", |it| {
+            it.image = "unlistable".into();
+            it.policy = Policy::new().with_deadline(20 * SECOND);
+        })
+        .await;
+        assert_eq!(p.exited("w").await.state, OVERDUE);
+    });
+}

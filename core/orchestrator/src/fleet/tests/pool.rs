@@ -74,12 +74,26 @@ impl Driver<Sandbox> for Sandboxes {
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
-        self.env.sleep(2 * SECOND).await;
+        self.list().await?;
+        let mut cleanup = 2 * SECOND;
+        if let Some((run, _)) = lock(&self.runs).get_mut(id)
+            && run.image == "graceful"
+        {
+            run.exit = Some(0);
+            cleanup = MINUTE;
+        }
+        self.env.sleep(cleanup).await;
         lock(&self.runs).remove(id);
         Ok(())
     }
 
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+        if lock(&self.runs)
+            .values()
+            .any(|(run, _)| run.image == "unlistable")
+        {
+            return Err("the runtime is down".into());
+        }
         let state = |(run, began): &(Sandbox, MonotonicTime)| match run.exit {
             Some(code) if self.env.now() >= *began + 5 * SECOND => State::Exited(code),
             _ => State::Running(vec![]),
@@ -88,6 +102,10 @@ impl Driver<Sandbox> for Sandboxes {
             .iter()
             .map(|(id, run)| (id.clone(), state(run)))
             .collect())
+    }
+
+    fn detail(&self, _: &str) -> serde_json::Value {
+        "result".into()
     }
 
     fn exit_message(&self, _: &str) -> Option<String> {

@@ -15,33 +15,35 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 impl<W: Spec> Runs<W> {
     pub(in crate::fleet::agent) async fn enforce_deadlines(&self) -> Infallible {
         let mut saving = pin!(self.deadlines.keep_saved());
+        let interrupted = self.deadlines.stopping();
+        let mut resumed: FuturesUnordered<_> =
+            interrupted.iter().map(|id| self.stop_overdue(id)).collect();
         let mut stops = FuturesUnordered::new();
         loop {
             luthier_env::select! {
                 never = &mut saving => match never {},
+                Some(()) = resumed.next() => {}
                 Some(()) = stops.next() => {}
                 due = self.deadlines.next_due() => stops.push(self.end_overdue(due)),
             }
         }
     }
 
-    async fn end_overdue(&self, due: Vec<String>) {
+    async fn end_overdue(&self, mut due: Vec<String>) {
         // A run whose step is slow may have missed an update. The verdicts set the deadlines.
         let queries = due.iter().map(|id| self.report(id, Observation::Overdue));
         let _ = self.env.timeout(QUERY_TIMEOUT, join_all(queries)).await;
 
         // The supervisor reports a driver that cannot list, and that may still be able to stop.
         let mut listed = self.list().await.unwrap_or_default();
-        let stops =
-            due.iter()
-                .filter_map(|id| match listed.remove(id).unwrap_or(State::Starting) {
-                    State::Exited(_) => None,
-                    state => self
-                        .deadlines
-                        .begin_stop(id, state)
-                        .then(|| self.stop_overdue(id)),
-                });
-        join_all(Vec::from_iter(stops)).await;
+        due.retain(|id| match listed.remove(id).unwrap_or(State::Starting) {
+            State::Exited(_) => false,
+            state => self.deadlines.begin_stop(id, state),
+        });
+        if !due.is_empty() {
+            self.deadlines.save_stops().await;
+        }
+        join_all(due.iter().map(|id| self.stop_overdue(id))).await;
     }
 
     async fn stop_overdue(&self, id: &str) {
@@ -54,9 +56,19 @@ impl<W: Spec> Runs<W> {
             && let Err(error) = self.stop(id).await
         {
             tracing::warn!(error = error_chain(&error), "a run outlasts its deadline");
+            self.report_unlisted(id).await;
             self.env.sleep(backoff.next_delay()).await;
         }
         self.deadlines.end_stop(id);
         self.changed.notify_one();
+        self.report_unlisted(id).await;
+    }
+
+    /// Reports that the run was not seen to exit in time, if the supervisor has no list to do so.
+    async fn report_unlisted(&self, id: &str) {
+        if self.is_driver_failing() {
+            // If this fails, the next attempt to stop or the next list leads to another report.
+            let _ = self.report(id, Observation::Listed(State::Starting)).await;
+        }
     }
 }

@@ -1,0 +1,78 @@
+//! The gate that keeps policies and updates apart from servers of the release without them.
+//!
+//! Such a server records each exit as final, drops the fields of an entry that it does not know, and
+//! orders stops without storing that. As with `ServersMeetMinimumVersion` and `checkFailedServers` in
+//! Nomad, each member declares its version, and one that is down counts until it is removed.
+
+use super::{api::Api, backend::Servers};
+use crate::fleet::{
+    error::{Error, ErrorKind, Result},
+    work::Spec,
+};
+
+/// Returns a server's name among Raft's members. The earlier release leaves that empty. Both publish
+/// theirs at each start, so a rollback shows too.
+pub(super) fn member_name(address: &str) -> String {
+    format!("v2/{address}")
+}
+
+impl Servers {
+    /// Returns the addresses of the members of the earlier release.
+    pub(super) async fn earlier(&self) -> luthier_store::Result<Vec<String>> {
+        // That release takes no other store.
+        let Self::Raft(store) = self else {
+            return Ok(vec![]);
+        };
+        if store.is_alone() {
+            return Ok(vec![]);
+        }
+        let members = store.members().await?.into_iter();
+        let earlier = members.filter(|it| it.name.is_empty() && it.id != store.member());
+        Ok(earlier.flat_map(|it| it.client_urls).collect())
+    }
+}
+
+impl<W: Spec> Api<W> {
+    /// Refuses `op` while an earlier server is a member. Call it after a linearizable read, which
+    /// brings the members up to date.
+    pub(super) async fn check_releases(&self, op: &'static str, name: &str) -> Result<()> {
+        let earlier = self.servers.earlier().await.map_err(Error::store)?;
+        if earlier.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "the fleet has servers of a release without policies and updates; upgrade or remove {}",
+            earlier.join(", ")
+        );
+        Err(Error::new(ErrorKind::Invalid, op, name, why))
+    }
+
+    /// Refuses the join of an earlier server while there is work that it would damage.
+    pub(super) async fn check_earlier_join(&self) -> Result<()> {
+        // A current server also joins in this way, after an earlier one has rejected its request.
+        let earlier = self.servers.earlier().await.map_err(Error::store)?;
+        if !earlier.is_empty() {
+            return Ok(());
+        }
+
+        self.work.ready().await;
+        let all = self.work.list();
+        let Some(work) = all.iter().find(|it| it.status.needs_current_servers()) else {
+            return Ok(());
+        };
+        let why = format!(
+            "the work {} has a policy or other state that this server's release would drop; upgrade it",
+            work.name()
+        );
+        Err(Error::new(ErrorKind::Invalid, "join", "the fleet", why))
+    }
+}
+
+#[cfg(test)]
+impl<W> super::ServerBuilder<W> {
+    /// Makes the server join and describe itself as the earlier release does.
+    pub(in crate::fleet) fn posing_as_earlier(mut self) -> Self {
+        self.membership.poses_as_earlier = true;
+        self
+    }
+}
