@@ -44,6 +44,8 @@ pub(super) struct Supervisor<W> {
     notices: Fuse<BoxStream<'static, ()>>,
     /// The time of the next list, unless an event comes first.
     next_list: MonotonicTime,
+    /// The time at which changes without a notice are looked for.
+    next_poll: MonotonicTime,
     /// The time at which the charges for the lists so far have run off.
     charged_until: MonotonicTime,
 }
@@ -51,7 +53,8 @@ pub(super) struct Supervisor<W> {
 /// The reason for a list.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
-    /// An earlier list has passed over a run. This one must not cause another, or they never end.
+    /// Some runs are behind or due. Minor changes of the others are ignored, because details that
+    /// always differ would make each list cause another.
     CatchUp,
     Change,
 }
@@ -66,6 +69,8 @@ struct Tracked {
     is_wanted: Option<bool>,
     /// Whether a server has asked for a report since the last step began.
     is_prompted: bool,
+    /// Whether the inputs may have changed since the last step began.
+    is_behind: bool,
     /// The time of the next step, if the inputs stay the same.
     due: Option<MonotonicTime>,
     next_minor_change: MonotonicTime,
@@ -80,10 +85,7 @@ struct Tracked {
 enum Phase {
     #[default]
     New,
-    /// A step is under way. It `is_behind` once a list has passed over the run for that reason.
-    Stepping {
-        is_behind: bool,
-    },
+    Stepping,
     Idle,
     /// The last step has stopped the run, and a server has confirmed that.
     Stopped,
@@ -101,6 +103,7 @@ impl<W: Spec> Supervisor<W> {
             tracked: BTreeMap::new(),
             steps: FuturesUnordered::new(),
             next_list: env.now(),
+            next_poll: env.now(),
             charged_until: env.now(),
         }
     }
@@ -119,12 +122,15 @@ impl<W: Spec> Supervisor<W> {
                 .is_driver_failing
                 .store(listed.is_err(), Ordering::Relaxed);
             let is_polled = self.notices.is_done() || listed.is_err();
-            self.next_list = self.env.now()
-                + if is_polled {
+            if cause == Cause::Change || listed.is_err() {
+                let interval = if is_polled {
                     LIST_INTERVAL
                 } else {
                     RELIST_INTERVAL
                 };
+                self.next_poll = self.env.now() + interval;
+            }
+            self.next_list = self.next_poll;
             match listed {
                 Ok(listed) => {
                     check.passed();
@@ -162,7 +168,7 @@ impl<W: Spec> Supervisor<W> {
                 Some(ended) = self.steps.next() => ended,
                 _ = self.notices.next(), if !self.notices.is_done() => return Cause::Change,
                 () = self.runs.changed.notified() => return Cause::Change,
-                () = due => return Cause::Change,
+                () = due => return Cause::CatchUp,
             };
             if let Some(cause) = self.collect(&id, result) {
                 return cause;
@@ -176,10 +182,12 @@ impl<W: Spec> Supervisor<W> {
         while let Some(Some((id, result))) = self.steps.next().now_or_never() {
             cause = cause.max(self.collect(&id, result));
         }
+        let was_open = !self.notices.is_done();
         let notices = std::iter::from_fn(|| self.notices.next().now_or_never().flatten());
-        let is_notified = notices.take(MAX_NOTICES).count() > 0;
+        let is_notified =
+            notices.take(MAX_NOTICES).count() > 0 || (was_open && self.notices.is_done());
         let is_reassigned = self.runs.changed.notified().now_or_never().is_some();
-        if is_notified || is_reassigned || self.env.now() >= self.next_list {
+        if is_notified || is_reassigned || self.env.now() >= self.next_poll {
             return Cause::Change;
         }
         cause.unwrap_or(Cause::CatchUp)
@@ -188,10 +196,10 @@ impl<W: Spec> Supervisor<W> {
     /// Takes the result of a step, and returns the reason to list now, if any.
     fn collect(&mut self, id: &str, result: Result<Progress>) -> Option<Cause> {
         let run = self.tracked.get_mut(id)?;
-        let cause = match (&result, run.phase) {
-            (Ok(Progress::Acted), _) => Some(Cause::Change),
+        let cause = match result {
+            Ok(Progress::Acted) => Some(Cause::Change),
             _ if self.runs.sweep().is_due() => Some(Cause::Change),
-            (_, Phase::Stepping { is_behind: true }) => Some(Cause::CatchUp),
+            _ if run.is_behind => Some(Cause::CatchUp),
             _ => None,
         };
         let is_sessionless = lock(&self.runs.assigned).is_sessionless;
@@ -214,7 +222,7 @@ impl<W: Spec> Supervisor<W> {
             .filter(|(id, _)| !assigned.runs.contains_key(*id));
         let has_lost_runs = unassigned.any(|(id, run)| match listed.get(id) {
             Some(state) => !matches!(state, State::Exited(_)),
-            None => matches!(run.phase, Phase::Stepping { .. }),
+            None => run.phase == Phase::Stepping,
         });
         assigned.sweep.observe(has_lost_runs);
     }
@@ -234,9 +242,9 @@ impl<W: Spec> Supervisor<W> {
 
         let now = self.env.now();
         self.tracked.retain(|id, run| {
+            run.is_behind |= cause == Cause::Change;
             // A step that is under way may have stopped the run since the list.
-            if let Phase::Stepping { is_behind } = &mut run.phase {
-                *is_behind |= cause == Cause::Change;
+            if run.phase == Phase::Stepping {
                 return true;
             }
             let is_wanted = lock(&self.runs.assigned).runs.get(id).copied();
@@ -282,11 +290,12 @@ impl Tracked {
         if is_same || is_gone || self.failure.is_some() {
             return self.due;
         }
-        Some(if self.advances_to(state) {
-            now
-        } else {
-            self.next_minor_change
-        })
+        if self.advances_to(state) {
+            return Some(now);
+        }
+        self.is_behind
+            .then_some(self.next_minor_change)
+            .or(self.due)
     }
 
     fn advances_to(&self, state: &State) -> bool {
@@ -304,7 +313,8 @@ impl Tracked {
         if self.phase != Phase::New && !self.advances_to(state) {
             self.next_minor_change = now + MINOR_CHANGE_INTERVAL;
         }
-        self.phase = Phase::Stepping { is_behind: false };
+        self.phase = Phase::Stepping;
+        self.is_behind = false;
         self.state = state.clone();
         self.detail = detail;
         self.is_wanted = is_wanted;
