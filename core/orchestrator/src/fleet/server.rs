@@ -1,5 +1,6 @@
 //! A server: a member of the store, the API, and a candidate for scheduling.
 
+mod addresses;
 mod agents;
 mod api;
 mod assignments;

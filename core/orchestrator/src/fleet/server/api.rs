@@ -264,8 +264,10 @@ impl<W: Spec> Api<W> {
         if let Some(policy) = policy {
             entry.status.add_settings(policy.clone());
         }
+        // The write checks that the name is free, but a full backlog must not refuse a repetition.
+        let mut must_read = self.backlog_limit.is_some() || self.work.get(name).is_some();
         let existing: Entry<W> = loop {
-            if let Some(kv) = self.read(name).await? {
+            if must_read && let Some(kv) = self.read(name).await? {
                 break decode(&kv)?;
             }
             if entry.status.needs_current_servers() {
@@ -282,6 +284,7 @@ impl<W: Spec> Api<W> {
             if self.write(txn, name, Revision(0), &entry).await? {
                 return Ok(());
             }
+            must_read = true;
         };
         let why = if existing.status.is_deleting() {
             "work of this name is being deleted"

@@ -1,6 +1,7 @@
 //! The server's port: it authenticates connections, and bounds what they can take.
 
 use super::{
+    addresses::Addresses,
     backend::{Backend, Servers},
     fairness::{Fairness, Share},
     handshakes::{Handshake, Handshakes},
@@ -58,6 +59,7 @@ pub(super) struct Gate {
     authority: Arc<Authority>,
     /// It is `None` in the gate of the server's own loops, which need no token and no failover.
     servers: Option<Servers>,
+    addresses: Addresses,
     space: Arc<Space>,
     handler: Arc<dyn Handler>,
     connections: Semaphore,
@@ -86,6 +88,7 @@ impl Gate {
             tls: TlsAcceptor::from(backend.tls.server.clone()),
             authority: backend.authority.clone(),
             servers: Some(backend.servers.clone()),
+            addresses: Addresses::default(),
             space,
             handler,
             connections: Semaphore::new(MAX_AGENT_CONNECTIONS),
@@ -100,6 +103,7 @@ impl Gate {
             tls: self.tls.clone(),
             authority: self.authority.clone(),
             servers: None,
+            addresses: Addresses::default(),
             space: self.space.clone(),
             handler,
             connections: Semaphore::new(0),
@@ -335,7 +339,10 @@ impl Gate {
                 Err(error) => {
                     let mut body = (&mut *stream).take(length as u64);
                     tokio::io::copy(&mut body, &mut tokio::io::sink()).await?;
-                    return self.respond(stream, Err(error)).await.map(|()| None);
+                    return self
+                        .respond(stream, session, Err(error))
+                        .await
+                        .map(|()| None);
                 }
             },
             _ => (MAX_REQUEST_BYTES, None),
@@ -354,7 +361,7 @@ impl Gate {
             Ok(request) => self.dispatch(session, seat, &request).await,
             Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
         };
-        self.respond(stream, result).await?;
+        self.respond(stream, session, result).await?;
         Ok(upgraded)
     }
 
@@ -388,6 +395,7 @@ impl Gate {
     async fn respond(
         &self,
         stream: &mut TlsStream<Socket>,
+        session: &Session,
         result: Result<Json>,
     ) -> io::Result<()> {
         let result = result.inspect_err(|e| self.handler.metrics().count_refusal(e));
@@ -396,7 +404,12 @@ impl Gate {
             Err(_) => None,
         };
         let mut addresses = match &self.servers {
-            Some(servers) => servers.addresses().await,
+            Some(servers) => {
+                let is_frequent = session.role().is_none();
+                self.addresses
+                    .get(self.env.now(), servers, is_frequent)
+                    .await
+            }
             None => vec![],
         };
         let servers = addresses.iter().flat_map(|text| text.parse()).collect();
