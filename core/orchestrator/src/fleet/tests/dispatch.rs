@@ -1,5 +1,7 @@
 //! The cost and the delay of the path between agents and servers.
 
+mod earlier;
+
 use super::{site::*, *};
 use crate::fleet::{
     connection::Connection,
