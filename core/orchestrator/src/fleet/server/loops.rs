@@ -3,6 +3,8 @@
 //! Such a client speaks the protocol over pipes in memory, to a gate of its term whose store is
 //! fenced. So every request works from a loop, and none can bypass the fence.
 
+mod executor;
+
 use super::{api::Api, listener::Gate};
 use crate::{
     fleet::{
@@ -16,9 +18,10 @@ use crate::{
     panics::guarded,
 };
 use async_trait::async_trait;
+use executor::Executor;
 use futures::{StreamExt, stream};
 use luthier_core::{ControlLoop, Leadership, Options, Runner};
-use luthier_env::{Backoff, Cancel, Disk, Env, Impact};
+use luthier_env::{Backoff, Cancel, CancelOnDrop, Disk, Env, Impact};
 use luthier_membership::Role;
 use luthier_pki::JoinToken;
 use luthier_store_raft::Tls;
@@ -39,6 +42,7 @@ const FACTORY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::
 /// The factory of one loop.
 pub(super) struct UserLoop<W> {
     type_name: &'static str,
+    executor: Executor,
     add: Box<dyn Fn(&mut Runner, Client<W>) + Send + Sync>,
 }
 
@@ -48,9 +52,38 @@ impl<W: Spec> UserLoop<W> {
     ) -> Self {
         Self {
             type_name: std::any::type_name::<L>(),
+            executor: Executor::default(),
             add: Box::new(move |runner, client| {
                 runner.add(new(client), Options::default());
             }),
+        }
+    }
+
+    /// Runs the loop on its own threads until `stop`, and leaves it behind if it blocks them then.
+    async fn supervise(self: Arc<Self>, env: Env, client: Client<W>, stop: Cancel) {
+        let name = self.type_name;
+        let check = env.check("control-loop", name, Impact::Unhealthy);
+        let check = check.with_grace(Duration::ZERO);
+        let own = CancelOnDrop(stop.child());
+
+        let mut backoff = FACTORY_BACKOFF;
+        let mut jitter = env.rng(name);
+        let task = loop {
+            let running = self.clone().run(env.clone(), client.clone(), own.0.clone());
+            match self.executor.spawn(&env, name, running) {
+                Ok(task) => break task,
+                Err(error) => check.failed(format!("cannot start its threads: {error}")),
+            }
+            let delay = backoff.next_with_jitter(&mut jitter);
+            if env.timeout(delay, stop.cancelled()).await.is_ok() {
+                return;
+            }
+        };
+        drop(check);
+
+        stop.cancelled().await;
+        if env.timeout(STOP_TIMEOUT, task).await.is_err() {
+            tracing::warn!(name, "a control loop has outlasted its term");
         }
     }
 
@@ -116,7 +149,7 @@ fn add<W: Spec>(
     let connection = Connection::new(&machine, vec![anywhere], token)?.with_term(term.lost.clone());
     for one in loops.iter().cloned() {
         let client = Client::over(connection.sibling());
-        runner.service(one.type_name, |env, stop| one.run(env, client, stop));
+        runner.service(one.type_name, |env, stop| one.supervise(env, client, stop));
     }
     Ok(())
 }

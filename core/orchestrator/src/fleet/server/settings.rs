@@ -59,9 +59,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     ///   and streams end. A reconcile is dropped within a second.
     /// - A panic affects only its loop. After one in `new` or `reconcile`, that call is repeated with
     ///   a backoff. After any other, the loop stops for the term, and fails the check `control-loop`.
-    ///
-    /// # Assumptions
-    /// Neither `new` nor the loop blocks its thread.
+    /// - Each loop has a tokio runtime of its own, for `new` and its tasks too. So one that blocks its
+    ///   thread delays only itself, though it cannot be dropped meanwhile. In the simulator it must not.
     pub fn with_loop<L: ControlLoop>(
         mut self,
         new: impl Fn(Client<W>) -> L + Send + Sync + 'static,

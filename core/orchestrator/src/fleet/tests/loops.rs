@@ -154,3 +154,46 @@ fn panics_in_factories_and_reconciles_affect_nothing_else() {
         assert!(failure.contains("a planted factory"), "{failure}");
     });
 }
+
+#[tokio::test]
+async fn loop_that_blocks_its_thread_delays_neither_the_server_nor_another_loop() {
+    let env = Env::real();
+    let directory = tempfile::tempdir().unwrap();
+    let machine = |name: &str| Machine::real(&env, directory.path().join(name));
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let (blocks, mut blocked) = mpsc::unbounded_channel();
+    let server = Server::builder(&machine("server"), "127.0.0.1:0")
+        .with_store(Arc::new(luthier_store::MemoryStore::new(&env)))
+        .with_loop(move |client| {
+            tokio::task::block_in_place(|| blocks.send(()).unwrap());
+            luthier_env::lock(&released).recv().unwrap_err();
+            Apps::new(client)
+        })
+        .with_loop(Apps::new);
+    let server = server.start().await.unwrap();
+    env.timeout(MINUTE, blocked.recv()).await.unwrap();
+
+    super::plugged::start_agent(&machine("a"), &server);
+    let token = server.token(Role::Client);
+    let client = Client::new(&machine("client"), &server.address(), &token).unwrap();
+    env.timeout(MINUTE, deploy(&client, "web")).await.unwrap();
+    env.timeout(MINUTE, server.stop()).await.unwrap();
+    drop(release);
+}
+
+#[test]
+fn servers_with_loops_can_move_between_threads() {
+    fn shared<T: Send + Sync + Unpin + 'static>(value: T) -> T {
+        value
+    }
+
+    on_site(async |site| {
+        let env = &site.sim.env;
+        let builder = shared(site.server(1).with_loop(Apps::new));
+        let server: Server = env.spawn("start", builder.start()).await.unwrap().unwrap();
+        env.spawn("stop", Server::stop(shared(server)))
+            .await
+            .unwrap();
+    });
+}
