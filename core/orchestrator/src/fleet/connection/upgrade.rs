@@ -21,11 +21,13 @@ impl Connection {
     /// cause of a failure, other requests stay with their server.
     #[compiled_once]
     pub(in crate::fleet) async fn upgrade(&self, request: &Request) -> Result<Socket> {
-        self.check_term(request)?;
         let env = &self.machine.env;
         let mut failures = BTreeMap::new();
         let attempts = async {
             loop {
+                if let Err(error) = self.check_term(request) {
+                    return Some(Err(error));
+                }
                 let order = lock(&self.servers).order();
                 for address in order {
                     let failure = match self.try_upgrade(&address, request).await {

@@ -94,7 +94,9 @@ impl<W: Spec> Handler for Api<W> {
                     uid: kv.created.0,
                     run,
                 };
-                self.streams.open(agent, &id.to_string()).await
+                self.streams
+                    .open(&*self.store, agent, &id.to_string())
+                    .await
             }
             (Caller::Agent(agent), Request::Answer { process, ticket }) => {
                 let permit = self.agents.permit(agent, *process).await?;

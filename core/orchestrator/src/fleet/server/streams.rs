@@ -82,7 +82,8 @@ impl Streams {
     }
 
     /// Invites `agent` to a stream of `run`, and returns the client's leg once it has answered.
-    pub(super) async fn open(&self, agent: &str, run: &str) -> Result<Leg> {
+    /// The invitation is written to `store`, which is fenced if the client is a loop.
+    pub(super) async fn open(&self, store: &dyn Store, agent: &str, run: &str) -> Result<Leg> {
         let unavailable = |why: String| Error::new(ErrorKind::Unavailable, "reach", run, why);
         let seat = self.seats.clone().try_acquire_owned();
         let seat =
@@ -119,7 +120,7 @@ impl Streams {
             lease,
         };
 
-        self.invite(agent, ticket, lease)
+        self.invite(store, agent, ticket, lease)
             .await
             .map_err(Error::store)?;
         if self.env.timeout(ANSWER_TIMEOUT, answer).await.is_err() {
@@ -164,7 +165,13 @@ impl Streams {
         MAX_STREAMS - self.seats.available_permits()
     }
 
-    async fn invite(&self, agent: &str, ticket: u64, lease: LeaseId) -> luthier_store::Result<()> {
+    async fn invite(
+        &self,
+        store: &dyn Store,
+        agent: &str,
+        ticket: u64,
+        lease: LeaseId,
+    ) -> luthier_store::Result<()> {
         let stored = Stored {
             agent: agent.to_owned(),
             invitation: Invitation {
@@ -174,7 +181,7 @@ impl Streams {
         };
         let key = format!("{STREAMS}{ticket}");
         let put = Put::new(key.clone(), encode(&key, &stored)?).with_lease(lease);
-        self.store.txn(Txn::new().then(put)).await.map(drop)
+        store.txn(Txn::new().then(put)).await.map(drop)
     }
 }
 

@@ -114,6 +114,7 @@ fn each_write_of_a_leader_that_has_not_noticed_its_end_is_rejected() {
             deposed().await.update(&web, &job("db")).await.map(drop),
             deposed().await.create("late", &job("web")).await,
             deposed().await.delete("web").await,
+            deposed().await.open("web", ().into()).await.map(drop),
             deposed().await.remove_agent("a").await,
             deposed()
                 .await
