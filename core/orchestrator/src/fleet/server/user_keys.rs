@@ -28,6 +28,8 @@ const PAGE_BYTES: usize = 1 << 20;
 /// In Base64, this stays below the bound on a response.
 const MAX_OUTCOME_BYTES: usize = 8 << 20;
 const PAIR_OVERHEAD_BYTES: usize = 128;
+/// A response with this many pairs is refused, so a transaction need not read more.
+const EXCESSIVE_PAIRS: usize = MAX_OUTCOME_BYTES / PAIR_OVERHEAD_BYTES;
 
 #[compiled_once]
 pub(super) async fn serve(
@@ -169,6 +171,9 @@ fn confine(txn: &mut Txn, revisions: &mut Vec<Revision>) -> Result<()> {
             Op::Range(range) => {
                 range.keys = confined(&range.keys);
                 revisions.extend(range.at);
+                if !range.count_only && !(1..EXCESSIVE_PAIRS).contains(&range.limit) {
+                    range.limit = EXCESSIVE_PAIRS;
+                }
             }
             // All leases are the fleet's.
             Op::Put(put) if put.lease != LeaseId::NONE => {
