@@ -24,10 +24,13 @@ use tokio::{
 const MAX_THREADS: usize = 64;
 /// The time for which all threads must have been in one poll before another starts.
 const PATIENCE: Duration = Duration::from_millis(100);
+/// The pause between two looks for child processes. Waiting for them is left to the driver.
+const CHILDREN_INTERVAL: Duration = Duration::from_secs(60);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// One thread from the first call on, and another whenever all block. They end with this value.
+/// One thread from the first call on, and another whenever all block. They end with this value, or
+/// else after the processes that they have started.
 pub(super) struct Threads {
     jobs: mpsc::Sender<Job>,
     shared: Arc<Shared>,
@@ -125,7 +128,14 @@ impl Threads {
         let shared = self.shared.clone();
         let runtime = Handle::current();
         let thread = std::thread::Builder::new().name("fleet driver".to_owned());
-        let started = thread.spawn(move || shared.work(&runtime));
+        let started = thread.spawn(move || {
+            shared.work(&runtime);
+            drop((shared, runtime));
+            // Runs outlive their agent, and the end of this thread could kill them.
+            while has_children() {
+                std::thread::park_timeout(CHILDREN_INTERVAL);
+            }
+        });
         started
             .map_err(|e| io::Error::other(format!("cannot start a thread for the driver: {e}")))?;
         load.threads += 1;
@@ -156,4 +166,9 @@ impl ArcWake for Wakeup {
     fn wake_by_ref(this: &Arc<Self>) {
         this.0.notify_one();
     }
+}
+
+/// Returns whether Linux lists this thread as the parent of any process.
+fn has_children() -> bool {
+    std::fs::read("/proc/thread-self/children").is_ok_and(|list| !list.is_empty())
 }
