@@ -101,7 +101,7 @@
 //! | Removed names and agents that a server remembers | 4,096 | An agent that missed more reads all again |
 //! | A run's log; ended runs with a log | 5 files of 10 MiB; 32, by [`LogSettings`] | The oldest is removed; they are checked every 10 s |
 //! | A transaction of [`Client::store`] | 1.25 MiB, 127 operations | It is rejected |
-//! | The store | 2.5 GiB, or [`ServerBuilder::with_quota`] | From 80% the callers that add most are refused, and from 90% all; deletions work |
+//! | The store | 2.5 GiB, or [`ServerBuilder::with_quota`] | From 80% the callers that add most are refused, from 90% all, and from 95% reports; deletions work |
 
 mod address;
 mod agent;

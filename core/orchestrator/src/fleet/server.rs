@@ -314,7 +314,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             return Err(error);
         }
 
-        let restored = match restore::prepare::<W>(env, &*store).await {
+        let restored = match restore::prepare::<W>(env, &*backend.store).await {
             Ok(revision) => revision,
             Err(error) => {
                 backend.stop().await;

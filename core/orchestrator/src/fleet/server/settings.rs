@@ -73,8 +73,9 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// 2.5 GiB on Raft. For a store of your own it is that store's limit, or else etcd's 2 GiB.
     ///
     /// From 80% on, each token can add only 1% more from one host, and from 90% on nothing. A write
-    /// then fails as [`Failed`](super::ErrorKind::Failed), until work or keys are deleted. The rest is kept
-    /// for elections, reports and deletions. The room of a few deletions may take a minute to return.
+    /// then fails as [`Failed`](super::ErrorKind::Failed), until work or keys are deleted. From 95% on, or
+    /// in the last 96 KiB, reports and scheduling wait too. The rest is kept for elections and deletions.
+    /// The room of a few deletions may take a minute to return.
     pub fn with_quota(mut self, bytes: u64) -> Self {
         self.membership.quota = Some(bytes);
         self

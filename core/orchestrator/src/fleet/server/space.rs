@@ -1,7 +1,10 @@
 //! Keeps clients from filling the store, and recovers one that is full.
 //!
 //! A full store rejects every put, including those of elections, reports and the deletion of running
-//! work. So clients are refused earlier.
+//! work. So clients are refused earlier. Admitted work still grows, by its messages and details, so
+//! the last part of the quota is [kept](reserve) from that too.
+
+mod reserve;
 
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env, Impact, MonotonicTime, error_chain, lock};
@@ -44,6 +47,7 @@ struct Usage {
     measured: Option<MonotonicTime>,
     /// The bytes that were admitted since then.
     admitted: u64,
+    writes: reserve::Writes,
     /// The bytes that each client has added while space was rationed.
     rations: BTreeMap<String, u64>,
     reclaimed: Option<MonotonicTime>,
@@ -131,8 +135,11 @@ impl Space {
     }
 
     async fn measure(&self) -> Result<StoreStatus> {
+        let ended = lock(&self.usage).writes.ended;
         let status = self.store.status().await?;
-        lock(&self.usage).status = status.clone();
+        let mut usage = lock(&self.usage);
+        usage.writes.measured = ended;
+        usage.status = status.clone();
         Ok(status)
     }
 
@@ -223,6 +230,7 @@ impl StoreWrapper for Observed {
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
+        let _room = self.0.room_for(&txn).await?;
         self.0.store.txn(txn).await.inspect_err(|error| {
             if *error.kind() == ErrorKind::NoSpace {
                 lock(&self.0.usage).status.no_space = true;

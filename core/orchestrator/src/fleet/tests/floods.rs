@@ -7,8 +7,9 @@ use super::{
 };
 use crate::fleet::protocol::Request;
 use futures::future::join_all;
-use luthier_env::lock;
+use luthier_env::{Cancel, lock};
 use luthier_store::{Store, StoreExt};
+use std::{collections::BTreeMap, sync::Mutex};
 
 const QUOTA_BYTES: u64 = 1 << 20;
 
@@ -127,5 +128,76 @@ fn store_whose_alarm_is_raised_deletes_running_work_and_recovers() {
 
         client.store().delete("0").await.unwrap();
         site.run("db", "a").await;
+    });
+}
+
+/// A driver whose runs have large details once `is_verbose` is cancelled.
+#[derive(Default)]
+struct Verbose {
+    runs: Mutex<BTreeMap<String, State>>,
+    is_verbose: Cancel,
+}
+
+#[async_trait::async_trait]
+impl Driver<Job> for Verbose {
+    async fn start(&self, id: &str, _: &Job) -> Result<(), DriverError> {
+        lock(&self.runs).insert(id.to_owned(), State::Running(vec![]));
+        Ok(())
+    }
+
+    async fn stop(&self, id: &str) -> Result<(), DriverError> {
+        lock(&self.runs).remove(id);
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+        Ok(lock(&self.runs).clone())
+    }
+
+    fn detail(&self, _: &str) -> serde_json::Value {
+        self.is_verbose
+            .is_cancelled()
+            .then(|| "x".repeat(16_000))
+            .into()
+    }
+}
+
+#[test]
+fn running_work_whose_details_would_fill_the_store_can_be_deleted() {
+    on_site(async |site| {
+        let server = site.server(1).with_quota(QUOTA_BYTES);
+        let server = server.start().await.unwrap();
+        let machine = site.machine("a");
+        let driver = Verbose::default();
+        let is_verbose = driver.is_verbose.clone();
+        let agent = Agent::new(&machine, "a", Resources::new(10_000, 0), driver);
+        let token = server.token(Role::Agent);
+        let run = async move { agent.run(FIRST, &token).await };
+        machine.env().spawn("agent", run).detach();
+
+        let client = Client::new(&machine, FIRST, &server.token(Role::Client)).unwrap();
+        let names = Vec::from_iter((0..30).map(|n| format!("w{n}")));
+        for name in &names {
+            client
+                .create(name, &job(&"x".repeat(22_000)))
+                .await
+                .unwrap();
+            client.until(name, is_running).await.unwrap();
+        }
+        is_verbose.cancel();
+        site.sleep(3 * MINUTE).await;
+        let status = server.store().status().await.unwrap();
+        assert!(
+            !status.no_space && status.bytes > QUOTA_BYTES / 100 * 85,
+            "{status:?}"
+        );
+
+        for name in &names[..15] {
+            client.delete(name).await.unwrap();
+        }
+        site.sleep(2 * MINUTE).await;
+        let left = client.list().await.unwrap();
+        assert_eq!(left.len(), 15);
+        assert!(left.iter().all(|it| it.runs == 1 && it.detail.is_string()));
     });
 }
