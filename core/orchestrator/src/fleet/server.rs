@@ -314,7 +314,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             return Err(error);
         }
 
-        let restored = match restore::prepare::<W>(env, &*backend.store).await {
+        let is_plugged = matches!(backend.servers, backend::Servers::Plugged(_));
+        let restored = match restore::prepare::<W>(env, &*backend.store, is_plugged).await {
             Ok(revision) => revision,
             Err(error) => {
                 backend.stop().await;
@@ -360,6 +361,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             work: work.clone(),
             backlog_limit: self.backlog_limit,
             restored,
+            first_run: (is_plugged && restored > 0).then_some(restored),
         };
         let api = Arc::new(api);
         let gate = Gate::new(&self.machine, &backend, space.clone(), api.clone());

@@ -47,6 +47,8 @@ pub(super) struct Api<W> {
     pub(super) backlog_limit: Option<usize>,
     /// The revision of the store's last restore, or 0.
     pub(super) restored: u64,
+    /// The number of a new work's first run, if lost work may have had the same UID.
+    pub(super) first_run: Option<u64>,
 }
 
 #[async_trait]
@@ -257,12 +259,16 @@ impl<W: Spec> Api<W> {
             work: self.work.fenced(term),
             backlog_limit: self.backlog_limit,
             restored: self.restored,
+            first_run: self.first_run,
             store,
         }
     }
 
     async fn create(&self, name: &str, spec: &Json, policy: Option<&Policy>) -> Result<()> {
         let mut entry = Entry::new(name, spec.clone());
+        if let Some(number) = self.first_run {
+            entry.status.skip_runs(number);
+        }
         if let Some(policy) = policy {
             entry.status.add_settings(policy.clone());
         }

@@ -73,9 +73,13 @@ impl Restore {
 }
 
 /// Amends the store if it was just restored. Returns the revision of the last restore, or 0.
-pub(super) async fn prepare<W: Spec>(env: &Env, store: &dyn Store) -> Result<u64> {
+pub(super) async fn prepare<W: Spec>(
+    env: &Env,
+    store: &dyn Store,
+    is_plugged: bool,
+) -> Result<u64> {
     for _ in 0..MAX_START_RETRIES {
-        match try_prepare::<W>(store).await {
+        match try_prepare::<W>(store, is_plugged).await {
             Err(error) if *error.kind() == ErrorKind::Unavailable => {
                 tracing::warn!(
                     error = error_chain(&error),
@@ -86,14 +90,20 @@ pub(super) async fn prepare<W: Spec>(env: &Env, store: &dyn Store) -> Result<u64
             result => return result,
         }
     }
-    try_prepare::<W>(store).await
+    try_prepare::<W>(store, is_plugged).await
 }
 
-async fn try_prepare<W: Spec>(store: &dyn Store) -> Result<u64> {
-    let (history, revision) = Timelines::at(TIMELINES)
+async fn try_prepare<W: Spec>(store: &dyn Store, is_plugged: bool) -> Result<u64> {
+    let (history, mut revision) = Timelines::at(TIMELINES)
         .read(store)
         .await
         .map_err(Error::store)?;
+    if is_plugged {
+        // Such a store skips only the lost revisions that a server remembers. No work has had a run
+        // each microsecond, so the time is above the number of any lost run.
+        revision.0 = revision.0.max(history.restored_at().saturating_mul(1000));
+    }
+
     loop {
         let (last, unchanged) = Restore::read(store).await?;
         if last.at >= history.restored_at() {

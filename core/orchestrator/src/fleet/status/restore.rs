@@ -34,11 +34,7 @@ impl<W: Spec> Entry<W> {
         self.hold_if_exclusive();
 
         let status = &mut self.status;
-        status.gap = Some(Box::new(Gap {
-            runs_before: status.run_count(),
-            next_number: revision.0,
-            unknown: Unknown::default(),
-        }));
+        status.skip_runs(revision.0);
         // As after a reboot, a starting run that its agent lacks may have come and gone.
         status.stamp = Stamp::default();
         for stray in &mut status.strays {
@@ -63,6 +59,15 @@ impl<W: Spec> Entry<W> {
 }
 
 impl Status {
+    /// Numbers further runs from `next_number` on.
+    pub(in crate::fleet) fn skip_runs(&mut self, next_number: u64) {
+        self.gap = Some(Box::new(Gap {
+            runs_before: self.run_count(),
+            next_number,
+            unknown: Unknown::default(),
+        }));
+    }
+
     pub(super) fn next_run(&self) -> u64 {
         let least = self.gap.as_ref().map_or(0, |gap| gap.next_number);
         least.max(self.runs + 1)

@@ -204,6 +204,38 @@ fn empty_or_older_store_is_refused_until_its_loss_is_accepted() {
 }
 
 #[test]
+fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
+    on_site(async |site| {
+        let records = Records::default();
+        let (server, client) = found_on(&site, records.open(&site).await).await;
+        let host = start_agent(&site.machine("a"), &server);
+        deploy(&client, "kept").await;
+        server.stop().await;
+        site.copy("s1", "backup");
+
+        let mut last = 1;
+        for _ in 0..2 {
+            site.copy("backup", "s1");
+            let server = site.server(1).with_store(records.copy().open(&site).await);
+            let server = server
+                .with_accepted_loss(Loss::History)
+                .start()
+                .await
+                .unwrap();
+            client.create("web", &job("web")).await.unwrap();
+            let web = client.until("web", is_running).await.unwrap();
+
+            assert_eq!(web.runs, 1);
+            assert!(web.run_number.unwrap() > last);
+            assert_eq!(runs(&host).await[1..], [web.run_id().unwrap()]);
+            last = web.run_number.unwrap();
+            server.stop().await;
+            site.sleep(SECOND).await;
+        }
+    });
+}
+
+#[test]
 fn store_that_is_emptied_under_a_server_stops_the_server_and_no_work() {
     on_site(async |site| {
         let store = Faulty::new(&site.sim.env);
