@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_membership::Folder;
-use luthier_store_raft::{TcpTransport, Tls, Transport};
+use luthier_store_raft::{Options, TcpTransport, Tls, Transport};
 use std::{
     fmt::Debug,
     io,
@@ -96,6 +96,10 @@ pub(super) trait Platform: Debug + Send + Sync {
         None
     }
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>>;
+    /// Returns the settings of a Raft store that suit its disks.
+    fn store_options(&self) -> Options {
+        Options::default()
+    }
     /// Returns whether an address belongs to an interface, so that binding another can serve it.
     fn has_interfaces(&self) -> bool {
         false

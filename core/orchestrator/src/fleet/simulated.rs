@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use luthier_env::{Disk, Env, MemoryDisk, Rng, lock};
 use luthier_sim::Sim;
-use luthier_store_raft::{Inbox, Peer, PeerMessage, Tls, Transport};
+use luthier_store_raft::{Inbox, Options, Peer, PeerMessage, Tls, Transport};
 use std::{
     collections::BTreeMap,
     io,
@@ -21,6 +21,9 @@ use tokio::{
 /// lengths of signatures do not change the number of packets.
 const BUFFER_BYTES: usize = 16 << 10;
 const BACKLOG_CONNECTIONS: usize = 1024;
+/// Each start fills or scans a whole segment of the WAL, and each power cut copies it.
+const SEGMENT_BYTES: u64 = 128 << 10;
+const CHECKPOINT_BYTES: u64 = 32 << 20;
 
 /// The [`Machine`]s of one simulation. Clones share them.
 ///
@@ -131,6 +134,10 @@ impl Platform for Simulated {
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
         let disk = lock(&self.disks).entry(folder).or_default().clone();
         Ok(Arc::new(disk))
+    }
+
+    fn store_options(&self) -> Options {
+        Options::default().with_log(SEGMENT_BYTES, CHECKPOINT_BYTES)
     }
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {

@@ -21,7 +21,7 @@ use luthier_macros::compiled_once;
 use luthier_membership::{Backups, Folder, Keys, Loss, Member, PreparedMember, SharedMember};
 use luthier_pki::JoinToken;
 use luthier_store::{Limits, Store};
-use luthier_store_raft::{Network, Options, RaftStore};
+use luthier_store_raft::{Network, RaftStore};
 use std::{net::SocketAddr, sync::Arc};
 
 /// Clients can fill 2 GiB of it without any limit.
@@ -118,8 +118,10 @@ impl Membership {
     }
 
     async fn prepare(&self, machine: &Machine, folder: Folder) -> Result<PreparedMember> {
-        let options =
-            Options::default().with_limits(Limits::default().with_quota(self.raft_quota()));
+        let options = machine
+            .platform
+            .store_options()
+            .with_limits(Limits::default().with_quota(self.raft_quota()));
         let mut builder = Member::builder(folder, machine.disk("store")?).with_options(options);
         for loss in &self.accepted {
             builder = builder.with_accepted_loss(*loss);

@@ -245,3 +245,32 @@ fn preemptor_finds_another_victim_if_the_first_cannot_be_stopped() {
         assert_eq!(m.get("stuck").await.unconfirmed, ["a"]);
     });
 }
+
+#[test]
+fn binding_and_eviction_are_logged() {
+    model(1, async |m| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // With only one subscriber, another test's thread could disable a line for all.
+        let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+        let logger = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(file.reopen().unwrap());
+        let _logging = tracing::subscriber::set_default(logger.finish());
+
+        m.agent("a", 1);
+        m.run("web", |_| {}).await;
+        m.agent("b", 1);
+        m.sim.network.isolate("a");
+        m.sleep(30).await;
+
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        for decision in ["bound to", "leaves its agent, which is silent"] {
+            let is_match = |line: &str| {
+                [decision, "\"web\"", "\"a\""]
+                    .iter()
+                    .all(|part| line.contains(part))
+            };
+            assert!(log.lines().any(is_match), "{log}");
+        }
+    });
+}

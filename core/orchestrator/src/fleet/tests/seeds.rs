@@ -37,6 +37,8 @@ fn invariants_hold_under_seeded_faults() {
 
 fn simulation(seed: u64) -> Simulation<Newer> {
     let simulation = Simulation::new(workload)
+        .with_rounds(3)
+        .with_servers(if seed % 5 < 2 { 3 } else { 1 })
         .with_agents(AGENTS, Resources::new(3, 0))
         .with_driver(|env| {
             let driver = ModelDriver::new(env, behaviour);
