@@ -192,7 +192,7 @@ impl<W: Spec> Client<W> {
             .call(Request::CreateWithPolicy { name, spec, policy })
             .await
         {
-            Err(error) if error.is_unknown_request("CreateWithPolicy") => {
+            Err(error) if error.is_unknown_request() => {
                 let why = "the server's release has no policies; upgrade all servers";
                 Err(Error::new(
                     ErrorKind::Invalid,

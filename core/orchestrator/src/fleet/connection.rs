@@ -227,7 +227,9 @@ impl Connection {
             let failure = match self.call_at(contact, request).await {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err((ErrorKind::Unavailable, cause))) => Failure::Unavailable(cause),
-                Ok(Err((kind, cause))) => return Err(request.error(kind, cause)),
+                Ok(Err((kind, cause))) => {
+                    return Err(request.error(kind, cause).explain_unknown_request());
+                }
                 Err(error) => error.into(),
             };
             self.leave(&address, turn);

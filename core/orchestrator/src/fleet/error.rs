@@ -151,11 +151,21 @@ impl Error {
     }
 
     /// Returns whether a server has rejected a request that its release does not know.
-    pub(super) fn is_unknown_request(&self, variant: &str) -> bool {
-        self.kind == ErrorKind::Invalid
-            && self
-                .cause()
-                .contains(&format!("unknown variant `{variant}`"))
+    pub(super) fn is_unknown_request(&self) -> bool {
+        self.source.is::<UnknownRequest>()
+    }
+
+    /// Replaces a server's failure to decode the name of a request with its cause and remedy.
+    pub(super) fn explain_unknown_request(mut self) -> Self {
+        // The list of expected variants tells a request from an enum in a spec.
+        let cause = self.cause();
+        if self.kind == ErrorKind::Invalid
+            && cause.starts_with("unknown variant")
+            && cause.contains("`JoinAgent`")
+        {
+            self.source = Arc::new(UnknownRequest);
+        }
+        self
     }
 
     /// Returns the text of all causes.
@@ -163,6 +173,17 @@ impl Error {
         luthier_env::error_chain(&*self.source)
     }
 }
+
+#[derive(Debug)]
+struct UnknownRequest;
+
+impl fmt::Display for UnknownRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the server is of a release without this call; upgrade all servers")
+    }
+}
+
+impl StdError for UnknownRequest {}
 
 fn remedy(loss: Loss) -> Message {
     let (stale, restore, price) = match loss {

@@ -237,7 +237,7 @@ async fn keys(
         None => {
             let fleet = Connection::new(machine, seeds.to_vec(), token)?;
             match fleet.call_until_available(&request).await {
-                Err(error) if error.is_unknown_request("JoinServerV2") => {
+                Err(error) if error.is_unknown_request() => {
                     fleet.call_until_available(&Request::JoinServer).await?
                 }
                 result => result?,

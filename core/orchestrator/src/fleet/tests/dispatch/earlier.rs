@@ -62,10 +62,11 @@ impl Earlier {
             let request = receive(&mut stream, MAX_REQUEST_BYTES).await?;
             let mut request: BTreeMap<String, Value> = serde_json::from_slice(&request)?;
             let (kind, fields) = request.pop_first().unwrap();
-            result = self
-                .handle(kind, fields)
-                .await
-                .ok_or(("Invalid", "unknown variant"));
+            let unknown = format!(
+                "unknown variant `{kind}`, expected one of `Create`, `Get`, `List`, `Delete`, `Agents`, \
+                 `RemoveAgent`, `Leader`, `JoinServer`, `JoinAgent`, `Heartbeat`, `Report`"
+            );
+            result = self.handle(kind, fields).await.ok_or(("Invalid", unknown));
         }
     }
 
@@ -119,5 +120,22 @@ fn earlier_server_gets_single_reports_and_resyncs_and_is_polled() {
         lock(&earlier.states).clear();
         site.sleep(6 * MINUTE).await;
         assert_eq!(lock(&earlier.states).len(), 3);
+    });
+}
+
+#[test]
+fn call_that_an_earlier_server_lacks_asks_for_an_upgrade() {
+    on_site(async |site| {
+        let server = site.found().await;
+        let (_, client) = Counting::default().serve(&site, &server, 0).await;
+        server.stop().await;
+        Earlier::start(&site).await;
+        let work = client.until("w0", is_running).await.unwrap();
+
+        let deleted = client.delete_unchanged(&work).await;
+        let watched = client.watch().ready().await;
+
+        assert_fails(deleted, ErrorKind::Invalid, "upgrade all servers");
+        assert_fails(watched, ErrorKind::Invalid, "upgrade all servers");
     });
 }
