@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::sync::{Notify, oneshot};
 
-const FILE: &str = "deadlines.json";
+const FILE: &str = "luthier-deadlines.json";
 const MAGIC: &str = "luthier-fleet-deadlines";
 const VERSION: u32 = 1;
 const MAX_FILE_BYTES: u64 = 1 << 20;
