@@ -239,10 +239,10 @@ impl<W: Spec> Client<W> {
     ///
     /// Work whose spec does not decode as `W` is left out, with a warning in the log.
     pub fn watch(&self) -> Watch<Work<W>> {
-        self.watch_with_index("agent", |work| Vec::from_iter(work.agent.clone()))
+        watch::start(self.connection.clone(), Self::work_cache())
     }
 
-    /// Starts a [`watch`](Self::watch) whose index is `name` in place of `agent`, so that a loop
+    /// Starts a [`watch`](Self::watch) that has the index `name` beside `agent`, so that a loop
     /// finds the work of one of its objects without reading all. `values` returns a work's values.
     pub fn watch_with_index(
         &self,
@@ -251,8 +251,13 @@ impl<W: Spec> Client<W> {
     ) -> Watch<Work<W>> {
         watch::start(
             self.connection.clone(),
-            MemoryCache::new().with_lazy_index(name, values),
+            Self::work_cache().with_lazy_index(name, values),
         )
+    }
+
+    fn work_cache() -> MemoryCache<String, Work<W>> {
+        MemoryCache::new()
+            .with_lazy_index("agent", |work: &Work<W>| Vec::from_iter(work.agent.clone()))
     }
 
     /// Starts to follow the agents that have joined, in a task of the client's machine.

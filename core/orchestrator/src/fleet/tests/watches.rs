@@ -217,3 +217,18 @@ fn watch_drives_a_control_loop() {
         }
     });
 }
+
+#[test]
+fn watch_with_own_index_keeps_the_index_of_agents() {
+    simulate(async |world| {
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        world.run("front", &job("web")).await;
+
+        let watch = world
+            .client
+            .watch_with_index("image", |work| vec![work.spec.image.clone()]);
+        watch.ready().await.unwrap();
+        assert_eq!(watch.by_index("image", "web").len(), 1);
+        assert_eq!(watch.by_index("agent", "a").len(), 1);
+    });
+}
