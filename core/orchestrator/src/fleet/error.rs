@@ -70,7 +70,7 @@ impl Error {
         )
     }
 
-    /// Converts an error of the store.
+    /// Converts an error of a server's own store. Unlike `from`, it lets the caller fail over.
     pub(super) fn store(error: luthier_store::Error) -> Self {
         use luthier_store::ErrorKind::{Invalid, NoSpace, TooLarge};
         let kind = match error.kind() {
@@ -214,6 +214,28 @@ fn plugged_remedy(loss: Loss) -> Message {
             "Use the store that has the fleet's latest data. If there is none, stop all servers and \
              start one of them once with {accept}, which stops the work that the store lacks"
         ),
+    }
+}
+
+/// Converts an error of [`Client::store`](super::Client::store) or of a [`Mirror`](crate::Mirror), so
+/// that one function can write both work and objects. The store's error becomes the source.
+///
+/// An indeterminate write is [`Failed`](ErrorKind::Failed), since it may not be safe to repeat.
+impl From<luthier_store::Error> for Error {
+    fn from(error: luthier_store::Error) -> Self {
+        use luthier_store::ErrorKind as Theirs;
+        let refusal = error
+            .source()
+            .and_then(|cause| cause.downcast_ref::<Self>());
+        let kind = match error.kind() {
+            // The store has no kind for a token that is denied.
+            Theirs::Invalid => refusal.map_or(ErrorKind::Invalid, |refusal| refusal.kind),
+            Theirs::TooLarge | Theirs::Unsupported => ErrorKind::Invalid,
+            Theirs::Fenced => ErrorKind::Revoked,
+            Theirs::Unavailable => ErrorKind::Unavailable,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(kind, "use", "the store", error)
     }
 }
 

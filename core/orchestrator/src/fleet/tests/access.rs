@@ -317,7 +317,7 @@ fn reader_reads_everything_and_changes_nothing() {
                 store.delete("k").await.map(drop),
                 store.compact(revision).await,
             ] {
-                assert!(format!("{write:?}").contains("role Reader"), "{write:?}");
+                assert_fails(write.map_err(Error::from), Denied, "role Reader");
             }
 
             reader.watch().ready().await.unwrap();

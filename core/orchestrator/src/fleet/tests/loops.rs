@@ -125,6 +125,7 @@ fn each_write_of_a_leader_that_has_not_noticed_its_end_is_rejected() {
         }
         let error = deposed().await.store().put("k", "v").await.unwrap_err();
         assert_eq!(*error.kind(), luthier_store::ErrorKind::Fenced);
+        assert_eq!(*Error::from(error).kind(), ErrorKind::Revoked);
 
         let client = site.client();
         let work = client.list().await.unwrap();
