@@ -154,15 +154,32 @@ impl<W: Spec> Simulation<W> {
     }
 
     /// Uses a model as the driver, whose runs exit after the time and with the code that `exit`
-    /// returns. By default, and for `None`, they last until they are stopped.
+    /// returns. By default, and for `None`, they last until they are stopped. They are
+    /// [ready](Work::is_ready) while they run.
     pub fn with_exits(
-        self,
+        mut self,
         exit: impl Fn(&W) -> Option<(Duration, i32)> + Send + Sync + 'static,
     ) -> Self {
-        let exit = Arc::new(exit);
+        self.settings.model_exits = Arc::new(exit);
+        self.with_model()
+    }
+
+    /// Uses the [model](Self::with_exits) as the driver, and lets it [apply updates](Driver::update)
+    /// without a new run. A run keeps the exit that it has started with.
+    pub fn with_updates_in_place(mut self) -> Self {
+        self.settings.model_updates_in_place = true;
+        self.with_model()
+    }
+
+    fn with_model(self) -> Self {
+        let exit = self.settings.model_exits.clone();
+        let updates_in_place = self.settings.model_updates_in_place;
         self.with_driver(move |env| {
             let exit = exit.clone();
-            let driver = ModelDriver::new(env, move |spec| Behaviour::new(exit(spec)));
+            let driver = ModelDriver::new(env, move |spec| Behaviour {
+                updates_in_place,
+                ..Behaviour::new(exit(spec))
+            });
             move |_: &Machine| driver.clone()
         })
     }

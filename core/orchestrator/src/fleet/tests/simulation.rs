@@ -98,3 +98,20 @@ fn waiting_work_fails_a_seed_only_if_the_given_scheduler_would_place_it() {
         "{failure}"
     );
 }
+
+#[test]
+fn model_run_is_ready_and_keeps_its_exit_through_an_update_in_place() {
+    Simulation::new(async |client: Client<Job>, _, _| {
+        client.create("job", &job("web")).await.unwrap();
+        let seen = client.until("job", Work::is_ready).await.unwrap();
+        client.update(&seen, &job("batch")).await.unwrap();
+
+        let ended = client.until("job", |work| work.state == State::Exited(3));
+        assert_eq!(ended.await.unwrap().runs, 1);
+    })
+    .with_servers(1)
+    .with_rounds(1)
+    .with_exits(|_| Some((MINUTE, 3)))
+    .with_updates_in_place()
+    .run([0]);
+}

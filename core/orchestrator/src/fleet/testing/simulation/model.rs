@@ -4,6 +4,7 @@ use crate::fleet::{Driver, DriverError, Spec, State};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Env, lock};
+use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -103,6 +104,13 @@ impl<W: Spec> Driver<W> for ModelDriver<W> {
         Ok(lock(&self.runs)
             .get(id)
             .is_some_and(|(_, run)| run.updates_in_place))
+    }
+
+    fn detail(&self, id: &str) -> Value {
+        match lock(&self.runs).get(id) {
+            Some((State::Running(_), _)) => json!({ "ready": true }),
+            _ => Value::Null,
+        }
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {

@@ -15,12 +15,13 @@ use luthier_sched::{
     Decision, Event, Explanation, ExtenderResponse, NodeId, PluginActivity, PodInfo, PodUid,
     Rejection, Resources, Scheduler, Snapshot, Ticket, plugins,
 };
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 type Step = LocalBoxFuture<'static, ()>;
 type Workload<W> = Arc<dyn Fn(Client<W>, usize, Rng) -> Step + Send + Sync>;
 type Check<W> = Arc<dyn Fn(Client<W>) -> Step + Send + Sync>;
 type NewScheduler = Arc<dyn Fn() -> Box<dyn Scheduler> + Send + Sync>;
+type Exits<W> = Arc<dyn Fn(&W) -> Option<(Duration, i32)> + Send + Sync>;
 type PowerOn<W> = Arc<dyn Fn(&Env) -> OpenDriver<W> + Send + Sync>;
 pub(super) type OpenDriver<W> = Box<dyn Fn(&Machine) -> Box<dyn Driver<W>>>;
 type ServerMain = Arc<dyn Fn(ServerArgs) -> LocalBoxFuture<'static, Result<Server>> + Send + Sync>;
@@ -36,6 +37,8 @@ pub(super) struct Settings<W> {
     pub(super) capacity: Resources,
     pub(super) scheduler: NewScheduler,
     pub(super) power_on: PowerOn<W>,
+    pub(super) model_exits: Exits<W>,
+    pub(super) model_updates_in_place: bool,
     /// The first has the type `W`.
     pub(super) versions: Vec<Version<W>>,
     pub(super) has_restores: bool,
@@ -80,6 +83,8 @@ impl<W: Spec> Settings<W> {
                 let driver = ModelDriver::new(env, |_: &W| Behaviour::new(None));
                 Box::new(move |_| Box::new(driver.clone()))
             }),
+            model_exits: Arc::new(|_| None),
+            model_updates_in_place: false,
             versions: vec![Version::new::<W>(|server| server, |_, agent| agent)],
             has_restores: false,
             invariants: vec![],
