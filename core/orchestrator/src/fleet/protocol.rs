@@ -110,6 +110,8 @@ pub(super) enum Request {
     /// carries a stream.
     Open {
         name: String,
+        /// The ID that the latest run must have.
+        run_id: Option<String>,
     },
     /// Accepts an invitation, and goes on as `Open` does.
     Answer {
@@ -347,7 +349,7 @@ impl Request {
             | Self::JoinServerV2
             | Self::JoinPluggedServer
             | Self::JoinAgent { .. } => ("join", "the fleet"),
-            Self::Open { name } => ("open a stream to", name),
+            Self::Open { name, .. } => ("open a stream to", name),
             Self::Answer { .. } => ("answer", "an invitation"),
             Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),

@@ -2,10 +2,10 @@
 
 use super::{Client, checked};
 use crate::fleet::{
-    error::{ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
     protocol::Request,
     stream::{self, Fault, Stream},
-    work::Spec,
+    work::{Spec, Work},
 };
 use serde_json::{Value, value::to_raw_value};
 
@@ -27,8 +27,37 @@ impl<W: Spec> Client<W> {
     /// - [`Denied`](ErrorKind::Denied) without a client's token, since a stream may change the run.
     /// - [`Invalid`](ErrorKind::Invalid) if `request` exceeds 64 KiB, or no server has streams.
     pub async fn open(&self, name: &str, request: Value) -> Result<Stream> {
+        self.open_stream(name, None, request).await
+    }
+
+    /// [Opens](Self::open) a stream to the [run](Work::run_id) that `seen` shows, and never to a later
+    /// run or to later work of the same name.
+    ///
+    /// # Errors
+    /// Those of `open`, and [`NotFound`](ErrorKind::NotFound) if `seen` has no run or that run is no
+    /// longer the latest.
+    pub async fn open_run(&self, seen: &Work<W>, request: Value) -> Result<Stream> {
+        let Some(run_id) = seen.run_id() else {
+            let why = "the work had no run when it was read";
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                "open a stream to",
+                &seen.name,
+                why,
+            ));
+        };
+        self.open_stream(&seen.name, Some(run_id), request).await
+    }
+
+    async fn open_stream(
+        &self,
+        name: &str,
+        run_id: Option<String>,
+        request: Value,
+    ) -> Result<Stream> {
         let open = Request::Open {
             name: checked(name)?,
+            run_id,
         };
         let request = to_raw_value(&request).map_err(|e| open.error(ErrorKind::Invalid, e))?;
         let bytes = request.get().len();

@@ -68,7 +68,7 @@ impl<W: Spec> Handler for Api<W> {
             Request::Get { name }
             | Request::DeleteUnchanged { name, .. }
             | Request::Wait { name, .. }
-            | Request::Open { name }
+            | Request::Open { name, .. }
             | Request::SetAvailability { name, .. }
             | Request::Delete { name, .. }
             | Request::RemoveAgent { name } => check_name(name),
@@ -81,7 +81,7 @@ impl<W: Spec> Handler for Api<W> {
 
     async fn upgrade(&self, caller: &Caller<'_>, request: &Request) -> Result<Leg> {
         match (caller, request) {
-            (Caller::Token(Role::Client), Request::Open { name }) => {
+            (Caller::Token(Role::Client), Request::Open { name, run_id }) => {
                 let missing = |why| request.error(ErrorKind::NotFound, why);
                 let kv = self
                     .read(name)
@@ -96,9 +96,12 @@ impl<W: Spec> Handler for Api<W> {
                     uid: kv.created.0,
                     run,
                 };
-                self.streams
-                    .open(&*self.store, agent, &id.to_string())
-                    .await
+                let id = id.to_string();
+                if run_id.as_ref().is_some_and(|wanted| *wanted != id) {
+                    return Err(missing("another run has taken the place of this one"));
+                }
+
+                self.streams.open(&*self.store, agent, &id).await
             }
             (Caller::Agent(agent), Request::Answer { process, ticket }) => {
                 let permit = self.agents.permit(agent, *process).await?;

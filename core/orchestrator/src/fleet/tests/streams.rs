@@ -311,6 +311,7 @@ fn only_the_runs_agent_can_answer_and_one_without_streams_is_not_invited() {
             );
             let open = Request::Open {
                 name: "web".to_owned(),
+                run_id: None,
             };
             assert_fails(
                 connection.upgrade(&open).await,
@@ -446,5 +447,22 @@ fn server_without_streams_is_passed_over_or_named_in_the_error() {
         );
         let (mut near, mut far) = driver.connect(&client).await;
         transfer(&mut near, &mut far, 10).await;
+    });
+}
+
+#[test]
+fn stream_to_a_seen_run_never_reaches_later_work_of_its_name() {
+    simulate(async |world| {
+        let driver = Ends::on(&world).await;
+        let client = &world.client;
+        let earlier = world.get("web").await;
+        client.delete("web").await.unwrap();
+        client.until("web", |_| false).await.unwrap_err();
+        let later = world.run("web", &job("web")).await;
+
+        let stale = client.open_run(&earlier, Value::Null).await;
+        assert_fails(stale, ErrorKind::NotFound, "another run");
+        client.open_run(&later, Value::Null).await.unwrap();
+        assert_eq!(lock(&driver.opened).len(), 1);
     });
 }
