@@ -1,7 +1,12 @@
 //! The requests that [`Containers`] serves as streams, and the client's side of them.
 
 use super::{ContainerSpec, Containers, DriverError, exec};
-use crate::fleet::{client::Client, error::Result, stream::Stream, work::Spec};
+use crate::fleet::{
+    client::Client,
+    error::Result,
+    stream::Stream,
+    work::{Spec, Work},
+};
 use luthier_containers::logs::{LogOptions, OutputStream};
 use luthier_env::{Env, WallTime};
 use luthier_runtime::{Session, StreamRequest};
@@ -60,11 +65,27 @@ impl<W: Spec + ContainerSpec> Client<W> {
             command: command.to_vec(),
         };
         let stream = self.open(name, json!(request)).await?;
+        Ok(self.exec_session(name, stream))
+    }
+
+    /// [Runs](Self::exec) `command` in the run that `seen` shows, and in no later one.
+    ///
+    /// # Errors
+    /// Those of `exec` and of [`open_run`](Self::open_run).
+    pub async fn exec_in_run(&self, seen: &Work<W>, command: &[String]) -> Result<Session> {
+        let request = Request::Exec {
+            command: command.to_vec(),
+        };
+        let stream = self.open_run(seen, json!(request)).await?;
+        Ok(self.exec_session(&seen.name, stream))
+    }
+
+    fn exec_session(&self, name: &str, stream: Stream) -> Session {
         let (session, peer) = Session::new();
         self.env()
             .spawn("exec", exec::attend(name.to_owned(), stream, peer))
             .detach();
-        Ok(session)
+        session
     }
 }
 

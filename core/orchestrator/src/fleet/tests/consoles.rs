@@ -171,3 +171,25 @@ fn deleted_container_gets_the_delay_and_its_grace_period_from_a_later_agent() {
         assert_eq!((world.sim.env.now() - began).as_secs(), 65);
     });
 }
+
+#[test]
+fn command_for_a_replaced_run_is_refused() {
+    simulate(async |world| {
+        boot(&world, &runtime(&world));
+        let client = &world.client;
+        let earlier = world.run("web", &job("sleep 999")).await;
+        client.update(&earlier, &job("sleep 888")).await.unwrap();
+        let later = world
+            .until("web", |work| work.runs == 2 && is_running(work))
+            .await;
+
+        let command = shell("exit 3");
+        assert_fails(
+            client.exec_in_run(&earlier, &command).await,
+            ErrorKind::NotFound,
+            "another run",
+        );
+        let session = client.exec_in_run(&later, &command).await.unwrap();
+        assert_eq!(session.collect().await.unwrap().2, 3);
+    });
+}
