@@ -159,6 +159,10 @@ impl Policy {
     /// If the last run is lost, drained, preempted or replaced for an update, the work ends with
     /// [`LIMIT_EXIT_CODE`](Self::LIMIT_EXIT_CODE). It waits for a silent agent to return or to be
     /// removed, or for the [loss delay](Self::with_loss_delay) if there is one.
+    ///
+    /// # Caveats
+    /// A [restore](super::Server::restore) forgets the runs that began after its backup, so such
+    /// work runs again even with a limit of 1.
     pub fn with_run_limit(mut self, runs: u32) -> Self {
         self.run_limit = Some(runs.max(1));
         self

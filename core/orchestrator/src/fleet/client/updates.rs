@@ -52,6 +52,12 @@ impl<W: Spec> Client<W> {
     ///   arguments on this client or a clone to learn the outcome.
     /// - Stored fields that `W` does not know are kept, as by [`Mirror::update`](crate::Mirror::update).
     ///
+    /// # Caveats
+    /// - The returned revision is stale once the run has followed. Read the work before the next
+    ///   update, and compare its [`uid`](Work::uid) if names are used again.
+    /// - A [restore](crate::fleet::Server::restore) undoes the updates since its backup, so a claim
+    ///   can be won again. The run stays unless [its driver](crate::fleet::Driver::update) stops it.
+    ///
     /// # Errors
     /// - [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed. Read it again.
     /// - [`NotFound`](ErrorKind::NotFound) if the work is gone, even if another has its name.
