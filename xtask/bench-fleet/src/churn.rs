@@ -1,18 +1,19 @@
-//! `bench fleet churn`: the server's memory and disk, while short jobs come, run and are deleted.
+//! `bench fleet churn`: the server's memory and disk, while short jobs come, run and expire.
 
 use crate::{
     fleet::{Fleet, next_change, work_name},
     job::Job,
     usage::megabytes,
 };
-use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_core::{Cache, Delta};
 use luthier_env::Env;
 use luthier_lab::Outcome;
-use luthier_orchestrator::fleet::{State, Work};
 
 const SLOTS: usize = 16;
-const SHORT_JOB: Job = Job { millis: Some(1) };
+/// A subscription may skip deletions once more than 1,024 are unread.
+const MAX_JOBS_IN_FLIGHT: usize = 1_000;
+const SHORT_JOB: Job = Job { millis: Some(0) };
 /// The most by which the second half may exceed the first.
 const MAX_RISE: f64 = 1.2;
 const JOBS_PER_SAMPLE: usize = 500;
@@ -26,7 +27,9 @@ struct Level {
 
 pub(crate) async fn run(env: &Env, agents: usize, jobs: usize) -> Outcome {
     let fleet = &Fleet::start(env, agents, SLOTS).await?;
-    let mut changes = fleet.client().watch().subscribe();
+    let watch = fleet.client().watch();
+    watch.ready().await?;
+    let mut changes = watch.subscribe();
     let create = |number| async move {
         fleet
             .client_for(number)
@@ -34,10 +37,10 @@ pub(crate) async fn run(env: &Env, agents: usize, jobs: usize) -> Outcome {
             .await
     };
 
-    // Each job that is gone is followed by a new one, so the fleet stays full.
+    // Each job that is gone is followed by a new one.
     let mut numbers = 0..jobs;
-    let first = numbers.by_ref().take(agents * SLOTS);
-    let mut calls = FuturesUnordered::from_iter(first.map(|number| create(number).boxed()));
+    let first = numbers.by_ref().take(MAX_JOBS_IN_FLIGHT);
+    let mut calls = FuturesUnordered::from_iter(first.map(create));
     let mut levels = [Level::default(); 10];
     let mut gone = 0;
 
@@ -53,19 +56,12 @@ pub(crate) async fn run(env: &Env, agents: usize, jobs: usize) -> Outcome {
                 }
                 change = next_change(env, &mut changes) => change?,
             };
-            match change {
-                Delta::Upsert { new: work, .. } if awaits_deletion(&work) => {
-                    let client = fleet.client_for(work.uid as usize);
-                    calls.push(async move { client.delete(&work.name).await }.boxed());
+            if let Delta::Delete(_) = change {
+                gone += 1;
+                calls.extend(numbers.next().map(create));
+                if gone % JOBS_PER_SAMPLE == 0 {
+                    level.sample(fleet)?;
                 }
-                Delta::Delete(_) => {
-                    gone += 1;
-                    calls.extend(numbers.next().map(|number| create(number).boxed()));
-                    if gone % JOBS_PER_SAMPLE == 0 {
-                        level.sample(fleet)?;
-                    }
-                }
-                _ => {}
             }
         }
 
@@ -88,10 +84,6 @@ impl Level {
         self.disk = self.disk.max(fleet.disk_bytes()?);
         Ok(())
     }
-}
-
-fn awaits_deletion(work: &Work<Job>) -> bool {
-    matches!(work.state, State::Exited(_)) && !work.is_deleting
 }
 
 fn judge(levels: [Level; 10]) -> Outcome {

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Env, lock};
-use luthier_orchestrator::fleet::{Driver, DriverError, Spec, State};
+use luthier_orchestrator::fleet::{Driver, DriverError, Policy, Spec, State};
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -15,7 +15,8 @@ use tokio::sync::Notify;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Job {
-    /// The time after which it exits with 0. Without one it runs until it is stopped.
+    /// The time after which it exits with 0. Without one it runs until it is stopped. A job
+    /// that takes no time also expires at once.
     pub(crate) millis: Option<u64>,
 }
 
@@ -29,6 +30,13 @@ impl Job {
 impl Spec for Job {
     fn describe(&self, pod: PodInfo) -> PodInfo {
         pod.with_requests(Self::resources(1))
+    }
+
+    fn policy(&self) -> Policy {
+        match self.millis {
+            Some(0) => Policy::new().with_expiry(Duration::ZERO),
+            _ => Policy::new(),
+        }
     }
 }
 
