@@ -234,6 +234,21 @@ impl<T: Send + Sync + 'static> Mirror<T> {
             .await
     }
 
+    /// Subscribes for a loop that passes over most records, and would keep its thread meanwhile.
+    #[cfg(feature = "fleet")]
+    pub(super) fn subscribe_in_turns(&self) -> BoxStream<'static, Delta<Record<T>>> {
+        let deltas = self
+            .subscribe()
+            .enumerate()
+            .then(|(count, delta)| async move {
+                if (count + 1) % reflector::STEPS_PER_TURN == 0 {
+                    tokio::task::yield_now().await;
+                }
+                delta
+            });
+        deltas.boxed()
+    }
+
     /// Returns the store's key for `name`.
     pub(super) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.shared.prefix)

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use async_trait::async_trait;
-use futures::{StreamExt, future::try_join_all, stream};
+use futures::future::try_join_all;
 use luthier_core::{Cache, ControlLoop, Ctx, MetricRecorder, Next, Sources};
 use luthier_env::{Check, Env, Impact, lock};
 use luthier_store::{Compare, Error, ErrorKind, Lease, Result, Store, Txn};
@@ -26,7 +26,6 @@ use std::{
 
 const MAX_WRITES_IN_FLIGHT: usize = 64;
 const MAX_READS_IN_FLIGHT: usize = 256;
-const CHANGES_PER_TURN: usize = 4096;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An election dates from when it is noticed, so an old one must not be left for a survey to find.
 const RAFT_TERM_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -226,19 +225,8 @@ impl<W: Spec> ControlLoop for Eviction<W> {
 
     fn sources(&self, sources: &mut Sources<String>) {
         let this = self.clone();
-        // A new leader passes over all work, which must not keep the thread from its other tasks.
-        let changes = self
-            .work
-            .subscribe()
-            .ready_chunks(CHANGES_PER_TURN)
-            .then(|changes| async {
-                if changes.len() == CHANGES_PER_TURN {
-                    tokio::task::yield_now().await;
-                }
-                stream::iter(changes)
-            });
         sources.deltas(
-            changes.flatten().boxed(),
+            self.work.subscribe_in_turns(),
             move |entry: &Record<Entry<W>>| {
                 // The others are reconciled, with all their work, when their offers change.
                 let mut agents = entry.status.agents();

@@ -34,10 +34,13 @@ impl<W: Spec> ControlLoop for Policies<W> {
     }
 
     fn sources(&self, sources: &mut Sources<String>) {
-        sources.watch(&self.work, |entry: &Record<Entry<W>>| {
-            let due = entry.due_in(WallTime::default());
-            Vec::from_iter(due.map(|_| entry.name().to_owned()))
-        });
+        sources.deltas(
+            self.work.subscribe_in_turns(),
+            |entry: &Record<Entry<W>>| {
+                let due = entry.due_in(WallTime::default());
+                Vec::from_iter(due.map(|_| entry.name().to_owned()))
+            },
+        );
     }
 
     async fn reconcile(&self, cx: &Ctx, name: &String) -> Result<Next> {
