@@ -13,8 +13,9 @@ use futures::{
 };
 use luthier_env::{Check, Env, Impact, MonotonicTime, Task, error_chain, lock};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map},
     convert::Infallible,
+    iter::Peekable,
     mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -232,22 +233,28 @@ impl<W: Spec> Supervisor<W> {
         for id in mem::take(&mut lock(&self.runs.assigned).prompted) {
             self.tracked.entry(id).or_default().is_prompted = true;
         }
-        for id in listed.keys() {
-            if !self.tracked.contains_key(id) {
-                self.tracked.insert(id.clone(), Tracked::default());
-            }
+        let mut tracked = Walk::new(&self.tracked);
+        for id in Vec::from_iter(listed.keys().filter(|id| tracked.get(id).is_none())) {
+            self.tracked.insert(id.clone(), Tracked::default());
         }
+        // The driver is called below, which must not happen under the lock.
+        let mut wanted = {
+            let assigned = lock(&self.runs.assigned);
+            let mut assigned = Walk::new(&assigned.runs);
+            Vec::from_iter(self.tracked.keys().map(|id| assigned.get(id).copied())).into_iter()
+        };
 
         self.find_lost_runs(listed);
 
         let now = self.env.now();
+        let mut listed = Walk::new(listed);
         self.tracked.retain(|id, run| {
             run.is_behind |= cause == Cause::Change;
+            let is_wanted = wanted.next().flatten();
             // A step that is under way may have stopped the run since the list.
             if run.phase == Phase::Stepping {
                 return true;
             }
-            let is_wanted = lock(&self.runs.assigned).runs.get(id).copied();
             let Some(state) = listed.get(id).or(is_wanted.map(|_| &State::Pending)) else {
                 return false;
             };
@@ -268,6 +275,24 @@ impl<W: Spec> Supervisor<W> {
             }
             true
         });
+    }
+}
+
+/// Lookups of ascending IDs, which together take one pass over a map.
+struct Walk<'a, T>(Peekable<btree_map::Iter<'a, String, T>>);
+
+impl<'a, T> Walk<'a, T> {
+    fn new(map: &'a BTreeMap<String, T>) -> Self {
+        Self(map.iter().peekable())
+    }
+
+    fn get(&mut self, id: &str) -> Option<&'a T> {
+        loop {
+            let (own, value) = self.0.next_if(|(own, _)| own.as_str() <= id)?;
+            if own == id {
+                return Some(value);
+            }
+        }
     }
 }
 
