@@ -12,7 +12,7 @@ use super::{
     spec::Json,
 };
 use futures::FutureExt;
-use luthier_env::{Cancel, Impact, MonotonicTime, error_chain, lock};
+use luthier_env::{Backoff, Cancel, Impact, MonotonicTime, error_chain, lock};
 use luthier_macros::compiled_once;
 use luthier_membership::{
     recovery::{KnownServers, Mismatch, Search, Witness},
@@ -35,12 +35,14 @@ use tokio_rustls::{
 };
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_GREETING_TIMEOUT: Duration = Duration::from_secs(9);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time without a greeting after which the next server is dialed too.
 const HEAD_START: Duration = Duration::from_secs(1);
 const MAX_REQUESTS_IN_FLIGHT: usize = 4;
 /// The pause after all servers have failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+const JOIN_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));
 
 /// The connections of one identity to the servers.
 pub(super) struct Connection {
@@ -50,6 +52,9 @@ pub(super) struct Connection {
     servers: Arc<Mutex<KnownServers<Address>>>,
     /// For each host name that has failed, the number of its IP addresses to pass over.
     turns: Arc<Mutex<BTreeMap<Address, usize>>>,
+    /// It grows with each timeout in a row. A caller that leaves the queue of a busy server wastes
+    /// the handshake, and thousands of them would keep each other out for good.
+    greeting_timeout: Arc<Mutex<Duration>>,
     witness: Witness,
     shown: Option<ServerIdentity>,
     /// The open streams, each with the time of its last response.
@@ -102,6 +107,7 @@ impl Connection {
             bearer: Some(token.bearer()),
             servers: Arc::new(Mutex::new(KnownServers::new(seeds))),
             turns: Arc::default(),
+            greeting_timeout: Arc::new(Mutex::new(CONNECT_TIMEOUT)),
             witness: Witness::default(),
             shown: None,
             idle: Mutex::default(),
@@ -126,6 +132,7 @@ impl Connection {
             bearer: self.bearer.clone(),
             servers: self.servers.clone(),
             turns: self.turns.clone(),
+            greeting_timeout: self.greeting_timeout.clone(),
             witness: self.witness.clone(),
             shown: self.shown.clone(),
             idle: Mutex::default(),
@@ -184,12 +191,14 @@ impl Connection {
     ) -> Result<T> {
         let env = &self.machine.env;
         let check = env.check("servers", "joining the fleet", Impact::Unready);
+        let mut backoff = JOIN_BACKOFF;
+        let mut rng = env.rng("joining");
         loop {
             match self.call(request).await {
                 Err(e) if *e.kind() == ErrorKind::Unavailable => check.failed(error_chain(&e)),
                 result => return result,
             }
-            env.sleep(RETRY_DELAY).await;
+            env.sleep(backoff.next_with_jitter(&mut rng)).await;
         }
     }
 
@@ -270,7 +279,15 @@ impl Connection {
     }
 
     async fn contact_anew(&self, ends: Ends) -> io::Result<Contact> {
-        let (stream, welcome) = self.within(CONNECT_TIMEOUT, self.reach(&ends.0)).await?;
+        let timeout = *lock(&self.greeting_timeout);
+        let reached = self.within(timeout, self.reach(&ends.0)).await;
+        *lock(&self.greeting_timeout) = match reached.as_ref().map_err(io::Error::kind) {
+            Err(io::ErrorKind::TimedOut) => MAX_GREETING_TIMEOUT.min(timeout + CONNECT_TIMEOUT),
+            Ok(_) | Err(io::ErrorKind::ConnectionRefused) => CONNECT_TIMEOUT,
+            Err(_) => timeout,
+        };
+
+        let (stream, welcome) = reached?;
         Ok(Contact {
             ends,
             stream,
@@ -351,7 +368,9 @@ impl Connection {
 
     /// Resolves `address`, and greets the first server of the fleet that it leads to.
     async fn reach(&self, address: &Address) -> io::Result<(TlsStream<Socket>, Response)> {
-        let found = address.resolve(&self.machine).await?;
+        let found = self
+            .within(CONNECT_TIMEOUT, address.resolve(&self.machine))
+            .await?;
         // A silent server uses up the timeout, so it must not be the first each time.
         let first = self.turn(address) % found.len().max(1);
 
@@ -374,7 +393,9 @@ impl Connection {
         &self,
         address: SocketAddr,
     ) -> io::Result<(TlsStream<Socket>, Response)> {
-        let socket = self.machine.platform.connect(address).await?;
+        let socket = self
+            .within(CONNECT_TIMEOUT, self.machine.platform.connect(address))
+            .await?;
         let mut stream = self.tls.connect(server_name(), socket).await?;
         let greeting = Greeting {
             version: VERSION,

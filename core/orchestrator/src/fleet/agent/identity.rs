@@ -81,7 +81,8 @@ impl Identity {
             folder,
             stored: stored.clone(),
             shown,
-            joining,
+            // This closes the stream, which would take a descriptor of the server for a minute.
+            joining: joining.sibling(),
             renewal: RenewalTimer::new(env).with_retries(RENEWAL_BACKOFF),
             next_join: env.now(),
             join_backoff: JOIN_BACKOFF,

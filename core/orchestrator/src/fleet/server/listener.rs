@@ -62,6 +62,7 @@ pub(super) struct Gate {
     addresses: Addresses,
     space: Arc<Space>,
     handler: Arc<dyn Handler>,
+    descriptors: Option<usize>,
     connections: Semaphore,
     /// Clients are counted apart, so that a flood of them keeps no agent out.
     clients: Fairness,
@@ -81,8 +82,8 @@ impl Gate {
         handler: Arc<dyn Handler>,
     ) -> Arc<Self> {
         // The store and the agents need descriptors too.
-        let descriptors = machine.platform.max_descriptors().unwrap_or(usize::MAX);
-        let clients = MAX_CLIENT_CONNECTIONS.min(descriptors / 4 * 3);
+        let descriptors = machine.platform.max_descriptors();
+        let clients = MAX_CLIENT_CONNECTIONS.min(descriptors.unwrap_or(usize::MAX) / 4 * 3);
         Arc::new(Self {
             env: machine.env.clone(),
             tls: TlsAcceptor::from(backend.tls.server.clone()),
@@ -91,6 +92,7 @@ impl Gate {
             addresses: Addresses::default(),
             space,
             handler,
+            descriptors,
             connections: Semaphore::new(MAX_AGENT_CONNECTIONS),
             clients: Fairness::new(&machine.env, clients),
         })
@@ -106,6 +108,7 @@ impl Gate {
             addresses: Addresses::default(),
             space: self.space.clone(),
             handler,
+            descriptors: None,
             connections: Semaphore::new(0),
             clients: Fairness::new(&self.env, MAX_CLIENT_CONNECTIONS),
         })
@@ -114,7 +117,7 @@ impl Gate {
     #[compiled_once]
     pub(super) async fn serve(self: Arc<Self>, mut sockets: Listener, stop: Cancel) {
         let check = self.env.check("accept", "the API port", Impact::Advisory);
-        let mut handshakes = Handshakes::new();
+        let mut handshakes = Handshakes::new(self.descriptors);
         loop {
             let accepted = luthier_env::select! {
                 () = stop.cancelled() => return,
