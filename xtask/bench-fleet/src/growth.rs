@@ -2,6 +2,7 @@
 //!
 //! A work counts once a client's watch shows it running. The cost of the idle fleet is measured
 //! first and subtracted, because it would make the small steps look expensive and hide any growth.
+//! The first step still pays for the connection that each agent opens for its reports.
 
 use crate::{
     fleet::{Fleet, Tally, is_running},

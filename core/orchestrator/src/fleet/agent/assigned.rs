@@ -4,12 +4,19 @@ use super::sweep::Sweep;
 use crate::fleet::protocol::{Assignments, Extent};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The settled runs that are reported together.
+pub(super) const RECHECK_RUNS: usize = 16;
+
 #[derive(Default)]
 pub(super) struct Assigned {
     /// Whether each run is wanted, as of the last heartbeat.
     pub(super) runs: BTreeMap<String, bool>,
     /// Those of the runs on which a server has asked for a report since the last list.
     pub(super) prompted: BTreeSet<String>,
+    /// Those whose report is not urgent.
+    pub(super) deferred: Vec<String>,
+    /// The store's last restore, as of the last complete set.
+    restored: u64,
     /// Whether the server is of an earlier release, which never asks for reports that it has lost.
     pub(super) is_sessionless: bool,
     pub(super) sweep: Sweep,
@@ -21,7 +28,19 @@ impl Assigned {
         let was_sessionless = self.is_sessionless;
         self.is_sessionless = message.extent == Extent::Sessionless;
         let repeats_runs = was_sessionless && self.is_sessionless;
+        if message.extent == Extent::Complete {
+            let was_restored =
+                std::mem::replace(&mut self.restored, message.restored) != message.restored;
+            let known = message
+                .settled
+                .iter()
+                .filter(|id| !was_restored && self.runs.contains_key(*id));
+            self.deferred = known.skip(RECHECK_RUNS).cloned().collect();
+        }
         for (id, is_wanted) in &message.runs {
+            if message.extent == Extent::Complete && self.deferred.binary_search(id).is_ok() {
+                continue;
+            }
             if !repeats_runs || self.runs.get(id) != Some(is_wanted) {
                 self.prompted.insert(id.clone());
             }
@@ -44,6 +63,23 @@ impl Assigned {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn new_session_defers_settled_runs_unless_they_are_new_or_restored() {
+        let runs = BTreeMap::from_iter((0..100).map(|n| (n.to_string(), true)));
+        let mut assigned = Assigned::default();
+        for (restored, prompted) in [(0, 100), (0, 10 + RECHECK_RUNS), (7, 100)] {
+            assigned.apply(Assignments {
+                runs: runs.clone(),
+                settled: runs.keys().take(90).cloned().collect(),
+                extent: Extent::Complete,
+                restored,
+                ..Assignments::default()
+            });
+            assert_eq!(std::mem::take(&mut assigned.prompted).len(), prompted);
+            assert_eq!(assigned.deferred.len(), 100 - prompted);
+        }
+    }
 
     #[test]
     fn earlier_server_prompts_only_changed_runs_and_a_new_session_all() {

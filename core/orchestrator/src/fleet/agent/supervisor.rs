@@ -1,6 +1,9 @@
 //! The loop that decides when the driver is listed, and which runs then need a step.
 
-use super::runs::{BACKOFF, Progress, Runs};
+use super::{
+    assigned::RECHECK_RUNS,
+    runs::{BACKOFF, Progress, Runs},
+};
 use crate::fleet::{
     detail::Detail,
     error::{Error, ErrorKind, Result},
@@ -228,11 +231,27 @@ impl<W: Spec> Supervisor<W> {
         assigned.sweep.observe(has_lost_runs);
     }
 
+    /// Spreads the reports that are not urgent over the coming lists.
+    fn spread_deferred(&mut self) {
+        let deferred = mem::take(&mut lock(&self.runs.assigned).deferred);
+        let mut turn = self.env.now();
+        for group in deferred.chunks(RECHECK_RUNS) {
+            turn = turn + RELIST_INTERVAL;
+            for id in group {
+                let run = self.tracked.entry(id.clone()).or_default();
+                run.due = Some(run.due.map_or(turn, |due| due.min(turn)));
+                // The end of a step would overwrite the time.
+                run.is_prompted |= run.phase != Phase::Idle;
+            }
+        }
+    }
+
     /// Starts a step for each run that needs one.
     fn dispatch(&mut self, listed: &BTreeMap<String, State>, cause: Cause) {
         for id in mem::take(&mut lock(&self.runs.assigned).prompted) {
             self.tracked.entry(id).or_default().is_prompted = true;
         }
+        self.spread_deferred();
         let mut tracked = Walk::new(&self.tracked);
         for id in Vec::from_iter(listed.keys().filter(|id| tracked.get(id).is_none())) {
             self.tracked.insert(id.clone(), Tracked::default());

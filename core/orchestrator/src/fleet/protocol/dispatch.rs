@@ -8,7 +8,7 @@ use crate::fleet::{
     stream::Invitation,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// With the conditions of a permit, a batch stays below etcd's 128 operations for a transaction.
 pub(in crate::fleet) const MAX_BATCH_REPORTS: usize = 120;
@@ -25,6 +25,10 @@ pub(in crate::fleet) struct Assignments {
     /// The runs that a delta takes out of the set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in crate::fleet) removed: Vec<String>,
+    /// The runs of a complete set that are stored as running their first spec. Reports on them are
+    /// not urgent, and all at once would overload a server that has just started.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::fleet) settled: BTreeSet<String>,
     /// The clients that wait for a stream.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(in crate::fleet) invitations: Vec<Invitation>,

@@ -13,7 +13,7 @@ use crate::{
         protocol::{Assignments, EXCHANGE_TIMEOUT, Extent, HEARTBEAT_INTERVAL, Offer},
         status::{Entry, RunId},
         stream::Invitation,
-        work::Spec,
+        work::{Spec, State},
     },
 };
 use futures::{FutureExt, StreamExt, stream::BoxStream};
@@ -22,7 +22,7 @@ use luthier_env::{Env, MonotonicTime, Task, lock};
 use luthier_membership::Permit;
 use luthier_store::Revision;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -154,11 +154,15 @@ impl<W: Spec> Sessions<W> {
 
         let mut changes = self.work.subscribe_index(BY_AGENT, agent);
         let mut all = Changed::new();
+        let mut settled = BTreeSet::new();
         while let Some(delta) = changes
             .next()
             .await
             .filter(|it| !matches!(it, Delta::Synced))
         {
+            if let Delta::Upsert { new, .. } = &delta {
+                settled.extend(settled_run(new, agent));
+            }
             note(&mut all, agent, delta);
         }
         let session = Session {
@@ -167,7 +171,10 @@ impl<W: Spec> Sessions<W> {
             invitations: self.streams.invitations(agent),
             renewal,
         };
-        Some(self.send(agent, session, Extent::Complete, all))
+        Some(Assignments {
+            settled,
+            ..self.send(agent, session, Extent::Complete, all)
+        })
     }
 
     fn send(
@@ -257,6 +264,16 @@ fn note<W: Spec>(changed: &mut Changed, agent: &str, delta: Delta<Record<Entry<W
     {
         changed.insert(id.to_string(), Some(assignment));
     }
+}
+
+fn settled_run<W: Spec>(entry: &Record<Entry<W>>, agent: &str) -> Option<String> {
+    let id = RunId {
+        name: entry.name(),
+        uid: entry.kv.created.0,
+        run: entry.wanted_run(agent)?,
+    };
+    let is_running = matches!(entry.status.state(), State::Running(_));
+    (is_running && entry.status.version() == 0).then(|| id.to_string())
 }
 
 fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<'a>, Assignment)> {
