@@ -75,7 +75,7 @@
 //! |---|---|---|
 //! | A spec as JSON | 64 KiB | It is rejected |
 //! | A greeting; a request; a response | 1 KiB; 128 KiB, or 2 MiB from a client; 16 MiB | The connection is closed |
-//! | Handshakes of a server | An eighth of its file descriptors, from 128 to 4,096, for 5 s each | From 128, new ones wait while others succeed; at the bound the oldest is closed |
+//! | Handshakes of a server | An eighth of its file descriptors, from 128 to 4,096, for 5 s each | From 128, new ones wait while others succeed, and the newest goes first; at the bound the oldest is closed |
 //! | Authenticated connections of a server | 65,536 of agents; 16,384 of clients, or 3/4 of the limit on open files; idle for 60 s | A new one is refused |
 //! | Connections of one caller | 7/8 of those that other clients leave | A new one is refused |
 //! | Clients' requests that a server handles; those above 128 KiB | 512, and 128 of one caller; 64 and 8 | It waits for 2 s, and is refused as unavailable |

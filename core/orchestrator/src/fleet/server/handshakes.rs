@@ -1,13 +1,14 @@
 //! The bound on connections that are not yet authenticated.
 
-use futures::future::select_all;
+use futures::{FutureExt, Stream, StreamExt, future::select_all, stream::Fuse};
 use luthier_env::{Env, lock};
 use std::{
     collections::VecDeque,
+    io,
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, task::unconstrained};
 
 /// The handshakes from which the port waits, as long as it has credit.
 const BUSY_HANDSHAKES: usize = 128;
@@ -43,6 +44,11 @@ impl Handshakes {
         }
     }
 
+    /// Returns the number of connections that may wait for a handshake outside the kernel's queue.
+    pub(super) fn room(&self) -> usize {
+        self.limit - self.evictions.len().max(BUSY_HANDSHAKES)
+    }
+
     pub(super) async fn begin(&mut self, env: &Env) -> Handshake {
         self.evictions.retain(|one| !one.is_closed());
         let credit = *lock(&self.credit);
@@ -71,10 +77,60 @@ impl Handshake {
     }
 }
 
+/// The connections that wait for a handshake, of which the newest is served first.
+///
+/// In the kernel's order, an overloaded port would reach each one only after its caller has given
+/// up, and spend all its time on those.
+pub(super) struct Lobby<S: Stream> {
+    port: Fuse<S>,
+    waiting: VecDeque<S::Item>,
+}
+
+impl<T, S: Stream<Item = io::Result<T>> + Unpin> Lobby<S> {
+    pub(super) fn new(port: S) -> Self {
+        Self {
+            port: port.fuse(),
+            waiting: VecDeque::new(),
+        }
+    }
+
+    /// Returns the newest connection, and closes the oldest of those for which there is no `room`.
+    pub(super) async fn next(&mut self, room: usize) -> Option<io::Result<T>> {
+        for _ in 0..room {
+            match unconstrained(self.port.next()).now_or_never().flatten() {
+                Some(Ok(socket)) => self.waiting.push_front(Ok(socket)),
+                Some(Err(error)) if self.waiting.is_empty() => return Some(Err(error)),
+                // Without descriptors, those that wait must still be served.
+                _ => break,
+            }
+            self.waiting.truncate(room);
+        }
+        match self.waiting.pop_front() {
+            None => self.port.next().await,
+            newest => newest,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::FutureExt;
+
+    #[tokio::test]
+    async fn lobby_serves_the_newest_and_closes_the_oldest() {
+        for (room, expected) in [
+            (0, &[1, 2, 3, 4, 5][..]),
+            (3, &[3, 5, 4, 2]),
+            (9, &[5, 4, 3, 2, 1]),
+        ] {
+            let mut lobby = Lobby::new(futures::stream::iter(1..=5).map(Ok));
+            let mut served = vec![];
+            while let Some(next) = lobby.next(room).await {
+                served.push(next.unwrap());
+            }
+            assert_eq!(served, expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn slow_handshakes_are_evicted_only_beyond_their_share_of_the_descriptors() {

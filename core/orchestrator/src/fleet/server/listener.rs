@@ -4,7 +4,7 @@ use super::{
     addresses::Addresses,
     backend::{Backend, Servers},
     fairness::{Fairness, Share},
-    handshakes::{Handshake, Handshakes},
+    handshakes::{Handshake, Handshakes, Lobby},
     metrics::Metrics,
     space::Space,
     streams::Leg,
@@ -20,7 +20,6 @@ use crate::fleet::{
     spec::Json,
 };
 use async_trait::async_trait;
-use futures::StreamExt;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Role, Session};
@@ -115,13 +114,14 @@ impl Gate {
     }
 
     #[compiled_once]
-    pub(super) async fn serve(self: Arc<Self>, mut sockets: Listener, stop: Cancel) {
+    pub(super) async fn serve(self: Arc<Self>, sockets: Listener, stop: Cancel) {
         let check = self.env.check("accept", "the API port", Impact::Advisory);
         let mut handshakes = Handshakes::new(self.descriptors);
+        let mut lobby = Lobby::new(sockets);
         loop {
             let accepted = luthier_env::select! {
                 () = stop.cancelled() => return,
-                accepted = sockets.next() => accepted,
+                accepted = lobby.next(handshakes.room()) => accepted,
             };
             let (socket, source) = match accepted {
                 None => return,
