@@ -5,6 +5,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_lab::Outcome;
 use luthier_orchestrator::fleet::{Agent, Machine, Role, Server};
+use luthier_sched::{Framework, TieBreak, plugins::NodeResourcesFit};
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
 use std::{ops::Range, path::Path};
 
@@ -12,11 +13,17 @@ use std::{ops::Range, path::Path};
 pub(crate) const READY: &str = "ready";
 /// The environment variable with the agents' token.
 pub(crate) const TOKEN_VARIABLE: &str = "FLEET_TOKEN";
+/// The environment variable that replaces the default scheduler, which spreads, with [`packing`].
+const PACKING_VARIABLE: &str = "FLEET_PACKING";
 
 pub(crate) async fn server(env: &Env, directory: &str, address: &str) -> Outcome {
     set_pdeathsig(Signal::SIGKILL)?;
     let machine = Machine::real(env, directory);
-    let server = Server::builder::<Job>(&machine, address).start().await?;
+    let mut builder = Server::builder::<Job>(&machine, address);
+    if std::env::var_os(PACKING_VARIABLE).is_some() {
+        builder = builder.with_scheduler(packing);
+    }
+    let server = builder.start().await?;
 
     println!(
         "{READY} {} {}",
@@ -53,4 +60,11 @@ pub(crate) async fn agents(
     println!("{READY}");
     let Err(error) = agents.next().await.ok_or("there are no agents")??;
     Err(error.into())
+}
+
+/// Returns a scheduler that fills one agent after the other, so that their messages form batches.
+fn packing() -> Framework {
+    Framework::default()
+        .filter(NodeResourcesFit::default())
+        .with_ties(TieBreak::First)
 }

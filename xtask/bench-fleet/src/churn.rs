@@ -10,7 +10,6 @@ use luthier_core::{Cache, Delta};
 use luthier_env::Env;
 use luthier_lab::Outcome;
 
-const SLOTS: usize = 16;
 /// A subscription may skip deletions once more than 1,024 are unread.
 const MAX_JOBS_IN_FLIGHT: usize = 1_000;
 const SHORT_JOB: Job = Job { millis: Some(0) };
@@ -26,7 +25,7 @@ struct Level {
 }
 
 pub(crate) async fn run(env: &Env, agents: usize, jobs: usize) -> Outcome {
-    let fleet = &Fleet::start(env, agents, SLOTS).await?;
+    let fleet = &Fleet::start(env, agents, MAX_JOBS_IN_FLIGHT.div_ceil(agents)).await?;
     let watch = fleet.client().watch();
     watch.ready().await?;
     let mut changes = watch.subscribe();

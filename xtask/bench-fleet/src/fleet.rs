@@ -21,7 +21,7 @@ const AGENTS_PER_PROCESS: usize = 2_500;
 const CLIENTS: usize = 16;
 const CREATES_IN_FLIGHT: usize = 64;
 /// The time without any change after which a benchmark fails.
-const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The ports below the ephemeral ones, so that no agent takes the server's during a restart.
 const PORTS: Range<u16> = 20_000..32_000;
 

@@ -5,7 +5,7 @@
 //! The first step still pays for the connection that each agent opens for its reports.
 
 use crate::{
-    fleet::{Fleet, Tally, is_running},
+    fleet::{Fleet, STALL_TIMEOUT, Tally, is_running},
     job::Job,
     usage::megabytes,
 };
@@ -86,7 +86,12 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
 
     let killed = env.now();
     fleet.restart_server()?;
-    fleet.create(total..total + 1, &SERVICE).await?;
+    // The client competes with all agents for a handshake, which can outlast one call.
+    while let Err(error) = fleet.create(total..total + 1, &SERVICE).await {
+        if env.now() - killed > STALL_TIMEOUT {
+            return Err(error);
+        }
+    }
     running.reach(env, total + 1).await?;
     println!("after kill -9, new work runs in {:.1?}", env.now() - killed);
 
