@@ -86,6 +86,11 @@ impl AgentStatus {
         }
     }
 
+    /// Returns whether it is live, and reports that its driver and its network can start work.
+    pub fn is_ready(&self) -> bool {
+        self.is_live && !self.offer.is_failing
+    }
+
     /// Returns the resources that it offers, used or not. They are zero unless it is live.
     pub fn capacity(&self) -> Resources {
         self.offer.capacity()

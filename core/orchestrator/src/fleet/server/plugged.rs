@@ -61,7 +61,6 @@ async fn missing_features(store: &dyn Store) -> luthier_store::Result<Vec<&'stat
         ),
         ("nested transactions", store.txn(nested).await.err()),
         ("watches", store.watch(watch).await.err()),
-        ("progress notifications", store.progress().await.err()),
         ("a status", store.status().await.err()),
     ];
 

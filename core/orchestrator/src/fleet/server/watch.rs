@@ -173,8 +173,12 @@ async fn next_changes(
     let mut all = Changes::new(after, vec![]);
     let mut deadline = std::pin::pin!(async {
         env.sleep(HEARTBEAT_INTERVAL / 2).await;
-        if wants_progress {
-            store.progress().await?;
+        // On a store without progress notifications, the caller lists again after a compaction.
+        if wants_progress
+            && let Err(error) = store.progress().await
+            && *error.kind() != ErrorKind::Unsupported
+        {
+            return Err(error);
         }
         env.sleep(HEARTBEAT_INTERVAL / 2).await;
         Ok::<_, luthier_store::Error>(())

@@ -345,6 +345,26 @@ fn store_without_needed_features_is_refused_by_their_names() {
         fn leases(&self) -> Option<&dyn Leases> {
             None
         }
+    }
+
+    on_site(async |site| {
+        let store = Arc::new(WrappedStore(Basic(memory(&site))));
+        let server = site.server(1).with_store(store.clone());
+        assert_fails(server.start().await, Invalid, "needs: leases");
+        assert_eq!(store.status().await.unwrap().keys, 0);
+    });
+}
+
+#[test]
+fn quiet_watches_outlast_a_compaction_of_a_store_without_progress_notifications() {
+    #[derive(Debug)]
+    struct OldEtcd(Arc<dyn Store>);
+
+    #[async_trait]
+    impl StoreWrapper for OldEtcd {
+        fn inner(&self) -> &dyn Store {
+            &self.0
+        }
 
         async fn progress(&self) -> store::Result<()> {
             Err(store::Error::new(store::ErrorKind::Unsupported, "progress"))
@@ -352,14 +372,26 @@ fn store_without_needed_features_is_refused_by_their_names() {
     }
 
     on_site(async |site| {
-        let store = Arc::new(WrappedStore(Basic(memory(&site))));
+        let store = Arc::new(WrappedStore(OldEtcd(memory(&site))));
         let server = site.server(1).with_store(store.clone());
-        assert_fails(
-            server.start().await,
-            Invalid,
-            "leases, progress notifications",
-        );
-        assert_eq!(store.status().await.unwrap().keys, 0);
+        let server = server.start().await.unwrap();
+        let laptop = site.machine("laptop");
+        let client = Client::new(&laptop, &server.address(), &server.token(Role::Client)).unwrap();
+        let work = client.watch();
+        let counters = crate::Mirror::<u32>::start(client.env(), client.store(), "counters/");
+
+        let pause = || site.sim.env.sleep(Duration::from_secs(10));
+        for _ in 0..3 {
+            let revision = store.put("other", "").await.unwrap();
+            pause().await;
+            store.compact(revision).await.unwrap();
+        }
+        pause().await;
+
+        client.create("web", &job("web")).await.unwrap();
+        counters.create("visits", &1).await.unwrap();
+        pause().await;
+        assert!(work.get("web").is_some() && counters.get("visits").is_some());
     });
 }
 

@@ -66,7 +66,13 @@ pub(super) async fn follow(
     // Compaction would overtake the cursor of quiet keys. This watch is a second, brief one, since
     // each request for progress wakes all that have asked for any.
     let mut watch = store.watch(request.with_progress()).await?;
-    store.progress().await?;
+    match store.progress().await {
+        Err(error) if *error.kind() == ErrorKind::Unsupported && !is_prompt => {
+            let events = vec![];
+            return Ok(Events { events, cursor });
+        }
+        result => result?,
+    }
     let first = within(env, HEARTBEAT_INTERVAL, "watch", next(&mut watch)).await?;
     Ok(page(cursor, first, watch))
 }
