@@ -23,7 +23,10 @@ const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
     "luthier-containers",
     "luthier-orchestrator",
     "luthier-example-fleet",
+    "luthier-example-job-pool",
     "luthier-example-node-network",
+    "luthier-example-orchestrator-parts",
+    "luthier-example-platform",
 ];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 

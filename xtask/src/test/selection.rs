@@ -13,6 +13,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-bench", "busybox ip nft"),
     ("luthier-example-fleet", "busybox docker-registry ip nft"),
     ("luthier-example-node-network", "ip nft"),
+    ("luthier-example-platform", "busybox etcd-3.5 ip nft pip3"),
     ("luthier-example-sites", "nft nginx"),
     ("luthier-fstree", ""),
     ("luthier-kubelet", ""),

@@ -1,0 +1,91 @@
+//! A steady stream of HTTP requests, each on a new connection and without a retry.
+
+use luthier_env::{CancelOnDrop, lock};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    net::{SocketAddr, TcpStream},
+    sync::{Arc, Mutex},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+const PAUSE: Duration = Duration::from_millis(4);
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) struct Load {
+    report: Arc<Mutex<Report>>,
+    stop: CancelOnDrop,
+    thread: JoinHandle<()>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Report {
+    /// The number of responses with each body.
+    pub(crate) answers: BTreeMap<String, usize>,
+    pub(crate) failures: Vec<String>,
+    stage: &'static str,
+}
+
+impl Load {
+    pub(crate) fn start(ports: Vec<SocketAddr>) -> Self {
+        let report = Arc::<Mutex<Report>>::default();
+        let stop = CancelOnDrop::default();
+
+        let shared = report.clone();
+        let stopped = stop.0.clone();
+        let thread = thread::spawn(move || {
+            for port in ports.iter().cycle().take_while(|_| !stopped.is_cancelled()) {
+                let response = get(*port);
+                lock(&shared).record(*port, response);
+                thread::sleep(PAUSE);
+            }
+        });
+        Self {
+            report,
+            stop,
+            thread,
+        }
+    }
+
+    /// Names the stage to which further failures belong.
+    pub(crate) fn during(&self, stage: &'static str) {
+        lock(&self.report).stage = stage;
+    }
+
+    pub(crate) fn finish_after(self, requests: usize) -> Report {
+        crate::until("the last request", || {
+            let report = lock(&self.report);
+            report.answers.values().sum::<usize>() >= requests || !report.failures.is_empty()
+        });
+        drop(self.stop);
+        self.thread.join().unwrap();
+        lock(&self.report).clone()
+    }
+}
+
+impl Report {
+    fn record(&mut self, port: SocketAddr, response: io::Result<String>) {
+        match response {
+            Ok(body) => *self.answers.entry(body).or_default() += 1,
+            Err(error) => self
+                .failures
+                .push(format!("{}: {port}: {error}", self.stage)),
+        }
+    }
+}
+
+/// Returns the body of a successful response.
+pub(crate) fn get(port: SocketAddr) -> io::Result<String> {
+    let mut connection = TcpStream::connect_timeout(&port, TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+
+    let response = io::read_to_string(connection)?;
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.contains(" 200 OK") && body.ends_with('\n') => {
+            Ok(body.trim().to_owned())
+        }
+        _ => Err(io::Error::other(format!("the response is {response:?}"))),
+    }
+}
