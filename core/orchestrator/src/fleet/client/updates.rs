@@ -66,6 +66,7 @@ impl<W: Spec> Client<W> {
     ///   and while a server of a release without updates is a member of the fleet.
     /// - [`Failed`](ErrorKind::Failed) if 16 further updates came before the outcome was known.
     pub async fn update(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
+        spec.service().map_or(Ok(()), |service| service.check())?;
         let name = seen.name.as_str();
         let invalid = |cause| Error::new(ErrorKind::Invalid, "update", name, cause);
         let encoded = serde_json::value::to_raw_value(spec).map_err(invalid)?;
