@@ -26,7 +26,8 @@ const MAX_PORTS: usize = 32;
 ///
 /// # Caveats
 /// - A member leaves at the moment when its agent begins to stop it. To lose no request, it must go
-///   on serving until all agents and resolvers have dropped it.
+///   on serving until all agents and resolvers have dropped it: see
+///   [`with_stop_delay`](super::Containers::with_stop_delay).
 /// - The members on a dead machine stay until their work has left that agent.
 /// - If two services publish one port, it leads to the first by name, and agents log a warning.
 /// - With root, a published port hides a program that listens on it on an agent's machine.

@@ -21,10 +21,12 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// [`Loss::History`] [accepted](Self::with_accepted_loss), and then the others.
     ///
     /// # Assumptions
-    /// The store passes `verify_strict`, with leases and progress notifications. Nothing else writes
-    /// below `fleet/`.
+    /// The store passes `verify_strict`, with leases. Nothing else writes below `fleet/`.
     ///
     /// # Caveats
+    /// - Without [progress notifications](Store::progress), as on etcd before 3.4.31 or 3.5.13, quiet
+    ///   watches and mirrors list again after a compaction. A watch of a client's store then fails as
+    ///   `Compacted`, and as `Unsupported` when it is asked for its progress.
     /// - The servers compact the whole store: to 5 minutes of history, and to none near the
     ///   [quota](Self::with_quota).
     /// - On a [volatile](Store::is_volatile) store that has become empty, the first server starts
