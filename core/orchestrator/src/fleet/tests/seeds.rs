@@ -111,6 +111,8 @@ fn draw_spec(rng: &mut Rng) -> Newer {
     match rng.below(40) {
         0 => task.panics_in = "describe".into(),
         1 => task.panics_in = "start".into(),
+        // This outlasts the election after a restore.
+        30.. => task.stop_seconds = 20,
         2..5 => return Newer::Wasm { module: task },
         _ => {}
     }

@@ -162,7 +162,9 @@ impl<W: Spec> History<W> {
     fn draw_faults(&mut self) -> Vec<Fault> {
         let has_restores = self.fleet.settings.has_restores;
         let first = match self.rng.below(12) {
-            0 | 1 if has_restores => Fault::Restore,
+            0 if has_restores => Fault::Restore,
+            // The older its backup can be, the more a restore loses.
+            1 | 5 if self.saved.len() > 1 => Fault::Restore,
             2 if has_restores && self.fleet.server_names.len() > 2 => Fault::LostStore,
             3 => Fault::AllAgentsIsolated,
             4 => Fault::AllServersDown,
@@ -171,6 +173,11 @@ impl<W: Spec> History<W> {
         // An operator replaces servers only with machines that work.
         let may_hit_server = !matches!(first, Fault::Restore | Fault::LostStore);
         match self.rng.below(2) {
+            // Its runs then outlive the record of them.
+            0 if first == Fault::Restore => {
+                let agent = pick(&mut self.rng, &self.fleet.agent_names);
+                vec![Fault::Isolation(agent.clone()), first]
+            }
             0 => vec![first],
             _ => vec![self.draw_local_fault(may_hit_server), first],
         }
