@@ -54,10 +54,15 @@ impl Load {
     }
 
     pub(crate) fn finish_after(self, requests: usize) -> Report {
-        crate::until("the last request", || {
+        // This needs no deadline, since each request has one.
+        let is_done = || {
             let report = lock(&self.report);
             report.answers.values().sum::<usize>() >= requests || !report.failures.is_empty()
-        });
+        };
+        while !is_done() {
+            thread::sleep(PAUSE);
+        }
+
         drop(self.stop);
         self.thread.join().unwrap();
         lock(&self.report).clone()
