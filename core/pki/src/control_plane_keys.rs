@@ -3,9 +3,9 @@
 use crate::{
     Error, ErrorKind, Result,
     file::{io_error, read, write},
+    sealing::{seal_keys, unseal_keys},
 };
 use luthier_env::Env;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use std::{fmt, fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
 
 /// The keys that all servers of a cluster share: the CA, the service account signing key and the
@@ -29,12 +29,6 @@ impl fmt::Debug for ControlPlaneKeys {
     }
 }
 
-fn cipher(key: &[u8; 32]) -> Result<LessSafeKey> {
-    let key = UnboundKey::new(&AES_256_GCM, key);
-    key.map(LessSafeKey::new)
-        .map_err(|_| Error::new(ErrorKind::Crypto, "use", "the server token's key"))
-}
-
 impl ControlPlaneKeys {
     /// Loads the keys from the directory of a [`PkiDir`](crate::PkiDir).
     ///
@@ -53,16 +47,9 @@ impl ControlPlaneKeys {
     /// Encrypts the keys with AES-256-GCM under `key`.
     ///
     /// # Errors
-    /// `Crypto` if encryption fails.
+    /// None at present.
     pub fn seal(&self, env: &Env, key: &[u8; 32]) -> Result<Vec<u8>> {
-        let mut nonce = [0; NONCE_LEN];
-        env.secret("master keys", &mut nonce);
-        let mut text = self.0.join(SEPARATOR).into_bytes();
-        let unique = Nonce::assume_unique_for_key(nonce);
-        cipher(key)?
-            .seal_in_place_append_tag(unique, Aad::empty(), &mut text)
-            .map_err(|_| Error::new(ErrorKind::Crypto, "encrypt", "the control plane keys"))?;
-        Ok([&nonce[..], &text].concat())
+        Ok(seal_keys(env, self.0.join(SEPARATOR).into_bytes(), key))
     }
 
     /// Decrypts the output of [`seal`](Self::seal).
@@ -77,10 +64,8 @@ impl ControlPlaneKeys {
                 "the control plane keys with the join token",
             )
         };
-        let (nonce, text) = sealed.split_first_chunk().ok_or_else(mismatch)?;
-        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
-        let opened = cipher(key)?.open_in_place(nonce, Aad::empty(), &mut text);
-        let text = std::str::from_utf8(opened.map_err(|_| mismatch())?).map_err(|_| mismatch())?;
+        let opened = unseal_keys(sealed, key).ok_or_else(mismatch)?;
+        let text = String::from_utf8(opened).map_err(|_| mismatch())?;
         let keys: Vec<_> = text.split(SEPARATOR).map(str::to_owned).collect();
         keys.try_into().map(Self).map_err(|_| mismatch())
     }

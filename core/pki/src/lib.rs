@@ -62,6 +62,7 @@ mod rejection;
 mod renewal;
 mod request;
 mod revocation;
+mod sealing;
 mod signature;
 mod template;
 mod tls;
@@ -88,6 +89,7 @@ pub use rejection::{CertificateError, explain_tls_error};
 pub use renewal::RenewalTimer;
 pub use request::SigningRequest;
 pub use revocation::{Generation, Revocation};
+pub use sealing::{seal_keys, unseal_keys};
 pub use template::{CertificateTemplate, Subject};
 pub use tls::{
     ServerIdentity, ServerTls, client_config, client_config_with, client_verifier, server_config,
