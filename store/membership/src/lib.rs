@@ -102,5 +102,5 @@ pub use peers::{PeerNames, peer_tls};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};
 pub use schedule::Schedule;
 pub use series::{Series, write_snapshot};
-pub use shared::{SharedMember, SharedMemberBuilder};
+pub use shared::{Continuity, SharedMember, SharedMemberBuilder};
 pub use tokens::NewToken;

@@ -1,21 +1,19 @@
 //! A server of a cluster whose store is supplied by the program.
 
+mod continuity;
 mod guard;
 mod sealed;
 mod start;
 
+pub use continuity::Continuity;
 pub use start::SharedMemberBuilder;
 
-use crate::{
-    Authority, Folder, Roster,
-    member::{POSITION_INTERVAL, save_position},
-};
+use crate::{Authority, Folder, Roster, member::POSITION_INTERVAL};
 use guard::Guard;
 use luthier_env::{Env, Task};
 use luthier_macros::compiled_once;
-use luthier_store::{Store, WrappedStore};
+use luthier_store::Store;
 use luthier_store_raft::Tls;
-use luthier_store_recovery::Witness;
 use std::{fmt, sync::Arc};
 
 /// A server of a cluster on any [`Store`] that all its servers reach, such as etcd.
@@ -26,7 +24,7 @@ use std::{fmt, sync::Arc};
 /// - It does not start on an empty, older or foreign store, unless that [`Loss`](crate::Loss) is
 ///   accepted. A [volatile](Store::is_volatile) store may be empty.
 /// - If the store goes back in time while the server runs, [`store`](Self::store)
-///   [fails](Store::failed).
+///   [fails](Store::failed): within 5 s, and at the next [confirmation](Continuity::confirm).
 /// - The store has the keys, encrypted with the first server token until that is revoked. So this
 ///   token and the store's own backup restore the cluster.
 pub struct SharedMember {
@@ -34,7 +32,7 @@ pub struct SharedMember {
     authority: Arc<Authority>,
     roster: Roster,
     tls: Tls,
-    witness: Witness,
+    continuity: Arc<Continuity>,
     task: Task<()>,
     folder: Folder,
 }
@@ -50,6 +48,11 @@ impl SharedMember {
     /// `SYSTEM/keys` and `SYSTEM/skipped`.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
+    }
+
+    /// Returns the check that the store was not emptied or restored.
+    pub fn continuity(&self) -> &Arc<Continuity> {
+        &self.continuity
     }
 
     /// Returns the authority for tokens and callers.
@@ -72,7 +75,7 @@ impl SharedMember {
     pub async fn stop(self) {
         self.task.abort();
         let env = &self.folder.env;
-        let saving = save_position(env, &self.authority, &self.witness);
+        let saving = self.continuity.save();
         if env.timeout(POSITION_INTERVAL, saving).await.is_err() {
             tracing::warn!("the store does not respond, so the last position is not saved");
         }
@@ -92,25 +95,9 @@ impl fmt::Debug for SharedMember {
 }
 
 /// Saves the server's position for as long as the store continues it.
-async fn keep_remembering(
-    env: Env,
-    store: Arc<WrappedStore<Guard>>,
-    authority: Arc<Authority>,
-    witness: Witness,
-) {
-    loop {
+async fn keep_remembering(env: Env, continuity: Arc<Continuity>) {
+    while !continuity.broken.is_cancelled() {
         env.sleep(POSITION_INTERVAL).await;
-        let Ok((history, revision)) = authority.timelines().read(&*store).await else {
-            continue; // callers report an outage
-        };
-
-        // Other writers can take a restored store past the revisions that the guard knows.
-        let seen = witness.position().unwrap_or_default();
-        let seen = luthier_store_recovery::Position::parse(&seen);
-        if seen.is_some_and(|seen| !history.includes(&seen, revision.0)) {
-            store.0.fail();
-            return;
-        }
-        save_position(&env, &authority, &witness).await;
+        let _ = continuity.save().await; // callers report an outage
     }
 }

@@ -1,11 +1,12 @@
 //! The start of a server on a shared store, and the checks that its folder belongs to that store.
 
-use super::{Guard, SharedMember, keep_remembering, sealed};
+use super::{
+    Continuity, Guard, SharedMember, continuity::UNSAVED_REVISIONS, keep_remembering, sealed,
+};
 use crate::{
     Authority, Error, ErrorKind, Folder, Keys, Loss, Result, Role, Roster,
     identity::{Identity, Stage},
     keys::Signer,
-    member::save_position,
 };
 use futures::future::try_join_all;
 use luthier_env::{Impact, error_chain};
@@ -18,8 +19,6 @@ use luthier_store_recovery::{Position, Start, Timelines};
 use std::{sync::Arc, time::Duration};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The allowance for the writes that followed a server's last saved position.
-const UNSAVED_REVISIONS: u64 = 4096;
 const CONCURRENT_SKIPS: u64 = 256;
 
 /// The settings of a [`SharedMember`].
@@ -88,7 +87,8 @@ impl SharedMemberBuilder {
         let tls = signer.server_tls(env);
         let tls = tls.map_err(|e| Error::new(ErrorKind::Failed, "issue", "a certificate", e))?;
 
-        let store = Arc::new(WrappedStore(Guard::new(self.store)));
+        let continuity = Arc::new(Continuity::new(&folder, self.store, &signer.cluster));
+        let store = Arc::new(WrappedStore(Guard(continuity.clone())));
         let authority = Arc::new(Authority::new(
             env,
             store.clone(),
@@ -103,21 +103,16 @@ impl SharedMemberBuilder {
             system: folder.system,
         };
 
-        let witness = folder.witness();
-        save_position(env, &authority, &witness).await;
-        let saving = keep_remembering(
-            env.clone(),
-            store.clone(),
-            authority.clone(),
-            witness.clone(),
-        );
+        // After a failure, the first request to the store saves it.
+        let _ = continuity.save().await;
+        let saving = keep_remembering(env.clone(), continuity.clone());
         Ok(SharedMember {
             task: env.spawn("server position", saving),
             store,
             authority,
             roster,
             tls,
-            witness,
+            continuity,
             folder,
         })
     }
@@ -221,6 +216,10 @@ impl SharedMemberBuilder {
             verified.map_err(Error::store)?;
             let lost = seen.map_or(revision.0, |seen| seen.revision);
             self.skip(revision, lost + UNSAVED_REVISIONS).await?;
+        } else if let Some(seen) = seen.filter(|it| it.restored_at < history.restored_at()) {
+            // The server that has accepted the loss may have seen less.
+            self.skip(revision, seen.revision + UNSAVED_REVISIONS)
+                .await?;
         }
 
         let start = timelines.start(env, &*self.store, cluster, text, is_restored);

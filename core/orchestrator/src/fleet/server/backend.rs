@@ -9,7 +9,7 @@ use crate::{
     },
 };
 use luthier_env::CancelOnDrop;
-use luthier_membership::{Authority, Backups, Member, Roster, SharedMember};
+use luthier_membership::{Authority, Backups, Continuity, Member, Roster, SharedMember};
 use luthier_store::Store;
 use luthier_store_raft::{RaftStore, Tls};
 use std::sync::Arc;
@@ -38,6 +38,14 @@ pub(super) enum Servers {
 }
 
 impl Backend {
+    /// Returns `None` on Raft, which nobody can replace under a running server.
+    pub(super) fn continuity(&self) -> Option<Arc<Continuity>> {
+        match &self.member {
+            AnyMember::Raft(..) => None,
+            AnyMember::Plugged(member, _) => Some(member.continuity().clone()),
+        }
+    }
+
     pub(super) async fn back_up(&self, backups: &Backups) -> Result<String> {
         match &self.member {
             AnyMember::Raft(member, _) => member.back_up(backups).await.map_err(Error::membership),

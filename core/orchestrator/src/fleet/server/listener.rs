@@ -22,7 +22,7 @@ use crate::fleet::{
 use async_trait::async_trait;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
-use luthier_membership::{Authority, Caller, Role, Session};
+use luthier_membership::{Authority, Caller, Continuity, Role, Session};
 use serde_json::value::to_raw_value;
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use tokio::{
@@ -59,6 +59,7 @@ pub(super) struct Gate {
     /// It is `None` in the gate of the server's own loops, which need no token and no failover.
     servers: Option<Servers>,
     addresses: Addresses,
+    continuity: Option<Arc<Continuity>>,
     space: Arc<Space>,
     handler: Arc<dyn Handler>,
     descriptors: Option<usize>,
@@ -89,6 +90,7 @@ impl Gate {
             authority: backend.authority.clone(),
             servers: Some(backend.servers.clone()),
             addresses: Addresses::default(),
+            continuity: backend.continuity(),
             space,
             handler,
             descriptors,
@@ -105,6 +107,7 @@ impl Gate {
             authority: self.authority.clone(),
             servers: None,
             addresses: Addresses::default(),
+            continuity: None,
             space: self.space.clone(),
             handler,
             descriptors: None,
@@ -311,6 +314,22 @@ impl Gate {
         result
     }
 
+    /// Handles a machine's request. A record that the store has lost must not pass for a deleted one,
+    /// since an agent would stop its work.
+    async fn handle_confirmed(&self, session: &Session, request: &Request) -> Result<Json> {
+        let result = self.handle(session, request).await;
+        let has_effect = match &result {
+            Ok(response) => response.get() != "null",
+            Err(error) => *error.kind() != ErrorKind::Unavailable,
+        };
+        if let Some(continuity) = self.continuity.as_ref().filter(|_| has_effect) {
+            Box::pin(continuity.confirm())
+                .await
+                .map_err(Error::membership)?;
+        }
+        result
+    }
+
     async fn handle(&self, session: &Session, request: &Request) -> Result<Json> {
         let caller = self.authority.authenticate(session).await;
         let caller = match caller.map_err(Error::membership)? {
@@ -391,7 +410,7 @@ impl Gate {
         }
         match seat {
             Seat::Client(share) => self.handle_fairly(session, share, request).await,
-            Seat::Machine { .. } => self.handle(session, request).await,
+            Seat::Machine { .. } => self.handle_confirmed(session, request).await,
         }
     }
 

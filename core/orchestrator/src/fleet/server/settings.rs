@@ -17,7 +17,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// [server token](super::Role::Server) until that is revoked. So this token joins even if all servers
     /// are lost. Keep it, and back the store up by its own means.
     ///
-    /// A restore of the store [stops](super::Server::stopped) the servers. Start one of them with
+    /// A restore of the store [stops](super::Server::stopped) the servers. Start the last that ran with
     /// [`Loss::History`] [accepted](Self::with_accepted_loss), and then the others.
     ///
     /// # Assumptions

@@ -236,6 +236,22 @@ fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
 }
 
 #[test]
+fn deletion_of_the_fleets_keys_stops_the_server_and_no_work() {
+    on_site(async |site| {
+        let store = memory(&site);
+        let (server, client) = found_on(&site, store.clone()).await;
+        let host = start_agent(&site.machine("a"), &server);
+        deploy(&client, "web").await;
+
+        let all = store::Delete::new(store::KeyRange::prefix("fleet/"));
+        store.txn(Txn::new().then(all)).await.unwrap();
+        site.sleep(MINUTE).await;
+        assert_eq!(host.sandboxes().await, 1);
+        assert!(server.stopped().await.cause().contains("emptied"));
+    });
+}
+
+#[test]
 fn store_that_is_emptied_under_a_server_stops_the_server_and_no_work() {
     on_site(async |site| {
         let store = Faulty::new(&site.sim.env);
