@@ -177,7 +177,8 @@ fn command_for_a_replaced_run_is_refused() {
     simulate(async |world| {
         boot(&world, &runtime(&world));
         let client = &world.client;
-        let earlier = world.run("web", &job("sleep 999")).await;
+        world.run("web", &job("sleep 999")).await;
+        let earlier = world.until("web", Work::is_ready).await;
         client.update(&earlier, &job("sleep 888")).await.unwrap();
         let later = world
             .until("web", |work| work.runs == 2 && is_running(work))
