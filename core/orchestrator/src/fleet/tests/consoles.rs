@@ -177,12 +177,10 @@ fn command_for_a_replaced_run_is_refused() {
     simulate(async |world| {
         boot(&world, &runtime(&world));
         let client = &world.client;
-        world.run("web", &job("sleep 999")).await;
-        let earlier = world.until("web", Work::is_ready).await;
-        client.update(&earlier, &job("sleep 888")).await.unwrap();
-        let later = world
-            .until("web", |work| work.runs == 2 && is_running(work))
-            .await;
+        let earlier = world.run("web", &job("sleep 999")).await;
+        client.delete("web").await.unwrap();
+        client.until("web", |_| false).await.unwrap_err();
+        let later = world.run("web", &job("sleep 999")).await;
 
         let command = shell("exit 3");
         assert_fails(
