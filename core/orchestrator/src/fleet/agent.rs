@@ -11,6 +11,7 @@ mod runs;
 mod streams;
 mod supervisor;
 mod sweep;
+mod versions;
 
 #[cfg(test)]
 pub(super) use identity::Identity;
@@ -125,6 +126,7 @@ impl<W: Spec> Agent<W> {
             self.driver.clone(),
             self.start_timeout,
             deadlines::Deadlines::open(&self.machine.env, self.machine.disk("agent")?),
+            versions::Versions::open(&self.machine.env, self.machine.disk("agent")?),
         );
 
         #[cfg(feature = "network")]

@@ -57,10 +57,8 @@ pub trait Driver<W>: Send + Sync + 'static {
     /// An error becomes the work's message. The run then stays, and the call is repeated. It is
     /// dropped after a minute, and at the run's deadline.
     ///
-    /// # Caveats
-    /// A [restore](super::Server::restore) offers each run the backup's spec. `false` then keeps the
-    /// run, so that a driver without updates loses none. If a run has applied a later spec and cannot
-    /// go back, stop it in this call. It then counts as lost.
+    /// A run never goes back to the spec of a [restored](super::Server::restore) backup. If it has
+    /// had this call with a later spec, the agent stops it.
     async fn update(&self, id: &str, spec: &W) -> Result<bool, DriverError>
     where
         W: Sync,

@@ -86,6 +86,7 @@ pub struct Work<W> {
     /// Whether it was deleted. It disappears once no run is unconfirmed.
     pub is_deleting: bool,
     /// Whether the state and the detail are those of a run that has not applied the latest spec.
+    /// After a restore it is also set until the agent has reported on the run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
     /// The number of [restarts](Policy::with_restart) since the spec last changed.

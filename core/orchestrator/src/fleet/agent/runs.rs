@@ -2,7 +2,7 @@
 
 mod overdue;
 
-use super::{assigned::Assigned, deadlines::Deadlines, reporter::Reporter};
+use super::{assigned::Assigned, deadlines::Deadlines, reporter::Reporter, versions::Versions};
 use crate::fleet::{
     connection::Connection,
     detail::Detail,
@@ -58,6 +58,7 @@ pub(super) struct Runs<W> {
     start_timeout: Duration,
     sequence: AtomicU64,
     deadlines: Deadlines,
+    versions: Versions,
     /// The listed runs whose stop has failed. A server of an earlier release does not record its
     /// verdict, so another could take such a run back, and record an exit that the stop has caused.
     half_stopped: Mutex<BTreeSet<String>>,
@@ -87,6 +88,7 @@ impl<W: Spec> Runs<W> {
         driver: Arc<dyn Driver<W>>,
         start_timeout: Duration,
         deadlines: Deadlines,
+        versions: Versions,
     ) -> Arc<Self> {
         Arc::new(Self {
             env: connection.machine.env.clone(),
@@ -97,6 +99,7 @@ impl<W: Spec> Runs<W> {
             reassigned: Notify::new(),
             start_timeout,
             deadlines,
+            versions,
             half_stopped: Mutex::default(),
             sequence: AtomicU64::new(1),
             starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
@@ -183,6 +186,7 @@ impl<W: Spec> Runs<W> {
             return Err(error);
         }
         self.deadlines.forget(id);
+        self.versions.forget(id);
         self.report(id, Observation::Stopped).await?;
         Ok(Progress::Stopped)
     }
@@ -214,6 +218,7 @@ impl<W: Spec> Runs<W> {
             exit_message: exit_message.as_deref().map(bounded_message),
             detail: detail.map(Detail::bounded),
             takes_updates: true,
+            updated_to: self.versions.get(id),
             is_past_deadline: self.deadlines.is_reached(id),
         };
         match self.reporter.report(report).await? {
@@ -228,7 +233,10 @@ impl<W: Spec> Runs<W> {
     async fn update(&self, id: &str, version: u64, spec: &Json) -> Result<Progress> {
         let update = self.deadlines.in_time(id, async {
             match spec::decode::<W>(spec) {
-                Ok(spec) => self.driver.update(id, &spec).await,
+                Ok(spec) => {
+                    self.versions.record(id, version).await?;
+                    self.driver.update(id, &spec).await
+                }
                 // The new run fails to start with this error, and moves to another agent.
                 Err(_) => Ok(false),
             }
@@ -297,6 +305,7 @@ impl<W: Spec> Runs<W> {
     pub(super) async fn list(&self) -> Result<BTreeMap<String, State>> {
         let list = async { self.driver.list().await };
         let mut listed = self.drive("list", "the runs", LIST_TIMEOUT, list).await?;
+        self.versions.adopt(&listed);
         self.deadlines.amend(&mut listed);
         lock(&self.half_stopped).retain(|id| listed.contains_key(id));
         Ok(listed)

@@ -50,13 +50,13 @@ impl<W: Spec> Client<W> {
     /// - A lost response does not turn a success into a conflict. After
     ///   [`Unavailable`](ErrorKind::Unavailable) or a dropped call, repeat it with the same
     ///   arguments on this client or a clone to learn the outcome.
+    /// - A [restore](crate::fleet::Server::restore) undoes the updates since its backup, and replaces
+    ///   each run whose driver has had one. Until then the run is outdated, and gets no other update.
     /// - Stored fields that `W` does not know are kept, as by [`Mirror::update`](crate::Mirror::update).
     ///
     /// # Caveats
     /// - The returned revision is stale once the run has followed. Read the work before the next
     ///   update, and compare its [`uid`](Work::uid) if names are used again.
-    /// - A [restore](crate::fleet::Server::restore) undoes the updates since its backup, so a claim
-    ///   can be won again. The run stays unless [its driver](crate::fleet::Driver::update) stops it.
     ///
     /// # Errors
     /// - [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed. Read it again.

@@ -123,6 +123,7 @@ impl<W: Spec> Api<W> {
             agent,
             is_legacy: !report.takes_updates,
             is_past_deadline: report.is_past_deadline,
+            updated_to: report.updated_to,
             run: id.run,
             stamp,
             observation: &report.observation,

@@ -25,6 +25,8 @@ pub(in crate::fleet) struct Received<'a> {
     pub(in crate::fleet) is_legacy: bool,
     /// Whether the agent has made it after the deadline that it knows.
     pub(in crate::fleet) is_past_deadline: bool,
+    /// The version of the latest update that the driver may have applied to the run.
+    pub(in crate::fleet) updated_to: Option<u64>,
     pub(in crate::fleet) run: u64,
     pub(in crate::fleet) stamp: Stamp,
     pub(in crate::fleet) observation: &'a Observation,
@@ -101,6 +103,10 @@ impl<W: Spec> Entry<W> {
             self.status.mark_overdue();
         }
         self.status.condemn_if_exposed(report);
+        if let Observation::Listed(_) = report.observation {
+            self.status
+                .check_restored_run(agent, run, report.updated_to);
+        }
         let verdict = self.observe(agent, run, stamp, report.observation.clone().bounded());
         self.status.explain_exit(before, report.exit_message);
         if let Observation::Listed(State::Running(_) | State::Exited(_)) = report.observation {
@@ -241,7 +247,11 @@ impl Status {
     pub(in crate::fleet) fn decision(&self, before: &Self) -> Option<String> {
         let update = match self.state {
             _ if !before.is_outdated() || self.is_outdated() => None,
+            State::Pending if before.is_unchecked() => {
+                Some("the run does not match the restored store")
+            }
             State::Pending => Some("the update needs a new run"),
+            _ if before.outdated().is_none() => None,
             _ => Some("the run has applied the update"),
         };
         self.policy_decision(before).or(update.map(str::to_owned))
@@ -326,7 +336,7 @@ impl Status {
         }
     }
 
-    fn find_stray(&self, agent: &str, run: u64) -> Option<usize> {
+    pub(super) fn find_stray(&self, agent: &str, run: u64) -> Option<usize> {
         self.strays().position(|stray| stray == (agent, run))
     }
 

@@ -41,7 +41,7 @@ impl<W: Spec> Entry<W> {
             stray.stamp = Stamp::default();
         }
         if status.runs > 0 {
-            status.resend_spec();
+            status.require_check();
         }
         if status.state == State::Pending && status.agent.is_some() {
             status.bind(None, None);

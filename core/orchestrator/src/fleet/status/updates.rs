@@ -45,6 +45,8 @@ pub(super) struct Updates {
     receipts: Vec<(u64, u64)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     outdated: Option<Outdated>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unchecked: Option<Unchecked>,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -56,10 +58,14 @@ pub(super) struct Outdated {
     /// The last version that changed the spec.
     pub(super) version: u64,
     pub(super) failure: Option<String>,
-    /// Whether the run has this version unless a restore has lost an update. A driver that declines
-    /// it has applied no such update, so the run stays.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_resent: bool,
+}
+
+/// A run from a backup, whose agent has yet to tell whether it was updated since.
+#[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Unchecked {
+    run: u64,
+    /// The version in the backup.
+    version: u64,
 }
 
 /// The spec for which a stray was placed.
@@ -176,7 +182,11 @@ impl Status {
     }
 
     pub(in crate::fleet) fn is_outdated(&self) -> bool {
-        self.outdated().is_some()
+        self.outdated().is_some() || self.is_unchecked()
+    }
+
+    pub(super) fn is_unchecked(&self) -> bool {
+        self.unchecked().is_some() && self.state != State::Pending
     }
 
     pub(super) fn outdated(&self) -> Option<&Outdated> {
@@ -191,7 +201,6 @@ impl Status {
         };
         let remaining = match result {
             Ok(true) => None,
-            Ok(false) if outdated.is_resent => None,
             Ok(false) => return self.replace_run(),
             Err(cause) => Some(Outdated {
                 failure: Some(cause),
@@ -201,23 +210,46 @@ impl Status {
         self.updates.get_or_insert_default().outdated = remaining;
     }
 
-    /// Offers the spec to the latest run once more.
-    pub(super) fn resend_spec(&mut self) {
-        let resent = Outdated {
+    /// Notes that the latest run may have had updates that a restore has lost.
+    pub(super) fn require_check(&mut self) {
+        // If an earlier restore's check is still due, the run has had none of the updates since.
+        let unchecked = self.unchecked().unwrap_or(Unchecked {
             run: self.runs,
             version: self.version(),
-            failure: None,
-            is_resent: true,
+        });
+        self.updates.get_or_insert_default().unchecked = Some(unchecked);
+    }
+
+    /// Gives up a run that has had an update which the backup lacks.
+    ///
+    /// This precedes the first verdict on the run, so `updated_to` is from before the restore.
+    pub(super) fn check_restored_run(&mut self, agent: &str, run: u64, updated_to: Option<u64>) {
+        let Some(unchecked) = self.unchecked().filter(|it| it.run == run) else {
+            return;
         };
-        let outdated = &mut self.updates.get_or_insert_default().outdated;
-        if outdated.as_ref().is_none_or(|it| it.run != self.runs) {
-            *outdated = Some(resent);
+        if self.latest_run() != Some((agent, run)) {
+            return;
+        }
+        self.updates.get_or_insert_default().unchecked = None;
+        if updated_to.is_none_or(|version| version <= unchecked.version) {
+            return;
+        }
+
+        if let Some(at) = self.find_stray(agent, run) {
+            self.strays[at].condemn();
+        } else if matches!(self.state, State::Starting | State::Running(_)) {
+            self.replace_run();
         }
     }
 
     /// Gives up the run. The next keeps its room, and starts once it has stopped.
     pub(super) fn replace_run(&mut self) {
         self.bind(self.agent.clone(), None);
+    }
+
+    fn unchecked(&self) -> Option<Unchecked> {
+        let unchecked = self.updates.as_ref()?.unchecked;
+        unchecked.filter(|it| it.run == self.runs)
     }
 
     fn receipts(&self) -> &[(u64, u64)] {
@@ -259,7 +291,6 @@ impl Status {
             run: self.runs,
             version: self.version(),
             failure: None,
-            is_resent: false,
         };
         self.updates.get_or_insert_default().outdated = Some(outdated);
     }

@@ -201,6 +201,7 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
                 report: Report {
                     takes_updates: false,
                     is_past_deadline: false,
+                    updated_to: None,
                     sequence: 1_000,
                     run: format!("web-{}-1", web.uid),
                     observation: Observation::Listed(state),

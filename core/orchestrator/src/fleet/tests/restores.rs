@@ -89,22 +89,46 @@ fn room_of_a_lost_run_is_used_only_once_that_has_stopped() {
 }
 
 #[test]
-fn run_that_was_updated_since_the_backup_returns_to_its_spec_without_a_restart() {
-    model(1, async |mut m| {
-        m.agent("a", 1);
-        let seen = m.run("box", |t| t.updates_in_place = true).await;
-        let backup = m.back_up().await;
-        let spec = Newer::Task {
-            task: seen.spec.clone().into(),
-            is_offline: true,
-        };
-        m.newer.update(&seen, &spec).await.unwrap();
-        m.sleep(1).await;
-        let id = seen.run_id().unwrap();
-        assert_eq!(m.ledger().runs[&id].spec, spec);
+fn only_runs_that_were_updated_since_the_backup_are_replaced() {
+    for restarts_agent in [false, true] {
+        model(1, async move |mut m| {
+            let claim = |seen: &Work<Newer>| Newer::Task {
+                task: seen.spec.clone().into(),
+                is_offline: true,
+            };
+            m.agent("a", 4);
+            for name in ["idle", "early", "late", "twice"] {
+                m.run(name, |t| t.updates_in_place = true).await;
+            }
+            let seen = m.get("early").await;
+            m.newer.update(&seen, &claim(&seen)).await.unwrap();
+            m.sleep(1).await;
 
-        m.restore(backup).await;
-        m.sleep(10).await;
-        assert_eq!(m.ledger().runs[&id].spec, seen.spec);
-    });
+            let backup = m.back_up().await;
+            for name in ["late", "twice"] {
+                let seen = m.get(name).await;
+                m.newer.update(&seen, &claim(&seen)).await.unwrap();
+            }
+            m.sleep(1).await;
+            assert_eq!(m.ledger().started.len(), 4);
+
+            m.sim.network.isolate("a");
+            m.restore(backup).await;
+            let seen = m.get("twice").await;
+            assert!(seen.is_outdated);
+            m.newer.update(&seen, &claim(&seen)).await.unwrap();
+            if restarts_agent {
+                m.agent("a", 4);
+            }
+            m.sim.network.rejoin("a");
+            m.sleep(60).await;
+
+            for (name, runs) in [("idle", 1), ("early", 1), ("late", 2), ("twice", 2)] {
+                let work = m.running(name).await;
+                assert_eq!((work.runs, work.is_outdated), (runs, false), "{name}");
+                assert_eq!(m.ledger().runs[&work.run_id().unwrap()].spec, work.spec);
+            }
+            assert_eq!(m.ledger().runs.len(), 4);
+        });
+    }
 }
