@@ -286,9 +286,18 @@ impl<T: Send + Sync + 'static> Mirror<T> {
 impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     /// Creates the record `name`. Returns the new revision, or `None` if the key exists.
     pub async fn create(&self, name: &str, value: &T) -> Result<Option<Revision>> {
-        let key = self.key(name);
-        let put = Put::new(key.clone(), encode(&key, value)?);
-        self.write(Txn::new().when(Compare::version(key, 0)).then(put))
+        self.write(self.creation(name, value)?).await
+    }
+
+    /// [Creates](Self::create) the record only if `condition` holds too, as for a rule that spans
+    /// several records.
+    pub async fn create_if(
+        &self,
+        name: &str,
+        value: &T,
+        condition: Compare,
+    ) -> Result<Option<Revision>> {
+        self.write(self.creation(name, value)?.when(condition))
             .await
     }
 
@@ -314,6 +323,24 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
         let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))
             .await
+    }
+
+    /// [Updates](Self::update) the record only if `condition` holds too.
+    pub async fn update_if(
+        &self,
+        seen: &Record<T>,
+        value: &T,
+        condition: Compare,
+    ) -> Result<Option<Revision>> {
+        let put = self.replace(seen, value)?;
+        let txn = Txn::new().when(seen.unchanged()).when(condition);
+        self.write(txn.then(put)).await
+    }
+
+    fn creation(&self, name: &str, value: &T) -> Result<Txn> {
+        let key = self.key(name);
+        let put = Put::new(key.clone(), encode(&key, value)?);
+        Ok(Txn::new().when(Compare::version(key, 0)).then(put))
     }
 
     /// Returns the operation that replaces the value, and keeps the lease and unknown fields.

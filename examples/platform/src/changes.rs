@@ -4,7 +4,7 @@
 use crate::{
     Result,
     app::App,
-    deployment::{Deployment, Phase},
+    deployment::{Deployment, KEY_PREFIX, Phase},
     replica::Replica,
 };
 use futures::StreamExt;
@@ -13,28 +13,35 @@ use luthier_orchestrator::{
     Mirror, Record,
     fleet::{Availability, Client, Work},
 };
+use luthier_store::{Compare, CompareOp, CompareTarget, KeyRange, RangeRequest, Revision};
 use std::sync::Arc;
 
 pub(crate) async fn apply(client: &Client<Replica>, app: App) -> Result {
     let deployments = load(client).await?;
-    submit(&deployments, &app).await?;
+    submit(client, &deployments, &app).await?;
     wait_for_rollout(&deployments, &app).await
 }
 
 /// Stores `app` by compare-and-swap, since the controller writes the same object.
-pub(crate) async fn submit(deployments: &Mirror<Deployment>, app: &App) -> Result {
-    check_ports(deployments, app)?;
-    let first = Deployment::new(app.clone());
-    if deployments.create(&app.name, &first).await?.is_some() {
-        return Ok(());
-    }
-
+pub(crate) async fn submit(
+    client: &Client<Replica>,
+    deployments: &Mirror<Deployment>,
+    app: &App,
+) -> Result {
     loop {
-        deployments.refresh().await;
-        let seen = find(deployments, &app.name)?;
-        let mut deployment = seen.value().clone();
-        deployment.apply(app.clone());
-        if deployments.update(&seen, &deployment).await?.is_some() {
+        let still_free = check_ports(client, deployments, app).await?;
+        let written = if let Some(seen) = deployments.get(&app.name) {
+            let mut deployment = seen.value().clone();
+            deployment.apply(app.clone());
+            deployments
+                .update_if(&seen, &deployment, still_free)
+                .await?
+        } else {
+            check_absent(client, deployments, &app.name).await?;
+            let first = Deployment::new(app.clone());
+            deployments.create_if(&app.name, &first, still_free).await?
+        };
+        if written.is_some() {
             return Ok(());
         }
     }
@@ -47,11 +54,13 @@ pub(crate) async fn roll_back(client: &Client<Replica>, name: &str) -> Result {
     if !deployment.roll_back("by request") {
         return Err(format!("{name} has no previous version").into());
     }
-    check_ports(&deployments, &deployment.current.app)?;
+    let still_free = check_ports(client, &deployments, &deployment.current.app).await?;
 
     // After a conflict, the previous version may not be the one that the user has in mind.
-    let written = deployments.update(&seen, &deployment).await?;
-    written.ok_or("the app has just changed; check its status")?;
+    let written = deployments
+        .update_if(&seen, &deployment, still_free)
+        .await?;
+    written.ok_or("an app has just changed; check the status and try again")?;
     wait_for_rollout(&deployments, &deployment.current.app).await
 }
 
@@ -95,14 +104,46 @@ fn find(deployments: &Mirror<Deployment>, name: &str) -> Result<Arc<Record<Deplo
         .ok_or_else(|| format!("there is no app {name}"))?)
 }
 
-fn check_ports(deployments: &Mirror<Deployment>, app: &App) -> Result {
-    for other in deployments.list().iter().filter(|it| it.name() != app.name) {
-        let mut ports = app.container.ports.iter().map(|port| port.published);
-        if let Some(port) = ports.find(|port| other.current.app.publishes(*port)) {
-            return Err(format!("the app {} has published port {port}", other.name()).into());
+/// Fails if the store has an app that the mirror cannot show, so that each creation would conflict.
+async fn check_absent(
+    client: &Client<Replica>,
+    deployments: &Mirror<Deployment>,
+    name: &str,
+) -> Result {
+    let request = RangeRequest::new(KeyRange::one(format!("{KEY_PREFIX}{name}")));
+    let stored = client.store().range(request).await?;
+    if !stored.kvs.is_empty() {
+        deployments.refresh().await;
+        if deployments.get(name).is_none() {
+            return Err(format!("the stored app {name} cannot be read").into());
         }
     }
     Ok(())
+}
+
+/// Fails if another app has a port of `app`. Returns the condition that none was written since.
+async fn check_ports(
+    client: &Client<Replica>,
+    deployments: &Mirror<Deployment>,
+    app: &App,
+) -> Result<Compare> {
+    let request = RangeRequest::new(KeyRange::prefix(KEY_PREFIX)).with_limit(1);
+    let checked = client.store().range(request).await?.revision;
+    deployments.refresh().await;
+
+    for other in deployments.list().iter().filter(|it| it.name() != app.name) {
+        let mut ports = app.container.ports.iter().map(|port| port.published);
+        if let Some(port) = ports.find(|port| other.holds_port(*port)) {
+            return Err(format!("the app {} has published port {port}", other.name()).into());
+        }
+    }
+
+    let next = CompareTarget::Modified(Revision(checked.0 + 1));
+    Ok(Compare::new(
+        KeyRange::prefix(KEY_PREFIX),
+        CompareOp::Less,
+        next,
+    ))
 }
 
 async fn wait_for_rollout(deployments: &Mirror<Deployment>, app: &App) -> Result {

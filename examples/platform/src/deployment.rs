@@ -6,6 +6,7 @@
 use crate::{app::App, replica::Replica};
 use luthier_orchestrator::{Mirror, fleet::Client};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU16;
 
 /// The rest of a key is the app's name.
 pub(crate) const KEY_PREFIX: &str = "platform/apps/";
@@ -56,6 +57,12 @@ impl Deployment {
             message: String::new(),
             last_version: 1,
         }
+    }
+
+    /// Returns whether the app publishes `port`, or would after a failure of its rollout.
+    pub(crate) fn holds_port(&self, port: NonZeroU16) -> bool {
+        let fallback = self.previous.as_ref().filter(|_| !self.current.is_proven);
+        self.current.app.publishes(port) || fallback.is_some_and(|it| it.app.publishes(port))
     }
 
     /// Makes `app` the goal. Only a changed container makes a new release.

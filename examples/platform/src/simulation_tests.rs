@@ -28,7 +28,9 @@ async fn start_rollout(client: Client<Replica>, round: usize, _: Rng) {
     changes::apply(&client, app(proven)).await.unwrap();
 
     let deployments = changes::load(&client).await.unwrap();
-    changes::submit(&deployments, &app(next)).await.unwrap();
+    changes::submit(&client, &deployments, &app(next))
+        .await
+        .unwrap();
 }
 
 fn assert_no_replica_goes_before_its_replacement(all: &[Work<Replica>]) {
@@ -51,6 +53,30 @@ async fn assert_is_rolled_back(client: Client<Replica>) {
     replicas.retain(|replica| !replica.is_deleting);
     assert_eq!(replicas.len(), REPLICAS);
     assert!(replicas.iter().all(|it| it.spec == web.current.replica()));
+}
+
+async fn race_for_a_port(client: Client<Replica>, _: usize, _: Rng) {
+    let container = "{image: web, ports: [{published: 8080, target: 80}]}";
+    let [one, two] = ["one", "two"].map(|name| {
+        let file = format!("{{name: {name}, replicas: 0, container: {container}}}");
+        App::parse(file.as_bytes()).unwrap()
+    });
+    let deployments = changes::load(&client).await.unwrap();
+
+    let (first, second) = futures::future::join(
+        changes::submit(&client, &deployments, &one),
+        changes::submit(&client, &deployments, &two),
+    )
+    .await;
+
+    assert_ne!(first.is_ok(), second.is_ok());
+    let refusal = first.and(second).unwrap_err().to_string();
+    assert!(refusal.contains("port 8080"), "{refusal}");
+}
+
+#[test]
+fn one_of_two_simultaneous_apps_gets_a_port() {
+    Simulation::new(race_for_a_port).with_rounds(1).run(0..1);
 }
 
 #[test]
