@@ -112,7 +112,7 @@ impl Processes {
             }
             let outcome = directory.read_outcome().unwrap_or_else(|error| {
                 Outcome::failure(format!(
-                    "the run left no outcome, as after a reboot: {error}"
+                    "the run left no outcome, as after a reboot or a kill of its supervisor: {error}"
                 ))
             });
             run.outcome.get_or_init(|| outcome);

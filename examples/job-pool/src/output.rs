@@ -2,7 +2,7 @@
 
 use crate::Result;
 use luthier_example_job_pool::{Job, LogRequest};
-use luthier_orchestrator::fleet::{Client, State, Work};
+use luthier_orchestrator::fleet::{Client, ErrorKind, State, Stream, Work};
 use std::{
     io::{self, Write},
     process::ExitCode,
@@ -34,22 +34,39 @@ pub(crate) async fn list(client: &Client<Job>) -> Result {
 
 /// Prints what the latest attempt has written so far.
 pub(crate) async fn log(client: &Client<Job>, name: &str) -> Result {
-    print_log(client, name, LogRequest { follow: false }).await
+    let request = serde_json::to_value(LogRequest { follow: false })?;
+    print_log(client.open(name, request).await?).await
 }
 
 /// Prints the log of each attempt while it is written, until the job has ended.
+///
+/// Only the latest attempt can be opened, so one that is overtaken before that is named as missed.
 pub(crate) async fn follow(client: &Client<Job>, name: &str) -> Result {
-    let mut printed = 0;
+    let request = serde_json::to_value(LogRequest { follow: true })?;
+    let mut job = client.until(name, |_| true).await?;
+    let uid = job.uid;
+    let mut next_attempt = job.runs.max(1);
+    let mut printed: Option<String> = None;
     loop {
-        let job = client.until(name, |job| {
-            latest_logged_run(job) > printed || has_ended(job)
-        });
-        let run = latest_logged_run(&job.await?);
-        if run <= printed {
+        let is_new = |job: &Work<Job>| has_log(job) && job.run_id() != printed;
+        job = client
+            .until(name, |job| job.uid != uid || is_new(job) || has_ended(job))
+            .await?;
+        if job.uid != uid {
+            return Err(format!("the job {name} was deleted").into());
+        }
+        if !is_new(&job) {
             return Ok(());
         }
-        print_log(client, name, LogRequest { follow: true }).await?;
-        printed = run;
+
+        (next_attempt..job.runs).for_each(report_missed);
+        match client.open_run(&job, request.clone()).await {
+            Ok(log) => print_log(log).await?,
+            Err(error) if *error.kind() == ErrorKind::NotFound => report_missed(job.runs),
+            Err(error) => return Err(error.into()),
+        }
+        next_attempt = job.runs + 1;
+        printed = job.run_id();
     }
 }
 
@@ -73,17 +90,21 @@ pub(crate) fn has_ended(job: &Work<Job>) -> bool {
     matches!(job.state, State::Exited(_))
 }
 
-/// Returns the number of the latest run, or 0 if there is no log to read yet.
-fn latest_logged_run(job: &Work<Job>) -> u64 {
-    match (&job.state, &job.last_exit) {
-        (State::Running(_) | State::Exited(_), _) => job.runs,
-        (State::Pending, Some(exit)) if exit.run == job.runs => job.runs,
-        _ => 0,
-    }
+/// Returns whether the latest run has got far enough to have a log.
+fn has_log(job: &Work<Job>) -> bool {
+    job.run_id()
+        .is_some_and(|id| match (&job.state, &job.last_exit) {
+            (State::Running(_) | State::Exited(_), _) => true,
+            (State::Pending, Some(exit)) => id.ends_with(&format!("-{}", exit.run)),
+            _ => false,
+        })
 }
 
-async fn print_log(client: &Client<Job>, name: &str, request: LogRequest) -> Result {
-    let mut log = client.open(name, serde_json::to_value(request)?).await?;
+fn report_missed(attempt: u64) {
+    eprintln!("[the log of attempt {attempt} is no longer available]");
+}
+
+async fn print_log(mut log: Stream) -> Result {
     tokio::io::copy(&mut log, &mut tokio::io::stdout()).await?;
     Ok(())
 }

@@ -25,6 +25,8 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 /// A result of this size fits into a work's detail, however many characters JSON must escape.
 const MAX_RESULT_BYTES: u64 = 2 << 10;
 const STOP_GRACE: Duration = Duration::from_secs(5);
+/// It kills its own process group at the end of its input.
+const GUARD_SCRIPT: &str = "trap '' HUP INT QUIT TERM USR1 USR2; read -r line; kill -s KILL 0";
 
 /// Runs `command`, and records its outcome in `directory`. Standard input must be the run's control
 /// FIFO, and standard output its log.
@@ -41,7 +43,7 @@ async fn run(env: &Env, directory: &RunDir, command: &[String]) -> io::Result<Ex
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let control = Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     let (reader, writer) = io::pipe()?;
-    let logging = env.spawn("log", copy_log(Receiver::from_owned_fd(reader.into())?));
+    let output = Receiver::from_owned_fd(reader.into())?;
 
     let child = Command::new(program)
         .args(arguments)
@@ -52,21 +54,39 @@ async fn run(env: &Env, directory: &RunDir, command: &[String]) -> io::Result<Ex
         .stderr(writer)
         .process_group(0)
         .spawn()?;
-    let status = wait_or_stop(env, child, control).await;
+    let group = Pid::from_raw(child.id().ok_or(io::ErrorKind::NotFound)?.cast_signed());
+    let mut guard = spawn_guard(group).inspect_err(|_| {
+        let _ = killpg(group, Signal::SIGKILL);
+    })?;
+
+    let logging = env.spawn("log", copy_log(output));
+    let status = wait_or_stop(env, child, group, control).await;
+    guard.wait().await?;
 
     // A process that has left the job's group can keep the pipe open for ever.
     let _ = env.timeout(STOP_GRACE, logging).await;
     status
 }
 
+/// Adds a process to the job's group that kills the group when the supervisor dies, even of SIGKILL.
+fn spawn_guard(group: Pid) -> io::Result<Child> {
+    // While the guard holds the control FIFO, the driver does not take the run for ended.
+    let control = io::stdin().as_fd().try_clone_to_owned()?;
+    Command::new("/bin/sh")
+        .args(["-c", GUARD_SCRIPT])
+        .stdin(Stdio::piped())
+        .stdout(control)
+        .process_group(group.as_raw())
+        .spawn()
+}
+
 /// Waits for the job, and ends the processes that it leaves behind.
 async fn wait_or_stop(
     env: &Env,
     mut child: Child,
+    group: Pid,
     mut control: Receiver,
 ) -> io::Result<ExitStatus> {
-    let group = Pid::from_raw(child.id().ok_or(io::ErrorKind::NotFound)?.cast_signed());
-
     // A signal fails if the group is empty by now, and `wait` keeps its result.
     luthier_env::select! {
         _ = child.wait() => {}

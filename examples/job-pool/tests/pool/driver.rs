@@ -9,10 +9,17 @@ use luthier_orchestrator::fleet::{
     Driver, DriverError, State,
     testing::{Fixture, verify},
 };
+use nix::{
+    sys::{
+        signal::{Signal, kill},
+        stat::Mode,
+    },
+    unistd::{Pid, mkfifo},
+};
 use serde_json::json;
 use std::{fs, path::Path};
 use tempfile::TempDir;
-use tokio::io::AsyncReadExt;
+use tokio::{io::AsyncReadExt, net::unix::pipe};
 
 const RUN: &str = "job-1-1";
 
@@ -132,6 +139,29 @@ async fn log_is_followed_while_the_job_runs_and_a_stop_ends_its_children() {
     stream.read_to_string(&mut rest).await.unwrap();
     assert!(rest.ends_with("bye\n"), "{rest}");
     assert_eq!(processes_with(host.directory.path()), [""; 0]);
+}
+
+#[tokio::test]
+async fn job_and_its_children_end_with_a_killed_supervisor() {
+    let host = Host::new();
+    let driver = host.driver();
+    let fifo = host.directory.path().join("alive");
+    mkfifo(&fifo, Mode::S_IRWXU).unwrap();
+    let mut alive = pipe::OpenOptions::new().open_receiver(&fifo).unwrap();
+    let script = r#"exec 3>"$0"; (sleep 60; echo survived >&3) & printf '>'; wait"#;
+    let job = program(&["sh", "-c", script, fifo.to_str().unwrap()]);
+    driver.start(RUN, &job).await.unwrap();
+    let mut log = driver.open(RUN, json!({ "follow": true })).await.unwrap();
+    assert_eq!(log.read_u8().await.unwrap(), b'>');
+
+    let supervisors = supervisors_of(host.directory.path());
+    let supervisor = Pid::from_raw(supervisors[0].parse().unwrap());
+    kill(supervisor, Signal::SIGKILL).unwrap();
+
+    assert_eq!(exit_code(&driver).await, 125);
+    let mut last_words = String::new();
+    alive.read_to_string(&mut last_words).await.unwrap();
+    assert_eq!(last_words, "");
 }
 
 #[tokio::test]
