@@ -121,7 +121,9 @@ impl Policy {
     /// [loss delay](Self::with_loss_delay) if there is one. No run begins after the deadline.
     ///
     /// # Caveats
-    /// An agent of a release without policies stops the run only when it reaches a server.
+    /// - An agent of a release without policies stops the run only when it reaches a server.
+    /// - A driver that cannot list at the deadline gets 30 s to recover. The run is then stopped,
+    ///   unless the agent has seen its exit.
     pub fn with_deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(Deadline {
             after,

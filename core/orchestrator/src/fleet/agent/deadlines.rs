@@ -46,6 +46,8 @@ pub(super) struct Deadlines {
 struct Deadline {
     at: MonotonicTime,
     phase: Phase,
+    /// Whether the last list that succeeded has shown the run's exit.
+    has_exited: bool,
     /// Interrupts the run's start or update.
     passed: Cancel,
     /// Held during each call of the driver for the run.
@@ -152,10 +154,11 @@ impl Deadlines {
         }
     }
 
-    /// Commits to the stop of a run, and returns `true`, unless it is no longer due.
+    /// Commits to the stop of a run, and returns `true`, unless it has exited or is no longer due.
     pub(super) fn begin_stop(&self, id: &str, state: State) -> bool {
         let mut runs = lock(&self.runs);
-        let Some(run) = runs.get_mut(id).filter(|run| run.phase == Phase::Due) else {
+        let due = runs.get_mut(id).filter(|run| run.phase == Phase::Due);
+        let Some(run) = due.filter(|run| !run.has_exited) else {
             return false;
         };
         run.phase = Phase::Stopping(state);
@@ -198,9 +201,10 @@ impl Deadlines {
             .is_some_and(|run| run.passed.is_cancelled())
     }
 
-    /// Adds the runs that are stopped at their deadline to a list of the driver.
+    /// Notes the exits in a list of the driver, and adds the runs that are stopped at their deadline.
     pub(super) fn amend(&self, listed: &mut BTreeMap<String, State>) {
-        for (id, run) in lock(&self.runs).iter() {
+        for (id, run) in lock(&self.runs).iter_mut() {
+            run.has_exited = matches!(listed.get(id), Some(State::Exited(_)));
             let state = match &run.phase {
                 Phase::Waiting | Phase::Due => continue,
                 Phase::Stopping(state) => state.clone(),
@@ -279,6 +283,7 @@ impl Deadline {
         Self {
             at,
             phase: Phase::Waiting,
+            has_exited: false,
             passed: Cancel::new(),
             turn: Arc::default(),
         }

@@ -280,3 +280,23 @@ fn deadline_ends_work_whose_driver_cannot_list() {
         assert_eq!(p.exited("w").await.state, OVERDUE);
     });
 }
+
+#[test]
+fn timely_exit_is_kept_if_the_driver_cannot_list_at_the_deadline() {
+    // A short outage begins before the exit, and a long one after the agent has seen it.
+    for outage in [3..40, 10..120] {
+        pool(async move |p| {
+            p.run("w", |it| {
+                it.exit = Some(0);
+                it.outage = outage;
+                it.policy = Policy::new().with_deadline(20 * SECOND);
+            })
+            .await;
+            p.sim.network.isolate("a");
+            p.sleep(130).await;
+
+            p.sim.network.heal();
+            assert_eq!(p.exited("w").await.state, State::Exited(0));
+        });
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::{site::SECOND, *};
 use luthier_env::{MonotonicTime, lock};
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{collections::BTreeMap, ops::Range, sync::Mutex};
 
 const SLOTS: i64 = 4;
 
@@ -16,6 +16,8 @@ pub(super) struct Sandbox {
     /// The code with which each run exits after 5 s.
     pub(super) exit: Option<i32>,
     pub(super) policy: Policy,
+    /// The ages of a run, in seconds, at which its driver cannot list.
+    pub(super) outage: Range<u64>,
 }
 
 impl Spec for Sandbox {
@@ -88,10 +90,10 @@ impl Driver<Sandbox> for Sandboxes {
     }
 
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
-        if lock(&self.runs)
-            .values()
-            .any(|(run, _)| run.image == "unlistable")
-        {
+        let is_down = |(run, began): &(Sandbox, MonotonicTime)| {
+            run.image == "unlistable" || run.outage.contains(&(self.env.now() - *began).as_secs())
+        };
+        if lock(&self.runs).values().any(is_down) {
             return Err("the runtime is down".into());
         }
         let state = |(run, began): &(Sandbox, MonotonicTime)| match run.exit {

@@ -7,10 +7,12 @@ use crate::fleet::{
 };
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use luthier_env::error_chain;
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, pin::pin, time::Duration};
 
 /// The time that the servers get to extend a deadline that has passed.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that a driver which cannot list gets to recover, since a stop discards a timely exit.
+const LIST_PATIENCE: Duration = Duration::from_secs(30);
 
 impl<W: Spec> Runs<W> {
     pub(in crate::fleet::agent) async fn enforce_deadlines(&self) -> Infallible {
@@ -35,7 +37,7 @@ impl<W: Spec> Runs<W> {
         let _ = self.env.timeout(QUERY_TIMEOUT, join_all(queries)).await;
 
         // The supervisor reports a driver that cannot list, and that may still be able to stop.
-        let mut listed = self.list().await.unwrap_or_default();
+        let mut listed = self.list_patiently().await.unwrap_or_default();
         due.retain(|id| match listed.remove(id).unwrap_or(State::Starting) {
             State::Exited(_) => false,
             state => self.deadlines.begin_stop(id, state),
@@ -44,6 +46,19 @@ impl<W: Spec> Runs<W> {
             self.deadlines.save_stops().await;
         }
         join_all(due.iter().map(|id| self.stop_overdue(id))).await;
+    }
+
+    async fn list_patiently(&self) -> Option<BTreeMap<String, State>> {
+        let end = self.env.now() + LIST_PATIENCE;
+        let mut backoff = BACKOFF;
+        loop {
+            let listed = self.list().await.ok();
+            let now = self.env.now();
+            if listed.is_some() || now >= end {
+                return listed;
+            }
+            self.env.sleep(backoff.next_delay().min(end - now)).await;
+        }
     }
 
     async fn stop_overdue(&self, id: &str) {
