@@ -79,6 +79,19 @@ impl<W: Spec> Handler for Api<W> {
         }
     }
 
+    async fn is_decided(&self, request: &Request) -> Result<bool> {
+        Ok(match request {
+            Request::Create { name, .. } | Request::CreateWithPolicy { name, .. } => {
+                self.read(name).await?.is_some()
+            }
+            Request::Update { name, update } => {
+                let found = self.read(name).await?;
+                found.is_none_or(|kv| kv.modified.0 > update.revision)
+            }
+            _ => false,
+        })
+    }
+
     async fn upgrade(&self, caller: &Caller<'_>, request: &Request) -> Result<Leg> {
         match (caller, request) {
             (Caller::Token(Role::Client), Request::Open { name, run_id }) => {

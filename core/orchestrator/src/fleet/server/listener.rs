@@ -46,6 +46,9 @@ pub(super) trait Handler: Send + Sync {
 
     async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json>;
 
+    /// Returns whether the store already has the outcome of a write, which then needs no space.
+    async fn is_decided(&self, request: &Request) -> Result<bool>;
+
     /// Handles a request for a stream, and returns the caller's leg of it.
     async fn upgrade(&self, caller: &Caller<'_>, request: &Request) -> Result<Leg>;
 
@@ -288,6 +291,7 @@ impl Gate {
         let growth = request.growth();
         if growth > 0
             && let Err(error) = self.space.admit(&share.client, growth).await
+            && !self.handler.is_decided(request).await?
         {
             return match request {
                 Request::Store(operation) => user_keys::respond(operation, Err::<(), _>(error)),

@@ -76,6 +76,15 @@ fn client_that_fills_the_store_is_refused_before_others_and_recovers_by_deleting
             ErrorKind::Failed,
             "its share",
         );
+        flooder.create("w0", &large).await.unwrap();
+        let mut stale = flooder.get("w0").await.unwrap().unwrap();
+        stale.revision -= 1;
+        assert_fails(
+            flooder.update(&stale, &large).await,
+            ErrorKind::Conflict,
+            "",
+        );
+
         let error = flooder.store().put("k", "v").await.unwrap_err();
         assert_eq!(*error.kind(), luthier_store::ErrorKind::NoSpace);
         other.create("web", &job("web")).await.unwrap();
