@@ -94,7 +94,7 @@
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
 //! | A driver's `start` or `stop`; its `list` or `update` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
 //! | Calls of a driver that block their threads | 64, and as many of `open` | Further calls fail |
-//! | Streams of a server; of an agent | 1,024; 256 | The next server is tried; it is refused |
+//! | Streams of a server; of an agent | 1,024, and 512 of one caller; 256 | The next server is tried; it is refused |
 //! | A stream's request; its unread bytes in one direction | 64 KiB; about 300 KiB | It is rejected; the writer waits |
 //! | A driver's `open`; the silence of a stream's peer | 30 s; 20 s | The client gets an error |
 //! | An agent's advertisement to its peers | 2 addresses, 4 KiB | It is refused |

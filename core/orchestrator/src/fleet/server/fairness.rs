@@ -11,12 +11,13 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 const MAX_REQUESTS: usize = 512;
 const MAX_REQUESTS_PER_CLIENT: usize = 128;
 const MAX_LARGE_REQUESTS: usize = 64;
 const MAX_LARGE_REQUESTS_PER_CLIENT: usize = 8;
+const MAX_STREAMS_PER_CLIENT: usize = 512;
 /// The refusal must reach the client before it gives up on this server.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// A client leaves one connection free for this many that it has.
@@ -33,6 +34,7 @@ pub(super) struct Fairness {
 struct Usage {
     connections: usize,
     seats: Arc<Seats>,
+    streams: Arc<Semaphore>,
 }
 
 struct Seats {
@@ -44,6 +46,7 @@ struct Seats {
 pub(super) struct Share<'a> {
     pub(super) client: String,
     own: Arc<Seats>,
+    streams: Arc<Semaphore>,
     all: &'a Fairness,
     _connection: SemaphorePermit<'a>,
 }
@@ -84,11 +87,13 @@ impl Fairness {
                 MAX_REQUESTS_PER_CLIENT,
                 MAX_LARGE_REQUESTS_PER_CLIENT,
             )),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS_PER_CLIENT)),
         });
         usage.connections += 1;
         Ok(Share {
             client,
             own: usage.seats.clone(),
+            streams: usage.streams.clone(),
             all: self,
             _connection: connection,
         })
@@ -115,6 +120,14 @@ impl Share<'_> {
     pub(super) async fn large_turn(&self) -> Result<Turn<'_>> {
         self.take(&self.own.large_requests, &self.all.seats.large_requests)
             .await
+    }
+
+    /// Takes one of the client's seats for streams.
+    pub(super) fn stream(&self) -> Result<OwnedSemaphorePermit> {
+        self.streams.clone().try_acquire_owned().map_err(|_| {
+            let why = format!("{} has {MAX_STREAMS_PER_CLIENT} streams", self.client);
+            Error::new(ErrorKind::Unavailable, "accept", "a stream", why)
+        })
     }
 
     /// The client's own seats bound its part of the server's queue.
@@ -162,5 +175,17 @@ mod tests {
         assert!(fairness.connect("b".into()).is_ok());
         drop(flood);
         assert!(lock(&fairness.clients).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_of_streams_spans_the_connections_of_one_client() {
+        let fairness = Fairness::new(&Env::simulated(1), 80);
+        let [first, second, other] = ["a", "a", "b"].map(|it| fairness.connect(it.into()).unwrap());
+        let flood = Vec::from_iter((0..MAX_STREAMS_PER_CLIENT).map(|_| first.stream().unwrap()));
+
+        assert!(second.stream().is_err());
+        assert!(other.stream().is_ok());
+        drop(flood);
+        assert!(second.stream().is_ok());
     }
 }

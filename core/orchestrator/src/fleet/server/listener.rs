@@ -379,7 +379,7 @@ impl Gate {
         let mut upgraded = None;
         let result = match request.inspect(|it| self.handler.metrics().count_request(it)) {
             Ok(request @ (Request::Open { .. } | Request::Answer { .. })) => {
-                let leg = self.upgrade(session, &request).await;
+                let leg = self.upgrade(session, seat, &request).await;
                 leg.map(|leg| {
                     to_raw_value(&upgraded.insert(leg).run).expect("a string should encode")
                 })
@@ -391,7 +391,7 @@ impl Gate {
         Ok(upgraded)
     }
 
-    async fn upgrade(&self, session: &Session, request: &Request) -> Result<Leg> {
+    async fn upgrade(&self, session: &Session, seat: &Seat<'_>, request: &Request) -> Result<Leg> {
         if let Some(role) = session.role() {
             self.authorize(role, request)?;
         }
@@ -400,7 +400,14 @@ impl Gate {
             .authenticate(session)
             .await
             .map_err(Error::membership)?;
-        self.handler.upgrade(&caller, request).await
+
+        let client_seat = match seat {
+            Seat::Client(share) => Some(share.stream()?),
+            Seat::Machine { .. } => None,
+        };
+        let mut leg = self.handler.upgrade(&caller, request).await?;
+        leg.client_seat = client_seat;
+        Ok(leg)
     }
 
     async fn dispatch(

@@ -24,6 +24,8 @@ const MAX_UNCHECKED: Duration = Duration::from_secs(30);
 pub(in crate::fleet) struct Leg {
     /// The ID of the run.
     pub(in crate::fleet) run: String,
+    /// The seat among the streams of its client.
+    pub(in crate::fleet) client_seat: Option<OwnedSemaphorePermit>,
     env: Env,
     peer: String,
     outgoing: mpsc::Sender<Frame>,
@@ -52,6 +54,7 @@ impl Leg {
         });
         let leg = |peer, outgoing, incoming| Self {
             run: run.to_owned(),
+            client_seat: None,
             env: env.clone(),
             peer,
             outgoing,
@@ -77,6 +80,7 @@ impl Leg {
             outgoing,
             mut incoming,
             shared,
+            client_seat: _held,
             ..
         } = self;
         let (mut reader, mut writer) = split(socket);
