@@ -23,6 +23,7 @@ use async_trait::async_trait;
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Continuity, Role, Session};
+use luthier_store::ErrorKind::Indeterminate;
 use serde_json::value::to_raw_value;
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use tokio::{
@@ -110,7 +111,7 @@ impl Gate {
             authority: self.authority.clone(),
             servers: None,
             addresses: Addresses::default(),
-            continuity: None,
+            continuity: self.continuity.clone(),
             space: self.space.clone(),
             handler,
             descriptors: None,
@@ -318,20 +319,16 @@ impl Gate {
         result
     }
 
-    /// Handles a machine's request. A record that the store has lost must not pass for a deleted one,
-    /// since an agent would stop its work.
-    async fn handle_confirmed(&self, session: &Session, request: &Request) -> Result<Json> {
-        let result = self.handle(session, request).await;
-        let has_effect = match &result {
-            Ok(response) => response.get() != "null",
-            Err(error) => *error.kind() != ErrorKind::Unavailable,
-        };
-        if let Some(continuity) = self.continuity.as_ref().filter(|_| has_effect) {
+    /// Returns `result` once the store is known to have lost nothing. A lost record must not pass for
+    /// a deleted one: an agent would stop its work, and a loop would clean up after it.
+    async fn confirmed<T>(&self, result: Result<T>) -> Result<Result<T>> {
+        let is_answer = !matches!(&result, Err(e) if *e.kind() == ErrorKind::Unavailable);
+        if let Some(continuity) = self.continuity.as_ref().filter(|_| is_answer) {
             Box::pin(continuity.confirm())
                 .await
                 .map_err(Error::membership)?;
         }
-        result
+        Ok(result)
     }
 
     async fn handle(&self, session: &Session, request: &Request) -> Result<Json> {
@@ -380,6 +377,10 @@ impl Gate {
         let result = match request.inspect(|it| self.handler.metrics().count_request(it)) {
             Ok(request @ (Request::Open { .. } | Request::Answer { .. })) => {
                 let leg = self.upgrade(session, seat, &request).await;
+                let leg = match leg {
+                    Ok(leg) => Ok(leg),
+                    refusal => self.confirmed(refusal).await.flatten(),
+                };
                 leg.map(|leg| {
                     to_raw_value(&upgraded.insert(leg).run).expect("a string should encode")
                 })
@@ -419,10 +420,28 @@ impl Gate {
         if let Some(role) = session.role() {
             self.authorize(role, request)?;
         }
-        match seat {
+        let result = match seat {
             Seat::Client(share) => self.handle_fairly(session, share, request).await,
-            Seat::Machine { .. } => self.handle_confirmed(session, request).await,
+            Seat::Machine { .. } => match self.handle(session, request).await {
+                Ok(no_news) if no_news.get() == "null" => return Ok(no_news),
+                result => result,
+            },
+        };
+        if let Request::Metrics = request {
+            return result;
         }
+
+        self.confirmed(result)
+            .await
+            .unwrap_or_else(|error| match request {
+                // A refusal would make the client repeat a write that may have been applied.
+                Request::Store(operation) if !request.is_repeatable() => {
+                    let unknown =
+                        luthier_store::Error::new(Indeterminate, "write").with_source(error);
+                    user_keys::respond(operation, Err::<(), _>(unknown))
+                }
+                _ => Err(error),
+            })
     }
 
     async fn respond(

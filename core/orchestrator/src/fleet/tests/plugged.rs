@@ -236,6 +236,23 @@ fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
 }
 
 #[test]
+fn client_gets_no_answer_from_a_store_whose_keys_were_deleted() {
+    on_site(async |site| {
+        let store = memory(&site);
+        let (_server, client) = found_on(&site, store.clone()).await;
+        client.create("web", &job("web")).await.unwrap();
+
+        // The tokens stay, so that the client is still admitted.
+        for prefix in ["fleet/work/", "fleet/timelines"] {
+            let lost = store::Delete::new(store::KeyRange::prefix(prefix));
+            store.txn(Txn::new().then(lost)).await.unwrap();
+        }
+        let (one, all) = futures::join!(client.get("web"), client.list());
+        assert!(one.is_err() && all.is_err(), "{one:?}, {all:?}");
+    });
+}
+
+#[test]
 fn deletion_of_the_fleets_keys_stops_the_server_and_no_work() {
     on_site(async |site| {
         let store = memory(&site);
