@@ -92,7 +92,7 @@
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
 //! | A run's [detail](Driver::detail) | 16 KiB of JSON, 32 levels | It is null, and the message says why |
 //! | Starts on an agent that are in their first 30 s | 8 | Further ones wait |
-//! | A driver's `start` or `stop`; its `list` or `update` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s |
+//! | A driver's `start` or `stop`; its `list` or `update` | 10 min, or [`Agent::with_start_timeout`]; 1 min | It is dropped, and retried within 30 s. The work's message names a `start` or `stop` that has taken 1 min. |
 //! | Calls of a driver that block their threads | 64, and as many of `open` | Further calls fail |
 //! | Streams of a server; of an agent | 1,024, and 512 of one caller; 256 | The next server is tried; it is refused |
 //! | A stream's request; its unread bytes in one direction | 64 KiB; about 300 KiB | It is rejected; the writer waits |

@@ -101,6 +101,9 @@ struct Stray {
     /// The cause of the last failure to stop it.
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<String>,
+    /// Whether its agent has reported a stop that takes long.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_slow: bool,
     /// Whether a drain gave it up, and its agent has not yet been told to stop it. An exit is then
     /// its own. It is no [`Doubt`], because earlier servers could not decode another variant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -293,6 +296,11 @@ impl<W: Spec> Entry<W> {
             status.message = restore::HELD_MESSAGE.to_owned();
         } else if status.is_marked_overdue() && !status.has_exited() && !status.is_deleting {
             status.message = course::OVERDUE_MESSAGE.to_owned();
+        } else if let Some(Stray { agent, .. }) = status.strays.iter().find(|s| s.is_slow)
+            && (is_waiting || status.is_deleting)
+        {
+            let why = "the driver's stop has not returned yet";
+            status.message = format!("waiting for the end of an earlier run on {agent}: {why}");
         } else if is_waiting {
             let agents = unconfirmed.join(", ");
             status.message = format!("waiting for the end of an earlier run on {agents}");
@@ -443,6 +451,7 @@ impl Status {
                 stamp: self.stamp,
                 doubt,
                 failure: None,
+                is_slow: false,
                 may_finish: false,
                 stop_orders: None,
                 former: None,

@@ -45,6 +45,8 @@ const MAX_STARTS_IN_FLIGHT: usize = 8;
 const SLOW_START: Duration = Duration::from_secs(30);
 /// The time that an unwanted start gets to return, so that only slow ones are interrupted.
 const CANCEL_GRACE: Duration = Duration::from_secs(10);
+/// The time after which the work's message says that a start or a stop has not returned.
+const SLOW_CALL: Duration = Duration::from_secs(60);
 
 pub(super) struct Runs<W> {
     env: Env,
@@ -177,7 +179,11 @@ impl<W: Spec> Runs<W> {
             Verdict::Stop => {}
         }
 
-        if let Err(error) = self.stop(id).await {
+        let stopped = luthier_env::select! {
+            result = self.stop(id) => result,
+            never = self.report_when_slow(id, Observation::StopIsSlow) => match never {},
+        };
+        if let Err(error) = stopped {
             lock(&self.half_stopped).insert(id.to_owned());
             // The driver's error matters more than the report's, and the next step repeats both.
             let _ = self
@@ -193,6 +199,16 @@ impl<W: Spec> Runs<W> {
 
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
         self.report_with(id, observation, None).await
+    }
+
+    /// Makes one report, unless the call that it accompanies ends first.
+    async fn report_when_slow(&self, id: &str, observation: Observation) -> Infallible {
+        loop {
+            self.env.sleep(SLOW_CALL).await;
+            if Box::pin(self.report(id, observation.clone())).await.is_ok() {
+                return std::future::pending().await;
+            }
+        }
     }
 
     async fn report_with(
@@ -270,6 +286,7 @@ impl<W: Spec> Runs<W> {
         luthier_env::select! {
             result = &mut start => return result.map(|()| Start::Returned),
             never = hold_permit => match never {},
+            never = self.report_when_slow(id, Observation::StartIsSlow) => match never {},
             () = unwanted => {}
         }
         // The run is stopped whatever the result.

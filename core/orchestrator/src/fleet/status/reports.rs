@@ -17,6 +17,7 @@ const FAILURES_TO_RETURN: u32 = 20;
 /// The verdicts to stop a run after which an agent that reports no failed stops has had one. A single
 /// repetition may be due to a lost response.
 const STOP_ORDERS_TO_FAIL: u8 = 3;
+const SLOW_START_MESSAGE: &str = "the driver's start has not returned yet";
 
 /// A report with its circumstances.
 pub(in crate::fleet) struct Received<'a> {
@@ -48,6 +49,9 @@ pub(in crate::fleet) enum Observation {
     Updated(u64, Result<bool, String>),
     /// The deadline that the agent knows has passed. This changes nothing, and asks for a later one.
     Overdue,
+    /// The driver's start has yet to return. A server of an earlier release rejects this and the next.
+    StartIsSlow,
+    StopIsSlow,
 }
 
 /// The action that an agent must take on a run.
@@ -192,6 +196,12 @@ impl<W: Spec> Entry<W> {
                 }
                 return Verdict::Stop;
             }
+            Observation::StopIsSlow => {
+                if let Some(at) = status.find_stray(agent, run) {
+                    status.strays[at].is_slow = true;
+                }
+                return Verdict::Stop;
+            }
             Observation::Overdue => return Verdict::Keep,
             _ if !is_wanted => return Verdict::Stop,
             // The agent has given up on this report, and sent a later one.
@@ -199,6 +209,13 @@ impl<W: Spec> Entry<W> {
             Observation::StartFailed(message) => {
                 status.message = message;
                 status.count_failure(stamp);
+                return Verdict::Keep;
+            }
+            Observation::StartIsSlow => {
+                // The cause of an earlier failure says more.
+                if status.state == State::Starting && status.message.is_empty() {
+                    status.message = SLOW_START_MESSAGE.to_owned();
+                }
                 return Verdict::Keep;
             }
             Observation::Updated(version, result) => {

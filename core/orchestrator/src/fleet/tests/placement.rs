@@ -274,3 +274,21 @@ fn binding_and_eviction_are_logged() {
         }
     });
 }
+
+#[test]
+fn slow_start_and_stop_show_in_the_message_and_are_not_repeated() {
+    model(1, async |m| {
+        m.agent("a", 1);
+        m.create("w", |it| {
+            it.start_seconds = 100;
+            it.stop_seconds = 100;
+        })
+        .await;
+        m.expect_message("w", "start has not returned").await;
+        let work = m.running("w").await;
+        assert_eq!((work.runs, work.message.as_str()), (1, ""));
+
+        m.delete("w").await;
+        m.expect_message("w", "stop has not returned").await;
+    });
+}
