@@ -18,6 +18,7 @@ const MAX_PORTS: usize = 32;
 /// # Guarantees
 /// - A work is a member while it is running, is not deleted, and has `"ready": true` in its
 ///   [detail](super::Work::detail), as [`Containers`](super::Containers) reports it.
+/// - An [update](super::Client::update) changes a work's service once its run has applied it.
 /// - The name resolves to the addresses of all members, with a TTL of 5 s. It hides a work of the
 ///   same name.
 /// - A published port spreads new connections over the members, on whichever agent they run.

@@ -13,7 +13,6 @@ use crate::{
         network::{Advertisement, Changes, Cursor, Endpoint, Layout},
         protocol::HEARTBEAT_INTERVAL,
         service::Service,
-        spec,
         status::Entry,
         work::Spec,
     },
@@ -362,8 +361,7 @@ fn service<W: Spec>(entry: &Record<Entry<W>>) -> Option<Service> {
         let cause = error_chain(error);
         tracing::warn!(work = entry.name(), cause, "the work joins no service");
     };
-    let service = spec::read(&entry.spec, |spec: W| spec.service());
-    let service = service.inspect_err(|error| warn(error)).ok()??;
+    let service = entry.service().inspect_err(|error| warn(error)).ok()??;
     service.check().inspect_err(|error| warn(error)).ok()?;
     Some(service)
 }

@@ -6,6 +6,7 @@
 use super::{Doubt, Entry, Status, Stray};
 use crate::fleet::{
     policy::Policy,
+    service::Service,
     spec::{self, Json, Needs, SpecError},
     unknown::Unknown,
     work::{Spec, State},
@@ -58,6 +59,9 @@ pub(super) struct Outdated {
     /// The last version that changed the spec.
     pub(super) version: u64,
     pub(super) failure: Option<String>,
+    /// The service of the last spec that the run has applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service: Option<Service>,
 }
 
 /// A run from a backup, whose agent has yet to tell whether it was updated since.
@@ -128,11 +132,21 @@ impl<W: Spec> Entry<W> {
         self.needs = Some(needs);
 
         if !spec::is_same::<W>(&self.spec, &update.spec) {
-            self.status.outdate();
+            let service = self.service().ok().flatten();
+            self.status.outdate(service.filter(|it| it.check().is_ok()));
         }
         self.spec = update.spec.clone();
         self.advance(now);
         Ok(())
+    }
+
+    /// Returns the service of the spec that the latest run has. It may not serve a later one's ports.
+    pub(in crate::fleet) fn service(&self) -> Result<Option<Service>, SpecError> {
+        let updates = self.status.updates.as_ref();
+        match updates.and_then(|it| it.outdated.as_ref()) {
+            Some(it) if it.run == self.status.runs => Ok(it.service.clone()),
+            _ => spec::read(&self.spec, |spec: W| spec.service()),
+        }
     }
 
     /// Stores the receipt and the policy of an update.
@@ -204,7 +218,7 @@ impl Status {
             Ok(false) => return self.replace_run(),
             Err(cause) => Some(Outdated {
                 failure: Some(cause),
-                ..*outdated
+                ..outdated.clone()
             }),
         };
         self.updates.get_or_insert_default().outdated = remaining;
@@ -272,7 +286,7 @@ impl Status {
         }
     }
 
-    fn outdate(&mut self) {
+    fn outdate(&mut self, service: Option<Service>) {
         // A start cannot be completed with another spec than it began with.
         if self.state == State::Starting {
             self.replace_run();
@@ -291,6 +305,7 @@ impl Status {
             run: self.runs,
             version: self.version(),
             failure: None,
+            service,
         };
         self.updates.get_or_insert_default().outdated = Some(outdated);
     }

@@ -245,6 +245,16 @@ fn agent_is_sent_the_service_of_a_ready_work_and_a_malformed_one_is_refused() {
             changes.services,
             [("member".to_owned(), Service::new("web"))].into()
         );
+
+        // The run cannot apply this update, so it keeps its service.
+        world.sim.network.isolate("a");
+        let seen = world.get("member").await;
+        let moved = job("service/api");
+        world.client.update(&seen, &moved).await.unwrap();
+        world.sim.env.sleep(Duration::from_secs(1)).await;
+        let later = Peer::join(&world, "c", "c").await.changes().await.unwrap();
+        assert_eq!(later.services, changes.services);
+
         let created = world.client.create("bad", &job("service/a.b")).await;
         assert_fails(created, Invalid, "a.b");
     });
