@@ -115,3 +115,18 @@ fn model_run_is_ready_and_keeps_its_exit_through_an_update_in_place() {
     .with_updates_in_place()
     .run([0]);
 }
+
+#[test]
+fn update_in_place_is_no_cause_to_stop_the_run() {
+    super::model::model(1, async |m| {
+        m.agent("a", 1);
+        m.run("w", |it| it.updates_in_place = true).await;
+        let mut seen = m.client.get("w").await.unwrap().unwrap();
+        seen.spec.stop_seconds = 1;
+        m.client.update(&seen, &seen.spec).await.unwrap();
+
+        let work = m.client.until("w", |it| !it.is_outdated).await.unwrap();
+        assert_eq!(work.runs, 1);
+        assert!(m.ledger().excused.is_empty());
+    });
+}

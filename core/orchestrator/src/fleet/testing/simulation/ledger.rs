@@ -43,11 +43,13 @@ pub(in crate::fleet) struct Ledger<W> {
     /// The runs that any history of the store has had.
     recorded: BTreeSet<String>,
     /// The runs that may be stopped.
-    excused: BTreeSet<String>,
+    pub(in crate::fleet) excused: BTreeSet<String>,
     /// The runs that may be stopped once a later one has begun.
     replaceable: BTreeSet<String>,
     /// The runs from before the last restore, which may have undone that their work is exclusive.
     before_restore: BTreeSet<String>,
+    /// The version of the last update of each run, in any history of the store.
+    updated: BTreeMap<String, u64>,
     /// The runs that must not start again.
     ended: BTreeSet<String>,
     invariants: Vec<Invariant<W>>,
@@ -87,6 +89,7 @@ impl<W: Spec> Ledger<W> {
             excused: BTreeSet::new(),
             replaceable: BTreeSet::new(),
             before_restore: BTreeSet::new(),
+            updated: BTreeMap::new(),
             ended: BTreeSet::new(),
             invariants,
         }

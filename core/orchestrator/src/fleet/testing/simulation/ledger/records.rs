@@ -103,10 +103,15 @@ impl<W: Spec> Ledger<W> {
             self.apply(&Event::put(kv, None));
         }
 
-        // A restore asks for the end of the runs that its backup lacks.
+        // A restore asks for the end of the runs that its backup lacks, or lacks an update of.
         let mut lost = self.recorded.clone();
-        for id in self.work.values().filter_map(Recorded::current_run) {
-            lost.remove(&id);
+        for work in self.work.values() {
+            let version = work.entry.status.version();
+            if let Some(id) = work.current_run()
+                && self.updated.get(&id).is_none_or(|it| *it == version)
+            {
+                lost.remove(&id);
+            }
         }
         self.excused.append(&mut lost);
         self.before_restore = self.recorded.clone();
@@ -187,10 +192,18 @@ impl<W: Spec> Ledger<W> {
             return;
         };
         let mut has_cause = new.work.is_deleting || matches!(new.work.state, State::Exited(_));
-        has_cause |= new.is_update_of(old) || new.work.last_exit != old.work.last_exit;
+        has_cause |= new.work.last_exit != old.work.last_exit;
+        if new.is_update_of(old) {
+            self.updated.insert(id.clone(), new.entry.status.version());
+            // An agent goes by the last deadline that it has received, which may be either.
+            let is_timed = |it: &Recorded<W>| it.entry.due_in(self.env.wall()).is_some();
+            has_cause |= new.current_run().is_none() || is_timed(old) || is_timed(new);
+        }
 
         let is_given_up = old.current_run().is_some() && old.current_run() != new.current_run();
         if let Some(agent) = old.work.agent.as_ref().filter(|_| is_given_up) {
+            // An update is a cause only until the run has applied it.
+            has_cause |= old.work.is_outdated && old.entry.status.version() > 0;
             has_cause |= self.draining.contains(agent);
             has_cause |= self.work.values().any(|other| other.may_preempt(old));
             if self.suspects.contains(agent) {
