@@ -8,6 +8,7 @@ mod identity;
 mod network;
 mod reporter;
 mod runs;
+mod state_file;
 mod streams;
 mod supervisor;
 mod sweep;

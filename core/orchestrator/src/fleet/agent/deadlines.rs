@@ -2,12 +2,13 @@
 //!
 //! Servers send the time that is left, so the agent's clock need not agree with theirs.
 
+use super::state_file::StateFile;
 use crate::fleet::{
     driver::DriverError,
     policy::{Policy, Time},
     work::State,
 };
-use luthier_env::{Cancel, Disk, Env, Impact, MonotonicTime, lock, replace_disk_file};
+use luthier_env::{Cancel, Disk, Env, Impact, MonotonicTime, lock};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,9 +20,12 @@ use std::{
 use tokio::sync::{Notify, oneshot};
 
 const FILE: &str = "luthier-deadlines.json";
-const MAGIC: &str = "luthier-fleet-deadlines";
-const VERSION: u32 = 1;
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const STATE: StateFile = StateFile {
+    name: FILE,
+    magic: "luthier-fleet-deadlines",
+    version: 1,
+    max_bytes: 1 << 20,
+};
 /// The least time between two saves.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that the leader gets to end a run first.
@@ -65,8 +69,6 @@ enum Phase {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
-    magic: String,
-    version: u32,
     runs: BTreeMap<String, Time>,
     /// The runs whose stop has begun, so that their exits are not their own.
     #[serde(default)]
@@ -75,7 +77,7 @@ struct Saved {
 
 impl Deadlines {
     pub(super) fn open(env: &Env, disk: Arc<dyn Disk>) -> Self {
-        let saved = read(&*disk).unwrap_or_else(|error| {
+        let saved = STATE.read::<Saved>(&*disk).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot read {FILE}, so deadlines wait for a server");
             }
@@ -265,15 +267,13 @@ impl Deadlines {
             .iter()
             .map(|(id, run)| (id.clone(), on_wall(run.at)))
             .collect();
-        let json = serde_json::to_vec(&Saved {
-            magic: MAGIC.to_owned(),
-            version: VERSION,
+        let saved = Saved {
             runs,
             stopping: self.stopping(),
-        })?;
+        };
 
         let disk = self.disk.clone();
-        let write = move || replace_disk_file(&*disk, FILE, |file| file.write(0, &json)).map(drop);
+        let write = move || STATE.write(&*disk, &saved);
         self.env.blocking(write).await.map_err(io::Error::other)?
     }
 }
@@ -288,16 +288,4 @@ impl Deadline {
             turn: Arc::default(),
         }
     }
-}
-
-fn read(disk: &dyn Disk) -> io::Result<Saved> {
-    let file = disk.open(FILE)?;
-    let mut json = vec![0; file.len()?.min(MAX_FILE_BYTES) as usize];
-    file.read(0, &mut json)?;
-
-    let saved: Saved = serde_json::from_slice(&json)?;
-    if saved.magic != MAGIC || saved.version > VERSION {
-        return Err(io::Error::other("it has a foreign or newer format"));
-    }
-    Ok(saved)
 }

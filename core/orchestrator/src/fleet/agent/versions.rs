@@ -2,8 +2,9 @@
 //!
 //! It is durable before the driver is called, so a restored store learns of each update that it lacks.
 
+use super::state_file::StateFile;
 use crate::fleet::work::State;
-use luthier_env::{Disk, Env, lock, replace_disk_file};
+use luthier_env::{Disk, Env, lock};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -12,9 +13,12 @@ use std::{
 };
 
 const FILE: &str = "luthier-updates.json";
-const MAGIC: &str = "luthier-fleet-updates";
-const VERSION: u32 = 1;
-const MAX_FILE_BYTES: u64 = 16 << 20;
+const STATE: StateFile = StateFile {
+    name: FILE,
+    magic: "luthier-fleet-updates",
+    version: 1,
+    max_bytes: 16 << 20,
+};
 /// The version of a run whose record is damaged. It is later than that of any backup.
 const UNKNOWN: u64 = u64::MAX;
 
@@ -40,14 +44,12 @@ enum Phase {
 
 #[derive(Serialize, Deserialize)]
 struct Saved {
-    magic: String,
-    version: u32,
     runs: BTreeMap<String, u64>,
 }
 
 impl Versions {
     pub(super) fn open(env: &Env, disk: Arc<dyn Disk>) -> Self {
-        let (runs, phase) = match read(&*disk) {
+        let (runs, phase) = match STATE.read::<Saved>(&*disk) {
             Ok(saved) => (saved.runs, Phase::Read),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (BTreeMap::new(), Phase::Read),
             Err(error) => {
@@ -98,32 +100,15 @@ impl Versions {
             return Ok(());
         }
         let runs = lock(&self.known).runs.clone();
-        let next = Saved {
-            magic: MAGIC.to_owned(),
-            version: VERSION,
-            runs,
-        };
+        let next = Saved { runs };
 
         let disk = self.disk.clone();
         let write = move || -> io::Result<()> {
-            let json = serde_json::to_vec(&next)?;
-            replace_disk_file(&*disk, FILE, |file| file.write(0, &json))?;
+            STATE.write(&*disk, &next)?;
             *saved = next.runs;
             Ok(())
         };
         let written = self.env.blocking(write).await.map_err(io::Error::other)?;
         written.map_err(|e| io::Error::new(e.kind(), format!("cannot save {FILE}: {e}")))
     }
-}
-
-fn read(disk: &dyn Disk) -> io::Result<Saved> {
-    let file = disk.open(FILE)?;
-    let mut json = vec![0; file.len()?.min(MAX_FILE_BYTES) as usize];
-    file.read(0, &mut json)?;
-
-    let saved: Saved = serde_json::from_slice(&json)?;
-    if saved.magic != MAGIC || saved.version > VERSION {
-        return Err(io::Error::other("it has a foreign or newer format"));
-    }
-    Ok(saved)
 }
