@@ -30,8 +30,8 @@ use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
 use tokio::task::yield_now;
 
 /// The time for which the loop computes before other tasks get a turn, such as that which renews
-/// its term.
-const TIME_SLICE: Duration = Duration::from_millis(20);
+/// its term. On a busy server the next slice comes only after thousands of tasks.
+const TIME_SLICE: Duration = Duration::from_millis(200);
 pub(crate) const DECISIONS: CounterFamily<1> = CounterFamily::new(
     "luthier_fleet_decisions_total",
     "Decisions of the server as the leader",

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 
 const PAGE_KEYS: usize = 1000;
 /// The keys or revisions after which other tasks get a turn. A local store never makes one wait.
-pub(super) const STEPS_PER_TURN: usize = 4096;
+pub(super) const STEPS_PER_TURN: usize = 32_768;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The silence after which the store is probed. An idle watch looks the same as a partition.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);

@@ -4,7 +4,7 @@ use super::sweep::Sweep;
 use crate::fleet::protocol::{Assignments, Extent};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The settled runs that are reported together.
+/// The settled runs that are reported together. An agent with no more defers none.
 pub(super) const RECHECK_RUNS: usize = 16;
 
 #[derive(Default)]
@@ -35,7 +35,10 @@ impl Assigned {
                 .settled
                 .iter()
                 .filter(|id| !was_restored && self.runs.contains_key(*id));
-            self.deferred = known.skip(RECHECK_RUNS).cloned().collect();
+            self.deferred = known.cloned().collect();
+            if self.deferred.len() <= RECHECK_RUNS {
+                self.deferred.clear();
+            }
         }
         for (id, is_wanted) in &message.runs {
             if message.extent == Extent::Complete && self.deferred.binary_search(id).is_ok() {
@@ -68,7 +71,7 @@ mod tests {
     fn new_session_defers_settled_runs_unless_they_are_new_or_restored() {
         let runs = BTreeMap::from_iter((0..100).map(|n| (n.to_string(), true)));
         let mut assigned = Assigned::default();
-        for (restored, prompted) in [(0, 100), (0, 10 + RECHECK_RUNS), (7, 100)] {
+        for (restored, prompted) in [(0, 100), (0, 10), (7, 100)] {
             assigned.apply(Assignments {
                 runs: runs.clone(),
                 settled: runs.keys().take(90).cloned().collect(),

@@ -234,7 +234,8 @@ impl<W: Spec> Supervisor<W> {
     /// Spreads the reports that are not urgent over the coming lists.
     fn spread_deferred(&mut self) {
         let deferred = mem::take(&mut lock(&self.runs.assigned).deferred);
-        let mut turn = self.env.now();
+        // A report needs a connection of its own, and other agents may still wait for their first.
+        let mut turn = self.env.now() + RESYNC_INTERVAL;
         for group in deferred.chunks(RECHECK_RUNS) {
             turn = turn + RELIST_INTERVAL;
             for id in group {
