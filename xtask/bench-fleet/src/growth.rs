@@ -92,7 +92,17 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
             return Err(error);
         }
     }
-    running.reach(env, total + 1).await?;
+    println!(
+        "after kill -9, new work is accepted in {:.1?}",
+        env.now() - killed
+    );
+    if let Err(stall) = running.reach(env, total + 1).await {
+        match fleet.client().metrics().await {
+            Ok(metrics) => eprintln!("{metrics}"),
+            Err(error) => eprintln!("{error}"),
+        }
+        return Err(stall);
+    }
     println!("after kill -9, new work runs in {:.1?}", env.now() - killed);
 
     env.sleep(SETTLE_TIME).await;
