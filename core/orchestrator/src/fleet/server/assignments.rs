@@ -28,7 +28,11 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
+use tokio::{sync::Semaphore, task::yield_now};
 
+/// The sessions that start between two turns of the server's other tasks. Each reads all runs of its
+/// agent. Thousands at once would outlast the agents' timeouts, who would then ask for new ones.
+const MAX_OPENING_SESSIONS: usize = 4;
 /// The changes of work after which a delta is sent, although more are ready.
 const MAX_DELTA_CHANGES: usize = 4096;
 
@@ -40,6 +44,7 @@ pub(super) struct Sessions<W> {
     idle: Arc<Mutex<BTreeMap<String, Session<W>>>>,
     /// It starts at random, so that no digest of another server or start is taken for one of these.
     next_digest: AtomicU64,
+    opening: Semaphore,
     expiry: Task<()>,
 }
 
@@ -78,6 +83,7 @@ impl<W: Spec> Sessions<W> {
             streams,
             expiry: env.spawn("fleet sessions", expire(env.clone(), Arc::clone(&idle))),
             idle,
+            opening: Semaphore::new(MAX_OPENING_SESSIONS),
             next_digest: env.fresh_rng("fleet sessions").next_u64().into(),
         }
     }
@@ -145,12 +151,14 @@ impl<W: Spec> Sessions<W> {
         })
     }
 
-    /// Starts a session and returns all runs, unless the mirror is not ready within a heartbeat.
+    /// Starts a session and returns all runs, unless that cannot begin within a heartbeat.
     async fn open(&self, agent: &str, renewal: Renewal) -> Option<Assignments> {
-        self.env
-            .timeout(HEARTBEAT_INTERVAL, self.work.ready())
-            .await
-            .ok()?;
+        let turn = async {
+            self.work.ready().await;
+            self.opening.acquire().await
+        };
+        let _turn = self.env.timeout(HEARTBEAT_INTERVAL, turn).await.ok()?;
+        yield_now().await;
 
         let mut changes = self.work.subscribe_index(BY_AGENT, agent);
         let mut all = Changed::new();
