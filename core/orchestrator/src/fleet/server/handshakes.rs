@@ -141,7 +141,9 @@ mod tests {
             for _ in 0..300 {
                 open.push(handshakes.begin(&env).await);
             }
-            open.retain_mut(|one| (&mut one.evicted).now_or_never().is_none());
+            open.retain_mut(|one| {
+                one.evicted.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+            });
             assert_eq!(open.len(), kept);
         }
     }
