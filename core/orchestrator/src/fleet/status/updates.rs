@@ -108,9 +108,10 @@ impl<W: Spec> Entry<W> {
         now: WallTime,
     ) -> Result<(), SpecError> {
         let before: W = spec::decode(&self.spec)?;
-        let (own, [former, mut needs]) = spec::read(&update.spec, |after: W| {
+        let (own, [former, mut needs], is_gated) = spec::read(&update.spec, |after: W| {
             let needs = [&before, &after].map(|spec| Needs::of(name, spec));
-            (Effect::of(name, &before, &after), needs)
+            let is_gated = !after.describe(PodInfo::new(name)).gates.is_empty();
+            (Effect::of(name, &before, &after), needs, is_gated)
         })?;
         let effects = [&own, &update.effect];
         self.record(update, effects);
@@ -123,7 +124,11 @@ impl<W: Spec> Entry<W> {
         let may_overlap = is_exclusive && !former.is_exclusive && !self.status.strays.is_empty();
 
         if ends_exclusion || may_overlap || effects.iter().any(|it| it.needs_placement) {
+            // The scheduler does not repeat its reason for a description that it has refused.
+            let keeps_waiting = self.status.is_unbound() && !is_gated;
+            let reason = keeps_waiting.then(|| self.status.message.clone());
             self.status.unplace(former, &self.spec);
+            self.status.message = reason.unwrap_or_default();
         } else {
             // A later version of the type may have stored them.
             needs = former;

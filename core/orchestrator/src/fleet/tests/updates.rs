@@ -201,3 +201,18 @@ fn update_by_an_older_client_keeps_unknown_fields() {
         assert_eq!(m.get("w").await.spec, offline(seen.spec));
     });
 }
+
+#[test]
+fn waiting_work_keeps_its_reason_when_it_ceases_to_be_exclusive() {
+    model(1, async |m| {
+        m.agent("a", 1);
+        m.run("first", |_| {}).await;
+        m.create("w", |it| it.is_exclusive = true).await;
+        m.expect_message("w", "Insufficient cpu").await;
+
+        let seen = m.client.get("w").await.unwrap().unwrap();
+        m.client.update(&seen, &Task::default()).await.unwrap();
+
+        m.within(5, m.expect_message("w", "Insufficient cpu")).await;
+    });
+}
