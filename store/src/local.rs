@@ -298,7 +298,17 @@ impl<S: Sequencer> Inner<S> {
             }
             return next_sync;
         }
-        let due = self.expiry().take_expired(now);
+        let due = {
+            let mut expiry = self.expiry();
+            let due = expiry.take_expired(now);
+            if leads.is_some() {
+                // A read would take a lease without a timer for new, and report its full TTL.
+                for (id, lease) in &due {
+                    expiry.reschedule(*id, now, *lease);
+                }
+            }
+            due
+        };
         let expire = Command::Expire(due.iter().map(|(id, l)| (*id, l.renewed)).collect());
         if !due.is_empty()
             && let Err(e) = self.sequencer.submit(expire).await
@@ -307,6 +317,10 @@ impl<S: Sequencer> Inner<S> {
             for (id, lease) in due {
                 self.expiry()
                     .reschedule(id, now + LEASE_POLL_INTERVAL, lease);
+            }
+        } else if leads.is_some() {
+            for (id, _) in due {
+                self.sync(id);
             }
         }
         self.expiry().next().into_iter().chain(next_sync).min()
@@ -728,6 +742,35 @@ mod tests {
         fn leads(&self) -> Option<bool> {
             Some(true)
         }
+    }
+
+    #[derive(Debug)]
+    struct SlowLeader(SlowExpirer);
+
+    #[async_trait]
+    impl Sequencer for SlowLeader {
+        async fn submit(&self, command: Command) -> Result<ApplyResult> {
+            self.0.submit(command).await
+        }
+
+        fn leads(&self) -> Option<bool> {
+            Some(true)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_has_no_time_left_while_its_expiry_is_replicated() {
+        let env = Env::simulated(1);
+        let machine = StateMachine::default();
+        let leader = SlowLeader(SlowExpirer(machine.clone(), env.clone(), false.into()));
+        let store = LocalStore::with(&env, machine, leader, Limits::default());
+        let id = store.grant(SECOND * 5, None).await.unwrap().id;
+
+        env.sleep(SECOND * 11 / 2).await;
+        assert_eq!(store.lease(id).await.unwrap().remaining, Duration::ZERO);
+
+        env.sleep(SECOND).await;
+        assert_eq!(Leases::list(&store).await.unwrap(), []);
     }
 
     /// A follower, until it is elected.
