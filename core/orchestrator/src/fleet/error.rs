@@ -157,7 +157,7 @@ impl Error {
 
     /// Replaces a server's failure to decode the name of a request with its cause and remedy.
     pub(super) fn explain_unknown_request(mut self) -> Self {
-        // The list of expected variants tells a request from an enum in a spec.
+        // The list of expected variants distinguishes a request from an enum in a spec.
         let cause = self.cause();
         if self.kind == ErrorKind::Invalid
             && cause.starts_with("unknown variant")

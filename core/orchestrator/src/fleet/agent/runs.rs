@@ -45,7 +45,7 @@ const MAX_STARTS_IN_FLIGHT: usize = 8;
 const SLOW_START: Duration = Duration::from_secs(30);
 /// The time that an unwanted start gets to return, so that only slow ones are interrupted.
 const CANCEL_GRACE: Duration = Duration::from_secs(10);
-/// The time after which the work's message says that a start or a stop has not returned.
+/// The time after which the work's message reports that a start or a stop has not returned.
 const SLOW_CALL: Duration = Duration::from_secs(60);
 
 pub(super) struct Runs<W> {

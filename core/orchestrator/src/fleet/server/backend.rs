@@ -38,7 +38,7 @@ pub(super) enum Servers {
 }
 
 impl Backend {
-    /// Returns `None` on Raft, which nobody can replace under a running server.
+    /// Returns `None` on Raft, which cannot be replaced under a running server.
     pub(super) fn continuity(&self) -> Option<Arc<Continuity>> {
         match &self.member {
             AnyMember::Raft(..) => None,

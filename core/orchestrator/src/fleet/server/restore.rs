@@ -1,4 +1,4 @@
-//! What follows a restore or an accepted loss, after which agents may have runs that the store lacks.
+//! The rules after a restore or an accepted loss, when agents may have runs that the store lacks.
 //!
 //! 1. Before it serves, a server [amends](Entry::restore) each work, and holds the exclusive ones.
 //! 2. Each agent stops the runs that are not assigned to it, and begins none until then. Its offer

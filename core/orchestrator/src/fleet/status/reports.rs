@@ -212,7 +212,7 @@ impl<W: Spec> Entry<W> {
                 return Verdict::Keep;
             }
             Observation::StartIsSlow => {
-                // The cause of an earlier failure says more.
+                // The cause of an earlier failure is more specific.
                 if status.state == State::Starting && status.message.is_empty() {
                     status.message = SLOW_START_MESSAGE.to_owned();
                 }
