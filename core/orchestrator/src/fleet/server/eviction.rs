@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use luthier_core::{Cache, ControlLoop, Ctx, MetricRecorder, Next, Sources};
 use luthier_env::{Check, Env, Impact, lock};
-use luthier_store::{Compare, Error, ErrorKind, Lease, Result, Store, Txn};
+use luthier_store::{Compare, Error, ErrorKind, Lease, LeaseId, Result, Store, StoreExt, Txn};
 use std::{
     sync::{Arc, Mutex, Weak},
     time::Duration,
@@ -28,7 +28,7 @@ const MAX_WRITES_IN_FLIGHT: usize = 64;
 const MAX_READS_IN_FLIGHT: usize = 256;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An election dates from when it is noticed, so an old one must not be left for a survey to find.
-const RAFT_TERM_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct Eviction<W> {
@@ -57,12 +57,12 @@ impl<W: Spec> Eviction<W> {
         metrics: MetricRecorder,
     ) -> Self {
         let liveness = Arc::new(Mutex::new(Liveness::new(env.now(), timeout)));
-        let term_poll = poll_raft_term(
+        let sampling = keep_sampling(
             env.clone(),
             Arc::downgrade(&store),
             Arc::downgrade(&liveness),
         );
-        env.spawn("fleet Raft term", term_poll).detach();
+        env.spawn("fleet liveness", sampling).detach();
         Self {
             env: env.clone(),
             store,
@@ -131,13 +131,8 @@ impl<W: Spec> Eviction<W> {
     }
 
     async fn lease(&self, agent: &str) -> Result<Option<Lease>> {
-        let Some((leases, offer)) = self.store.leases().zip(self.hosts.get(agent)) else {
-            return Ok(None);
-        };
-        match leases.lease(offer.kv.lease).await {
-            Err(error) if matches!(error.kind(), ErrorKind::LeaseNotFound) => Ok(None),
-            found => found.map(Some),
-        }
+        let id = self.hosts.get(agent).map(|offer| offer.kv.lease);
+        lease(&*self.store, id).await
     }
 
     /// Returns whether `agent` is live, able to start work, and not draining.
@@ -200,12 +195,38 @@ impl<W: Spec> Eviction<W> {
     }
 }
 
-/// Reports the Raft term until the loop is dropped. It does not keep the store open.
-async fn poll_raft_term(env: Env, store: Weak<dyn Store>, liveness: Weak<Mutex<Liveness>>) {
+/// Reports the Raft term and the ages of a few leases, whose changes have no events, until the loop
+/// is dropped. It does not keep the store open.
+async fn keep_sampling(env: Env, store: Weak<dyn Store>, liveness: Weak<Mutex<Liveness>>) {
     while let Some((store, liveness)) = store.upgrade().zip(liveness.upgrade()) {
         lock(&liveness).observe_raft_term(env.now(), raft_term(&*store));
+
+        let agents = lock(&liveness).sample();
+        let ages = try_join_all(agents.iter().map(|agent| lease_age(&*store, agent)));
+        // The mirrors report a store that fails, and no lease expires in it.
+        if let Ok(Ok(ages)) = env.timeout(SURVEY_TIMEOUT, ages).await {
+            lock(&liveness).observe_ages(env.now(), &ages);
+        }
+
         drop((store, liveness));
-        env.sleep(RAFT_TERM_POLL_INTERVAL).await;
+        env.sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+/// Returns the time since the lease of `agent` was renewed, or zero if it has none.
+async fn lease_age(store: &dyn Store, agent: &str) -> Result<Duration> {
+    let offer = store.get(format!("{HOSTS}{agent}")).await?;
+    let lease = lease(store, offer.map(|kv| kv.lease)).await?;
+    Ok(lease.map_or(Duration::ZERO, |it| it.ttl.saturating_sub(it.remaining)))
+}
+
+async fn lease(store: &dyn Store, id: Option<LeaseId>) -> Result<Option<Lease>> {
+    let Some((leases, id)) = store.leases().zip(id) else {
+        return Ok(None);
+    };
+    match leases.lease(id).await {
+        Err(error) if matches!(error.kind(), ErrorKind::LeaseNotFound) => Ok(None),
+        found => found.map(Some),
     }
 }
 

@@ -4,6 +4,7 @@
 //!   ends, the rest get a whole timeout. Source: `ComputeZoneState` and `handleDisruption` in
 //!   Kubernetes' `pkg/controller/nodelifecycle/node_lifecycle_controller.go`, which needs all nodes
 //!   silent, or at least three and 55%.
+//! - An outage may end before most leases do, so it also counts if most of a sample are overdue.
 //! - A new leader gives them a whole timeout too. Source: `markNodesUnknown` in SwarmKit's
 //!   dispatcher.
 //! - Otherwise an agent is lost as its lease ends, if a [`Survey`] shows that most agents cannot be
@@ -21,6 +22,10 @@ use std::{
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 /// The time for which an agent without work counts as silent. It may be turned off for good.
 const MAX_IDLE_SILENCE: Duration = Duration::from_secs(300);
+
+/// The time since its renewal from which a lease has missed several heartbeats.
+const OVERDUE_AGE: Duration = Duration::from_secs(6);
+const MAX_SAMPLED_AGENTS: usize = 15;
 
 /// The least time between surveys, which bounds their cost while leases end one after another.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,6 +140,20 @@ impl Liveness {
     pub(super) fn observe_raft_term(&mut self, now: MonotonicTime, term: u64) {
         if term != self.raft_term {
             (self.raft_term, self.raft_term_seen) = (term, now);
+        }
+    }
+
+    /// Returns a few live agents, spread evenly over all.
+    pub(super) fn sample(&self) -> Vec<String> {
+        let step = self.live.len().div_ceil(MAX_SAMPLED_AGENTS).max(1);
+        self.live.iter().step_by(step).cloned().collect()
+    }
+
+    /// Takes the time since the last renewal for each agent of a [`sample`](Self::sample).
+    pub(super) fn observe_ages(&mut self, now: MonotonicTime, ages: &[Duration]) {
+        let overdue = ages.iter().filter(|age| **age >= OVERDUE_AGE).count();
+        if 2 * overdue > ages.len() {
+            self.held_until = now + self.timeout;
         }
     }
 
@@ -262,6 +281,17 @@ mod tests {
         liveness.conclude(at(102), survey);
         assert!(liveness.patience(at(104), "a").is_some());
         assert_eq!(liveness.patience(at(105), "a"), None);
+    }
+
+    #[test]
+    fn last_agent_to_return_from_a_short_outage_is_not_lost() {
+        for (ages, lost_at) in [([13, 12, 12], 113), ([13, 1, 2], 105)] {
+            let mut liveness = three_agents();
+            liveness.observe_ages(at(98), &ages.map(Duration::from_secs));
+            liveness.observe(at(100), "a", Silent { has_work: true });
+            assert!(liveness.patience(at(lost_at - 1), "a").is_some());
+            assert_eq!(liveness.patience(at(lost_at), "a"), None);
+        }
     }
 
     #[test]
