@@ -57,7 +57,7 @@ impl Stream {
     /// use luthier_orchestrator::fleet::Stream;
     /// use tokio::io::{AsyncReadExt, AsyncWriteExt};
     ///
-    /// # futures::executor::block_on(async {
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
     /// let (mut near, mut far) = Stream::pair();
     /// near.write_all(b"the first half").await?;
     /// drop(near);
