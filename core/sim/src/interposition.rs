@@ -16,12 +16,14 @@
 mod descendant;
 mod guest;
 pub mod hooks;
+mod mounts;
 mod program;
 mod protocol;
 mod real;
 mod socket;
 
 pub use libc;
+pub use mounts::Mounts;
 pub use program::{Host, Main, has_fixed_addresses};
 pub use socket::Socket;
 
