@@ -3,6 +3,7 @@
 use super::{
     Result, TestCluster,
     node::{MAX_NODES, NodeOptions},
+    pace::Pace,
     report::failure,
     shared::{RESERVED_NAMES, Shared},
 };
@@ -20,6 +21,8 @@ const MAX_MASTERS: usize = 9;
 /// Long enough for the eviction of pods from a dead node, which takes six minutes.
 const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(600);
 const REAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default time that a deleted pod has to end.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 type Configure<T> = Arc<dyn Fn(T) -> T + Send + Sync>;
 
@@ -73,6 +76,7 @@ pub(super) struct Plan {
     pub(super) masters: Vec<String>,
     pub(super) nodes: Vec<NodeOptions>,
     pub(super) api_only: bool,
+    pub(super) pace: Pace,
     pub(super) load_balancer: bool,
     pub(super) shared_caches: bool,
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
@@ -261,10 +265,10 @@ impl Builder {
         #[cfg(feature = "containers")]
         let plan = self.add_real_node(&env, plan).await?;
         let env = env.node("test cluster", None);
-        let default_timeout = if env.is_simulated() {
-            VIRTUAL_TIMEOUT
-        } else {
-            REAL_TIMEOUT
+        let default_timeout = match plan.pace {
+            _ if !env.is_simulated() => REAL_TIMEOUT,
+            Pace::Virtual => VIRTUAL_TIMEOUT,
+            Pace::Real { patience } => GRACE_PERIOD.saturating_add(patience),
         };
         let store = match &self.store {
             Some(create) => create(&env),
@@ -342,6 +346,7 @@ impl Builder {
             masters,
             nodes,
             api_only: self.api_only,
+            pace: self.run.pace,
             load_balancer: !self.api_only && !self.without_load_balancer,
             shared_caches: self.shared_caches,
             control_plane: self.control_plane.clone(),

@@ -173,6 +173,10 @@ impl TestCluster {
         Self { owner, timeout }
     }
 
+    pub(super) fn pace(&self) -> crate::pace::Pace {
+        self.shared().plan.pace
+    }
+
     pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.owner.shared
     }

@@ -62,6 +62,7 @@ mod load_balancer;
 mod manifest;
 mod master;
 mod node;
+mod pace;
 mod process;
 #[cfg(any(feature = "containers", all(target_os = "linux", target_env = "gnu")))]
 mod relay;

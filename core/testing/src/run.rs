@@ -8,7 +8,7 @@ pub use failure::{Failure, FailureKind};
 pub(super) use replay::{Transcript, with_replay};
 
 use super::{
-    Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described,
+    Builder, CrashPoint, Result, TestCluster, pace::Pace, process::KILLED, report::described,
     requests::latest_distinct,
 };
 use futures::{FutureExt, future::LocalBoxFuture};
@@ -37,6 +37,7 @@ pub(super) struct Options {
     stall_limit: Option<Duration>,
     start_time: Option<SystemTime>,
     real_io: bool,
+    pub(super) pace: Pace,
     pub(super) crash_seed: Option<u64>,
     /// Kinds and JSON pointers that are left out of end states.
     pub(super) ignored_fields: Vec<(String, String)>,
@@ -86,6 +87,26 @@ impl Builder {
     pub fn with_real_io(mut self) -> Self {
         self.run.real_io = true;
         self
+    }
+
+    /// Runs every `Main::executable` in real time and in a sandbox, for programs that cannot run in
+    /// virtual time, such as those in Go. `patience` is the longest pause after which such a program
+    /// is still expected to act, as before a retry.
+    ///
+    /// While a program runs, the cluster's clock follows the machine's. It stands still while
+    /// either side waits for a processor, so a loaded machine causes no timeout. The clock starts at
+    /// the present, waits time out after 30 s plus `patience`, and a search has shorter delays and
+    /// many runs at once. The Leases of a killed program are released when it starts again.
+    ///
+    /// # Caveats
+    /// The seed does not determine the history. A program that recovers only after a longer pause
+    /// than `patience` is taken not to recover.
+    pub fn with_real_time(mut self, patience: Duration) -> Self {
+        let earlier = match std::mem::replace(&mut self.run.pace, Pace::Real { patience }) {
+            Pace::Real { patience } => Some(patience),
+            Pace::Virtual => None,
+        };
+        self.set_once("with_real_time", earlier, patience)
     }
 
     /// Runs `scenario` on a new cluster in virtual time, and returns its result. `seed` determines
@@ -234,7 +255,9 @@ impl Options {
         if let Some(limit) = self.stall_limit {
             simulation = simulation.with_stall_limit(limit);
         }
-        if let Some(start) = self.start_time {
+        #[expect(clippy::disallowed_methods, reason = "the programs have that clock")]
+        let present = self.pace.is_real().then(SystemTime::now);
+        if let Some(start) = self.start_time.or(present) {
             simulation = simulation.with_start_time(start);
         }
         if self.real_io {
