@@ -10,7 +10,7 @@ mod watch;
 pub(super) use exchange::failure_status;
 pub(super) use exchange::{BoxError, Origin};
 pub(super) use trace::{Trace, TracedRequest, resource_of};
-pub(super) use traffic::Traffic;
+pub(super) use traffic::{Gap, Traffic};
 
 use super::{Request, Result, TestCluster, report::failure};
 use kube::Client;

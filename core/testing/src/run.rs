@@ -37,6 +37,8 @@ pub(super) struct Options {
     stall_limit: Option<Duration>,
     start_time: Option<SystemTime>,
     real_io: bool,
+    /// Whether programs follow the real clock, so that waits are costly and runs do not repeat.
+    pub(super) is_real_time: bool,
     pub(super) pace: Pace,
     pub(super) crash_seed: Option<u64>,
     /// Kinds and JSON pointers that are left out of end states.

@@ -15,6 +15,7 @@ use std::{
 use tokio::sync::Notify;
 
 const MAX_LOGGED_REQUESTS: usize = 10_000;
+const MAX_GAPS: usize = 100;
 
 /// The state that all wrapped clients of a cluster share.
 #[derive(Debug)]
@@ -43,6 +44,20 @@ pub(crate) struct State {
     failure: Option<(FailureKind, String)>,
     /// Whether that is the exit status of a process with its own `main`, whose log has the cause.
     pub(crate) has_failed_main: bool,
+    pub(crate) gaps: BTreeSet<Gap>,
+}
+
+/// A part of a program that a run could not test.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(
+    not(all(target_os = "linux", target_env = "gnu")),
+    allow(dead_code, reason = "only a program connects to hosts")
+)]
+pub(crate) enum Gap {
+    /// The `name:port` of a host without a mock.
+    RefusedHost(String),
+    /// A sentence for the report.
+    Other(String),
 }
 
 /// The combined effect of all rules on one request.
@@ -100,6 +115,14 @@ impl Traffic {
             rule.hit(info);
         }
         verdict
+    }
+
+    /// Records something that the report of a search names as untested.
+    pub(crate) fn note_untested(&self, gap: Gap) {
+        let gaps = &mut self.lock().gaps;
+        if gaps.len() < MAX_GAPS {
+            gaps.insert(gap);
+        }
     }
 
     pub(crate) fn start_trace(&self) {
