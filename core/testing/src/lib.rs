@@ -46,6 +46,7 @@
 //! never fails.
 
 mod apply;
+mod authority;
 mod builder;
 mod cluster;
 #[cfg(feature = "containers")]

@@ -1,6 +1,8 @@
 //! The state that all handles, clients and hosts of one cluster share.
 
-use super::{Result, builder::Plan, process::Log, run::Transcript, settle::Tally};
+use super::{
+    Result, authority::Authority, builder::Plan, process::Log, run::Transcript, settle::Tally,
+};
 use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime, lock};
 use luthier_pki::TokenKey;
@@ -40,6 +42,7 @@ pub(super) struct Shared {
     pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
+    pub(super) authority: Authority,
     pub(super) started_at: WallTime,
     pub(super) stopped: Cancel,
     pub(super) log: Arc<Log>,
@@ -126,6 +129,7 @@ impl Shared {
             pod_writes: luthier_kubelet::WriteLimit::new(MAX_POD_WRITES_IN_FLIGHT),
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
+            authority: Authority::new(&env)?,
             started_at: env.wall(),
             stopped: Cancel::new(),
             log: Log::new(env.clone()),
