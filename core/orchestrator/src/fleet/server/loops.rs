@@ -79,9 +79,12 @@ impl<W: Spec> UserLoop<W> {
                 return;
             }
         };
-        drop(check);
+        check.passed();
 
-        stop.cancelled().await;
+        luthier_env::select! {
+            () = stop.cancelled() => {}
+            never = self.executor.watch(&env, &check, Options::default().limit) => match never {},
+        }
         if env.timeout(STOP_TIMEOUT, task).await.is_err() {
             tracing::warn!(name, "a control loop has outlasted its term");
         }

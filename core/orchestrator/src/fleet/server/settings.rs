@@ -62,7 +62,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// - A panic affects only its loop. After one in `new` or `reconcile`, that call is repeated with
     ///   a backoff. After any other, the loop stops for the term, and fails the check `control-loop`.
     /// - Each loop has a tokio runtime of its own, for `new` and its tasks too. So one that blocks its
-    ///   thread delays only itself, though it cannot be dropped meanwhile. In the simulator it must not.
+    ///   thread delays only itself, though it cannot be dropped meanwhile, and fails that check
+    ///   within a minute. In the simulator it must not block.
     pub fn with_loop<L: ControlLoop>(
         mut self,
         new: impl Fn(Client<W>) -> L + Send + Sync + 'static,
