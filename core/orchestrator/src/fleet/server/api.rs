@@ -12,7 +12,7 @@ use super::{
     user_keys, watch,
 };
 use crate::{
-    FencedStore, Mirror,
+    FencedStore, Mirror, Workload,
     fleet::{
         error::{Error, ErrorKind, Result},
         policy::Policy,
@@ -112,6 +112,11 @@ impl<W: Spec> Handler for Api<W> {
                 let id = id.to_string();
                 if run_id.as_ref().is_some_and(|wanted| *wanted != id) {
                     return Err(missing("another run has taken the place of this one"));
+                }
+                // It may hold the data of a client whose claim the restore has lost.
+                if entry.status.is_unchecked() && !entry.is_finished() {
+                    let why = "the fleet was restored, and the run's agent has not yet reported it";
+                    return Err(request.error(ErrorKind::Unavailable, why));
                 }
 
                 self.streams.open(&*self.store, agent, &id).await

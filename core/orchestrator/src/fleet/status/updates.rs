@@ -204,7 +204,7 @@ impl Status {
         self.outdated().is_some() || self.is_unchecked()
     }
 
-    pub(super) fn is_unchecked(&self) -> bool {
+    pub(in crate::fleet) fn is_unchecked(&self) -> bool {
         self.unchecked().is_some() && self.state != State::Pending
     }
 

@@ -132,3 +132,21 @@ fn only_runs_that_were_updated_since_the_backup_are_replaced() {
         });
     }
 }
+
+#[test]
+fn stream_to_a_restored_run_waits_for_the_report_of_its_agent() {
+    model(1, async |mut m| {
+        m.agent("a", 1);
+        m.run("web", |_| {}).await;
+        let backup = m.back_up().await;
+        m.sim.network.isolate("a");
+        m.restore(backup).await;
+
+        let opened = m.client.open("web", serde_json::Value::Null).await;
+        assert_fails(opened.map(drop), ErrorKind::Unavailable, "not yet reported");
+
+        m.sim.network.rejoin("a");
+        let opened = m.client.open("web", serde_json::Value::Null).await;
+        assert_fails(opened.map(drop), ErrorKind::Failed, "has no streams");
+    });
+}
