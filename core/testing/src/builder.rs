@@ -2,6 +2,7 @@
 
 use super::{
     Result, TestCluster,
+    manifest::{Renderings, SharedRenderings},
     node::{MAX_NODES, NodeOptions},
     pace::Pace,
     report::failure,
@@ -48,6 +49,7 @@ pub struct Builder {
     named_nodes: Vec<NodeOptions>,
     api_only: bool,
     without_load_balancer: bool,
+    without_standard_objects: bool,
     shared_caches: bool,
     timeout: Option<Duration>,
     store: Option<Arc<dyn Fn(&Env) -> Arc<dyn Store> + Send + Sync>>,
@@ -56,6 +58,7 @@ pub struct Builder {
     controllers: Vec<Configure<Options>>,
     #[cfg(feature = "containers")]
     containers: Option<ContainerOptions>,
+    renderings: Option<SharedRenderings>,
     conflicts: Vec<String>,
     pub(super) run: super::run::Options,
 }
@@ -78,7 +81,9 @@ pub(super) struct Plan {
     pub(super) api_only: bool,
     pub(super) pace: Pace,
     pub(super) load_balancer: bool,
+    pub(super) standard_objects: bool,
     pub(super) shared_caches: bool,
+    pub(super) renderings: Renderings,
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
     #[cfg(feature = "nodes")]
     pub(super) controllers: Vec<Configure<Options>>,
@@ -180,6 +185,14 @@ impl Builder {
     /// `loadBalancerClass` gets one at once.
     pub fn without_load_balancer(mut self) -> Self {
         self.without_load_balancer = true;
+        self
+    }
+
+    /// Leaves out the ConfigMaps that every cluster has, such as each namespace's
+    /// `kube-root-ca.crt`, and the endpoints of the Service `kubernetes`. A cluster with
+    /// [`api_only`](Self::api_only) never has them, and real containers keep those that they need.
+    pub fn without_standard_objects(mut self) -> Self {
+        self.without_standard_objects = true;
         self
     }
 
@@ -299,6 +312,13 @@ impl Builder {
         Ok(plan)
     }
 
+    /// Returns a builder whose clusters share the output of kubectl and helm.
+    pub(super) fn sharing_renderings(&self) -> Self {
+        let mut builder = self.clone();
+        builder.renderings.get_or_insert_default();
+        builder
+    }
+
     pub(super) fn set_once<T: PartialEq + fmt::Debug>(
         mut self,
         method: &str,
@@ -348,7 +368,9 @@ impl Builder {
             api_only: self.api_only,
             pace: self.run.pace,
             load_balancer: !self.api_only && !self.without_load_balancer,
+            standard_objects: !self.api_only && !self.without_standard_objects,
             shared_caches: self.shared_caches,
+            renderings: Renderings::new(self.renderings.clone()),
             control_plane: self.control_plane.clone(),
             #[cfg(feature = "nodes")]
             controllers: self.controllers.clone(),

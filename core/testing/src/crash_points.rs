@@ -189,6 +189,7 @@ impl Builder {
     ) -> Result<Vec<CrashPoint>, Failure> {
         let seed = self.crash_seed();
         let scenario = Arc::new(scenario);
+        let builder = self.sharing_renderings();
         let attempt = |crash: Option<&CrashPoint>, rest: Duration, transcript: Transcript| {
             let scenario = scenario.clone();
             let ignored = self.run.ignored_fields.clone();
@@ -199,7 +200,7 @@ impl Builder {
                 extra_time: TAIL * 2 + rest,
                 transcript,
             };
-            self.execute(plan, async move |c: TestCluster| {
+            builder.execute(plan, async move |c: TestCluster| {
                 let returned = scenario(c.clone()).await?;
                 conclude(&c, returned, is_clean, rest, &ignored).await
             })

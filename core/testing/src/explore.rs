@@ -89,7 +89,7 @@ impl Builder {
     ) -> Explorer {
         let scenario = Arc::new(scenario);
         Explorer {
-            builder: self.clone(),
+            builder: self.sharing_renderings(),
             scenario: Arc::new(move |cluster| {
                 let scenario = scenario.clone();
                 async move { scenario(cluster).await.map(Returned::new) }.boxed_local()

@@ -74,6 +74,7 @@ mod serve;
 mod service;
 mod settle;
 mod shared;
+mod standard_objects;
 mod transport;
 mod wait;
 
@@ -91,6 +92,7 @@ pub use kind::Kind;
 pub use luthier_apiserver::Identity;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub use luthier_sim::{interpose, interposition::Main};
+pub use manifest::{Manifests, RenderOptions};
 pub use node::NodeOptions;
 pub use process::{Exit, Process};
 pub use requests::Request;

@@ -181,11 +181,12 @@ impl Builder {
             let message = "the range of seeds is empty".to_owned();
             return Err(Failure::new(0, FailureKind::Untested, message));
         }
+        let builder = self.sharing_renderings();
         seeds.try_for_each(|seed| {
             let run = |transcript: Transcript| {
                 let scenario = scenario.clone();
                 let plan = Plan::new(seed, transcript);
-                self.execute(plan, async move |c| scenario(c).await)
+                builder.execute(plan, async move |c| scenario(c).await)
             };
             with_replay(run).map(drop)
         })

@@ -5,7 +5,7 @@ use super::{
 };
 use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime, lock};
-use luthier_pki::TokenKey;
+use luthier_pki::{CertificateAuthority, TokenKey};
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{
@@ -43,6 +43,8 @@ pub(super) struct Shared {
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
     pub(super) authority: Authority,
+    /// The CA of the ports' certificates. A cluster in virtual time has no port.
+    pub(super) port_authority: Option<Arc<CertificateAuthority>>,
     pub(super) started_at: WallTime,
     pub(super) stopped: Cancel,
     pub(super) log: Arc<Log>,
@@ -120,6 +122,11 @@ impl Shared {
     ) -> Result<Arc<Self>> {
         network.add_node(STORE);
         plan.masters.iter().for_each(|name| network.add_node(name));
+        let port_authority = if env.is_simulated() {
+            None
+        } else {
+            Some(Arc::new(CertificateAuthority::create(&env, "luthier-ca")?))
+        };
         Ok(Arc::new(Self {
             #[cfg(feature = "nodes")]
             scripts: super::images::Scripts::default(),
@@ -130,6 +137,7 @@ impl Shared {
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
             authority: Authority::new(&env)?,
+            port_authority,
             started_at: env.wall(),
             stopped: Cancel::new(),
             log: Log::new(env.clone()),

@@ -32,6 +32,7 @@ mod manual;
 mod networks;
 mod places;
 mod pressure;
+mod rendering;
 mod rootless;
 mod runtimes;
 mod sandbox;
