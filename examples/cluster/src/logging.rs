@@ -27,6 +27,7 @@ pub(crate) struct Logging {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// Lines for a terminal or the journal
+    #[value(alias = "console")]
     Text,
     /// One object a line, with timestamp, level, target and message
     Json,

@@ -80,7 +80,11 @@ fn main() -> ExitCode {
         return code;
     }
     let invocation = match envtest::command_line(std::env::args_os().collect()) {
-        Ok(words) => Invocation::parse(words).unwrap_or_else(|e| e.exit()),
+        Ok((words, notes)) => {
+            let mut invocation = Invocation::parse(words).unwrap_or_else(|e| e.exit());
+            invocation.notes.extend(notes);
+            invocation
+        }
         Err(why) => {
             output::remark(&format!("luthier: {why}"));
             return ExitCode::FAILURE;

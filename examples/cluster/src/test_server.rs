@@ -2,7 +2,10 @@
 
 use crate::{
     Outcome,
-    args::test_server::{ImageScript, Step, TestServer},
+    args::{
+        access,
+        test_server::{ImageScript, Step, TestServer},
+    },
     failure::Context,
     machine::shutdown_signal,
 };
@@ -37,7 +40,8 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
 }
 
 async fn start(args: &TestServer) -> Outcome<Served> {
-    let builder = TestCluster::builder();
+    let access = access::with_plugins(&args.enable_admission_plugins);
+    let builder = TestCluster::builder().with_api(move |api| api.with_access(access.clone()));
     let builder = if args.api_only {
         builder.api_only()
     } else if args.containers {
