@@ -289,6 +289,7 @@ impl Builder {
         };
         // The handle exists first, so that a failed or abandoned start leaves nothing running.
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
+        cluster.faults().traffic().lock().ignored_fields = self.run.ignored_fields.clone();
         Box::pin(cluster.boot()).await?;
         Ok(cluster.with_timeout(self.timeout.unwrap_or(default_timeout)))
     }

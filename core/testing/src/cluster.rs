@@ -200,7 +200,8 @@ impl TestCluster {
         &self.owner.shared
     }
 
-    pub(crate) fn timeout(&self) -> Duration {
+    /// Returns the time after which the waits of this handle fail.
+    pub fn timeout(&self) -> Duration {
         self.timeout
     }
 

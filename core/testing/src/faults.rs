@@ -1,6 +1,8 @@
 //! Faults of the API, chosen by verb and resource.
 
 mod exchange;
+mod expiry;
+mod frames;
 mod rule;
 mod trace;
 mod traffic;
@@ -9,7 +11,7 @@ mod watch;
 #[cfg(feature = "containers")]
 pub(super) use exchange::failure_status;
 pub(super) use exchange::{BoxError, Origin};
-pub(super) use trace::{Trace, TracedRequest, resource_of};
+pub(super) use trace::{Trace, TracedRequest, accepts_stale, resource_of};
 pub(super) use traffic::{Gap, Traffic};
 
 use super::{Request, Result, TestCluster, report::failure};
@@ -235,7 +237,8 @@ impl Selection {
     }
 
     /// Ends the open watches with 410 Gone, or the next one if none is open, so that the client
-    /// must list again. [`Fault::after`] counts events, and [`Fault::times`] counts watches.
+    /// must list again: the version that it has reached stays expired.
+    /// [`Fault::after`] counts events, and [`Fault::times`] counts watches.
     ///
     /// # Panics
     /// Panics unless the verb is `watch` or `*`.
@@ -246,8 +249,8 @@ impl Selection {
     }
 
     /// Drops a watch event and all that follow it, and ends that watch with 410 Gone `gap` later.
-    /// The client lists again, and never sees the states in between. [`Fault::after`] counts
-    /// events, and [`Fault::times`] counts gaps.
+    /// The client lists again, since its version stays expired, and never sees the states in
+    /// between. [`Fault::after`] counts events, and [`Fault::times`] counts gaps.
     ///
     /// # Panics
     /// Panics unless the verb is `watch` or `*`.

@@ -83,7 +83,9 @@ pub use cluster::TestCluster;
 #[cfg(feature = "containers")]
 pub use containers::{ContainerOptions, ProgramImage, run_before_main, run_node_if_asked};
 pub use crash_points::CrashPoint;
-pub use explore::{Disturbance, Exploration, Explorer, Finding, Snapshot};
+pub use explore::{
+    Coverage, Disturbance, Exploration, Explorer, Finding, Hint, Progress, Snapshot,
+};
 pub use faults::{Fault, Faults, Selection};
 pub use host::Host;
 #[cfg(feature = "nodes")]

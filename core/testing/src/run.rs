@@ -26,6 +26,10 @@ type Scenario = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, Result<Ou
 type Output = Box<dyn Any + Send>;
 
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
+/// 2026-01-01T00:00:00Z, where a simulation starts.
+const DEFAULT_START: Duration = Duration::from_secs(1_767_225_600);
+/// It changes the minutes, seconds and milliseconds of every time that a program stores.
+const CLOCK_SHIFT: Duration = Duration::from_millis(67_123);
 /// The number of events, and of failed requests, in a report.
 const REPORTED_LINES: usize = 15;
 const REPORTED_LOG_LINES: usize = 30;
@@ -37,8 +41,6 @@ pub(super) struct Options {
     stall_limit: Option<Duration>,
     start_time: Option<SystemTime>,
     real_io: bool,
-    /// Whether programs follow the real clock, so that waits are costly and runs do not repeat.
-    pub(super) is_real_time: bool,
     pub(super) pace: Pace,
     pub(super) crash_seed: Option<u64>,
     /// Kinds and JSON pointers that are left out of end states.
@@ -190,6 +192,19 @@ impl Builder {
             };
             with_replay(run).map(drop)
         })
+    }
+
+    /// Returns the builder of the `index`-th run, from 1, that differs from the first undisturbed
+    /// one only in its random numbers and in the time of day.
+    pub(super) fn with_other_entropy(&self, index: u32) -> Self {
+        let mut other = self.clone();
+        other.run.crash_seed = Some(self.crash_seed().wrapping_add(index.into()));
+        if !self.run.pace.is_real() {
+            let default = SystemTime::UNIX_EPOCH + DEFAULT_START;
+            other.run.start_time =
+                Some(self.run.start_time.unwrap_or(default) + CLOCK_SHIFT * index);
+        }
+        other
     }
 
     pub(super) fn execute<T: Send + 'static>(

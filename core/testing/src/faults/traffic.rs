@@ -2,14 +2,18 @@
 
 use super::{
     Trace,
+    expiry::Expiries,
     rule::{Actor, Effect, Rule},
 };
-use crate::{CrashPoint, FailureKind, Request, process::Ledger};
+use crate::{
+    CrashPoint, FailureKind, Request, crash_points::SecretValues, explore::Interceptor,
+    process::Ledger,
+};
 use luthier_apiserver::request::Info;
 use luthier_env::{Env, lock};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 use tokio::sync::Notify;
@@ -45,6 +49,11 @@ pub(crate) struct State {
     /// Whether that is the exit status of a process with its own `main`, whose log has the cause.
     pub(crate) has_failed_main: bool,
     pub(crate) gaps: BTreeSet<Gap>,
+    pub(super) expiries: Expiries,
+    pub(crate) secret_values: SecretValues,
+    /// The kinds and JSON pointers of `with_ignored_field`.
+    pub(crate) ignored_fields: Vec<(String, String)>,
+    pub(crate) interceptor: Weak<Interceptor>,
 }
 
 /// A part of a program that a run could not test.
@@ -125,6 +134,16 @@ impl Traffic {
         }
     }
 
+    /// Returns the interceptor, if this is a run of a search.
+    pub(crate) fn interceptor(&self) -> Option<Arc<Interceptor>> {
+        self.lock().interceptor.upgrade()
+    }
+
+    /// Adds a line to the timeline, if the run is traced.
+    pub(crate) fn note(&self, text: String) {
+        self.trace(|trace| trace.add_note(self.env.now().0, text));
+    }
+
     pub(crate) fn start_trace(&self) {
         self.lock().trace = Some(Trace::default());
     }
@@ -145,6 +164,9 @@ impl Traffic {
     pub(super) fn judge_event(&self, actor: &Actor, info: &Info) -> EventVerdict {
         if actor.is_process {
             self.trace(|trace| trace.add_event(&actor.name, info));
+            if let Some(interceptor) = self.interceptor() {
+                interceptor.note_read(info);
+            }
         }
         let mut verdict = EventVerdict::default();
         for rule in &mut self.lock().rules {

@@ -132,6 +132,7 @@ impl Supervisor {
                 epoch: ledger.epoch,
             })
         };
+        self.traffic.note(format!("{} starts", self.name));
         let env = instance.env.clone();
         env.spawn(self.name.clone(), instance.run()).detach();
     }
@@ -196,12 +197,19 @@ impl Instance {
         }
     }
 
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.dead.is_cancelled()
+    }
+
     /// Kills this instance, and starts the next one after a delay.
-    fn crash(&self) {
+    pub(crate) fn crash(&self) {
         let supervisor = self.supervisor.clone();
         let Some(epoch) = supervisor.kill_in(Some(self.epoch)) else {
             return;
         };
+        supervisor
+            .traffic
+            .note(format!("{} is down", supervisor.name));
         let delay = supervisor.env.sleep(RESTART_DELAY);
         let restart = async move {
             delay.await;

@@ -15,9 +15,9 @@ pub(crate) struct Ledger {
     pub(super) running: Option<(Env, Cancel)>,
     /// Changes at every start and kill, so that a restart that is overtaken does nothing.
     pub(super) epoch: u64,
-    pub(super) starts: usize,
+    pub(crate) starts: usize,
     /// The time of the latest start, on the cluster's monotonic clock.
-    pub(super) started_at: Duration,
+    pub(crate) started_at: Duration,
     pub(super) on_exit: OnExit,
     /// Whether any instance has sent a request to the API.
     pub(super) has_sent_request: bool,
