@@ -276,7 +276,7 @@ fn connections_of_a_program_lead_only_to_its_host() {
         let output = copy.env(SUBPROCESS_TARGET, &taken).output()?;
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(
-            report.contains("connect: Err(PermissionDenied)"),
+            report.contains("connect: Err(ConnectionRefused)"),
             "{output:?}"
         );
         assert_eq!(unix_seconds(), START + 1);
