@@ -3,6 +3,7 @@
 use super::{
     address::unix_address,
     real,
+    sandbox::Entrance,
     socket::{Socket, Sockets},
     tree,
 };
@@ -23,8 +24,17 @@ use std::{
 #[derive(Clone, Debug)]
 pub struct Dialer {
     sockets: Arc<Sockets>,
+    route: Route,
     /// The port and the name of each socket that the program has bound.
     bound: Arc<Mutex<Vec<(u16, String)>>>,
+}
+
+#[derive(Clone, Debug)]
+enum Route {
+    /// The abstract names of a guest, which may be in a sandbox.
+    Names(Option<Entrance>),
+    /// The real ports of a program in real time.
+    Tcp(Entrance),
 }
 
 /// The socket at which a guest's connections arrive.
@@ -35,9 +45,18 @@ pub(super) struct Listener {
 }
 
 impl Dialer {
-    pub(super) fn new(sockets: Arc<Sockets>) -> Self {
+    pub(super) fn new(sockets: Arc<Sockets>, entrance: Option<Entrance>) -> Self {
         Self {
             sockets,
+            route: Route::Names(entrance),
+            bound: Arc::default(),
+        }
+    }
+
+    pub(super) fn over_tcp(sockets: Arc<Sockets>, entrance: Entrance) -> Self {
+        Self {
+            sockets,
+            route: Route::Tcp(entrance),
             bound: Arc::default(),
         }
     }
@@ -48,8 +67,12 @@ impl Dialer {
     /// Fails with `ConnectionRefused` if the program does not listen there, listens only on its
     /// loopback interface, or has a full backlog.
     pub fn connect(&self, port: u16) -> io::Result<Socket> {
+        let entrance = match &self.route {
+            Route::Names(entrance) => entrance.as_ref(),
+            Route::Tcp(entrance) => return self.sockets.add(entrance.dial(port)?.into()),
+        };
         for (_, name) in lock(&self.bound).iter().filter(|(own, _)| *own == port) {
-            let socket = new_socket()?;
+            let socket = new_socket(entrance)?;
             let (address, length) = unix_address(name);
             // SAFETY: The length is that of the address.
             if unsafe { real::connect(socket.as_raw_fd(), (&raw const address).cast(), length) }
@@ -69,9 +92,9 @@ impl Dialer {
 }
 
 impl Listener {
-    pub(super) fn open() -> io::Result<Self> {
+    pub(super) fn open(entrance: Option<&Entrance>) -> io::Result<Self> {
         static LISTENERS: AtomicU32 = AtomicU32::new(0);
-        let socket = new_socket()?;
+        let socket = new_socket(entrance)?;
         let fd = socket.as_raw_fd();
         loop {
             let number = LISTENERS.fetch_add(1, Relaxed);
@@ -109,7 +132,10 @@ impl Listener {
 }
 
 /// Creates a socket in the guest's network namespace.
-fn new_socket() -> io::Result<OwnedFd> {
+fn new_socket(entrance: Option<&Entrance>) -> io::Result<OwnedFd> {
+    if let Some(entrance) = entrance {
+        return entrance.socket(libc::AF_UNIX, libc::SOCK_STREAM);
+    }
     let kind = libc::SOCK_STREAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
     // SAFETY: Nothing else owns the new descriptor.
     match unsafe { real::socket(libc::AF_UNIX, kind, 0) } {

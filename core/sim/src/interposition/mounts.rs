@@ -2,7 +2,9 @@
 
 mod plan;
 
-use plan::{NEW_ROOT, OLD_ROOT, Step, c_path};
+pub(super) use plan::c_path;
+
+use plan::{NEW_ROOT, OLD_ROOT, Step};
 use std::{
     collections::BTreeMap,
     ffi::{CStr, CString},
@@ -48,17 +50,21 @@ impl Mounts {
     /// Fails if a real path does not exist.
     pub fn enter_before_exec(&self, command: &mut Command) -> io::Result<()> {
         let directory = command.get_current_dir().unwrap_or(Path::new("."));
+        let entry = self.entry(directory)?;
+        // SAFETY: It makes only system calls, and allocates nothing.
+        unsafe { command.pre_exec(move || entry.unshare().and_then(|()| entry.arrange())) };
+        Ok(())
+    }
+
+    pub(super) fn entry(&self, directory: &Path) -> io::Result<Entry> {
         // SAFETY: Neither has preconditions.
         let (user, group) = unsafe { (libc::geteuid(), libc::getegid()) };
-        let entry = Entry {
+        Ok(Entry {
             steps: plan::steps(&self.0)?,
             directory: c_path(&directory.canonicalize().unwrap_or_else(|_| "/".into()))?,
             user_map: format!("{user} {user} 1"),
             group_map: format!("{group} {group} 1"),
-        };
-        // SAFETY: It makes only system calls, and allocates nothing.
-        unsafe { command.pre_exec(move || entry.enter()) };
-        Ok(())
+        })
     }
 }
 
@@ -72,7 +78,7 @@ fn try_namespace() -> io::Result<bool> {
 }
 
 /// Everything that a child needs between fork and exec.
-struct Entry {
+pub(super) struct Entry {
     steps: Vec<Step>,
     directory: CString,
     user_map: String,
@@ -80,8 +86,8 @@ struct Entry {
 }
 
 impl Entry {
-    fn enter(&self) -> io::Result<()> {
-        self.unshare()?;
+    /// Makes the mounts. The caller must have a mount namespace of its own.
+    pub(super) fn arrange(&self) -> io::Result<()> {
         // Nothing that follows may propagate to the machine.
         mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
 
@@ -109,6 +115,10 @@ impl Entry {
             }
             check(libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNS))?;
         }
+        self.map_user()
+    }
+
+    pub(super) fn map_user(&self) -> io::Result<()> {
         write_file(c"/proc/self/setgroups", "deny")?;
         write_file(c"/proc/self/uid_map", &self.user_map)?;
         write_file(c"/proc/self/gid_map", &self.group_map)
@@ -131,11 +141,11 @@ fn perform(step: &Step) -> io::Result<()> {
     }
 }
 
-fn mount_empty(path: &CStr) -> io::Result<()> {
+pub(super) fn mount_empty(path: &CStr) -> io::Result<()> {
     mount(c"tmpfs", path, libc::MS_NOSUID | libc::MS_NODEV)
 }
 
-fn mount(source: &CStr, path: &CStr, flags: libc::c_ulong) -> io::Result<()> {
+pub(super) fn mount(source: &CStr, path: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     // Only a new mount reads the type.
     let kind = c"tmpfs".as_ptr();
     // SAFETY: All are C strings, and there are no options.
@@ -148,17 +158,17 @@ fn pivot_root(old: &CStr) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), old.as_ptr()) } as i32)
 }
 
-fn change_directory(path: &CStr) -> io::Result<()> {
+pub(super) fn change_directory(path: &CStr) -> io::Result<()> {
     // SAFETY: The path is a C string.
     check(unsafe { libc::chdir(path.as_ptr()) })
 }
 
-fn make_directory(path: &CStr) -> io::Result<()> {
+pub(super) fn make_directory(path: &CStr) -> io::Result<()> {
     // SAFETY: The path is a C string.
     check(unsafe { libc::mkdir(path.as_ptr(), 0o755) })
 }
 
-fn write_file(path: &CStr, text: &str) -> io::Result<()> {
+pub(super) fn write_file(path: &CStr, text: &str) -> io::Result<()> {
     // SAFETY: The path is a C string, the length is that of the text, and the descriptor is new.
     unsafe {
         let fd = libc::creat(path.as_ptr(), 0o644);
@@ -169,7 +179,7 @@ fn write_file(path: &CStr, text: &str) -> io::Result<()> {
     }
 }
 
-fn check(result: i32) -> io::Result<()> {
+pub(super) fn check(result: i32) -> io::Result<()> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }

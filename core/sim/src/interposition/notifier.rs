@@ -5,12 +5,15 @@
 //! the system lacks this facility, as before Linux 5.9, such code gets no network socket at all.
 
 mod filter;
+mod redirect;
+
+pub(super) use filter::Filter;
+pub(super) use redirect::Redirector;
 
 use super::{
     address::{decode, encode, ephemeral_port},
     descriptors, real,
 };
-use filter::Filter;
 use libc::{
     c_int, c_long, pollfd, seccomp_notif, seccomp_notif_addfd, seccomp_notif_resp, socklen_t,
 };
@@ -85,8 +88,14 @@ impl Notifier {
     /// Confines `command`. No later `pre_exec` function may use a network socket.
     pub(super) fn install(command: &mut Command) -> io::Result<PendingNotifier> {
         static IS_KERNEL_RECENT: LazyLock<bool> = LazyLock::new(is_kernel_recent);
+        Self::install_filter(command, IS_KERNEL_RECENT.then(Filter::reporting))
+    }
+
+    fn install_filter(
+        command: &mut Command,
+        reporting: Option<Filter>,
+    ) -> io::Result<PendingNotifier> {
         let (own_end, childs_end) = UnixStream::pair()?;
-        let reporting = IS_KERNEL_RECENT.then(Filter::reporting);
         let forbidding = Filter::forbidding();
 
         let confine = move || {
@@ -114,22 +123,8 @@ impl Notifier {
     pub(super) fn serve(&mut self, connector: &mut Connector<'_>) -> bool {
         let mut has_served = false;
         while let Some(call) = self.receive() {
-            let mut response = seccomp_notif_resp {
-                id: call.id,
-                val: 0,
-                error: 0,
-                flags: 0,
-            };
-            match self.answer(&call, connector) {
-                Ok(Answer::Return(value)) => response.val = value.into(),
-                Ok(Answer::Fail(error)) => response.error = -error,
-                Ok(Answer::Continue) => {
-                    response.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
-                }
-                Err(error) => response.error = -error.raw_os_error().unwrap_or(libc::EFAULT),
-            }
-            // This fails if a signal has interrupted the call, which the process then repeats.
-            let _ = self.control(SEND, &mut response);
+            let answer = self.answer(&call, connector);
+            self.respond(&call, answer);
             has_served = true;
         }
         has_served
@@ -138,6 +133,25 @@ impl Notifier {
     pub(super) fn has_connections(&mut self) -> bool {
         self.forget_closed();
         self.sockets.values().any(|socket| socket.peer.is_some())
+    }
+
+    fn respond(&self, call: &seccomp_notif, answer: io::Result<Answer>) {
+        let mut response = seccomp_notif_resp {
+            id: call.id,
+            val: 0,
+            error: 0,
+            flags: 0,
+        };
+        match answer {
+            Ok(Answer::Return(value)) => response.val = value.into(),
+            Ok(Answer::Fail(error)) => response.error = -error,
+            Ok(Answer::Continue) => {
+                response.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+            }
+            Err(error) => response.error = -error.raw_os_error().unwrap_or(libc::EFAULT),
+        }
+        // This fails if a signal has interrupted the call, which the process then repeats.
+        let _ = self.control(SEND, &mut response);
     }
 
     fn receive(&mut self) -> Option<seccomp_notif> {

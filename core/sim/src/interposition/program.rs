@@ -5,10 +5,12 @@ use super::{
     executable, library,
     listener::Listener,
     mounts::Mounts,
+    paced::Paced,
     protocol::{
         FILE_PREFIX, MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, START_VARIABLE, Start,
         anchor, preload_value,
     },
+    sandbox::Sandbox,
     search::find_program,
     turns::{Guest, Host},
 };
@@ -38,6 +40,7 @@ const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "PATH", "R
 #[must_use = "nothing runs before process_main()"]
 pub struct Main {
     code: Code,
+    mode: Mode,
     directory: Option<PathBuf>,
     mounts: Mounts,
     args: Vec<OsString>,
@@ -55,6 +58,14 @@ enum Code {
         caller: usize,
     },
     Executable(PathBuf),
+}
+
+/// The ways to run a program. Each later one overrides those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Mode {
+    Hooked,
+    HookedInSandbox,
+    RealTimeInSandbox,
 }
 
 impl Main {
@@ -92,6 +103,7 @@ impl Main {
     fn of(code: Code) -> Self {
         Self {
             code,
+            mode: Mode::Hooked,
             directory: None,
             mounts: Mounts::default(),
             args: vec![],
@@ -122,6 +134,25 @@ impl Main {
     /// Sets the working directory. The default is that of the test.
     pub fn with_current_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
+        self
+    }
+
+    /// Runs the program in namespaces of its own. It then cannot change the machine's files, read
+    /// the user's kubeconfig, or see other processes, and all that it starts ends with it.
+    ///
+    /// This needs Linux 5.12, and either root or user namespaces. Otherwise the program's start
+    /// fails with the remedy. It guards against mistakes, not against a hostile program.
+    pub fn with_sandbox(mut self) -> Self {
+        self.mode = self.mode.max(Mode::HookedInSandbox);
+        self
+    }
+
+    /// Runs an executable without hooks in a sandbox, and holds the simulation to real time.
+    #[doc(hidden)]
+    pub fn with_real_time(mut self) -> Self {
+        if self.is_executable() {
+            self.mode = Mode::RealTimeInSandbox;
+        }
         self
     }
 
@@ -172,7 +203,16 @@ impl Main {
     /// Fails if the program cannot have the hooks, or if the system refuses a process or a socket.
     #[doc(hidden)]
     pub async fn run(&self, name: &str, env: &Env, host: &mut dyn Host) -> io::Result<ExitStatus> {
+        if self.mode == Mode::RealTimeInSandbox {
+            let program = Paced::spawn(self.command(name)?, self.sandbox(name)?)?;
+            return program.run(env, host).await;
+        }
         self.spawn(name, env)?.run(env, host).await
+    }
+
+    fn sandbox(&self, name: &str) -> io::Result<Sandbox> {
+        let directory = self.directory.as_deref().unwrap_or(Path::new("."));
+        Sandbox::create(name, &self.mounts, directory, &self.paths())
     }
 
     fn spawn(&self, name: &str, env: &Env) -> io::Result<Guest> {
@@ -193,8 +233,13 @@ impl Main {
             }
         };
 
-        self.apply_mounts(&mut command)?;
-        let listener = Listener::open()?;
+        let sandbox = if self.mode == Mode::Hooked {
+            self.apply_mounts(&mut command)?;
+            None
+        } else {
+            Some(self.sandbox(name)?)
+        };
+        let listener = Listener::open(sandbox.as_ref().map(Sandbox::entrance))?;
         command.env(START_VARIABLE, self.start(env, &listener).to_string());
         pad_environment(&mut command);
         // SAFETY: Both are plain system calls.
@@ -206,7 +251,7 @@ impl Main {
                 Ok(())
             })
         };
-        Guest::spawn(name, command, listener, library)
+        Guest::spawn(name, command, listener, library, sandbox)
     }
 
     /// Returns the command with the program's arguments, environment and working directory.

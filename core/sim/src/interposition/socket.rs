@@ -23,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A connection with a program.
 #[derive(Debug)]
 pub struct Socket {
+    /// In real time it is a TCP socket, which takes the same calls.
     stream: UnixStream,
     /// Unlike the descriptor, it is the same in every run.
     number: u64,

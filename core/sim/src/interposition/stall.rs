@@ -54,7 +54,11 @@ impl Stall {
             .iter()
             .any(|process| tree::resting_state(*process).is_none());
         // Waiting for a processor does not count.
-        monitor.add_program_time(if is_working { spent.min(interval) } else { interval });
+        monitor.add_program_time(if is_working {
+            spent.min(interval)
+        } else {
+            interval
+        });
         monitor.set_stall_cause(Some(self.cause(subprocesses.first().copied(), is_working)));
         Ok(())
     }

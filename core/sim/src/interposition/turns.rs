@@ -11,6 +11,7 @@ use super::{
     output::{Output, PanicReader},
     protocol::{ACCEPTED, REFUSED, Report, Resume},
     real,
+    sandbox::{Process, Sandbox},
     socket::{Socket, Sockets},
     stall::{Stall, real_time},
     tree,
@@ -26,7 +27,7 @@ use std::{
         unix::net::UnixStream,
     },
     path::Path,
-    process::{Child, Command, ExitStatus},
+    process::{Command, ExitStatus},
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -67,7 +68,8 @@ type Signals<'a> = dyn FnMut(&mut Context<'_>) -> Poll<i32> + Send + 'a;
 
 /// A running program. Dropping it kills the process and its descendants.
 pub(super) struct Guest {
-    child: Child,
+    child: Process,
+    _sandbox: Option<Sandbox>,
     /// The process that has the hooks: the child, or a descendant if the child only supervises it.
     process: u32,
     control: BufReader<UnixStream>,
@@ -107,6 +109,7 @@ impl Guest {
         mut command: Command,
         listener: Listener,
         library: Option<std::fs::File>,
+        sandbox: Option<Sandbox>,
     ) -> io::Result<Self> {
         let is_preloaded = library.is_some();
         let (control, guests_control) = UnixStream::pair()?;
@@ -115,8 +118,12 @@ impl Guest {
         command.stdout(library.map_or_else(|| output.writer(), Ok)?);
         command.stderr(output.writer()?);
         let notifier = Notifier::install(&mut command)?;
-        let child = command.spawn().map_err(|error| {
-            let program = command.get_program().display();
+        let program = command.get_program().display().to_string();
+        let child = match &sandbox {
+            Some(sandbox) => sandbox.spawn(command),
+            None => command.spawn().map(Process::from),
+        };
+        let child = child.map_err(|error| {
             io::Error::new(
                 error.kind(),
                 format!("cannot start {program} with its mounts and its seccomp filter: {error}"),
@@ -130,7 +137,11 @@ impl Guest {
             control: BufReader::new(control),
             listener,
             notifier: notifier.after_spawn(!is_preloaded),
-            dialer: Dialer::new(sockets.clone()),
+            dialer: Dialer::new(
+                sockets.clone(),
+                sandbox.as_ref().map(Sandbox::entrance).cloned(),
+            ),
+            _sandbox: sandbox,
             sockets,
             output,
             panics: is_preloaded.then(PanicReader::default),
@@ -403,7 +414,7 @@ fn check_successor(path: &Path) -> io::Result<()> {
 }
 
 /// Unlike `try_wait`, this leaves the child to be waited for.
-fn has_exited(child: &Child) -> bool {
+fn has_exited(child: &Process) -> bool {
     let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
     // SAFETY: Zeros are a valid `siginfo_t`.
     unsafe {

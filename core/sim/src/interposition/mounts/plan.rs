@@ -146,6 +146,6 @@ fn under(root: &CStr, absolute: &Path) -> io::Result<CString> {
     )?)
 }
 
-pub(super) fn c_path(path: &Path) -> io::Result<CString> {
+pub(in crate::interposition) fn c_path(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }

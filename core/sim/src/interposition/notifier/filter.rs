@@ -10,7 +10,7 @@ const SUCCEED: u32 = libc::SECCOMP_RET_ERRNO;
 const FORBID: u32 = libc::SECCOMP_RET_ERRNO | libc::EACCES as u32;
 const UNKNOWN: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
 
-pub(super) struct Filter(Vec<sock_filter>);
+pub(in crate::interposition) struct Filter(Vec<sock_filter>);
 
 impl Filter {
     /// Returns a filter that refuses all network sockets.
@@ -32,6 +32,42 @@ impl Filter {
         Self::new(REPORT, &rules)
     }
 
+    /// Returns a filter that reports connections, and allows the sockets that stay in a network
+    /// namespace.
+    pub(super) fn redirecting() -> Self {
+        let families = [
+            libc::AF_UNIX,
+            libc::AF_NETLINK,
+            libc::AF_INET,
+            libc::AF_INET6,
+        ];
+        let mut program = vec![load(offset_of!(seccomp_data, nr))];
+        program.extend(rule(libc::SYS_socket, 0, &families, ALLOW, FORBID));
+        program.extend(rule(libc::SYS_connect, 0, &[], REPORT, REPORT));
+        program.extend(Self::forbidding().0);
+        Self(program)
+    }
+
+    /// Returns a filter that refuses the Unix sockets which reach a path without a connection.
+    pub(in crate::interposition) fn without_unix_datagrams() -> Self {
+        let flags = [
+            0,
+            libc::SOCK_CLOEXEC,
+            libc::SOCK_NONBLOCK,
+            libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK,
+        ];
+        let kinds = flags.map(|flags| libc::SOCK_DGRAM | flags);
+        let by_kind = rule(libc::SYS_socket, 1, &kinds, FORBID, ALLOW);
+        let mut program = vec![
+            load_argument(0),
+            skip_unless(libc::AF_UNIX as u32, by_kind.len() as u8 + 1),
+            load(offset_of!(seccomp_data, nr)),
+        ];
+        program.extend(by_kind);
+        program.push(verdict(ALLOW));
+        Self(program)
+    }
+
     fn new(for_socket: u32, rules: &[Vec<sock_filter>]) -> Self {
         let mut program = vec![load(offset_of!(seccomp_data, nr))];
         let local = [libc::AF_UNIX, libc::AF_NETLINK];
@@ -44,7 +80,7 @@ impl Filter {
     }
 
     /// Installs the filter, and returns the result of seccomp(2). It allocates nothing.
-    pub(super) fn install(&self, flags: libc::c_ulong) -> io::Result<c_int> {
+    pub(in crate::interposition) fn install(&self, flags: libc::c_ulong) -> io::Result<c_int> {
         let program = libc::sock_fprog {
             len: self.0.len() as u16,
             filter: self.0.as_ptr().cast_mut(),
@@ -76,16 +112,18 @@ fn rule(
     if_among: u32,
     otherwise: u32,
 ) -> Vec<sock_filter> {
-    let low_half = if cfg!(target_endian = "big") { 4 } else { 0 };
-    let mut body = vec![load(
-        offset_of!(seccomp_data, args) + 8 * argument + low_half,
-    )];
+    let mut body = vec![load_argument(argument)];
     for value in values {
         body.extend([skip_unless(*value as u32, 1), verdict(if_among)]);
     }
     body.push(verdict(otherwise));
     body.insert(0, skip_unless(call as u32, body.len() as u8));
     body
+}
+
+fn load_argument(index: usize) -> sock_filter {
+    let low_half = if cfg!(target_endian = "big") { 4 } else { 0 };
+    load(offset_of!(seccomp_data, args) + 8 * index + low_half)
 }
 
 fn load(offset: usize) -> sock_filter {
