@@ -42,8 +42,8 @@
 //!
 //! # Caveats
 //! Simulated nodes run no image, and their pods exchange no traffic. So a webhook or an aggregated
-//! API exists only if it is among [`TestCluster::services`]. All masters share one store, which
-//! never fails.
+//! API exists only if it is among [`TestCluster::services`], or if a program of `process_main`
+//! serves it. All masters share one store, which never fails.
 
 mod apply;
 mod authority;
@@ -96,6 +96,8 @@ pub use luthier_apiserver::Identity;
 pub use luthier_sim::{interpose, interposition::Main};
 pub use manifest::{Manifests, RenderOptions};
 pub use node::NodeOptions;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use process::{Connection, PodOptions};
 pub use process::{Exit, Process};
 pub use requests::Request;
 pub use run::{Failure, FailureKind};

@@ -294,9 +294,14 @@ async fn supervise(
     let traffic = cluster.faults().traffic();
     let has_crash = crash.is_some();
     traffic.lock().planned_crash = crash;
+    let played = async {
+        let result = scenario(cluster.clone()).await;
+        cluster.until_panics_are_judged().await;
+        result
+    };
     let result = luthier_env::select! {
         failure = traffic.failure() => return Err(failure),
-        result = scenario(cluster.clone()) => result,
+        result = played => result,
     };
     let result = result.map_err(|error| (FailureKind::Error, described(&*error)))?;
     // A crash may take the process along another path, on which a fault is not met.
@@ -319,6 +324,7 @@ pub(super) struct History {
     unfired: Vec<String>,
     events: Vec<String>,
     failed_requests: Vec<String>,
+    refusals: Vec<String>,
     log: Vec<String>,
 }
 
@@ -330,6 +336,7 @@ impl History {
             log: cluster.shared().log.last(REPORTED_LOG_LINES),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
+            refusals: cluster.refusals(),
             failed_requests: latest_distinct(failed, REPORTED_LINES),
         }
     }
@@ -343,6 +350,7 @@ pub(super) fn add_history(mut failure: Failure, history: &History) -> Failure {
     if !failure.message().contains("\nlast events:\n") {
         failure.add_section("last events", &history.events);
     }
+    failure.add_section("failed connections", &history.refusals);
     failure.add_section("last failed requests", &history.failed_requests);
     failure.add_section("last lines of the log", &history.log);
     failure

@@ -70,6 +70,9 @@ pub(super) struct State {
     /// The services that programs reach, by `name:port`.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     pub(super) mocks: BTreeMap<String, super::process::Mock>,
+    /// The programs that run in processes of the operating system, by name.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) pods: BTreeMap<String, Arc<super::process::Pod>>,
     envs: Vec<Env>,
 }
 
@@ -235,6 +238,8 @@ impl Shared {
         // A mock may hold a client, or the cluster itself.
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         let _mocks = std::mem::take(&mut state.mocks);
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        let _pods = std::mem::take(&mut state.pods);
         drop(state);
         boots.into_values().for_each(Boot::end);
         envs.iter().for_each(Env::kill);

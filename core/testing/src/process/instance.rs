@@ -49,6 +49,8 @@ pub(crate) struct Instance {
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) env: Env,
     pub(super) dead: Cancel,
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) handshakes: super::tls::Handshakes,
     epoch: u64,
 }
 
@@ -129,6 +131,8 @@ impl Supervisor {
                 supervisor: self.clone(),
                 env,
                 dead,
+                #[cfg(all(target_os = "linux", target_env = "gnu"))]
+                handshakes: super::tls::Handshakes::default(),
                 epoch: ledger.epoch,
             })
         };
@@ -149,6 +153,7 @@ impl Supervisor {
                 return None;
             }
             ledger.epoch += 1;
+            ledger.panic = None;
             (ledger.running.take(), ledger.epoch)
         };
         if let Some((env, dead)) = running {
@@ -211,6 +216,7 @@ impl Instance {
             .traffic
             .note(format!("{} is down", supervisor.name));
         let delay = supervisor.env.sleep(RESTART_DELAY);
+        lock(&supervisor.ledger).restart_epoch = Some(epoch);
         let restart = async move {
             delay.await;
             supervisor.start_in(epoch);
