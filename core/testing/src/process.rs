@@ -4,6 +4,8 @@ mod connection;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod entry;
 mod instance;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod leases;
 mod ledger;
 mod log;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -101,6 +101,12 @@ impl<'a> Baseline<'a> {
         self.learned.get().unwrap_or(&self.inherent)
     }
 
+    /// Returns the end of the continued run, which the first call makes.
+    pub(super) fn later(&self) -> &Result<End, Failure> {
+        self.later
+            .get_or_init(|| self.run(&[], Ending::Late).0.into_end().map(Arc::new))
+    }
+
     pub(super) fn judge(&self, plan: &[Step]) -> Judged {
         let deletion = plan.iter().find_map(Step::references);
         let ending = match deletion {
@@ -169,8 +175,7 @@ impl<'a> Baseline<'a> {
             return self.namer.difference(plan, &found);
         }
 
-        let continued = || self.run(&[], Ending::Late).0.into_end().map(Arc::new);
-        match self.later.get_or_init(continued) {
+        match self.later() {
             Ok(later) => failed.or_else(|| {
                 self.namer
                     .difference(plan, &self.differences(plan, later, outcome.ends.last()?))

@@ -1,4 +1,4 @@
-//! Work on several threads, with an outcome that does not depend on their number.
+//! Work on several threads.
 
 use std::{
     collections::BTreeMap,
@@ -10,8 +10,35 @@ use std::{
     thread,
 };
 
-/// Calls `work` for `0..count`, and passes the results to `consume` in that order.
+/// Calls `work` for `0..count`, and passes the results to `consume` in that order, so that the
+/// outcome does not depend on the number of threads.
 pub(super) fn in_order<T: Send>(
+    count: usize,
+    threads: usize,
+    work: impl Fn(usize) -> Option<T> + Sync,
+    mut consume: impl FnMut(usize, T) -> ControlFlow<()>,
+) {
+    let mut early = BTreeMap::new();
+    let mut due = 0;
+    as_ready(
+        count,
+        threads,
+        |index| Some(work(index)),
+        |index, result| {
+            early.insert(index, result);
+            while let Some(result) = early.remove(&due) {
+                if let Some(result) = result {
+                    consume(due, result)?;
+                }
+                due += 1;
+            }
+            ControlFlow::Continue(())
+        },
+    );
+}
+
+/// Calls `work` for `0..count`, and passes each result to `consume` as soon as it exists.
+pub(super) fn as_ready<T: Send>(
     count: usize,
     threads: usize,
     work: impl Fn(usize) -> Option<T> + Sync,
@@ -41,16 +68,9 @@ pub(super) fn in_order<T: Send>(
         }
         drop(sender);
 
-        let mut early = BTreeMap::new();
-        let mut due = 0;
-        for (index, result) in results {
-            early.insert(index, result);
-            while let Some(result) = early.remove(&due) {
-                if result.is_some_and(|result| consume(due, result).is_break()) {
-                    return;
-                }
-                due += 1;
-            }
-        }
+        let mut results = results
+            .into_iter()
+            .filter_map(|(index, result)| Some((index, result?)));
+        let _ = results.try_for_each(|(index, result)| consume(index, result));
     });
 }

@@ -194,7 +194,15 @@ impl Run {
         let probe = Arc::<Mutex<Probe>>::default();
         let inside = (run.clone(), probe.clone());
         let result = builder.execute(parameters, async move |c| {
-            inside.0.drive(&c, &inside.1).await
+            let (run, probe) = inside;
+            if !c.pace().is_real() {
+                return run.drive(&c, &probe).await;
+            }
+            // The run could take minutes more.
+            select! {
+                () = run.explorer.stop.cancelled() => Err("the search was stopped".into()),
+                result = run.drive(&c, &probe) => result,
+            }
         });
 
         let mut probe = std::mem::take(&mut *lock(&probe));

@@ -16,6 +16,7 @@ use luthier_env::{Rng, lock};
 use std::{
     collections::BTreeSet,
     ops::ControlFlow,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -47,13 +48,23 @@ pub(super) fn run(explorer: &Explorer) -> Result<Exploration, Failure> {
     let replayed = explorer.replayed.as_deref();
     let replayed = replayed.map(|lines| parse(lines, seed)).transpose()?;
 
+    // The search also stops itself, to end the runs that it no longer needs.
+    let explorer = &explorer.clone().with_stop(explorer.stop.child());
     let baseline = Baseline::new(explorer)?;
     let examiner = Examiner::new(explorer, &baseline, start);
     let mut search = Search::new(explorer, &baseline, &examiner);
-    match replayed {
-        Some(plan) => search.replay(&plan)?,
-        None => search.explore()?,
-    }
+    thread::scope(|scope| {
+        // Each finding would otherwise wait for that run, which mostly sleeps.
+        if explorer.builder.run.pace.is_real() && explorer.threads > 1 {
+            scope.spawn(|| baseline.later().is_ok());
+        }
+        let result = match replayed {
+            Some(plan) => search.replay(&plan),
+            None => search.explore(),
+        };
+        explorer.stop.cancel();
+        result
+    })?;
 
     let mut exploration = search.exploration;
     exploration.untested = search.gaps.describe(explorer, &baseline.record);
@@ -102,6 +113,9 @@ impl<'a> Search<'a> {
 
     fn replay(&mut self, plan: &[Step]) -> Result<(), Failure> {
         let Judged { symptoms, record } = self.baseline.judge(plan);
+        if self.explorer.stop.is_cancelled() {
+            return Ok(());
+        }
         if let Some(Verdict::Void(reason)) = &record.verdict {
             return Err(self.untested(&format!("the steps cannot be taken: {reason}")));
         }
@@ -174,14 +188,21 @@ impl<'a> Search<'a> {
         self.show_progress();
         let examiner = self.examiner;
         let examine = |index: usize| examiner.examine(&plans[index]);
-        pool::in_order(
+        // In real time no order makes a search repeat, and a slow run would hold back findings.
+        let distribute = if self.explorer.builder.run.pace.is_real() {
+            pool::as_ready
+        } else {
+            pool::in_order
+        };
+        distribute(
             allowed,
             self.explorer.threads,
             examine,
-            |index, examined| {
+            |index: usize, examined| {
                 self.learn(&plans[index], examined);
                 self.show_progress();
                 if self.has_enough() {
+                    self.explorer.stop.cancel();
                     return ControlFlow::Break(());
                 }
                 ControlFlow::Continue(())

@@ -73,6 +73,11 @@ impl TestCluster {
             main.is_executable() || is_interposed(),
             "process_main needs the line `luthier::testing::interpose!();` in the test binary"
         );
+        let main = if self.pace().is_real() {
+            main.with_real_time()
+        } else {
+            main
+        };
         let user = identity.name.clone();
         let run = |instance, client| run(instance, client).boxed();
         let supervisor = Supervisor::new(self, name, identity, Box::new(run));
@@ -132,6 +137,9 @@ async fn launch(instance: &Arc<Instance>, api: Client) -> io::Result<ExitStatus>
     let name = &instance.supervisor.name;
     let pod = instance.supervisor.shared.pod(name);
     let pod = pod.ok_or_else(|| io::Error::other(STOPPED))?;
+    if instance.supervisor.shared.plan.pace.is_real() {
+        super::leases::release(instance).await;
+    }
     let files = Files::create(&pod, instance).await?;
 
     let mut host = Surroundings {

@@ -3,6 +3,7 @@
 mod account;
 mod files;
 mod inbound;
+mod janitor;
 mod options;
 mod tmp;
 #[cfg(feature = "nodes")]

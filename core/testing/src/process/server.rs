@@ -54,6 +54,14 @@ impl Server {
         let instance = &self.instance;
         let shared = &instance.supervisor.shared;
         let host = parse_host(host).unwrap_or_else(|| host.to_owned());
+        // Code without hooks connects to the address, whichever of the two it was given.
+        let by_name = host
+            .strip_prefix("127.0.0.1:")
+            .map(|port| format!("localhost:{port}"));
+        let has_mock = |host: &String| shared.state().mocks.contains_key(host);
+        let host = by_name
+            .filter(|name| has_mock(name) && !has_mock(&host))
+            .unwrap_or(host);
         let (name, port) = split_host(&host);
         let peer = |is_api| Peer {
             server: self.clone(),

@@ -9,6 +9,7 @@ use super::volumes::Volumes;
 use super::{
     HandedPaths, Pod,
     account::SERVICE_VARIABLES,
+    janitor::Janitor,
     options::Content,
     tmp::{self, TMP},
 };
@@ -58,7 +59,7 @@ pub(crate) struct Files {
 }
 
 /// A temporary directory whose name takes no entropy from the run, and always has one length.
-pub(super) struct Folder(TempDir);
+pub(super) struct Folder(TempDir, Option<Janitor>);
 
 impl Files {
     /// Writes the files, and waits for the objects that the volumes need.
@@ -136,7 +137,11 @@ impl Pod {
         if let Some(folder) = self.folder.get() {
             return Ok(folder.0.path());
         }
-        let folder = Folder::create(&std::env::temp_dir())?;
+        let mut folder = Folder::create(&std::env::temp_dir())?;
+        if self.main.is_executable() {
+            // Without a shell, only a kill of the test leaves the directory behind.
+            folder.1 = Janitor::start(folder.0.path()).ok();
+        }
         Ok(self.folder.get_or_init(|| folder).0.path())
     }
 }
@@ -154,7 +159,7 @@ impl Folder {
             match created {
                 // Another process has had the same ID.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                created => return created.map(Self),
+                created => return created.map(|directory| Self(directory, None)),
             }
         }
     }
