@@ -28,12 +28,17 @@ use std::{
 /// A thread keeps its turn through this many rounds of destructors of thread-specific data, since
 /// they may take locks. POSIX guarantees four.
 const DESTRUCTOR_ROUNDS: usize = 4;
+/// A thread whose files are always ready offers its turn after this many waits. It may be polling
+/// for the work of another, as the event loop of Node.js does for its garbage collector.
+const WAITS_PER_SLICE: u32 = 256;
 
 static SCHEDULER: OnceLock<Mutex<Scheduler>> = OnceLock::new();
 static HAS_UNSCHEDULED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static ROLE: Cell<Role> = const { Cell::new(Role::Unscheduled) };
+    /// The number of waits in this turn that were over at once.
+    static WAITS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// The end of a wait.
@@ -144,7 +149,8 @@ pub(in crate::interposition) fn wait_until(
     condition: &dyn Fn() -> bool,
     timeout: Option<Duration>,
 ) -> Outcome {
-    if condition() {
+    let is_slice_over = WAITS.replace(WAITS.get() + 1) >= WAITS_PER_SLICE;
+    if !is_slice_over && condition() {
         return Outcome::Over;
     }
     // SAFETY: It is called under the scheduler's lock, and `block` removes it before it returns.
@@ -293,6 +299,7 @@ fn block(timeout: Option<Duration>) -> Outcome {
         return Outcome::TimedOut;
     };
     let errno = real::errno();
+    WAITS.set(0);
     ROLE.set(Role::Unscheduled);
     let gate = with_scheduler(|scheduler| {
         let thread = scheduler.thread(own);
