@@ -106,7 +106,8 @@ fn part(name: &str, work: impl FnOnce()) -> process::Command {
         "--nocapture",
         "--quiet",
     ]);
-    command.env(PART_VARIABLE, name);
+    // With more threads, the harness would wait with a timeout.
+    command.arg("--test-threads=1").env(PART_VARIABLE, name);
     command
 }
 

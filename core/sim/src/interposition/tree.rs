@@ -1,6 +1,6 @@
 //! A process and its descendants, as proc(5) shows them.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, os::unix::fs::FileTypeExt, path::Path, time::Duration};
 
 /// The unit of processor time in /proc.
 const TICK: Duration = Duration::from_millis(10);
@@ -27,6 +27,26 @@ pub(super) fn resting_state(root: u32) -> Option<Vec<(u32, u64)>> {
         }
     }
     Some(state)
+}
+
+/// Returns whether only another process can wake `process`, as is the case for the idle worker of
+/// a pool (proc_pid_syscall(5)). In doubt it returns false.
+pub(super) fn is_dormant(process: u32) -> bool {
+    threads(process).all(|thread| {
+        let call = read(&format!("/proc/{process}/task/{thread}/syscall")).unwrap_or_default();
+        let words: Vec<_> = call.split(' ').collect();
+        match (words[0].parse(), &words[1..]) {
+            (Ok(libc::SYS_wait4), _) | (Ok(libc::SYS_futex), [_, _, _, "0x0", ..]) => true,
+            (Ok(libc::SYS_read), [fd, ..]) => is_pipe_or_socket(process, fd),
+            _ => false,
+        }
+    })
+}
+
+fn is_pipe_or_socket(process: u32, hexadecimal_fd: &str) -> bool {
+    let fd = i32::from_str_radix(hexadecimal_fd.trim_start_matches("0x"), 16).unwrap_or(-1);
+    let file = fs::metadata(format!("/proc/{process}/fd/{fd}"));
+    file.is_ok_and(|file| file.file_type().is_fifo() || file.file_type().is_socket())
 }
 
 /// Returns the processor time of the tree, with that of the children which it has waited for.

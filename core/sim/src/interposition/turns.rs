@@ -1,8 +1,8 @@
 //! The simulation's side of a guest's turns.
 //!
 //! A subprocess has no hooks, so its turn ends when the kernel shows all its threads asleep. The
-//! clock stands still for as long as it lives, unless it has a connection. Then it may be waiting
-//! for the cluster or for a timer of its own, and the clock moves no faster than the real one.
+//! clock stands still for as long as it may wake by itself, unless it has a connection. Then it
+//! may also be waiting for the cluster, and the clock moves no faster than the real one.
 
 use super::{
     executable,
@@ -94,6 +94,7 @@ enum Turn {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Subprocesses {
+    /// There are none that could act before the guest or the simulation does.
     None,
     /// They compute, or wait for something other than the simulation.
     Independent,
@@ -280,7 +281,10 @@ impl Guest {
             if let Some(earlier) = tree::resting_state(self.process)
                 && !self.serve_calls(host)
             {
-                let found = if tree::descendants(self.process).is_empty() {
+                let found = if tree::descendants(self.process)
+                    .into_iter()
+                    .all(tree::is_dormant)
+                {
                     Subprocesses::None
                 } else if self.notifier.has_connections() {
                     Subprocesses::Connected

@@ -73,6 +73,17 @@ fn subprocess_without_hooks_reaches_only_the_host_and_waits_in_virtual_time() {
 }
 
 #[test]
+fn subprocess_that_waits_for_its_parent_does_not_hold_the_clock() {
+    let mut worker = part("worker", || assert_eq!(std::io::stdin().lines().count(), 0));
+    let program = program(|| {
+        let mut worker = worker.stdin(process::Stdio::piped()).spawn().unwrap();
+        thread::sleep(1000 * SECOND);
+        assert_eq!(worker.wait().unwrap().code(), Some(DONE));
+    });
+    execute(1, program);
+}
+
+#[test]
 fn program_stays_in_virtual_time_after_exec() {
     let mut successor = part("successor", || {
         thread::sleep(1000 * SECOND);
