@@ -91,8 +91,13 @@ impl Ambient {
     /// Counts a guest's read of the clock, and moves the clock if the guest spins.
     pub(crate) fn count_read(&self) {
         if self.reads.fetch_add(1, Relaxed) >= MAX_FREE_READS {
-            self.elapsed_nanos.fetch_add(SPIN_STEP_NANOS, Relaxed);
+            self.spin();
         }
+    }
+
+    /// Moves a guest's clock a little ahead of the simulation's.
+    pub(crate) fn spin(&self) {
+        self.elapsed_nanos.fetch_add(SPIN_STEP_NANOS, Relaxed);
     }
 
     /// Returns the monotonic clock at the start, which the first caller's `initial` sets.

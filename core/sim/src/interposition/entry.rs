@@ -2,8 +2,7 @@
 
 use super::{
     guest::{self, PANIC_STATUS, control, threads, with_run},
-    output::memory_file,
-    protocol::{FILE_PREFIX, Report, Start, anchor},
+    protocol::{Report, Start, anchor},
     real::Main,
 };
 use crate::ambient::{Ambient, IS_INTERPOSED};
@@ -35,7 +34,6 @@ unsafe extern "C" fn start(argc: c_int, argv: *mut *mut c_char, envp: *mut *mut 
     // SAFETY: The program has not begun, and the arguments are those for its `main`.
     unsafe {
         if let Some(start) = guest::start_if_requested() {
-            let _ = move_variables_to_files();
             run_function(start);
         }
         MAIN.get().map_or(1, |main| main(argc, argv, envp))
@@ -94,30 +92,4 @@ fn report_panics_of_tasks() {
             control::send(&Report::Panic(info.to_string()));
         }
     }));
-}
-
-/// Replaces each variable with [`FILE_PREFIX`] by one that names a file in memory.
-unsafe fn move_variables_to_files() -> std::io::Result<()> {
-    use std::{
-        env,
-        io::Write,
-        os::{fd::IntoRawFd, unix::ffi::OsStrExt},
-    };
-
-    for (name, content) in env::vars_os() {
-        let Some(variable) = name
-            .to_str()
-            .and_then(|name| name.strip_prefix(FILE_PREFIX))
-        else {
-            continue;
-        };
-        let mut file = memory_file()?;
-        file.write_all(content.as_bytes())?;
-        // SAFETY: There is one thread.
-        unsafe {
-            env::set_var(variable, format!("/proc/self/fd/{}", file.into_raw_fd()));
-            env::remove_var(&name);
-        }
-    }
-    Ok(())
 }

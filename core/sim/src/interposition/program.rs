@@ -7,8 +7,8 @@ use super::{
     mounts::Mounts,
     paced::Paced,
     protocol::{
-        FILE_PREFIX, MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, START_VARIABLE, Start,
-        anchor, preload_value,
+        MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, START_VARIABLE, Start, anchor,
+        preload_value,
     },
     sandbox::Sandbox,
     search::find_program,
@@ -46,8 +46,6 @@ pub struct Main {
     args: Vec<OsString>,
     /// The environment. Of two values for one name, the later counts.
     variables: Vec<(OsString, OsString)>,
-    /// Variables that name a file, each with that file's content.
-    files: Vec<(String, String)>,
 }
 
 #[derive(Clone, Debug)]
@@ -108,7 +106,6 @@ impl Main {
             mounts: Mounts::default(),
             args: vec![],
             variables: vec![],
-            files: vec![],
         }
     }
 
@@ -121,13 +118,6 @@ impl Main {
     /// Sets an environment variable. `KUBECONFIG` is always that of the test cluster.
     pub fn with_env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.variables.push((name.into(), value.into()));
-        self
-    }
-
-    /// Sets `variable` to the path of a file that holds `content`.
-    #[doc(hidden)]
-    pub fn with_file(mut self, variable: &str, content: &str) -> Self {
-        self.files.push((variable.to_owned(), content.to_owned()));
         self
     }
 
@@ -276,9 +266,6 @@ impl Main {
         // A pod has its name there. A report has no use for colours.
         command.env("HOSTNAME", name).env("NO_COLOR", "1");
         command.envs(self.variables.iter().cloned());
-        for (variable, content) in &self.files {
-            command.env(format!("{FILE_PREFIX}{variable}"), content);
-        }
 
         if let Some(directory) = &self.directory {
             if !directory.is_dir() {

@@ -8,8 +8,6 @@ use std::{fmt, time::Duration};
 /// The variable that makes a process a guest. It holds a [`Start`]. The guest hides all variables
 /// whose names begin with it.
 pub(super) const START_VARIABLE: &str = "LUTHIER_GUEST";
-/// The prefix of a variable whose value the guest moves into a file.
-pub(super) const FILE_PREFIX: &str = "LUTHIER_FILE_";
 /// The mounts that the hooks imitate: for each the path seen and the real one, the longest first.
 pub(super) const MOUNTS_VARIABLE: &str = "LUTHIER_GUEST_MOUNTS";
 pub(super) const MOUNT_SEPARATOR: u8 = 0x1f;

@@ -31,6 +31,7 @@ const DESTRUCTOR_ROUNDS: usize = 4;
 /// A thread whose files are always ready offers its turn after this many waits. It may be polling
 /// for the work of another, as the event loop of Node.js does for its garbage collector.
 const WAITS_PER_SLICE: u32 = 256;
+const MAX_FREE_POLLS: u32 = 32;
 
 static SCHEDULER: OnceLock<Mutex<Scheduler>> = OnceLock::new();
 static HAS_UNSCHEDULED: AtomicBool = AtomicBool::new(false);
@@ -39,6 +40,8 @@ thread_local! {
     static ROLE: Cell<Role> = const { Cell::new(Role::Unscheduled) };
     /// The number of waits in this turn that were over at once.
     static WAITS: Cell<u32> = const { Cell::new(0) };
+    /// The number of waits in a row whose timeout was zero.
+    static POLLS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// The end of a wait.
@@ -300,6 +303,7 @@ fn block(timeout: Option<Duration>) -> Outcome {
     };
     let errno = real::errno();
     WAITS.set(0);
+    count_poll(timeout);
     ROLE.set(Role::Unscheduled);
     let gate = with_scheduler(|scheduler| {
         let thread = scheduler.thread(own);
@@ -323,6 +327,25 @@ fn block(timeout: Option<Duration>) -> Outcome {
     ROLE.set(Role::Running(own));
     real::set_errno(errno);
     outcome
+}
+
+/// Moves the clock of an executable that polls until it is past a deadline, and not only at it, as
+/// Python's multiprocessing does. A function of a test keeps exact times, which it may assert.
+fn count_poll(timeout: Option<Duration>) {
+    POLLS.set(if timeout == Some(Duration::ZERO) {
+        POLLS.get() + 1
+    } else {
+        0
+    });
+    if POLLS.get() == MAX_FREE_POLLS {
+        POLLS.set(0);
+        if let Some(guest) = super::GUEST
+            .get()
+            .filter(|guest| guest.start.library.is_some())
+        {
+            guest.ambient.spin();
+        }
+    }
 }
 
 /// Sends `signal` to this process. Unless the main thread blocks it, the kernel runs the handler

@@ -213,6 +213,23 @@ fn select_returns_at_its_timeout_or_when_a_file_is_ready() {
 }
 
 #[test]
+fn loop_that_only_polls_lets_other_threads_and_the_clock_go_on() {
+    let program = program(|| {
+        let polls = (0..)
+            .take_while(|_| elapsed().is_zero())
+            .filter(|_| unsafe { libc::poll(null_mut(), 0, 0) } == 0);
+        assert!(polls.count() < 100);
+
+        let other = thread::spawn(|| ());
+        let mut always_ready = File::open("/dev/zero").unwrap();
+        while !other.is_finished() {
+            always_ready.read_exact(&mut [0]).unwrap();
+        }
+    });
+    execute(1, program);
+}
+
+#[test]
 fn seed_determines_every_source_of_entropy_and_the_order_of_threads() {
     let program = program(|| {
         let mut bytes = [0_u8; 16];
