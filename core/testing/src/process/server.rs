@@ -16,6 +16,7 @@ use http::{Request, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use luthier_apiserver::nodes::NodeStream;
 use luthier_sim::interposition::Socket;
@@ -28,6 +29,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
+/// RFC 9110, section 5.6.7.
+const HTTP_DATE: &str = "%a, %d %b %Y %H:%M:%S GMT";
 const MOCK_PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 /// Each request has a connection to itself, so that a fault breaks no other.
 const API_PROTOCOLS: &[&str] = &["http/1.1"];
@@ -124,7 +127,7 @@ impl Peer {
         Box::pin(async move {
             let mut request = Request::from_parts(parts, body.await?.to_bytes());
             let env = instance.env.clone();
-            let response = if self.is_api {
+            let mut response = if self.is_api {
                 // The connection has the identity.
                 request.headers_mut().remove(header::AUTHORIZATION);
                 relay::forward(&env, &api, request).await?
@@ -133,6 +136,11 @@ impl Peer {
                 env.spawn("mock", mocks::call(instance, self.host, request))
                     .await??
             };
+            // hyper would add the machine's date, unless the binary has `interpose!()`.
+            let now = Timestamp::from_nanosecond(env.wall().0.into())?;
+            let date = now.strftime(HTTP_DATE).to_string().try_into()?;
+            response.headers_mut().entry(header::DATE).or_insert(date);
+
             Ok(match handed_paths {
                 Some(paths) => response.map(|body| erase_body(Inspected { body, paths })),
                 None => response,
