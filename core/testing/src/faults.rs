@@ -14,14 +14,14 @@ pub(super) use exchange::{BoxError, Origin};
 pub(super) use trace::{Trace, TracedRequest, accepts_stale, resource_of};
 pub(super) use traffic::{Gap, Traffic};
 
-use super::{Request, Result, TestCluster, report::failure};
+use super::{Request, Result, TestCluster, needed_rights::Servers, report::failure};
 use kube::Client;
-use luthier_apiserver::{ApiServer, extend::Kind, server::Server};
+use luthier_apiserver::{ApiServer, extend::Kind};
 use luthier_env::{Env, lock};
 use rule::{Effect, Rule, Selector};
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -51,7 +51,7 @@ pub struct Faults(Arc<Owner>);
 /// The part of [`Faults`] that no client or task holds, so that it is dropped with the cluster.
 struct Owner {
     traffic: Arc<Traffic>,
-    servers: Mutex<Vec<Weak<Server>>>,
+    servers: Servers,
     /// The replacement of the test's own client.
     test_client: OnceLock<Client>,
 }
@@ -117,9 +117,10 @@ impl Faults {
     }
 
     pub(super) fn new(env: Env) -> Self {
+        let servers = Servers::default();
         Self(Arc::new(Owner {
-            traffic: Arc::new(Traffic::new(env)),
-            servers: Mutex::default(),
+            traffic: Arc::new(Traffic::new(env, servers.clone())),
+            servers,
             test_client: OnceLock::new(),
         }))
     }

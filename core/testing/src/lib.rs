@@ -30,6 +30,7 @@
 //! | script containers | [`TestCluster::image`] |
 //! | run real containers | [`Builder::with_containers`], [`TestCluster::load_image`], [`TestCluster::fetch`] |
 //! | run an operator | [`TestCluster::process`], [`TestCluster::service_account`] |
+//! | print an operator's RBAC role | [`TestCluster::least_role`] |
 //! | use another version of kube | [`ApiService`], [`TestCluster::until_dynamic`] |
 //! | kill, restart and partition | [`Host`], [`Process`] |
 //! | make API requests fail | [`TestCluster::faults`] |
@@ -58,10 +59,12 @@ mod host;
 #[cfg(feature = "nodes")]
 mod images;
 mod kind;
+mod least_role;
 mod links;
 mod load_balancer;
 mod manifest;
 mod master;
+mod needed_rights;
 mod node;
 mod pace;
 mod process;
@@ -91,6 +94,7 @@ pub use host::Host;
 #[cfg(feature = "nodes")]
 pub use images::Image;
 pub use kind::Kind;
+pub use least_role::LeastRole;
 pub use luthier_apiserver::Identity;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub use luthier_sim::{interpose, interposition::Main};

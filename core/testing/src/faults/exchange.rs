@@ -108,6 +108,8 @@ async fn exchange(
     if !verdict.delay.is_zero() {
         traffic.env.sleep(verdict.delay).await;
     }
+    let rights = &traffic.needed_rights;
+    let old = rights.add_request(&actor.name, &call.info);
     let outcome = match verdict.failure {
         Some(Effect::Fail(code)) => injected(code, &call),
         _ => {
@@ -128,6 +130,7 @@ async fn exchange(
     };
     let status = response.status();
     let message = object["message"].as_str().unwrap_or_default();
+    rights.add_response(&actor.name, &call.info, status, &old, &object);
     if let Some(index) = traced {
         traffic.trace(|trace| trace.add_response(index, &call, status, &object));
     }

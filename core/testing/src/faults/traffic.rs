@@ -6,7 +6,10 @@ use super::{
     rule::{Actor, Effect, Rule},
 };
 use crate::{
-    CrashPoint, FailureKind, Request, crash_points::SecretValues, explore::Interceptor,
+    CrashPoint, FailureKind, Request,
+    crash_points::SecretValues,
+    explore::Interceptor,
+    needed_rights::{NeededRights, Servers},
     process::Ledger,
 };
 use luthier_apiserver::request::Info;
@@ -26,6 +29,7 @@ const MAX_GAPS: usize = 100;
 pub(crate) struct Traffic {
     pub(super) env: Env,
     pub(super) rules_changed: Notify,
+    pub(crate) needed_rights: NeededRights,
     failed: Notify,
     state: Mutex<State>,
 }
@@ -85,10 +89,11 @@ pub(super) struct EventVerdict {
 }
 
 impl Traffic {
-    pub(super) fn new(env: Env) -> Self {
+    pub(super) fn new(env: Env, servers: Servers) -> Self {
         Self {
             env,
             rules_changed: Notify::new(),
+            needed_rights: NeededRights::new(servers),
             failed: Notify::new(),
             state: Mutex::default(),
         }

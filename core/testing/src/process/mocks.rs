@@ -8,6 +8,7 @@ use crate::{
     Faults, Selection, TestCluster,
     faults::{BoxError, Origin},
     relay::{Answer, erase_body},
+    requests::MOCK_GROUP,
     transport::STOPPED,
 };
 use bytes::Bytes;
@@ -22,8 +23,6 @@ use std::{
     sync::{Arc, Mutex},
 };
 use tower::{Service, ServiceExt};
-
-const GROUP: &str = "mocks.luthier.test";
 
 type HttpHandler = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
 type TcpHandler = Arc<dyn Fn(Connection) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
@@ -123,7 +122,8 @@ impl Faults {
         let Some(name) = parse_host(host) else {
             panic!("cannot inject a fault on_host({host:?}): expected name:port");
         };
-        self.on("*", &format!("hosts.{GROUP}/proxy")).named(name)
+        self.on("*", &format!("hosts.{MOCK_GROUP}/proxy"))
+            .named(name)
     }
 }
 
@@ -188,7 +188,7 @@ async fn pass_faults(
     let hash = hasher.hash_one((request.uri(), request.body()));
     let stand_in = Request::builder()
         .method(request.method())
-        .uri(format!("/apis/{GROUP}/v1/hosts/{host}/proxy/{hash}"))
+        .uri(format!("/apis/{MOCK_GROUP}/v1/hosts/{host}/proxy/{hash}"))
         .extension(Origin {
             instance,
             jitter: None,
