@@ -9,6 +9,7 @@ mod cli_page_tests;
 mod controllers;
 pub(crate) mod doctor;
 pub(crate) mod envtest;
+pub(crate) mod explore;
 pub(crate) mod install;
 mod kubelet;
 mod node;

@@ -21,6 +21,8 @@ mod down_request;
 mod envtest;
 mod etcd;
 mod explain;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod explore;
 mod failure;
 mod health;
 mod help;
@@ -138,14 +140,18 @@ fn main() -> ExitCode {
                 let env = luthier::env::Env::real();
                 let release = allocator::release_free_memory(env.clone());
                 env.spawn("release free memory", release).detach();
-                run(invocation).await
+                match invocation.cli.command {
+                    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+                    Command::Explore(args) => Ok(explore::run(*args).await),
+                    _ => run(invocation).await.map(|()| ExitCode::SUCCESS),
+                }
             });
             runtime.shutdown_background();
             result
         }
         Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
     };
-    result.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS)
+    result.unwrap_or_else(|why| fail(&why))
 }
 
 /// Enters the namespaces that `command` needs without root, if any.
@@ -161,12 +167,16 @@ fn enter_namespaces(command: &Command) -> Outcome {
 }
 
 fn fail(why: &Failure) -> ExitCode {
+    print_failure(why);
+    ExitCode::FAILURE
+}
+
+fn print_failure(why: &Failure) {
     if logging::is_structured() {
         tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
     } else {
         output::remark(&format!("luthier: {why}"));
     }
-    ExitCode::FAILURE
 }
 
 async fn run(invocation: Invocation) -> Outcome {
@@ -182,6 +192,8 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Server(args) => up::serve(args).await,
         Command::Agent(args) => agent::run(args).await,
         Command::TestServer(args) => test_server::run(args).await,
+        // Where it is supported, `main` runs it, since it has exit codes of its own.
+        Command::Explore(_) => Err("explore needs a build for Linux with glibc".into()),
         Command::Envtest(args) => envtest::run(&args),
         Command::KubeApiserver(args) => kube_apiserver::run(*args).await,
         Command::Controllers(args) => components::controllers(args).await,

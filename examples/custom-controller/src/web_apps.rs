@@ -35,7 +35,8 @@ pub fn web_apps(parts: &Parts) -> Controller<WebApp> {
         .with_finalizer("example.luthier.dev/listing", unlist)
 }
 
-async fn apply(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
+/// Applies the Deployment and the listing of `app`, and reports its ready pods.
+pub async fn apply(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
     let deployment: Deployment = writer.apply_owned(&*app, app.deployment()).await?;
     writer.apply::<ConfigMap>(app.listing()).await?;
     let ready = deployment.status.and_then(|status| status.ready_replicas);

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
 /// The reason why a run failed. `Display` and `Debug` both write the whole report: the seed, the
-/// cause, the last events, the last failed requests and the end of the log.
+/// cause, the last events, the last failed requests and the end of the log. With `{:#}`, the
+/// report leaves out how to replay the run in Rust.
 #[derive(Clone)]
 pub struct Failure(Box<Details>);
 
@@ -147,6 +148,9 @@ impl fmt::Display for Failure {
             writeln!(f, "\n{title}:")?;
             lines.iter().try_for_each(|line| writeln!(f, "  {line}"))?;
         }
+        if f.alternate() {
+            return Ok(());
+        }
         write!(f, "\nTo replay it, use `run({seed}, ..)`")?;
         match &self.0.crash_point {
             Some(point) => write!(
@@ -166,7 +170,7 @@ impl fmt::Display for Failure {
 
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        write!(f, "{self}")
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) enum Step {
     Log(String),
 }
 
-fn image_script(text: &str) -> Result<ImageScript, String> {
+pub(crate) fn image_script(text: &str) -> Result<ImageScript, String> {
     let parts = text
         .split_once(',')
         .filter(|(pattern, _)| !pattern.is_empty());

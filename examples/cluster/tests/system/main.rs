@@ -20,6 +20,7 @@ mod devices;
 mod embedded;
 mod envtest;
 mod etcd;
+mod explore;
 mod failover;
 mod fleet_drivers;
 mod go_components;
