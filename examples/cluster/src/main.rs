@@ -104,7 +104,14 @@ fn main() -> ExitCode {
     unsafe {
         allocator::switch(small_page_heap_kib);
     }
-    invocation.cli.logging.install();
+    invocation
+        .cli
+        .logging
+        .install(match invocation.cli.command {
+            // Hundreds of clusters would warn of the faults that the search itself causes.
+            Command::Explore(_) => "off",
+            _ => logging::DEFAULT_LOG_FILTER,
+        });
     if !open_files::is_passed_on(&invocation.cli.command) {
         open_files::raise_limit();
     }

@@ -20,8 +20,8 @@ use std::{collections::BTreeMap, net::Ipv4Addr, path::Path, sync::Arc, time::Dur
 const MAX_POD_WAIT: Duration = Duration::from_secs(3);
 const POD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FIRST_NODE: &str = "node-1";
-/// No variable of a pod can have this in its name.
-const WORD_PREFIX: char = '=';
+/// The API rejects this character in the name of a pod's own variable.
+const WORD_PREFIX: char = '\t';
 
 /// The inputs of one process.
 pub(super) struct Launch {
