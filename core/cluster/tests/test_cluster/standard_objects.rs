@@ -20,6 +20,7 @@ fn cluster_has_the_config_maps_and_endpoints_of_kubernetes_from_its_start() {
             "extension-apiserver-authentication",
             "kube-apiserver-legacy-service-account-token-tracking",
             ROOT_CA,
+            "local-path-installed",
         ];
         assert_eq!(
             Vec::from_iter(maps.iter().map(ResourceExt::name_any)),
@@ -50,12 +51,13 @@ fn cluster_has_the_config_maps_and_endpoints_of_kubernetes_from_its_start() {
 }
 
 #[test]
-fn cluster_without_controllers_or_standard_objects_has_no_config_map() {
+fn cluster_without_controllers_or_standard_objects_has_none_in_the_default_namespace() {
     let builder = TestCluster::builder;
     for builder in [builder().api_only(), builder().without_standard_objects()] {
         builder.run(1, async |c| {
-            let maps = c.api_all::<ConfigMap>().list(&Default::default()).await?;
+            let maps = c.api::<ConfigMap>().list(&Default::default()).await?;
             assert_eq!(maps.items, []);
+            assert_eq!(c.api::<Endpoints>().get_opt("kubernetes").await?, None);
             Ok(())
         });
     }

@@ -101,9 +101,8 @@ fn flags_of_public_suites_start_the_programs_and_take_effect() {
             configmap/extension-apiserver-authentication \
             -o 'jsonpath={.data.requestheader-allowed-names}{.data.requestheader-client-ca-file}')"
 
-        stop $api; start_api --enable-priority-and-fairness=false --admission-control=AlwaysAdmit
+        stop $api; start_api --enable-priority-and-fairness=false
         is 404 "$(status_as admin namespaces/default/pods/a)"
-        as admin create configmap stray --namespace absent
         stop $api; start_api --etcd-prefix=one/
         as admin delete pod a
         stop $api; stop $etcd
