@@ -277,7 +277,7 @@ impl Builder {
             .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
         #[cfg(feature = "containers")]
         let plan = self.add_real_node(&env, plan).await?;
-        let env = env.node("test cluster", None);
+        let env = env.node("test cluster", plan.pace.clock(&env));
         let default_timeout = match plan.pace {
             _ if !env.is_simulated() => REAL_TIMEOUT,
             Pace::Virtual => VIRTUAL_TIMEOUT,

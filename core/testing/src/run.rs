@@ -104,7 +104,8 @@ impl Builder {
     ///
     /// # Caveats
     /// The seed does not determine the history. A program that recovers only after a longer pause
-    /// than `patience` is taken not to recover.
+    /// than `patience` is taken not to recover. In a binary with `interpose!()`, the cluster's
+    /// timestamps can fall behind the program's clock.
     pub fn with_real_time(mut self, patience: Duration) -> Self {
         let earlier = match std::mem::replace(&mut self.run.pace, Pace::Real { patience }) {
             Pace::Real { patience } => Some(patience),
