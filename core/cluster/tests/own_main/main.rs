@@ -4,6 +4,8 @@
 
 mod explore;
 mod operator;
+mod pod_files;
+mod pod_network;
 
 use bytes::Bytes;
 use futures::stream;
