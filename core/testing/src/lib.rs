@@ -97,7 +97,10 @@ pub use kind::Kind;
 pub use least_role::LeastRole;
 pub use luthier_apiserver::Identity;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub use luthier_sim::{interpose, interposition::Main};
+pub use luthier_sim::{
+    interpose,
+    interposition::{Main, Unsupported, check_virtual_time},
+};
 pub use manifest::{Manifests, RenderOptions};
 pub use node::NodeOptions;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

@@ -26,7 +26,7 @@ const GO_SECTIONS: [&[u8]; 3] = [b".go.buildinfo", b".gopclntab", b".note.go.bui
 #[derive(Debug)]
 pub struct Unsupported {
     /// The program, or the interpreter of a script.
-    path: PathBuf,
+    pub(super) path: PathBuf,
     reason: Reason,
 }
 

@@ -58,7 +58,10 @@ pub(super) struct Notifier {
 }
 
 /// A [`Notifier`] whose command has not been spawned yet.
-pub(super) struct PendingNotifier(UnixStream);
+pub(super) struct PendingNotifier {
+    socket: UnixStream,
+    allows_unix: bool,
+}
 
 struct StandIn {
     own_end: UnixStream,
@@ -74,10 +77,10 @@ enum Answer {
 }
 
 impl PendingNotifier {
-    pub(super) fn after_spawn(self, allows_unix: bool) -> Notifier {
+    pub(super) fn after_spawn(self) -> Notifier {
         Notifier {
-            listener: descriptors::receive(&self.0),
-            allows_unix,
+            listener: descriptors::receive(&self.socket),
+            allows_unix: self.allows_unix,
             sockets: BTreeMap::new(),
             opened: 0,
         }
@@ -86,17 +89,26 @@ impl PendingNotifier {
 
 impl Notifier {
     /// Confines `command`. No later `pre_exec` function may use a network socket.
-    pub(super) fn install(command: &mut Command) -> io::Result<PendingNotifier> {
+    pub(super) fn install(command: &mut Command, allows_unix: bool) -> io::Result<PendingNotifier> {
         static IS_KERNEL_RECENT: LazyLock<bool> = LazyLock::new(is_kernel_recent);
-        Self::install_filter(command, IS_KERNEL_RECENT.then(Filter::reporting))
+        Self::install_filter(
+            command,
+            IS_KERNEL_RECENT.then(Filter::reporting),
+            allows_unix,
+        )
     }
 
     fn install_filter(
         command: &mut Command,
         reporting: Option<Filter>,
+        allows_unix: bool,
     ) -> io::Result<PendingNotifier> {
         let (own_end, childs_end) = UnixStream::pair()?;
-        let forbidding = Filter::forbidding();
+        let forbidding = if allows_unix {
+            Filter::forbidding()
+        } else {
+            Filter::isolating()
+        };
 
         let confine = move || {
             let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
@@ -108,7 +120,10 @@ impl Notifier {
         };
         // SAFETY: It makes only system calls.
         unsafe { command.pre_exec(confine) };
-        Ok(PendingNotifier(own_end))
+        Ok(PendingNotifier {
+            socket: own_end,
+            allows_unix,
+        })
     }
 
     /// Returns the event after which [`serve`](Self::serve) has work.
@@ -119,15 +134,14 @@ impl Notifier {
         )
     }
 
-    /// Answers the calls that are waiting, and returns whether there were any.
+    /// Answers one call, and returns whether one was waiting.
     pub(super) fn serve(&mut self, connector: &mut Connector<'_>) -> bool {
-        let mut has_served = false;
-        while let Some(call) = self.receive() {
-            let answer = self.answer(&call, connector);
-            self.respond(&call, answer);
-            has_served = true;
-        }
-        has_served
+        let Some(call) = self.receive() else {
+            return false;
+        };
+        let answer = self.answer(&call, connector);
+        self.respond(&call, answer);
+        true
     }
 
     pub(super) fn has_connections(&mut self) -> bool {

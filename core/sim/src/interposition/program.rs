@@ -178,7 +178,9 @@ impl Main {
     pub fn paths(&self) -> Vec<PathBuf> {
         let mut paths = match &self.code {
             Code::Function { .. } => Vec::from_iter(std::env::current_exe()),
-            Code::Executable(path) => self.resolve(path).unwrap_or_else(|_| vec![path.clone()]),
+            Code::Executable(path) => self
+                .resolve(path)
+                .unwrap_or_else(|cause| vec![path.clone(), cause.path]),
         };
         paths.extend(path::absolute(
             self.directory.as_deref().unwrap_or(Path::new(".")),
@@ -314,12 +316,9 @@ impl Main {
         Ok(())
     }
 
-    fn resolve(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+    fn resolve(&self, path: &Path) -> Result<Vec<PathBuf>, executable::Unsupported> {
         let inherited = std::env::var_os("PATH");
-        Ok(executable::resolve(
-            path,
-            self.variable("PATH").or(inherited.as_deref()),
-        )?)
+        executable::resolve(path, self.variable("PATH").or(inherited.as_deref()))
     }
 
     fn variable(&self, name: &str) -> Option<&OsStr> {

@@ -106,6 +106,10 @@ macro_rules! with_replaced_functions {
         epoll_pwait(
             fd: c_int, events: *mut c_void, max: c_int, ms: c_int, mask: *const sigset_t
         ) -> c_int;
+        epoll_pwait2(
+            fd: c_int, events: *mut c_void, max: c_int, time: *const timespec,
+            mask: *const sigset_t
+        ) -> c_int;
         poll(files: *mut pollfd, count: nfds_t, ms: c_int) -> c_int;
         __poll_chk(files: *mut pollfd, count: nfds_t, ms: c_int, room: size_t) -> c_int;
         ppoll(

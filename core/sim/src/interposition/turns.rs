@@ -118,7 +118,7 @@ impl Guest {
         command.stdin(OwnedFd::from(guests_control));
         command.stdout(library.map_or_else(|| output.writer(), Ok)?);
         command.stderr(output.writer()?);
-        let notifier = Notifier::install(&mut command)?;
+        let notifier = Notifier::install(&mut command, !is_preloaded)?;
         let program = command.get_program().display().to_string();
         let child = match &sandbox {
             Some(sandbox) => sandbox.spawn(command),
@@ -137,7 +137,7 @@ impl Guest {
             child,
             control: BufReader::new(control),
             listener,
-            notifier: notifier.after_spawn(!is_preloaded),
+            notifier: notifier.after_spawn(),
             dialer: Dialer::new(
                 sockets.clone(),
                 sandbox.as_ref().map(Sandbox::entrance).cloned(),

@@ -27,7 +27,25 @@ pub unsafe fn epoll_pwait(
     mask: *const sigset_t,
 ) -> c_int {
     pass_unless_scheduled!(epoll_pwait(fd, events, max, ms, mask));
-    match wait(&mut file(fd, libc::POLLIN), 1, milliseconds(ms), mask) {
+    let time = milliseconds(ms).map(to_timespec);
+    epoll_pwait2(
+        fd,
+        events,
+        max,
+        time.as_ref().map_or(ptr::null(), ptr::from_ref),
+        mask,
+    )
+}
+
+pub unsafe fn epoll_pwait2(
+    fd: c_int,
+    events: *mut c_void,
+    max: c_int,
+    time: *const timespec,
+    mask: *const sigset_t,
+) -> c_int {
+    pass_unless_scheduled!(epoll_pwait2(fd, events, max, time, mask));
+    match ppoll(&mut file(fd, libc::POLLIN), 1, time, mask) {
         1.. => real::epoll_wait(fd, events, max, 0),
         result => result,
     }

@@ -18,6 +18,20 @@ impl Filter {
         Self::new(FORBID, &[])
     }
 
+    /// Returns a filter that also refuses connections to Unix sockets, except those of the hooks.
+    pub(super) fn isolating() -> Self {
+        Self::new(
+            FORBID,
+            &[rule(
+                libc::SYS_connect,
+                3,
+                &[UNREPORTED as c_int],
+                ALLOW,
+                FORBID,
+            )],
+        )
+    }
+
     /// Returns a filter that reports the calls which open a network socket or use its addresses.
     pub(super) fn reporting() -> Self {
         let addressed = |call| rule(call, 3, &[UNREPORTED as c_int], ALLOW, REPORT);

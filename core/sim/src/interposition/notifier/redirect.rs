@@ -39,14 +39,14 @@ pub(in crate::interposition) struct Redirector {
 
 impl Redirector {
     pub(in crate::interposition) fn install(command: &mut Command) -> io::Result<PendingNotifier> {
-        Notifier::install_filter(command, Some(Filter::redirecting()))
+        Notifier::install_filter(command, Some(Filter::redirecting()), false)
     }
 
     pub(in crate::interposition) fn new(
         pending: PendingNotifier,
         entrance: &Entrance,
     ) -> io::Result<Self> {
-        let notifier = pending.after_spawn(false);
+        let notifier = pending.after_spawn();
         if notifier.listener.is_none() {
             return Err(io::Error::other(
                 "the system does not report its connections: leave any container or virtual \

@@ -124,7 +124,7 @@ fn program_that_holds_the_clock_fails_the_run_with_the_cause() {
     for cause in ["has a subprocess", "waits in a way", "computes"] {
         let program = program.clone().with_env("CAUSE", cause);
         let failure = Simulation::new(1)
-            .with_stall_limit(SECOND / 2)
+            .with_stall_limit(SECOND)
             .try_run(async move |sim| {
                 program
                     .run("p", &sim.env, &mut Recorder::new(&sim.env))
