@@ -192,6 +192,12 @@ impl TestCluster {
         Self { owner, timeout }
     }
 
+    /// Returns a client whose requests a search does not take for the scenario's.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) fn own_client(&self) -> Client {
+        self.owner.admin.clone()
+    }
+
     pub(super) fn pace(&self) -> crate::pace::Pace {
         self.shared().plan.pace
     }

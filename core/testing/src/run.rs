@@ -244,6 +244,7 @@ impl Builder {
         let result = outcome.unwrap_or_else(|failure| Err(Failure::from_simulation(&failure)));
         let cluster = lock(&started).take();
         let result = result.map_err(|failure| failure.with_crash_point(plan.crash));
+        let result = result.map_err(|failure| failure.in_real_time(self.run.pace.is_real()));
         let Some(cluster) = cluster else {
             return result;
         };

@@ -165,7 +165,7 @@ os.write(own._accept()[0], gethostname().encode())
 #[test]
 fn lease_of_a_killed_program_is_free_at_its_next_start() {
     const SCRIPT: &str = r#"
-create('lock', 'apis/coordination.k8s.io/v1/namespaces/default/leases', ',"spec":{"holderIdentity":"a"}')
+create('lock', 'apis/coordination.k8s.io/v1/namespaces/default/leases', ',"spec":{"holderIdentity":"a","leaseDurationSeconds":15}')
 "#;
     real_time().run(1, async |c| {
         let is_held = |lease: &Lease| lease.spec.as_ref().unwrap().holder_identity.is_some();

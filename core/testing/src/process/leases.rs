@@ -6,11 +6,18 @@ use kube::api::{Api, Patch};
 use serde_json::json;
 use std::collections::BTreeMap;
 
+/// A Lease that lasts longer, or for ever, is a lock that is meant to outlive a crash.
+const MAX_ELECTION_SECONDS: i32 = 300;
+
 /// Frees each Lease that an earlier instance of the process was the last to write, in the way of a
 /// leader that steps down under client-go.
 pub(super) async fn release(instance: &Instance) {
     let supervisor = &instance.supervisor;
-    let Some(client) = supervisor.cluster.upgrade().map(|cluster| cluster.client()) else {
+    let Some(client) = supervisor
+        .cluster
+        .upgrade()
+        .map(|cluster| cluster.own_client())
+    else {
         return;
     };
 
@@ -29,6 +36,11 @@ pub(super) async fn release(instance: &Instance) {
     let free = Patch::Merge(free);
     for (namespace, name) in is_held.into_keys() {
         let leases = Api::<Lease>::namespaced(client.clone(), &namespace);
+        let spec = leases.get(&name).await.ok().and_then(|lease| lease.spec);
+        let seconds = spec.and_then(|spec| spec.lease_duration_seconds);
+        if seconds.is_none_or(|seconds| seconds > MAX_ELECTION_SECONDS) {
+            continue;
+        }
         // After a failure the Lease is gone, or expires as it would have.
         if leases
             .patch(&name, &Default::default(), &free)

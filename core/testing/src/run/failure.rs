@@ -16,6 +16,7 @@ struct Details {
     kind: FailureKind,
     message: String,
     elapsed: Option<Duration>,
+    is_real_time: bool,
     crash_point: Option<CrashPoint>,
     sections: Vec<(&'static str, Vec<String>)>,
     /// The outcome of a second run.
@@ -81,6 +82,7 @@ impl Failure {
             kind,
             message,
             elapsed: None,
+            is_real_time: false,
             crash_point: None,
             sections: vec![],
             replay: None,
@@ -99,6 +101,11 @@ impl Failure {
 
     pub(super) fn at(mut self, elapsed: Duration) -> Self {
         self.0.elapsed = Some(elapsed);
+        self
+    }
+
+    pub(super) fn in_real_time(mut self, is_real_time: bool) -> Self {
+        self.0.is_real_time = is_real_time;
         self
     }
 
@@ -138,7 +145,12 @@ impl fmt::Display for Failure {
         let seed = self.0.seed;
         write!(f, "the run with seed {seed} failed")?;
         if let Some(elapsed) = self.0.elapsed {
-            write!(f, " after {elapsed:?} of virtual time")?;
+            let time = if self.0.is_real_time {
+                "real"
+            } else {
+                "virtual"
+            };
+            write!(f, " after {elapsed:?} of {time} time")?;
         }
         if let Some(point) = &self.0.crash_point {
             write!(f, ", with a crash {point}")?;

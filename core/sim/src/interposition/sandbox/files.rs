@@ -1,5 +1,6 @@
 //! The files of a sandbox: the machine's are read-only, and its kubeconfigs and devices are gone.
 
+use super::POD_ADDRESS;
 use crate::interposition::mounts::{
     Mounts, c_path, change_directory, check, make_directory, mount, mount_empty, write_file,
 };
@@ -28,7 +29,12 @@ const LINKS: [(&CStr, &CStr); 4] = [
     (c"/dev/stderr", c"/proc/self/fd/2"),
 ];
 /// The directories in which distributions of Kubernetes keep an administrator's kubeconfig.
-const CLUSTER_DIRECTORIES: [&str; 3] = ["/etc/kubernetes", "/etc/luthier", "/etc/rancher"];
+const CLUSTER_DIRECTORIES: [&str; 4] = [
+    "/etc/kubernetes",
+    "/etc/rancher",
+    "/var/lib/luthier",
+    "luthier-data",
+];
 /// The name under which a file is written before it covers one of the machine.
 const DRAFT: &CStr = c"/dev/draft";
 
@@ -72,7 +78,7 @@ impl Files {
             }
         }
 
-        let hosts = format!("127.0.0.1 localhost {hostname}\n");
+        let hosts = format!("127.0.0.1 localhost\n{POD_ADDRESS} {hostname}\n");
         for (path, text) in [
             ("/etc/hosts", &*hosts),
             ("/etc/nsswitch.conf", "hosts: files dns\n"),
