@@ -73,6 +73,9 @@ pub(super) struct State {
     /// The programs that run in processes of the operating system, by name.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     pub(super) pods: BTreeMap<String, Arc<super::process::Pod>>,
+    /// Whether the masters may connect to nothing but those programs.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) refuses_outside_hosts: bool,
     envs: Vec<Env>,
 }
 

@@ -238,6 +238,17 @@ fn webhook_with_a_certificate_for_another_name_fails() {
 }
 
 #[test]
+fn webhook_is_refused_if_outside_hosts_are_and_no_program_serves_it() {
+    api_only().run(1, async |c| {
+        c.refuse_outside_hosts();
+        let client = "{ service: { namespace: default, name: hooks } }";
+        c.apply_yaml(&HOOKS.replace("CLIENT", client)).await?;
+        assert_secret_is_refused(&c, "selects a program of the run").await;
+        Ok(())
+    });
+}
+
+#[test]
 fn listener_is_reached_by_the_test_and_by_a_program_through_a_service() {
     #[tokio::main]
     async fn server() -> Result {

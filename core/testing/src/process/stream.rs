@@ -71,7 +71,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether the program has ended. Its sockets wake no task after that.
+    /// Returns whether the program has ended. Its sockets may wake no task after that.
     fn has_ended(&mut self, direction: Direction, cx: &mut Context<'_>) -> bool {
         let end = &mut self.ends[direction as usize];
         end.is_terminated() || end.poll_unpin(cx).is_ready()

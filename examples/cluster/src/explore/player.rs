@@ -18,6 +18,7 @@ use std::{collections::BTreeSet, time::Duration};
 /// Runs `scenario` in `cluster`, with `program` as its operator.
 pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Main) -> Result {
     let settings = &scenario.settings;
+    cluster.refuse_outside_hosts();
     for script in &settings.images {
         crate::test_server::script_image(cluster, script);
     }

@@ -47,6 +47,15 @@ const BUNDLE_VARIABLES: [&str; 8] = [
     "REQUESTS_CA_BUNDLE",
     "SSL_CERT_FILE",
 ];
+/// The places in the user's home where tools find what is installed for them, by the variable that
+/// keeps them from looking in the program's empty one.
+const TOOL_DIRECTORIES: [(&str, &str); 5] = [
+    ("ASDF_DATA_DIR", ".asdf"),
+    ("HELM_PLUGINS", ".local/share/helm/plugins"),
+    ("MISE_DATA_DIR", ".local/share/mise"),
+    ("PYTHONUSERBASE", ".local"),
+    ("RUSTUP_HOME", ".rustup"),
+];
 
 /// The files of one instance. Dropping it removes them.
 pub(crate) struct Files {
@@ -208,9 +217,14 @@ fn with_variables(mut main: Main, own: &Path, temporary: &Path) -> Main {
     ];
     defaults.extend(BUNDLE_VARIABLES.map(|name| (name, own.join("roots/ca.crt").into())));
     defaults.extend(SERVICE_VARIABLES.map(|(name, value)| (name, value.into())));
-    // Python would look for the packages of `pip install --user` in the new home.
-    let packages = std::env::home_dir().map(|home| home.join(".local"));
-    defaults.extend(packages.map(|path| ("PYTHONUSERBASE", path.into())));
+    for (name, usual) in TOOL_DIRECTORIES {
+        let at_home = || Some(std::env::home_dir()?.join(usual).into());
+        let path = std::env::var_os(name).or_else(at_home);
+        defaults.extend(
+            path.filter(|path| Path::new(path).is_dir())
+                .map(|path| (name, path)),
+        );
+    }
 
     for (name, value) in defaults {
         if !main.variables().iter().any(|(given, _)| given == name) {

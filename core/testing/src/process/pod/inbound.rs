@@ -2,7 +2,7 @@
 
 use super::Pod;
 use crate::{
-    Result,
+    Result, TestCluster,
     process::{Connection, Instance, Process},
     shared::Shared,
     transport::STOPPED,
@@ -69,6 +69,16 @@ impl Process {
     }
 }
 
+impl TestCluster {
+    /// Keeps the masters from calling a webhook outside the run, as they are kept once an executable
+    /// has started. For `luthier explore`, which applies manifests before that.
+    #[doc(hidden)]
+    pub fn refuse_outside_hosts(&self) {
+        self.shared().state().refuses_outside_hosts = true;
+        self.shared().connect_masters_to_pods();
+    }
+}
+
 impl Pod {
     pub(crate) fn set_listeners(&self, instance: &Arc<Instance>, dialer: Dialer) {
         *lock(&self.listeners) = Some((Arc::downgrade(instance), dialer));
@@ -98,9 +108,11 @@ impl Pod {
             return Err(refused(&format!("the process {name:?} is not running")));
         };
         match dialer.connect(port) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Err(refused(
-                &format!("the process {name:?} does not listen on port {port}"),
-            )),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                Err(refused(&format!(
+                    "the process {name:?} does not listen on port {port}, or only on loopback"
+                )))
+            }
             socket => Ok(Connection::new(socket?, &instance)),
         }
     }
@@ -131,7 +143,13 @@ impl Pod {
 impl Shared {
     /// Adds a program, and lets the masters connect to it.
     pub(crate) fn add_pod(self: &Arc<Self>, pod: Pod) {
+        // An ordinary program must not reach the outside through the URL of a webhook either.
+        self.state().refuses_outside_hosts |= self.env.is_simulated() && pod.main.is_executable();
         self.state().pods.insert(pod.name.clone(), Arc::new(pod));
+        self.connect_masters_to_pods();
+    }
+
+    fn connect_masters_to_pods(self: &Arc<Self>) {
         let shared = Arc::downgrade(self);
         self.services
             .set_connector(move |name, port| shared.upgrade()?.connect_master(name, port));
@@ -148,14 +166,7 @@ impl Shared {
         port: u16,
     ) -> Option<BoxFuture<'static, io::Result<NodeStream>>> {
         let mut endpoints = self.endpoints(name, port, None);
-        // An ordinary program must not reach the outside through the URL of a webhook either.
-        let is_sealed = self.env.is_simulated()
-            && self
-                .state()
-                .pods
-                .values()
-                .any(|pod| pod.main.is_executable());
-        if endpoints.is_empty() && !is_sealed {
+        if endpoints.is_empty() && !self.state().refuses_outside_hosts {
             return None;
         }
 

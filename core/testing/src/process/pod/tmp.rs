@@ -67,7 +67,15 @@ pub(super) fn make_private(
     paths.extend(PATH_VARIABLES.iter().filter_map(env::var_os));
 
     mounts.add(TMP, private);
-    for name in named_entries(settings(main).chain(paths.iter().map(OsString::as_os_str))) {
+    let mut names = named_entries(settings(main));
+    // A path that leads to a volume is the pod's own, even if an earlier run outside the test has
+    // left one of that name on the machine.
+    names.retain(|name| {
+        let entry = Path::new(TMP).join(name);
+        !mounts.iter().any(|(seen, _)| seen.starts_with(&entry))
+    });
+    names.extend(named_entries(paths.iter().map(OsString::as_os_str)));
+    for name in names {
         let entry = Path::new(TMP).join(name);
         if entry.exists() && mounts.iter().all(|(seen, _)| seen != entry) {
             mounts.add(&entry, &entry);
