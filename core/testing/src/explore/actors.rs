@@ -64,7 +64,7 @@ fn conflicts(trace: &Trace) -> Vec<Step> {
     writes.retain(|(write, _)| {
         write.is_write
             && write.is_conditional
-            && write.is_success()
+            && write.status == Some(200)
             && !write.is_event
             && distinct.insert((&write.summary, &write.version))
     });

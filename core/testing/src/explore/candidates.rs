@@ -77,7 +77,7 @@ pub(super) fn first_round(points: &[CrashPoint], undisturbed: &Record) -> Vec<Ve
     let mut turns = Vec::from_iter(plans.map(|plan| {
         let kind = plan[0].disturbance();
         // The kinds of other actors are many, and each has few plans.
-        let stride = if kind > Disturbance::SpecChange { 2 } else { 1 };
+        let stride = if kind.is_other_actor() { 2 } else { 1 };
         (stride * count(&mut counts, kind), plan)
     }));
     turns.sort_by_key(|(turn, _)| *turn);

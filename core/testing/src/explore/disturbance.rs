@@ -92,6 +92,10 @@ impl Disturbance {
         }
     }
 
+    pub(super) fn is_other_actor(self) -> bool {
+        self >= Self::Conflict
+    }
+
     /// Returns whether it only delays the operator, and leaves the content of all objects alone.
     /// Such kinds can be combined.
     pub(super) fn is_fault(self) -> bool {

@@ -88,6 +88,8 @@ pub(super) struct State {
     timeout: Option<(MonotonicTime, String)>,
     stale_list: Option<stale::StaleList>,
     has_left_scenario: bool,
+    /// Whether an owner that was created again has got the status and children of the first.
+    has_served_successor: bool,
 }
 
 pub(super) enum Verdict {
@@ -210,6 +212,13 @@ impl Interceptor {
                 .observed
                 .written
                 .listed
+                .insert(resource_of(info));
+        }
+        if call.is_watch() {
+            self.state()
+                .observed
+                .written
+                .watched
                 .insert(resource_of(info));
         }
         if matches!(&*info.verb, "get" | "list") {

@@ -320,6 +320,7 @@ impl<'a> Baseline<'a> {
                 .all(|step| step.disturbance() == Disturbance::Crash);
         Comparison {
             kind: leading_kind(plan),
+            has_other_actor: plan.iter().any(|step| step.disturbance().is_other_actor()),
             rollouts: if has_same_past {
                 Rollouts::Compared
             } else {
@@ -344,6 +345,7 @@ impl<'a> Baseline<'a> {
 #[derive(Clone, Copy)]
 struct Comparison {
     kind: Disturbance,
+    has_other_actor: bool,
     rollouts: Rollouts,
 }
 
@@ -364,10 +366,16 @@ impl Comparison {
         let counts = |difference: &&Difference| match self.kind {
             // The operator may copy or hash labels, and may count or keep what a first owner had.
             Disturbance::ForeignFields | Disturbance::RecreatedOwner => is_loss(difference),
-            Disturbance::DeletedOwner => !is_garbage(end, &difference.object),
             _ => true,
         };
-        all.iter().filter(counts).cloned().collect()
+        // Another actor shifts the moment at which an owner's children stop being reconciled.
+        let is_kept = |difference: &&Difference| {
+            !self.has_other_actor
+                || ![expected, end]
+                    .iter()
+                    .any(|run| is_garbage(run, &difference.object))
+        };
+        all.iter().filter(counts).filter(is_kept).cloned().collect()
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) struct Written {
     pub(super) objects: BTreeMap<String, Object>,
     /// The resources that a process has listed or watched.
     pub(super) listed: BTreeSet<String>,
+    pub(super) watched: BTreeSet<String>,
     /// The resources that are defined by a CustomResourceDefinition.
     pub(super) custom: BTreeSet<String>,
     /// The phase of the scenario's latest deletion.
@@ -194,6 +195,33 @@ impl Written {
     }
 
     pub(super) fn owner_of(&self, child: &Object) -> Option<&Object> {
+        self.referenced_owner(child)
+            .or_else(|| self.intended_owner(child))
+    }
+
+    /// Returns the owner to which `child` seems to lack a reference: it is named after an owner of
+    /// other children, and the watch of its resource can serve no other purpose.
+    fn intended_owner(&self, child: &Object) -> Option<&Object> {
+        let resource = child.target.resource();
+        let is_unowned = |object: &Object| {
+            object.manifest.is_none() && owner_uids(&object.latest).next().is_none()
+        };
+        let mut alike = self
+            .objects
+            .values()
+            .filter(|other| other.kind() == child.kind());
+        if !self.watched.contains(&resource) || !alike.all(is_unowned) {
+            return None;
+        }
+        let owners = self
+            .of_processes()
+            .filter_map(|other| self.referenced_owner(other));
+        let near = owners.filter(|owner| owner.target.0.namespace == child.target.0.namespace);
+        near.filter(|owner| child.name().contains(owner.name()))
+            .max_by_key(|owner| owner.name().len())
+    }
+
+    fn referenced_owner(&self, child: &Object) -> Option<&Object> {
         let mut owners = owner_uids(&child.latest).filter_map(|uid| {
             self.objects
                 .values()

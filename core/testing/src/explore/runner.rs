@@ -1,11 +1,13 @@
 //! One run of the scenario under a plan, and its record.
 
 use super::{
-    Explorer, drifts, gaps,
+    Explorer,
+    candidates::count,
+    drifts, gaps,
     interceptor::{Interceptor, Observations, Verdict},
     rights, specs,
     step::{Action, Step},
-    symptom::leading_kind,
+    symptom::{leading_kind, role},
     timing::{FIRST_RETRY, PATIENCE, REPAIR_TIME},
 };
 use crate::{
@@ -30,6 +32,7 @@ use std::{
 /// A process that has started this often, and once more after the scenario, is in a crash loop.
 const CRASH_LOOP_STARTS: usize = 3;
 const REPORTED_REQUESTS: usize = 5;
+const FOLDED_LOG_LINES: usize = 1000;
 const REPORTED_LOG_LINES: usize = 15;
 
 pub(super) type Scenario =
@@ -242,6 +245,7 @@ impl Run {
             let record = &mut lock(probe).record;
             record.has_scenario_failed = true;
             record.timeout = interceptor.recent_timeout();
+            interceptor.excuse_failure();
         }
         let returned = ended
             .map(|ended| ended.unwrap_or_else(|panic| resume_unwind(panic)))
@@ -375,7 +379,9 @@ impl Probe {
             trace: state.trace.take().unwrap_or_default(),
             hits,
             failed_requests,
-            log: self.log.map_or(vec![], |log| log.last(REPORTED_LOG_LINES)),
+            log: self
+                .log
+                .map_or(vec![], |log| fold_repeats(&log.last(FOLDED_LOG_LINES))),
             has_failed_main: state.has_failed_main,
             broken_invariant: own.broken_invariant,
             lacks_owner: own.absent_owner.is_some(),
@@ -386,6 +392,18 @@ impl Probe {
             ..self.record
         }
     }
+}
+
+/// Returns the last lines of `log`. Of those that differ only in numbers, it keeps the latest two.
+fn fold_repeats(log: &[String]) -> Vec<String> {
+    let mut counts = BTreeMap::new();
+    let kept = log
+        .iter()
+        .rev()
+        .filter(|line| count(&mut counts, role(line, &[])) <= 2);
+    let mut lines = Vec::from_iter(kept.take(REPORTED_LOG_LINES).cloned());
+    lines.reverse();
+    lines
 }
 
 /// Returns the write at which `process` crashed, if it got that far.

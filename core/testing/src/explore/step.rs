@@ -193,6 +193,12 @@ impl Step {
 
     /// Returns the milder forms of this step, the mildest first.
     pub(super) fn milder(&self) -> Vec<Self> {
+        if self.is_unseen_recreation() {
+            return vec![Self::new(
+                &self.subject,
+                Action::Start(Start::Twice { is_unseen: false }),
+            )];
+        }
         let Action::Fail { request, times } = &self.action else {
             return vec![];
         };
@@ -201,6 +207,10 @@ impl Step {
             times,
         });
         fewer.map(|fail| Self::new(&self.subject, fail)).collect()
+    }
+
+    pub(super) fn is_unseen_recreation(&self) -> bool {
+        self.action == Action::Start(Start::Twice { is_unseen: true })
     }
 
     pub(super) fn crash_point(&self) -> Option<CrashPoint> {

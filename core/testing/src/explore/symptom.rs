@@ -106,9 +106,9 @@ impl Namer {
             (None, _) => "extra",
         };
         let name: &[&str] = if chief.is_of_result() {
-            &[kind.family(), "result"]
+            &[family(plan), "result"]
         } else {
-            &[kind.family(), chief.kind(), &role, damage]
+            &[family(plan), chief.kind(), &role, damage]
         };
 
         let reference = match kind {
@@ -125,7 +125,7 @@ impl Namer {
     }
 
     pub(super) fn failure(&self, plan: &[Step], failure: &Failure, record: &Record) -> Symptom {
-        let family = leading_kind(plan).family();
+        let family = family(plan);
         let cause = failure.message().lines().next().unwrap_or_default();
         let general = |text| role(text, &self.owners);
         let name = match (failure.kind(), &record.timeout) {
@@ -149,10 +149,9 @@ impl Namer {
             }
             (FailureKind::Stall, _) => format!("{family} stall"),
             (FailureKind::TimeLimit, _) => format!("{family} time limit"),
-            (_, Some(wait)) => format!(
-                "{family} timeout {}",
-                abridge(&without(wait, &self.owners), 1)
-            ),
+            (_, Some(wait)) => {
+                format!("{family} timeout {}", awaited(&without(wait, &self.owners)))
+            }
             (_, None) => format!("{family} error {}", hash(&general(cause))),
         };
 
@@ -162,6 +161,14 @@ impl Namer {
         }
         symptom
     }
+}
+
+fn family(plan: &[Step]) -> &'static str {
+    // If the bug did not need the missed events, the plan would have been shrunk.
+    if plan.iter().any(Step::is_unseen_recreation) {
+        return Disturbance::MissedEvent.family();
+    }
+    leading_kind(plan).family()
 }
 
 /// Returns the kind that decides how a plan is judged and named.
@@ -188,6 +195,12 @@ fn without(text: &str, names: &[String]) -> String {
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric())
         .filter(|word| !word.is_empty())
+}
+
+/// Names a wait by the first kind that it mentions, and by a hash of the whole.
+fn awaited(wait: &str) -> String {
+    let kind = words(wait).find(|word| word.starts_with(char::is_uppercase));
+    format!("{} {}", kind.unwrap_or_default(), hash(wait))
 }
 
 fn abridge(text: &str, max_words: usize) -> String {

@@ -8,7 +8,7 @@ const MAX_ALIGNED: usize = 1000;
 const MAX_ROWS: usize = 60;
 /// The number of equal rows that are shown on each side of one that differs.
 const CONTEXT_ROWS: usize = 3;
-const MAX_LEFT_CHARS: usize = 72;
+const MAX_LEFT_CHARS: usize = 100;
 /// An entry that repeats one of this many before it is counted there, which folds a retry loop.
 const MAX_LOOP_ENTRIES: usize = 8;
 
@@ -45,7 +45,7 @@ pub(super) fn render(undisturbed: &Trace, disturbed: &Trace) -> String {
     let widest = lines.iter().map(|(left, ..)| left.chars().count()).max();
     let width = widest.unwrap_or(0).min(MAX_LEFT_CHARS);
     let lines = lines.iter().map(|(left, sign, right)| {
-        format!("{left:width$} {sign} {right}")
+        format!("{left:width$.width$} {sign} {right}")
             .trim_end()
             .to_owned()
     });

@@ -113,7 +113,7 @@ impl Interceptor {
             if let Some((state, owners_state)) = state.zip(owners_state) {
                 owner.latest = owners_state;
                 let all = self.stored_under(child.target.prefix()).await?;
-                let siblings = children_of(&owner, &all).map(str::to_owned).collect();
+                let siblings = peers(&state, &all).map(str::to_owned).collect();
                 return Ok(Intact {
                     child,
                     owner,
@@ -147,8 +147,9 @@ impl Interceptor {
             .until_stored(target, RESTART_TIME, |all| intact.is_repaired(edit, all))
             .await?
         {
+            self.rest().await?;
             let proof = "The operator repairs it after a restart, so it misses the change: it \
-                should watch this kind, or reconcile periodically.";
+                should watch this kind and set an owner reference, or reconcile periodically.";
             return Ok(Some(proof.to_owned()));
         }
         if let Some(refusal) = self.last_refusal(target, since) {
@@ -268,8 +269,7 @@ impl Intact {
     /// deletion was answered. A new child may have another name, and a new password.
     fn is_repaired(&self, edit: Option<&Edit>, all: &[Value]) -> bool {
         let Some(edit) = edit else {
-            return children_of(&self.owner, all)
-                .any(|uid| !self.siblings.iter().any(|old| old == uid));
+            return peers(&self.state, all).any(|uid| !self.siblings.iter().any(|old| old == uid));
         };
         let same = all
             .iter()
@@ -283,10 +283,13 @@ impl Intact {
     }
 }
 
-/// Returns the UIDs of those of `all` that belong to `owner`.
-fn children_of<'a>(owner: &'a Object, all: &'a [Value]) -> impl Iterator<Item = &'a str> {
-    let is_owned = |child: &&Value| owner_uids(child).any(|uid| uid == uid_of(&owner.latest));
-    all.iter().filter(is_owned).map(uid_of)
+/// Returns the UIDs of those of `all` that share an owner with `child`, or like it have none.
+fn peers<'a>(child: &'a Value, all: &'a [Value]) -> impl Iterator<Item = &'a str> {
+    let is_peer = |other: &&Value| {
+        owner_uids(other).eq(owner_uids(child))
+            || owner_uids(other).any(|uid| owner_uids(child).any(|own| own == uid))
+    };
+    all.iter().filter(is_peer).map(uid_of)
 }
 
 fn replacement(pointer: &str, value: Value) -> Value {

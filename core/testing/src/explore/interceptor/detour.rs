@@ -12,8 +12,9 @@ use super::{
 use crate::{
     Result,
     explore::{
-        objects::{Target, owner_uids, uid_of},
+        objects::{Object, Target, owner_uids, uid_of},
         step::{Action, Mark, Start},
+        symptom::role,
         timing::{MAX_BUSY_TIME, POLL_INTERVAL, READ_TIME, RECREATION_GAP},
     },
     report::described,
@@ -185,6 +186,7 @@ impl Interceptor {
     ) -> Result<Response<Bytes>> {
         let target = Target::of(&creation.call.info);
         let uid = uid_of(&self.object(&target.subject())?.latest).to_owned();
+        let first = self.achievements(&target).await?;
         let processes = self.state().instances.clone();
         for process in processes.keys().filter(|_| is_unseen) {
             let events = self
@@ -215,7 +217,29 @@ impl Interceptor {
         // From a stale cache, the operator may have made more children for the first owner.
         self.await_reaction(&target).await?;
         self.collect_garbage(&uid).await?;
+        let second = self.achievements(&target).await?;
+        self.state().has_served_successor = second == first;
         Ok(response)
+    }
+
+    /// Returns the words of an owner's status without numbers and times, and its number of children.
+    async fn achievements(&self, owner: &Target) -> Result<(String, usize)> {
+        let owner = self.stored(owner).await?.unwrap_or_default();
+        let written = &self.state().observed.written;
+        let is_child =
+            |object: &&Object| position_of_owner(&object.latest, uid_of(&owner)).is_some();
+        Ok((
+            role(&owner["status"].to_string(), &[]),
+            written.of_processes().filter(is_child).count(),
+        ))
+    }
+
+    /// Voids a run whose scenario has failed, if it may only have counted both owners of a name.
+    pub(in crate::explore) fn excuse_failure(&self) {
+        if self.state().has_served_successor {
+            let reason = "the scenario fails, although the second owner got what the first had";
+            self.end(Verdict::Void(reason.to_owned()));
+        }
     }
 
     /// Deletes the dependents of a deleted object, since a cluster may have no garbage collector.
