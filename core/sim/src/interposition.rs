@@ -47,6 +47,8 @@ pub use libc;
 pub use listener::Dialer;
 pub use mounts::Mounts;
 pub use program::{Main, has_fixed_addresses};
+#[doc(hidden)]
+pub use sandbox::POD_ADDRESS;
 pub use sandbox::check_sandbox;
 pub use socket::Socket;
 pub use turns::Host;

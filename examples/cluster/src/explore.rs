@@ -179,7 +179,11 @@ impl Command {
 
     /// Returns the verdict, and the end of the report.
     fn judge(&self, exploration: &Exploration) -> (Verdict, String) {
-        let summary = exploration.summary();
+        let summary = if self.is_only_a_check() {
+            report::summary_of_check(exploration)
+        } else {
+            exploration.summary()
+        };
         if self.stop.is_cancelled() {
             (
                 Verdict::Interrupted,
@@ -187,7 +191,7 @@ impl Command {
             )
         } else if !exploration.findings().is_empty() {
             (Verdict::Findings, summary)
-        } else if exploration.runs() == 0 && self.flags.max_runs != Some(0) {
+        } else if exploration.runs() == 0 {
             (
                 Verdict::NotSearched,
                 format!("Nothing was searched: no disturbed run took place.\n{summary}"),
@@ -195,6 +199,11 @@ impl Command {
         } else {
             (Verdict::Passed, summary)
         }
+    }
+
+    /// Returns whether the scenario is only to be run undisturbed.
+    fn is_only_a_check(&self) -> bool {
+        self.flags.max_runs == Some(0) && self.flags.replay.is_empty()
     }
 
     fn cluster(&self, scenario: &Scenario, mode: &Mode) -> Builder {
@@ -245,6 +254,9 @@ impl Command {
         }
         for name in &scenario.settings.accepted {
             explorer = explorer.with_accepted_finding(name);
+        }
+        if self.is_only_a_check() {
+            return explorer.replay(Vec::<String>::new());
         }
         if !flags.disturbances.is_empty() {
             explorer = explorer.with_disturbances(flags.disturbances.iter().copied());

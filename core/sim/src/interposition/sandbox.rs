@@ -10,7 +10,8 @@ mod network;
 mod process;
 mod setup;
 
-pub(super) use network::{POD_ADDRESS, connect};
+pub use network::POD_ADDRESS;
+pub(super) use network::connect;
 pub(super) use process::Process;
 
 use super::{

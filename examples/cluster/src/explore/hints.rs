@@ -64,8 +64,8 @@ impl Hints {
                 quoted(&format!("{kind}:{pointer}"))
             ),
             Hint::MockHost(host) => format!("Give {host} replies under `hosts` in luthier.yaml."),
-            Hint::StartProcess => "Check that the program is the operator, and that it reads \
-                KUBECONFIG or the in-cluster configuration."
+            Hint::StartProcess => "Check that the program reads KUBECONFIG or the in-cluster \
+                configuration, and that --disturbances leaves a kind that fits the steps."
                 .to_owned(),
             other => other.to_string(),
         }

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret};
 use kube::{ResourceExt, api::ListParams};
 use luthier::{
     kubelet::{References, environment},
+    sim::interposition::POD_ADDRESS,
     testing::{Identity, Main, PodOptions, Process, TestCluster},
 };
 use serde_json::{Value, json};
@@ -205,9 +206,9 @@ async fn references(cluster: &TestCluster, pod: &Pod) -> Attempt<References> {
     Ok(References {
         config_maps: by_name(config_maps.items),
         secrets: by_name(secrets.items),
-        // The program can listen on no other address.
+        // The program can listen on no other addresses.
         host_ips: vec![Ipv4Addr::LOCALHOST.into()],
-        pod_ips: vec![Ipv4Addr::LOCALHOST.into()],
+        pod_ips: vec![POD_ADDRESS.into()],
         // Those of a simulated node. With a limit of 0, `GOMEMLIMIT` would collect without end.
         allocatable: serde_json::from_value(json!({ "cpu": "16", "memory": "64Gi" }))?,
         ..References::default()

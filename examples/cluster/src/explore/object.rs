@@ -108,8 +108,8 @@ impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind();
         match (self.namespace_or(""), self.name(), &*self.selector()) {
-            (_, "", "") => write!(f, "a {kind}"),
-            (_, "", labels) => write!(f, "a {kind} with {labels}"),
+            (_, "", "") => write!(f, "{kind} of any name"),
+            (_, "", labels) => write!(f, "{kind} with {labels}"),
             ("", name, _) => write!(f, "{kind} {name}"),
             (namespace, name, _) => write!(f, "{kind} {namespace}/{name}"),
         }

@@ -65,7 +65,23 @@ impl Goal<'_> {
         match self {
             Self::Written(object) => format!("{object} to be applied"),
             Self::Deleted(object) | Self::Gone(object) => format!("{object} to be gone"),
-            Self::Asserted(step) => format!("the assertions of step {}", step.number),
+            Self::Asserted(step) => {
+                let mut subjects = Vec::from_iter(
+                    step.assert
+                        .iter()
+                        .chain(&step.errors)
+                        .take(2)
+                        .map(Object::to_string),
+                );
+                if let Some(second) = subjects.get_mut(1) {
+                    *second = "others".to_owned();
+                }
+                format!(
+                    "{} to be as step {} expects",
+                    subjects.join(" and "),
+                    step.number
+                )
+            }
             Self::OperatorUpdated | Self::OperatorStarted => "the operator to start".to_owned(),
         }
     }

@@ -171,6 +171,16 @@ pub(super) fn head(scenario: &Scenario, program: &str, mode: &Mode) -> Vec<(&'st
     lines
 }
 
+/// Returns the end of the report for a scenario that ran only undisturbed.
+pub(super) fn summary_of_check(exploration: &Exploration) -> String {
+    let count = exploration.findings().len();
+    let mut text = format!("The steps pass undisturbed. findings: {count}, disturbed runs: 0");
+    if !exploration.untested().is_empty() {
+        text += &format!("\n\nnot tested:\n  {}", exploration.untested().join("\n  "));
+    }
+    text
+}
+
 /// Lists the requests to outside hosts that matched no reply, if there were any.
 pub(super) fn unanswered(scenario: &Scenario) -> String {
     let lines = scenario.unanswered.lines();

@@ -59,7 +59,7 @@ fn assert_has(text: &str, part: &str) {
     assert!(text.contains(part), "expected {part:?} in:\n{text}");
 }
 
-/// Checks the lines of an excerpt, without the times and counts that any change of the cluster moves.
+/// Checks the lines of an excerpt, without its times and counts, which move with any change.
 #[track_caller]
 fn assert_has_excerpt(output: &str, excerpt: &str) {
     let words = |text: &str| text.replace(|it: char| it.is_ascii_digit() || it == ' ', "");
@@ -86,13 +86,14 @@ fn manual_shows_the_files_of_the_example_scenario() {
 #[test]
 fn bug_of_the_manual_is_found_reported_as_junit_and_replayed_by_the_printed_command() {
     let checkout = Checkout::new();
-    let limits = few_or_all("--disturbances lost-response --max-findings 1", "");
+    let limits = "--disturbances lost-response --max-findings 1";
     let search = block("explore-search").text;
     let output = checkout.run(
         1,
         &search.replace(" -- ", &format!(" {limits} --junit out/junit.xml -- ")),
     );
     assert_has_excerpt(&output, &block("explore-head").text);
+    assert_has_excerpt(&output, &block("explore-finding").text);
     assert_has(&checkout.read("out/junit.xml"), "<failure message=");
 
     let mut lines = output.lines().map(str::trim);
@@ -101,17 +102,6 @@ fn bug_of_the_manual_is_found_reported_as_junit_and_replayed_by_the_printed_comm
         .unwrap();
     assert_has(&checkout.run(1, replay), "it still has the finalizers");
     checkout.run(0, &replay.replace(CARELESS, CORRECT));
-}
-
-#[test]
-fn finding_of_the_manual_repeats() {
-    let finding = block("explore-finding").text;
-    let mut lines = finding.lines().map(str::trim);
-    let replay = lines
-        .find(|line| line.starts_with("luthier explore "))
-        .unwrap();
-
-    assert_has_excerpt(&Checkout::new().run(1, replay), &finding);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use std::{
 
 /// The address at which connections from outside arrive. As in a pod, they do not reach a listener
 /// on 127.0.0.1.
-pub(in crate::interposition) const POD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 244, 255, 254);
+pub const POD_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 244, 255, 254);
 
 impl Entrance {
     /// Opens a socket that does not block.
