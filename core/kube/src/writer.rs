@@ -27,7 +27,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -71,9 +71,6 @@ struct Reconcile {
     uid: Option<String>,
     /// The newest version that a write of the object's status returned.
     status_version: Arc<AtomicU64>,
-    writes: Arc<OwnWrites>,
-    /// The client that records in `writes`. It has a task, so it is made at its first use.
-    client: OnceLock<Client>,
     kept_uids: Mutex<BTreeSet<Option<String>>>,
     keeps_all: AtomicBool,
 }
@@ -120,7 +117,7 @@ impl Writer {
     /// Returns the client, for all other requests. A [`Controller`](crate::Controller) reads the
     /// writes of this client as it reads those of the writer.
     pub fn client(&self) -> Client {
-        self.current_client().clone()
+        self.client.clone()
     }
 
     /// Exempts `child`, as read from a cache or the API, from
@@ -263,12 +260,11 @@ impl Writer {
         let reconcile = Reconcile {
             uid: object.uid.clone(),
             status_version,
-            writes,
-            client: OnceLock::new(),
             kept_uids: Mutex::default(),
             keeps_all: AtomicBool::new(false),
         };
         Self {
+            client: recording(self.client.clone(), Some(writes)),
             attempt: cx.attempt,
             cancel: cx.cancel.clone(),
             reconcile: Some(Arc::new(reconcile)),
@@ -290,14 +286,6 @@ impl Writer {
         })
     }
 
-    fn current_client(&self) -> &Client {
-        let Some(reconcile) = &self.reconcile else {
-            return &self.client;
-        };
-        let new = || recording(self.client.clone(), Some(reconcile.writes.clone()));
-        reconcile.client.get_or_init(new)
-    }
-
     /// Returns the location of `object`.
     pub(crate) async fn target<K: KnownKind>(&self, object: &K) -> Result<Target<'_>, Error> {
         let resource = match K::fixed() {
@@ -311,7 +299,7 @@ impl Writer {
         let name = meta.name.as_deref().unwrap_or_default();
         let kind = K::dynamic_type(&resource);
         Ok(Target::new::<K>(
-            self.current_client(),
+            &self.client,
             &kind,
             meta.namespace.as_deref(),
             name,
@@ -364,12 +352,7 @@ impl Writer {
             return Err(invalid(fault));
         }
         tracing::debug!(kind, namespace, name, "applying the object");
-        let target = Target::new::<K>(
-            self.current_client(),
-            &K::dynamic_type(resource),
-            namespace,
-            name,
-        );
+        let target = Target::new::<K>(&self.client, &K::dynamic_type(resource), namespace, name);
         let manager = self.manager();
         let stored = match owner {
             Some(owner) => self.ownership.apply(&target, manager, owner, object).await,

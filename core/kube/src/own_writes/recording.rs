@@ -22,6 +22,11 @@ struct Recorded;
 /// Returns a client that records its writes in `writes`, or else in the record of the
 /// [`recorded`] future that sends them.
 pub(crate) fn recording(client: Client, writes: Option<Arc<OwnWrites>>) -> Client {
+    // A client spawns a task, but `Parts::new` may be called outside a runtime.
+    if tokio::runtime::Handle::try_current().is_err() {
+        return client;
+    }
+
     let namespace = client.default_namespace().to_owned();
     let valid_until = *client.valid_until();
     let service = service_fn(move |request| send(client.clone(), writes.clone(), request));
