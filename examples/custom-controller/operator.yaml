@@ -25,7 +25,7 @@ rules:
     verbs: [create, get, list, patch, watch]
   - apiGroups: [""]
     resources: [configmaps]
-    verbs: [create, delete, patch]
+    verbs: [create, delete, list, patch, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
