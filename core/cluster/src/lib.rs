@@ -235,6 +235,11 @@ struct ProgramsGuide;
 #[doc = include_str!("../../../docs/sdk/controllers.md")]
 struct ControllersGuide;
 
+/// Runs the example of the guide to webhooks as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/webhooks.md")]
+struct WebhooksGuide;
+
 /// Runs the examples of the guide to orchestrators as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/orchestrator.md")]
