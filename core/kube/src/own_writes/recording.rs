@@ -58,6 +58,7 @@ async fn send(
         && let Some(body) = request.body().try_clone()
     {
         write.learn_name(&metadata_of(&body.collect_bytes().await?));
+        write.writes.want(&write.location);
     }
 
     let (head, body) = client.send(request).await?.into_parts();

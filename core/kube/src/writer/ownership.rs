@@ -90,7 +90,7 @@ impl Ownership {
                     self.remember(location, metadata_in(&stored)?.into());
                     return Ok(stored);
                 }
-                Err(error) if error.is_conflict() && may_retry => error,
+                Err(error) if is_conflict_of_object(&error) && may_retry => error,
                 Err(error) => return Err(error),
             };
 
@@ -134,6 +134,11 @@ impl From<ObjectMeta> for Observed {
 
 fn version_in(observed: &Option<Observed>) -> &str {
     observed.as_ref().map_or(ABSENT_VERSION, |o| &o.version)
+}
+
+/// A conflict of versions names its object in `details`. No read would resolve another.
+fn is_conflict_of_object(error: &Error) -> bool {
+    error.is_conflict() && matches!(error, Error::Api(status) if status.details.is_some())
 }
 
 /// Reads the object with the right to `patch` it, since a role for applies need not allow `get`.

@@ -74,6 +74,21 @@ fn child_passes_to_an_owners_successor_but_not_back_from_another_owner() {
     });
 }
 
+#[test]
+fn conflict_that_is_not_about_the_child_is_returned_after_one_request() {
+    api_only().run(1, async |c| {
+        c.install::<Site>().await?;
+        let owner = c.apply_object(&site("a", "")).await?;
+        let writer = parts(&c).writer("sites");
+        let fault = c.faults().on("patch", "secrets").by("op").fail(409);
+
+        let applied = writer.apply_owned::<Secret>(&owner, named("x")).await;
+        assert!(applied.is_err_and(|error| error.is_conflict()));
+        assert_eq!(fault.hits(), 1);
+        Ok(())
+    });
+}
+
 /// Follows the words of the spec. Each that is no command names a child.
 async fn follow(site: Arc<Site>, writer: Writer, secrets: Objects<Secret>) -> ReconcileResult {
     for word in site.spec.secret.split_whitespace() {
@@ -82,6 +97,11 @@ async fn follow(site: Arc<Site>, writer: Writer, secrets: Objects<Secret>) -> Re
             "pause" => writer.keep_all(),
             "keep-x" => writer.keep(&*secrets.get(&ObjectKey::new("default", "x")).ok_or("no x")?),
             "try-x" => drop(writer.apply_owned::<Secret>(&*site, named("x")).await),
+            "create-x" => {
+                let api = kube::Api::<Secret>::default_namespaced(writer.client());
+                let child = from_value(named("x"))?;
+                drop(api.create(&Default::default(), &child).await);
+            }
             name => drop(writer.apply_owned::<Secret>(&*site, named(name)).await?),
         }
     }
@@ -111,6 +131,7 @@ fn child_is_pruned_only_after_a_success_that_neither_wrote_nor_kept_it() {
             assert_eq!(children_for(&c, words).await?, ["x", "y"], "{words}");
         }
         assert_eq!(children_for(&c, "keep-x").await?, ["x"]);
+        assert_eq!(children_for(&c, "create-x").await?, ["x"]);
         c.faults().on("patch", "secrets").fail(500);
         assert_eq!(children_for(&c, "try-x").await?, ["x"]);
         assert_eq!(children_for(&c, "").await?, [""; 0]);
