@@ -45,6 +45,7 @@ pub(super) fn plans(trace: &Trace, written: &Written) -> Vec<Vec<Step>> {
         );
         plans.extend(deletions(trace, written, deleted));
     }
+    steps.extend(updates_of_children(trace, written));
     steps.extend(slow_replacements(trace));
     steps
         .into_iter()
@@ -97,6 +98,27 @@ fn marks(trace: &Trace, owner: &Object) -> Vec<Step> {
         }
     }
     steps
+}
+
+/// Returns a finalizer for each kind of child that a process writes as a whole.
+fn updates_of_children(trace: &Trace, written: &Written) -> Vec<Step> {
+    let mut steps = BTreeMap::new();
+    for (write, request) in
+        numbered(trace).filter(|(r, _)| r.info.verb == "update" && r.is_success())
+    {
+        if write.info.subresource.is_empty()
+            && let Some(child) = written.objects.get(&Target::of(&write.info).subject())
+            && child.manifest.is_none()
+            && written.owner_of(child).is_some()
+        {
+            steps.entry(child.kind()).or_insert(before(
+                write,
+                request,
+                Intrusion::Add(Mark::Finalizer),
+            ));
+        }
+    }
+    steps.into_values().collect()
 }
 
 /// Returns a finalizer for each kind of object that a process deletes and creates again.

@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of failures in a row that tests whether an operator keeps retrying.
 const OUTAGE_ATTEMPTS: usize = 3;
+/// Reconciles that run at once would make every get look new.
+const MAX_CALL_SITES: usize = 3;
 const STEPS_IN_COMBINATION: usize = 3;
 /// There is one combination for this many steps.
 const STEPS_PER_COMBINATION: usize = 5;
@@ -113,7 +115,8 @@ fn riskiest_first(mut steps: Vec<(Risk, Step)>) -> Vec<Step> {
 }
 
 fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
-    let mut distinct = BTreeSet::new();
+    let mut sites = BTreeMap::new();
+    let mut latest = BTreeMap::new();
     let mut kinds = BTreeSet::new();
     let mut writes = vec![];
     let mut others = vec![];
@@ -123,7 +126,12 @@ fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
         // All calls to one host have the same summary, and none has a version.
         let call = (traced.info.subresource == "proxy").then_some(traced.fingerprint);
         let outcome = (traced.status, &traced.version, call);
-        if !distinct.insert((&traced.actor, &traced.summary, outcome, traced.phase)) {
+        // A get that follows another request than before may come from another place in the code.
+        let before = latest.insert(&traced.actor, &traced.summary);
+        let site = before.filter(|_| traced.info.verb == "get");
+        let key = (&traced.actor, &traced.summary, outcome, traced.phase);
+        let known: &mut BTreeSet<_> = sites.entry(key).or_default();
+        if known.len() == MAX_CALL_SITES || !known.insert(site) {
             continue;
         }
         if !has_effect(traced) {

@@ -98,6 +98,17 @@ fn edits(child: &Object, owner: &Object) -> Vec<Edit> {
         };
         edits.push(((!is_mirror, !is_usual), Edit::new(&pointer, Some(other))));
     }
+
+    // Unlike that of a workload, the selector of a Service can change.
+    let selector = child.latest["spec"]["selector"]
+        .as_object()
+        .filter(|_| child.kind() == "Service");
+    if let Some(key) = selector.and_then(|labels| labels.keys().next()) {
+        edits.push((
+            (true, false),
+            Edit::new(&below("/spec/selector", key), Some(json!("edited"))),
+        ));
+    }
     edits.sort_by_key(|(rank, _)| *rank);
     edits.into_iter().map(|(_, edit)| edit).collect()
 }

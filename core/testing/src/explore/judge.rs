@@ -382,8 +382,9 @@ impl Comparison {
 /// Returns whether the objects under `key` are only there for want of a garbage collector.
 fn is_garbage(end: &Trial<Returned>, key: &str) -> bool {
     end.objects().get(key).is_some_and(|alike| {
-        alike
-            .iter()
-            .all(|object| !is_terminating(object) && owner_uids(object).eq([UNKNOWN_UID]))
+        alike.iter().all(|object| {
+            !is_terminating(object)
+                && BTreeSet::from_iter(owner_uids(object)) == BTreeSet::from([UNKNOWN_UID])
+        })
     })
 }

@@ -45,6 +45,8 @@ pub(crate) struct TracedRequest {
     pub(crate) version: String,
     /// The message of an error.
     pub(crate) message: String,
+    /// The first field that the API found invalid.
+    pub(crate) invalid_field: String,
 }
 
 impl Trace {
@@ -83,6 +85,7 @@ impl Trace {
             status: None,
             version: String::new(),
             message: String::new(),
+            invalid_field: String::new(),
         });
         Some(index)
     }
@@ -99,6 +102,7 @@ impl Trace {
         request.status = Some(status.as_u16());
         if !status.is_success() {
             request.message = text(&object["message"]);
+            request.invalid_field = text(&object["details"]["causes"][0]["field"]);
         } else if !call.is_event() {
             request.version = text(&object["metadata"]["resourceVersion"]);
         }

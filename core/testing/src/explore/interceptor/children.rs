@@ -268,13 +268,13 @@ impl Intact {
     /// Returns whether `all`, the objects of the child's kind, show that `edit` or else the
     /// deletion was answered. A new child may have another name, and a new password.
     fn is_repaired(&self, edit: Option<&Edit>, all: &[Value]) -> bool {
-        let Some(edit) = edit else {
-            return peers(&self.state, all).any(|uid| !self.siblings.iter().any(|old| old == uid));
-        };
         let same = all
             .iter()
             .find(|other| uid_of(other) == uid_of(&self.state));
-        same.is_none_or(|same| same.pointer(&edit.pointer) != edit.value.as_ref())
+        match edit.zip(same) {
+            Some((edit, same)) => same.pointer(&edit.pointer) != edit.value.as_ref(),
+            None => peers(&self.state, all).any(|uid| !self.siblings.iter().any(|old| old == uid)),
+        }
     }
 
     fn bug(&self, kind: Disturbance, word: &str, message: String) -> Verdict {

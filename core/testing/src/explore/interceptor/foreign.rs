@@ -19,7 +19,7 @@ use http::header;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kube::Client;
-use luthier_env::select;
+use luthier_env::{MonotonicTime, select};
 use luthier_store::{EventKind, KeyRange, Revision, WatchRequest};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -75,9 +75,10 @@ impl Interceptor {
     async fn follow(&self, mark: Mark, target: &Target, version: u64) -> Result {
         let request = WatchRequest::new(KeyRange::one(target.key())).with_after(Revision(version));
         let mut changes = self.cluster()?.store().watch(request).await?;
-        let mut release = None;
+        let hold = self.pace.shorten(FOREIGN_CLEANUP_TIME);
+        let mut deleted_at: Option<MonotonicTime> = None;
         loop {
-            let due = OptionFuture::from(release.map(|time| self.env.sleep_until(time)));
+            let due = OptionFuture::from(deleted_at.map(|time| self.env.sleep_until(time + hold)));
             let batch = select! {
                 batch = changes.next() => batch.ok_or("the store ended its watch")??,
                 Some(()) = due => break,
@@ -92,12 +93,49 @@ impl Interceptor {
                     return self.blame(mark, target, event.kv.modified.0).await;
                 }
                 if mark == Mark::Finalizer && is_terminating(&object) {
-                    release.get_or_insert(self.env.now() + self.pace.shorten(FOREIGN_CLEANUP_TIME));
+                    deleted_at.get_or_insert(self.env.now());
+                    // It has outlasted the updates, and the scenario may expect the child to be gone.
+                    if target.0.verb == "update"
+                        && self.object(&target.subject())?.manifest.is_none()
+                    {
+                        self.end(Verdict::Passed);
+                    }
                 }
             }
         }
+
+        if deleted_at.is_some_and(|since| self.has_renewed_finalizer(target, since)) {
+            let subject = target.subject();
+            let message = format!(
+                "after its clean-up, the operator tries to add its finalizer to {subject} again. It \
+                 should leave an object alone that is being deleted and waits for other finalizers"
+            );
+            let object = self.object(&subject)?;
+            let name = [
+                Disturbance::ForeignFinalizer.family(),
+                object.kind(),
+                "finalizer renewed",
+            ];
+            self.end(Verdict::Bug(Symptom::new(&name, message)));
+            return Ok(());
+        }
         self.announce(format!("remove its finalizer from {}", target.subject()));
         self.set_finalizer(target, false).await.map(drop)
+    }
+
+    /// Returns whether a process was refused a new finalizer, after a write that has shown it the
+    /// deletion. Without that write, its cache may only have been behind.
+    fn has_renewed_finalizer(&self, target: &Target, since: MonotonicTime) -> bool {
+        let state = self.traffic.lock();
+        let requests = state.trace.iter().flat_map(|trace| &trace.requests);
+        let mut writes = requests.filter(|request| {
+            request.is_write
+                && request.time >= since.0
+                && request.info.subresource.is_empty()
+                && Target::of(&request.info).key() == target.key()
+        });
+        writes.any(|write| write.is_success())
+            && writes.any(|write| write.invalid_field == "metadata.finalizers")
     }
 
     /// Reports that the write `version` has erased `mark`, unless it was one of the scenario.

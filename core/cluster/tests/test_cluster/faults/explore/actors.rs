@@ -53,6 +53,7 @@ enum Style {
     OverwritesFinalizers,
     OverwritesLabels,
     AddsFinalizerLate,
+    AddsFinalizerAgain,
     NeedsStatusToCleanUp,
     /// It also remembers by name which pages are done.
     SwallowsConflict,
@@ -97,7 +98,8 @@ async fn operate(cx: Context) {
 impl Context {
     async fn reconcile(&self, mut page: Page) -> Result {
         let has_finalizer = page.finalizers().iter().any(|name| name == FINALIZER);
-        if page.metadata.deletion_timestamp.is_some() {
+        let starts_over = self.style == Style::AddsFinalizerAgain && !has_finalizer;
+        if page.metadata.deletion_timestamp.is_some() && !starts_over {
             if self.style == Style::NeedsStatusToCleanUp && page.status.is_none() {
                 return Err("the page has no status".into());
             }
@@ -316,6 +318,15 @@ fn erased_finalizers_and_fields_of_another_controller_are_found() {
     assert_eq!(names(&label), ["foreign-page-fields-erased"]);
     let fight = replay(Style::ReplacesChild, ANNOTATE_PAGE);
     assert_eq!(names(&fight), ["foreign-configmap-contested"]);
+}
+
+#[test]
+fn finalizer_that_is_added_to_a_terminating_owner_is_found() {
+    let report = replay(
+        Style::AddsFinalizerAgain,
+        "pages.example.com default/shop: start with a foreign finalizer",
+    );
+    assert_eq!(names(&report), ["foreign-page-finalizer-renewed"]);
 }
 
 #[test]
