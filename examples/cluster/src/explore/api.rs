@@ -44,7 +44,7 @@ impl<E: Error + 'static> From<E> for Obstacle {
     fn from(error: E) -> Self {
         let error: &(dyn Error + 'static) = &error;
         match error.downcast_ref() {
-            Some(kube::Error::Api(status)) if matches!(status.code, 409 | 429 | 500..) => {
+            Some(kube::Error::Api(status)) if matches!(status.code, 404 | 409 | 429 | 500..) => {
                 Self::Passing(status.message.clone())
             }
             Some(kube::Error::Api(status)) => Self::Lasting(status.message.clone()),

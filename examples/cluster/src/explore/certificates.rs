@@ -3,7 +3,7 @@
 //!
 //! Source: cert-manager's `pkg/controller/cainjector`.
 
-use super::object::Object;
+use super::object::{Object, group_of};
 use k8s_openapi::ByteString;
 use luthier::testing::{Result, TestCluster};
 use serde_json::{Value, json};
@@ -16,8 +16,7 @@ const INJECTION_ANNOTATIONS: [&str; 2] = [
 
 /// Returns whether only a cluster with cert-manager's definitions accepts `object`.
 pub(super) fn needs_definition(object: &Value) -> bool {
-    let version = object["apiVersion"].as_str().unwrap_or_default();
-    version.split('/').next() == Some(GROUP)
+    group_of(object) == GROUP
 }
 
 pub(super) fn is_definition(object: &Object) -> bool {

@@ -231,11 +231,14 @@ fn pod_options(pod: &Pod, container: &Container) -> PodOptions {
                 if volume.secret.is_some()
                     || volume.config_map.is_some()
                     || volume.projected.is_some()
-                    || volume.downward_api.is_some() =>
+                    || volume.downward_api.is_some()
+                    || volume.empty_dir.is_some()
+                    || volume.persistent_volume_claim.is_some()
+                    || volume.ephemeral.is_some() =>
             {
                 options.with_volume(volume, mount)
             }
-            // Claims and paths of the node start empty, as on a new cluster.
+            // A simulated node has no files of its own, and no drivers.
             _ => options.with_empty_dir(Path::new("/").join(&mount.mount_path)),
         };
     }

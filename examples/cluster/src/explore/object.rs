@@ -65,7 +65,7 @@ impl Object {
     }
 
     pub(super) fn group(&self) -> &str {
-        self.api_version().split_once('/').unwrap_or_default().0
+        group_of(&self.value)
     }
 
     pub(super) fn kind(&self) -> &str {
@@ -102,6 +102,12 @@ impl Object {
         let terms = labels.map(|(key, it)| format!("{key}={}", it.as_str().unwrap_or_default()));
         Vec::from_iter(terms).join(",")
     }
+}
+
+/// Returns the API group of an object, which is empty for the core group.
+pub(super) fn group_of(object: &Value) -> &str {
+    let version = object["apiVersion"].as_str().unwrap_or_default();
+    version.split_once('/').unwrap_or_default().0
 }
 
 impl fmt::Display for Object {

@@ -6,7 +6,7 @@ use super::{
     api::{Api, Attempt, Obstacle},
     certificates,
     matching::mismatch,
-    object::Object,
+    object::{Object, group_of},
     operator::Operator,
     scenario::Scenario,
     steps::Step,
@@ -113,18 +113,28 @@ impl Player<'_> {
             );
             self.reach(Goal::Written(&namespace)).await?;
         }
-        for written in installed() {
-            self.issue_certificate(written.object, written.namespace)
-                .await?;
-        }
 
+        // A custom object may need the operator's webhooks, so it is written as in a step.
+        let definitions = installed().filter(|it| it.object.is_definition());
+        let groups = BTreeSet::from_iter(definitions.map(|it| it.object.text("/spec/group")));
+        let is_custom = |object: &Value| groups.contains(group_of(object));
         for source in &scenario.install {
             let mut manifests = source.manifests.clone();
-            manifests.retain(|object| !self.is_left_out(object));
+            manifests.retain(|object| !self.is_left_out(object) && !is_custom(object));
             for object in manifests.objects_mut() {
                 certificates::inject_authority(self.cluster, object);
             }
             self.cluster.apply_manifests(&manifests).await?;
+        }
+
+        for written in installed() {
+            self.issue_certificate(written.object, written.namespace)
+                .await?;
+        }
+        for written in installed().filter(|it| is_custom(&it.object.value)) {
+            let mut object = written.object.clone();
+            object.value["metadata"]["namespace"] = json!(written.namespace);
+            self.reach(Goal::Written(&object)).await?;
         }
         Ok(())
     }
@@ -150,10 +160,14 @@ impl Player<'_> {
     }
 
     async fn issue_certificate(&mut self, object: &Object, namespace: &str) -> Result {
-        match certificates::secret_for(self.cluster, object, namespace)? {
-            Some(secret) => self.reach(Goal::Written(&secret)).await,
-            None => Ok(()),
+        let Some(mut secret) = certificates::secret_for(self.cluster, object, namespace)? else {
+            return Ok(());
+        };
+        // The manifests may hold a placeholder, whose type cannot change.
+        if let Ok(existing) = self.api.get(&secret).await {
+            secret.value["type"] = existing.value["type"].clone();
         }
+        self.reach(Goal::Written(&secret)).await
     }
 
     fn is_left_out(&self, object: &Value) -> bool {
