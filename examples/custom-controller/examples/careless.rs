@@ -13,7 +13,7 @@ use luthier::{
     env::Env,
     kube::{Controller, Operator, Parts, ReconcileResult, Writer, shutdown_signal},
 };
-use luthier_example_controller::{WebApp, apply};
+use luthier_example_controller::{WebApp, apply, listed_app};
 use std::{error::Error, sync::Arc};
 
 #[tokio::main]
@@ -29,6 +29,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
 fn careless_web_apps(parts: &Parts) -> Controller<WebApp> {
     Controller::new("webapps", parts, &parts.informers.all(), apply)
         .owns(&parts.informers.all::<Deployment>())
+        .watches(&parts.informers.namespaced("kube-public"), listed_app)
         .with_finalizer("example.luthier.dev/listing", unlist)
 }
 

@@ -36,7 +36,8 @@ pub fn web_apps(parts: &Parts) -> Controller<WebApp> {
         .with_finalizer("example.luthier.dev/listing", unlist)
 }
 
-fn listed_app(listing: &ConfigMap) -> Option<ObjectKey> {
+/// Returns the `WebApp` that a listing is for.
+pub fn listed_app(listing: &ConfigMap) -> Option<ObjectKey> {
     let (namespace, name) = listing.metadata.name.as_ref()?.split_once('.')?;
     Some(ObjectKey::new(namespace, name))
 }
