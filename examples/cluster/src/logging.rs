@@ -27,23 +27,22 @@ pub(crate) struct Logging {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// Lines for a terminal or the journal
-    #[value(alias = "console")]
     Text,
     /// One object a line, with timestamp, level, target and message
     Json,
 }
 
 impl Logging {
-    /// Installs the process's subscriber, with `default_filter` unless the user chose one.
-    pub(crate) fn install(&self, default_filter: &str) {
+    /// Installs the process's subscriber.
+    pub(crate) fn install(&self) {
         let chosen = match std::env::var("LUTHIER_LOG") {
             _ if self.debug => DEBUG_LOG_FILTER.to_owned(),
             Ok(filter) if !filter.is_empty() => filter,
-            _ => default_filter.to_owned(),
+            _ => DEFAULT_LOG_FILTER.to_owned(),
         };
         let invalid = EnvFilter::try_new(&chosen).err();
         let chosen = if invalid.is_some() {
-            default_filter
+            DEFAULT_LOG_FILTER
         } else {
             &chosen
         };

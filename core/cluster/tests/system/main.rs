@@ -4,4 +4,3 @@ mod containers;
 #[expect(dead_code, reason = "`test_cluster` uses the rest")]
 #[path = "../test_cluster/fixtures.rs"]
 mod fixtures;
-mod sandbox;

@@ -184,8 +184,7 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
                     _ => normalize(value, generation, masks),
                 };
                 if let Some(items) = value.as_array_mut().filter(|_| UNORDERED.contains(&&*key)) {
-                    // A condition keeps its place if its message varies.
-                    items.sort_by_cached_key(|item| (item["type"].to_string(), item.to_string()));
+                    items.sort_by_cached_key(Value::to_string);
                 }
                 // Two keys may have the same mask.
                 let mut key = masks.apply(&key);
@@ -200,7 +199,7 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
     }
 }
 
-pub(crate) fn remove(object: &mut Value, pointer: &str) {
+pub(super) fn remove(object: &mut Value, pointer: &str) {
     let Some((parent, key)) = pointer.rsplit_once('/') else {
         return;
     };
@@ -251,9 +250,6 @@ mod tests {
     ) -> Vec<String> {
         let [left, right] = [left, right].map(|all| EndState::new(all, &[], ignored).objects);
         diff::objects(&left, &right)
-            .into_iter()
-            .map(|found| found.text)
-            .collect()
     }
 
     #[test]

@@ -48,7 +48,8 @@ fn forget_messages(deployment: &mut Value) {
         for condition in conditions.iter_mut() {
             remove(condition, "/message");
         }
-        conditions.sort_by_cached_key(|condition| condition["type"].to_string());
+        // They were sorted with their messages.
+        conditions.sort_by_cached_key(Value::to_string);
     }
 }
 

@@ -49,8 +49,6 @@ pub(crate) struct Instance {
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) env: Env,
     pub(super) dead: Cancel,
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    pub(super) handshakes: super::tls::Handshakes,
     epoch: u64,
 }
 
@@ -131,12 +129,9 @@ impl Supervisor {
                 supervisor: self.clone(),
                 env,
                 dead,
-                #[cfg(all(target_os = "linux", target_env = "gnu"))]
-                handshakes: super::tls::Handshakes::default(),
                 epoch: ledger.epoch,
             })
         };
-        self.traffic.note(format!("{} starts", self.name));
         let env = instance.env.clone();
         env.spawn(self.name.clone(), instance.run()).detach();
     }
@@ -153,7 +148,6 @@ impl Supervisor {
                 return None;
             }
             ledger.epoch += 1;
-            ledger.panic = None;
             (ledger.running.take(), ledger.epoch)
         };
         if let Some((env, dead)) = running {
@@ -202,21 +196,13 @@ impl Instance {
         }
     }
 
-    pub(crate) fn is_alive(&self) -> bool {
-        !self.dead.is_cancelled()
-    }
-
     /// Kills this instance, and starts the next one after a delay.
-    pub(crate) fn crash(&self) {
+    fn crash(&self) {
         let supervisor = self.supervisor.clone();
         let Some(epoch) = supervisor.kill_in(Some(self.epoch)) else {
             return;
         };
-        supervisor
-            .traffic
-            .note(format!("{} is down", supervisor.name));
         let delay = supervisor.env.sleep(RESTART_DELAY);
-        lock(&supervisor.ledger).restart_epoch = Some(epoch);
         let restart = async move {
             delay.await;
             supervisor.start_in(epoch);

@@ -156,8 +156,7 @@ fn sources(run: &Recorded) -> Vec<&'static str> {
 
     let candidates = [
         (
-            // Without the macro, a program is an executable, which preloads the hooks.
-            !is_interposed() && (run.has_inner_process || !run.has_own_main),
+            !is_interposed(),
             "the system clock, random numbers and the order of hash maps, since this binary \
              lacks `interpose!()`",
         ),

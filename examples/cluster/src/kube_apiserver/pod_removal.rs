@@ -8,9 +8,10 @@ use luthier::{
     async_trait,
     env::{Env, MonotonicTime},
     store::{Op, Result, Store, StoreWrapper, Txn, TxnResponse},
+    store_etcd::EtcdStore,
 };
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -23,13 +24,13 @@ const SERIES_GAP: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) struct DelayedPodRemoval {
     env: Env,
-    inner: Arc<dyn Store>,
+    inner: EtcdStore,
     /// The time until which a removal continues the current series.
     series_end: Mutex<MonotonicTime>,
 }
 
 impl DelayedPodRemoval {
-    pub(super) fn new(env: Env, inner: Arc<dyn Store>) -> Self {
+    pub(super) fn new(env: Env, inner: EtcdStore) -> Self {
         Self {
             env,
             inner,
@@ -47,7 +48,7 @@ impl DelayedPodRemoval {
 #[async_trait]
 impl StoreWrapper for DelayedPodRemoval {
     fn inner(&self) -> &dyn Store {
-        &*self.inner
+        &self.inner
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {

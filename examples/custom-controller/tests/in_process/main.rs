@@ -1,6 +1,5 @@
 //! Tests of both controllers on a `TestCluster`, in virtual time.
 
-mod corpus;
 mod explore;
 mod faults;
 

@@ -1,1 +1,0 @@
-{ apiVersion: v1, kind: ConfigMap, data: { b: b } }

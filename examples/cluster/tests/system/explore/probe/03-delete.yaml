@@ -1,3 +1,0 @@
-apiVersion: kuttl.dev/v1beta1
-kind: TestStep
-delete: [{ apiVersion: v1, kind: ConfigMap, labels: { role: input } }]

@@ -1,1 +1,0 @@
-install: [../operator.yaml]
