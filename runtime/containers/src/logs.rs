@@ -17,4 +17,4 @@ mod tail;
 pub use file::LogFile;
 pub use options::{LogOptions, OutputStream};
 pub use reader::{LogReader, LogStream};
-pub use rotate::Rotation;
+pub use rotate::{Rotation, rotate_all};

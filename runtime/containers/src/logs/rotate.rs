@@ -2,6 +2,7 @@
 //! compressed, so that they can be read like the current one.
 
 use super::LogFile;
+use futures::{StreamExt, stream};
 use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
 use luthier_env::Env;
 use luthier_runtime::{ContainerId, ContainerRuntime, Error, ErrorKind};
@@ -13,6 +14,9 @@ use std::{
 
 const SUFFIX_FORMAT: &str = "%Y%m%d-%H%M%S";
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(240);
+const MAX_ROTATIONS_IN_FLIGHT: usize = 16;
+/// The next call completes a rotation that was dropped.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bounds on the log of one container. The default is five files of 10 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +96,29 @@ impl LogFile {
     }
 }
 
+/// [Rotates](LogFile::rotate) the logs that [need it](LogFile::needs_rotation), 16 at a time. A
+/// container for which the runtime hangs delays the others by at most 10 s.
+///
+/// # Errors
+/// Returns the first failure with the log's path, after it has tried all logs.
+pub async fn rotate_all(
+    env: &Env,
+    runtime: &dyn ContainerRuntime,
+    full: Vec<(ContainerId, LogFile)>,
+    policy: Rotation,
+) -> io::Result<()> {
+    let rotations = Vec::from_iter(full.into_iter().map(|(id, log)| async move {
+        let rotation = env.timeout(ROTATION_TIMEOUT, log.rotate(env, runtime, &id, policy));
+        let rotated = rotation.await.map_err(io::Error::other).flatten();
+        rotated.map_err(|e| {
+            let text = format!("cannot rotate {}: {e}", log.path().display());
+            io::Error::new(e.kind(), text)
+        })
+    }));
+    let results = stream::iter(rotations).buffer_unordered(MAX_ROTATIONS_IN_FLIGHT);
+    results.collect::<Vec<_>>().await.into_iter().collect()
+}
+
 /// Renames the current log if it is full, and removes the oldest files. Returns
 /// its old and new path.
 fn rename_if_full(
@@ -135,6 +162,42 @@ fn next_suffix(newest: Option<&Path>, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luthier_runtime::{RuntimeWrapper, Simulated, Wrapped};
+
+    /// A runtime that never reopens a log.
+    #[derive(Debug)]
+    struct Hung(Simulated);
+
+    #[async_trait::async_trait]
+    impl RuntimeWrapper for Hung {
+        fn inner(&self) -> &dyn ContainerRuntime {
+            &self.0
+        }
+
+        async fn reopen_log(&self, _: &ContainerId) -> luthier_runtime::Result<()> {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_rotations_wait_together_and_remain_due() {
+        let env = Env::simulated(1);
+        let runtime = Wrapped(Hung(Simulated::new(env.clone())));
+        let policy = Rotation::default().with_max_file_bytes(1);
+        let dir = tempfile::tempdir().unwrap();
+        let full = Vec::from(["a", "b", "c"].map(|name| {
+            let path = dir.path().join(format!("{name}.log"));
+            fs::write(&path, "full").unwrap();
+            (ContainerId(name.to_owned()), LogFile::new(path))
+        }));
+        let start = env.now();
+
+        let error = rotate_all(&env, &runtime, full.clone(), policy).await;
+
+        assert!(error.unwrap_err().to_string().contains(".log"));
+        assert!(env.now() - start < 2 * ROTATION_TIMEOUT);
+        assert!(full.iter().all(|(_, log)| log.needs_rotation(policy)));
+    }
 
     #[test]
     fn rotation_keeps_the_newest_files_that_the_policy_allows() {

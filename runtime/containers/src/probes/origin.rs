@@ -57,8 +57,8 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Sets the node's own addresses. An interface that has one is an uplink, like any hardware
-    /// interface, and a route through it does not lead to the sandbox.
+    /// Sets the node's own addresses. An interface that has one is an uplink, like a hardware
+    /// interface and that of the default route. A route through it does not lead to the sandbox.
     #[must_use]
     pub fn with_node_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
         self.node_addresses = addresses;

@@ -13,6 +13,9 @@ pub(super) fn is_missing(pod: IpAddr, node_addresses: &[IpAddr]) -> io::Result<b
         return Ok(true);
     };
 
+    if has_default_route(&table, pod, interface) {
+        return Ok(true);
+    }
     let is_hardware = Path::new("/sys/class/net")
         .join(interface)
         .join("device")
@@ -33,6 +36,12 @@ fn interface_to(table: &str, pod: IpAddr) -> Option<&str> {
     let routes = table.lines().filter_map(|line| matching_route(line, pod));
     let (prefix_bits, interface) = routes.max_by_key(|(prefix_bits, _)| *prefix_bits)?;
     (prefix_bits > 0 && !matches!(interface, "*" | "lo")).then_some(interface)
+}
+
+/// Returns whether the default route of the family of `pod` leaves by `interface`.
+fn has_default_route(table: &str, pod: IpAddr, interface: &str) -> bool {
+    let mut routes = table.lines().filter_map(|line| matching_route(line, pod));
+    routes.any(|route| route == (0, interface))
 }
 
 /// Returns the prefix length and the interface of a route, if it covers `pod`.
@@ -72,6 +81,19 @@ mod tests {
             (v6, "fd01::7", None),
         ] {
             assert_eq!(interface_to(table, pod.parse().unwrap()), expected, "{pod}");
+        }
+    }
+
+    #[test]
+    fn interface_of_the_default_route_is_an_uplink() {
+        let table = "Iface Destination Gateway Flags RefCnt Use Metric Mask
+            bond0 00000000 010200C0 0003 0 0 0 00000000
+            bond0 000200C0 00000000 0001 0 0 0 00FFFFFF
+            cni0 00002A0A 00000000 0001 0 0 0 00FFFFFF";
+        for (pod, is_uplink) in [("192.0.2.7", true), ("10.42.0.7", false)] {
+            let pod = pod.parse().unwrap();
+            let interface = interface_to(table, pod).unwrap();
+            assert_eq!(has_default_route(table, pod, interface), is_uplink, "{pod}");
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     agent::{directories::Directories, runtime_calls},
     settings::options::KubeletOptions,
 };
-use luthier_containers::logs::LogFile;
+use luthier_containers::logs::{LogFile, rotate_all};
 use luthier_env::Env;
 use luthier_runtime::ContainerRuntime;
 use std::path::{Path, PathBuf};
@@ -74,9 +74,7 @@ pub(crate) async fn rotate_logs(
         tracing::warn!("cannot update the links to the containers' logs: {e}");
     }
 
-    for (id, log) in full {
-        if let Err(e) = log.rotate(env, runtime, &id, policy).await {
-            tracing::warn!(container = %id, "cannot rotate the log: {e}");
-        }
+    if let Err(error) = rotate_all(env, runtime, full, policy).await {
+        tracing::warn!("{error}");
     }
 }

@@ -1,8 +1,7 @@
 //! The logs of runs: their place, their rotation, and their removal some time after a run's end.
 
 use super::{Containers, DriverError, OwnedTask};
-use futures::{StreamExt, stream};
-use luthier_containers::logs::{LogFile, LogOptions, LogReader, LogStream, Rotation};
+use luthier_containers::logs::{LogFile, LogOptions, LogReader, LogStream, Rotation, rotate_all};
 use luthier_env::{Env, Impact, error_chain};
 use luthier_runtime::{
     ContainerConfig, ContainerRuntime, ContainerRuntimeExt, PodStatus, SandboxConfig, SandboxStatus,
@@ -13,9 +12,6 @@ use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc, time::Duratio
 const FILE_NAME: &str = "fleet-run.log";
 /// The annotation of a sandbox with its log directory, which a runtime does not report.
 const FOLDER_ANNOTATION: &str = "fleet/log-directory";
-const MAX_ROTATIONS_IN_FLIGHT: usize = 16;
-/// The next round completes a rotation that was dropped.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(10);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -239,15 +235,7 @@ impl Directory {
             running.retain(|(_, log)| log.needs_rotation(policy));
             running
         });
-
-        let rotations = Vec::from_iter(full.await?.into_iter().map(|(id, log)| async move {
-            let rotation = log.rotate(&self.env, &*self.runtime, &id, policy);
-            let rotated = self.env.timeout(ROTATION_TIMEOUT, rotation).await;
-            let rotated = rotated.map_err(io::Error::other).flatten();
-            rotated.map_err(|e| format!("cannot rotate {}: {e}", log.path().display()).into())
-        }));
-        let results = stream::iter(rotations).buffer_unordered(MAX_ROTATIONS_IN_FLIGHT);
-        results.collect::<Vec<_>>().await.into_iter().collect()
+        Ok(rotate_all(&self.env, &*self.runtime, full.await?, policy).await?)
     }
 
     /// Returns the runs with a log, in the order of their last output if that is known. Blocks.
