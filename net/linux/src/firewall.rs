@@ -18,7 +18,7 @@ mod traffic;
 
 pub use traffic::ClusterTraffic;
 
-use crate::{NodeId, family::Family, nfnetlink::Socket};
+use crate::{NodeId, Obstacle, family::Family, nfnetlink::Socket};
 use found::{FIREWALLD, Filter, Found, mentions_pods};
 use luthier_env::{Env, MonotonicTime};
 use luthier_macros::compiled_once;
@@ -346,6 +346,8 @@ pub struct FirewallReport {
     pub name: String,
     /// Its effect on a node.
     pub state: FirewallState,
+    /// The cause and the remedy of the state [`Blocked`](FirewallState::Blocked).
+    pub obstacle: Option<Obstacle>,
 }
 
 /// The state of a firewall that denies by default.
@@ -378,23 +380,27 @@ pub async fn find_firewalls(env: &Env) -> Result<Vec<FirewallReport>> {
     };
 
     let mut reports = vec![];
-    let mut report = |name: &str, state| {
-        let name = name.to_owned();
-        reports.push(FirewallReport { name, state });
+    let mut report = |name: &str, state, obstacle| {
+        reports.push(FirewallReport {
+            name: name.to_owned(),
+            state,
+            obstacle,
+        });
     };
     for filter in &found.filters {
         if !filter.is_delegated && filter.ruleset.denying_chains().next().is_some() {
-            match filter.obstacle() {
-                Some(why) => report(&filter.name, FirewallState::Blocked(why.to_owned())),
-                None => report(&filter.name, state(filter.is_opened())),
-            }
+            let effect = match filter.obstacle() {
+                Some(why) => FirewallState::Blocked(why.to_string()),
+                None => state(filter.is_opened()),
+            };
+            report(&filter.name, effect, filter.obstacle().cloned());
         }
     }
     if let Some(firewalld) = &found.firewalld {
-        report("firewalld", state(firewalld.is_opened()));
+        report("firewalld", state(firewalld.is_opened()), None);
     }
     for (name, error) in &found.unreadable {
-        report(name, FirewallState::Unknown(error.to_string()));
+        report(name, FirewallState::Unknown(error.to_string()), None);
     }
     Ok(reports)
 }

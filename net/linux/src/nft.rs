@@ -1,6 +1,6 @@
 //! Runs the `nft` program.
 
-use crate::program::Program;
+use crate::{Obstacle, program::Program};
 use luthier_env::{Env, lock};
 use luthier_net::{Error, ErrorKind, Result};
 use std::sync::Mutex;
@@ -82,7 +82,9 @@ pub(crate) fn with_remedy(mut error: Error) -> Error {
             "check the kernel's log, and `nft list ruleset`"
         };
         let cause = String::from_iter(message.chars().take(MAX_CAUSE_CHARS));
-        *message = format!("{cause}; {remedy}");
+        let obstacle = Obstacle::new(cause, remedy);
+        *message = obstacle.to_string();
+        return error.with_source(obstacle);
     }
     error
 }
@@ -113,7 +115,11 @@ mod tests {
     fn table_beyond_the_socket_buffer_names_the_sysctls() {
         let message = "netlink: Error: Could not process rule: Message too long";
         let error = Error::new(ErrorKind::Failed(message.into()), "run", "nft");
-        let text = with_remedy(error).to_string();
-        assert!(text.contains("net.core.wmem_default"), "{text}");
+        let error = with_remedy(error);
+
+        let text = luthier_env::error_chain(&error);
+        assert_eq!(text.matches("net.core.wmem_default").count(), 1, "{text}");
+        let expected = Obstacle::new(message, BUFFER_REMEDY);
+        assert_eq!(Obstacle::of(&error), Some(&expected));
     }
 }

@@ -254,7 +254,7 @@ impl ServiceDataplane for NftServices {
 ///
 /// # Errors
 /// [`ErrorKind::Unsupported`] without `nft`, [`ErrorKind::Denied`] without `CAP_NET_ADMIN`, and
-/// [`ErrorKind::Failed`] if a table is rejected. The text has the cause and the remedy.
+/// [`ErrorKind::Failed`] with an [`Obstacle`](crate::Obstacle) if a table is rejected.
 pub async fn check_nftables(env: &Env) -> Result<()> {
     let nft = Nft::find(env)?;
     check_rules(&nft).await.map_err(with_remedy)

@@ -8,7 +8,7 @@ use crate::server::bind_address;
 use luthier::{
     DataDir,
     net::ErrorKind,
-    net_linux::{FirewallReport, FirewallState, check_nftables, find_firewalls},
+    net_linux::{FirewallState, Obstacle, check_nftables, find_firewalls},
 };
 use nix::unistd::{AccessFlags, access};
 use std::{
@@ -43,7 +43,16 @@ pub(super) async fn nft(start: &Start<'_>) -> Findings {
             "root may not change the network here, so pods get none of their own",
             "give the process CAP_NET_ADMIN. In a container, run it with --privileged",
         ),
-        other => with_own_remedy(&format!("the rules for Services cannot be loaded: {other}")),
+        other => {
+            let effect = "the rules for Services cannot be loaded";
+            match Obstacle::of(&error) {
+                Some(obstacle) => blocked(effect, obstacle),
+                None => Problem::new(
+                    format!("{effect}: {other}"),
+                    "see docs/operate/firewalls.md",
+                ),
+            }
+        }
     }])
 }
 
@@ -55,15 +64,14 @@ pub(super) async fn firewall(start: &Start<'_>) -> Findings {
 
     let mut problems = Vec::new();
     let mut is_incomplete = false;
-    for FirewallReport { name, state, .. } in reports {
-        match state {
-            FirewallState::Blocked(why) => problems.push(with_own_remedy(&format!(
-                "{name} denies by default, and the node cannot open it for pods: {why}"
-            ))),
-            // Such a table is most often empty, so the node passes over it too.
-            FirewallState::Unknown(_) => is_incomplete = true,
-            _ => {}
+    for report in reports {
+        if let Some(obstacle) = &report.obstacle {
+            let name = &report.name;
+            let effect = format!("{name} denies by default, and the node cannot open it for pods");
+            problems.push(blocked(&effect, obstacle));
         }
+        // Such a table is most often empty, so the node passes over it too.
+        is_incomplete |= matches!(report.state, FirewallState::Unknown(_));
     }
     skip_if(
         is_incomplete && problems.is_empty(),
@@ -72,12 +80,8 @@ pub(super) async fn firewall(start: &Start<'_>) -> Findings {
     Ok(problems)
 }
 
-/// Splits a message of the form "cause; remedy".
-fn with_own_remedy(message: &str) -> Problem {
-    match message.rsplit_once("; ") {
-        Some((cause, remedy)) => Problem::new(cause, remedy),
-        None => Problem::new(message, "see docs/operate/firewalls.md"),
-    }
+fn blocked(effect: &str, obstacle: &Obstacle) -> Problem {
+    Problem::new(format!("{effect}: {}", obstacle.cause), obstacle.remedy)
 }
 
 pub(super) fn forwarding(start: &Start<'_>) -> Findings {

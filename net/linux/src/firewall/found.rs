@@ -9,7 +9,7 @@ use super::{
     tables::Table,
     traffic::ClusterTraffic,
 };
-use crate::{Nft, NodeId, family::Family};
+use crate::{Nft, NodeId, Obstacle, family::Family};
 use ipnet::IpNet;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, Result};
@@ -50,7 +50,7 @@ enum Editor {
         table: String,
     },
     /// The reason why the table cannot be changed, and the remedy.
-    None(String),
+    None(Obstacle),
 }
 
 impl Found {
@@ -103,10 +103,10 @@ impl Filter {
     async fn of_nftables(env: &Env, table: &Table, name: String) -> Result<Self> {
         let mut obstacle = None;
         if table.is_owned {
-            obstacle = Some(
-                "the program that created it has the only right to change it; let that program \
-                 accept the cluster's traffic",
-            );
+            obstacle = Some(Obstacle::new(
+                "the program that created it has the only right to change it",
+                "let that program accept the cluster's traffic",
+            ));
         } else if table.is_of_iptables {
             // iptables-nft can no longer read its table once that has native rules.
             let family = table.ip_families[0];
@@ -115,14 +115,17 @@ impl Filter {
                     Err(error) if error.to_string().contains("incompatible") => {}
                     read => return read,
                 },
-                None => obstacle = Some("iptables-nft is missing; install the iptables package"),
+                None => {
+                    let remedy = "install the iptables package";
+                    obstacle = Some(Obstacle::new("iptables-nft is missing", remedy));
+                }
             }
         }
 
         let nft = Nft::find(env)?;
         let listing = nft.list_json(table.family, &table.name).await?;
         let editor = match obstacle {
-            Some(why) => Editor::None(why.to_owned()),
+            Some(why) => Editor::None(why),
             None => Editor::Nft {
                 nft,
                 table: format!("{} {}", table.family, table.name),
@@ -185,7 +188,7 @@ impl Filter {
     }
 
     /// Returns why it cannot be changed, and the remedy.
-    pub(super) fn obstacle(&self) -> Option<&str> {
+    pub(super) fn obstacle(&self) -> Option<&Obstacle> {
         match &self.editor {
             Editor::None(why) => Some(why),
             _ => None,
@@ -224,7 +227,11 @@ impl Filter {
         match &self.editor {
             Editor::Iptables(programs) => programs.edit(edits).await,
             Editor::Nft { nft, table } => nft.run(&nftables::script(table, edits)).await.map(drop),
-            Editor::None(why) => Err(Error::new(ErrorKind::Failed(why.clone()), "change", "it")),
+            Editor::None(why) => Err(Error::new(
+                ErrorKind::Failed(why.to_string()),
+                "change",
+                "it",
+            )),
         }
     }
 }
