@@ -26,6 +26,7 @@
 //! ```
 //!
 //! A store may also offer the optional APIs [`Leases`], [`Backup`], [`Quota`] and [`Membership`].
+//! One that keeps all its history, as etcd does, needs [`compact_periodically`].
 //!
 //! # Implementing a store
 //!
@@ -51,6 +52,7 @@
 //! | History size | [`Limits::history`], [`Limits::early_compaction`] | The older half is compacted |
 //! | Unread watch | One cursor into the history | `Compacted` once compaction passes the cursor |
 
+mod compaction;
 mod compat;
 mod error;
 mod expiry;
@@ -80,6 +82,7 @@ mod watchers;
 mod wire;
 mod wrapper;
 
+pub use compaction::compact_periodically;
 #[allow(deprecated)]
 pub use compat::{Answer, Figure, Is, Keys, Machine};
 pub use error::MemberRefusal;

@@ -62,7 +62,8 @@
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `watch` | a [`Watch`] reaches no server, or has ended | unhealthy |
 //! | `control-loop` | a loop of yours cannot be made, or a panic has stopped it | unhealthy |
-//! | `store` | a server cannot start on your store; later, cannot compact it or list itself | unready; advisory |
+//! | `store` | a server cannot start on your store; later, cannot list itself there | unready; advisory |
+//! | `compaction` | a server cannot compact your store | advisory |
 //! | `space` | the store is full, or its size cannot be read | advisory |
 //! | `accept` | a server cannot accept connections | advisory |
 //! | `snapshots` | a server cannot save its scheduled backup | advisory |

@@ -7,7 +7,6 @@ use crate::{
     write_snapshot,
 };
 use futures::{StreamExt, lock::Mutex, stream};
-use luthier_apimachinery::duration;
 use luthier_env::{Disk, Env};
 use luthier_macros::compiled_once;
 use luthier_pki::JoinToken;
@@ -73,7 +72,7 @@ impl Backups {
         }
     }
 
-    /// Sets the [schedule](Schedule::parse). A server refuses an interval below a second.
+    /// Sets the [schedule](Schedule::parse).
     pub fn with_cron(mut self, cron: impl Into<String>) -> Self {
         self.cron = cron.into();
         self
@@ -114,16 +113,7 @@ impl Backups {
         read.map_err(|e| Error::new(ErrorKind::Failed, "read", format!("the backup {name}"), e))
     }
 
-    /// robfig/cron, and with it [`Schedule`], takes `@every 0s` for every second. Whoever means
-    /// "never" by it would soon have no backup but those of the last seconds.
     pub(crate) fn schedule(&self, env: &Env) -> Result<Schedule> {
-        if let Some((_, interval)) = self.cron.split_once("@every ")
-            && duration::parse(interval.trim()).is_ok_and(|interval| interval.as_secs() < 1)
-        {
-            let subject = format!("the schedule {:?}", self.cron);
-            let why = "expected an interval of at least 1s";
-            return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
-        }
         Schedule::parse(env, &self.cron)
     }
 }
@@ -258,19 +248,14 @@ impl Saver {
             let Some((history, revision)) = history else {
                 return disk.remove(&partial_name(&newest));
             };
-            series.prune(&*disk, &newest, |old| {
+            let is_superseded = |old: &str| {
                 let saved = Header::read(&*disk, old)
                     .ok()
                     .and_then(|header| header.position);
                 let saved = saved.as_deref().and_then(Position::parse);
-                // After a rollback, a complete backup may be the only copy of the lost writes.
-                if time_of(old).is_none()
-                    || saved.is_none_or(|saved| history.includes(&saved, revision.0))
-                {
-                    disk.remove(old)?;
-                }
-                Ok(())
-            })
+                saved.is_none_or(|saved| history.includes(&saved, revision.0))
+            };
+            series.prune(&*disk, &newest, is_superseded, |old| disk.remove(old))
         });
         if let Ok(Err(error)) = tidied.await
             && error.kind() != io::ErrorKind::NotFound

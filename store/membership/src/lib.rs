@@ -8,7 +8,7 @@
 //! | Part | Job |
 //! |---|---|
 //! | [`Folder`] | locks a directory, and keeps a machine's identity and place in it |
-//! | [`Member`] | runs a server's Raft store, and refuses to start after a [`Loss`] |
+//! | [`Member`] | runs a server's Raft store, refuses to start after a [`Loss`], and recovers from the loss of a majority |
 //! | [`SharedMember`] | does the same on any store that the servers share, such as etcd |
 //! | [`Authority`] | issues and revokes tokens, and authenticates callers |
 //! | [`Roster`] | admits agents, renews their certificates and removes them |
@@ -23,6 +23,7 @@
 //! |---|---|
 //! | [`StoreEvidence`] | decides whether a server opens, fetches or creates its store, or must not start |
 //! | [`peer_tls`] | lets only the servers reach each other's Raft port |
+//! | [`check_remote_join`] | refuses a join in which a server could not be reached |
 //! | [`NewToken`] | draws a join token with its expiry |
 //! | [`Series`], [`write_snapshot`] | name, write and prune snapshot files |
 //!
@@ -98,7 +99,7 @@ pub use keys::{Keys, Role, server_name};
 pub use luthier_directory as directory;
 pub use luthier_store_recovery as recovery;
 pub use member::{Member, MemberBuilder, PreparedMember};
-pub use peers::{PeerNames, peer_tls};
+pub use peers::{PeerNames, check_remote_join, peer_tls};
 pub use roster::{Admission, AgentId, Permit, Process, Roster};
 pub use schedule::Schedule;
 pub use series::{Series, write_snapshot};

@@ -4,7 +4,7 @@ mod start;
 
 pub use start::{MemberBuilder, PreparedMember};
 
-use crate::{Authority, Backups, Folder, Result, Roster, backup::Saver, marks};
+use crate::{Authority, Backups, Error, ErrorKind, Folder, Result, Roster, backup::Saver, marks};
 use luthier_env::{Disk, Env, Task, error_chain};
 use luthier_macros::compiled_once;
 use luthier_store_raft::RaftStore;
@@ -35,6 +35,29 @@ impl Member {
     /// If both are empty, it founds a cluster.
     pub fn builder(folder: Folder, store: Arc<dyn Disk>) -> MemberBuilder {
         MemberBuilder::new(folder, store)
+    }
+
+    /// Makes a stopped server the only member of its cluster, after a majority is lost for good.
+    /// Others can then join it with empty stores.
+    ///
+    /// Writes that had not reached this server are lost, so callers take it for a
+    /// [restore](crate::Backup::restore), with the same guarantees.
+    ///
+    /// # Errors
+    /// [`NotFound`](ErrorKind::NotFound) if there is no store, [`Damaged`](ErrorKind::Damaged) if
+    /// it is, and [`Failed`](ErrorKind::Failed) if it cannot be written. Call it again then.
+    #[compiled_once(Self)]
+    pub async fn recover(folder: &Folder, store: Arc<dyn Disk>) -> Result<()> {
+        if !RaftStore::exists_on(&*store).map_err(Error::opening)? {
+            let why = "this server has none: recover another, or restore a backup";
+            return Err(Error::new(ErrorKind::NotFound, "recover", "the store", why));
+        }
+
+        // The mark comes first, or a crash could leave a store that has lost writes unnoticed.
+        marks::set(&folder.env, &store, marks::RESTORED, Some("")).await?;
+        let recovered = RaftStore::recover_on(&folder.env, store).await;
+        recovered.map_err(Error::opening)?;
+        marks::set(&folder.env, &folder.disk, marks::PEERS, None).await
     }
 
     /// Returns the store. Below `SYSTEM/`, this crate uses `cluster`, `timelines`, `tokens/`,

@@ -1,10 +1,11 @@
-//! The certificates by which the members of a Raft store recognize each other.
+//! The certificates and the addresses by which the members of a Raft store reach each other.
 
+use crate::{Error, ErrorKind};
 use luthier_env::Env;
 use luthier_pki::{CertificateTemplate, Result, ServerIdentity, Subject};
 use luthier_store_raft::Tls;
 use rustls::pki_types::{CertificateDer, ServerName};
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 /// The names in the certificates of a cluster's servers. The CA must give neither the DNS name nor
 /// the group to anyone else, and they must not change between releases.
@@ -41,6 +42,30 @@ pub fn peer_tls<N: PeerNames>(
 
     let dialing = Arc::new(dialing);
     Ok(Tls::new(accepting, dialing, dns_name::<N>(), is_peer::<N>))
+}
+
+/// Checks the peer addresses of a server that is about to join one on another machine: its `own`,
+/// and those of the `members`.
+///
+/// ```
+/// use luthier_membership::check_remote_join;
+///
+/// let [own, loopback] = [[192, 0, 2, 1], [127, 0, 1, 1]].map(Into::into);
+/// assert!(check_remote_join(Some(own), &[]).is_ok());
+/// assert!(check_remote_join(Some(own), &[loopback]).is_err());
+/// ```
+///
+/// # Errors
+/// [`Invalid`](ErrorKind::Invalid) if one is loopback. Raft's responses would not arrive, and the
+/// join would wait for ever.
+pub fn check_remote_join(own: Option<IpAddr>, members: &[IpAddr]) -> crate::Result<()> {
+    let (whose, address) = match (own, members.iter().find(|ip| ip.is_loopback())) {
+        (Some(own), _) if own.is_loopback() => ("this server", own),
+        (_, Some(member)) => ("a server of that cluster", *member),
+        _ => return Ok(()),
+    };
+    let why = format!("{whose} has the loopback address {address}");
+    Err(Error::new(ErrorKind::Invalid, "join", "the cluster", why))
 }
 
 pub(crate) fn dns_name<N: PeerNames>() -> ServerName<'static> {

@@ -2,7 +2,7 @@
 
 use crate::{Error, ErrorKind, Result};
 use jiff::{Timestamp, tz::TimeZone};
-use luthier_apimachinery::cron;
+use luthier_apimachinery::{cron, duration};
 use luthier_env::{Env, Impact, WallTime, error_chain};
 use std::time::Duration;
 
@@ -21,9 +21,19 @@ impl Schedule {
     /// Parses five fields, such as `0 */12 * * *`, or a form such as `@daily` or `@every 1h`.
     ///
     /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid) if it is malformed, or matches no date.
+    /// [`Invalid`](ErrorKind::Invalid) if it is malformed, matches no date, or has no positive
+    /// interval. A shorter one than a second counts as a second.
     pub fn parse(env: &Env, cron: &str) -> Result<Self> {
         let subject = format!("the schedule {cron:?}");
+        // robfig/cron takes `@every 0s` for every second. A user who means "never" by it would soon
+        // have no snapshot but those of the last seconds.
+        if let Some((_, interval)) = cron.split_once("@every ")
+            && duration::parse(interval.trim()).is_ok_and(|interval| !interval.is_positive())
+        {
+            let why = "expected an interval of at least 1s";
+            return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
+        }
+
         let parsed = cron.parse::<cron::Schedule>();
         let parsed = parsed.map_err(|e| Error::new(ErrorKind::Invalid, "use", &subject, e))?;
         if parsed.next(timestamp(env.wall()), &TimeZone::UTC).is_none() {

@@ -70,6 +70,9 @@ impl Series {
     /// Calls `remove` for each file that `newest` makes obsolete: the oldest beyond the retention,
     /// and those that were interrupted. `newest` stays, whatever time is in its name. Blocks.
     ///
+    /// A whole file stays unless it `is_superseded`, which means that the store has had all of its
+    /// writes. After a loss, a rollback or a restore, it may be the only copy of them.
+    ///
     /// # Errors
     /// Returns the first error, after it has tried all files. Do not save again because of it, since
     /// that would fill the directory.
@@ -77,11 +80,15 @@ impl Series {
         &self,
         disk: &dyn Disk,
         newest: &str,
+        is_superseded: impl Fn(&str) -> bool,
         remove: impl Fn(&str) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut result = Ok(());
         for name in self.obsolete(disk, newest)? {
-            result = result.and(remove(&name));
+            let is_whole = self.time(&name).is_some();
+            if !is_whole || is_superseded(&name) {
+                result = result.and(remove(&name));
+            }
         }
         result
     }
@@ -153,5 +160,18 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn file_with_writes_that_the_store_lacks_outlasts_the_retention() {
+        let disk = disk_with(&["a-1", "a-2", ".a-3.x", "a-4"]);
+        let series = Series::new("a-", 1);
+
+        let pruned = series.prune(&disk, "a-4", |name| name == "a-2", |old| disk.remove(old));
+
+        pruned.unwrap();
+        let mut names = disk.list().unwrap();
+        names.sort();
+        assert_eq!(names, ["a-1", "a-4"]);
     }
 }

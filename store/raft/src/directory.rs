@@ -219,6 +219,11 @@ impl DataDirReport {
         Self::recover_locked(env, disk, &dir.display().to_string())
     }
 
+    pub(crate) fn recover_on(env: &Env, disk: Arc<dyn Disk>) -> Result<Self> {
+        let _lock = disk.lock().map_err(failed)?;
+        Self::recover_locked(env, disk, "the store")
+    }
+
     pub(crate) fn recover_if_alone(env: &Env, disk: Arc<dyn Disk>) -> Result<()> {
         let _lock = disk.lock().map_err(failed)?;
         if Self::find(disk.clone())?.0.members.len() <= 1 {

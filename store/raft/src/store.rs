@@ -299,6 +299,20 @@ impl RaftStore {
         recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
     }
 
+    /// Does as [`recover`](Self::recover) for the store on any [`Disk`].
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`recover`](Self::recover).
+    #[compiled_once(Self)]
+    pub async fn recover_on(env: &Env, disk: Arc<dyn Disk>) -> Result<DataDirReport> {
+        let clock = env.clone();
+        let recovered = env
+            .blocking(move || DataDirReport::recover_on(&clock, disk))
+            .await;
+        recovered.map_err(|e| Error::new(ErrorKind::Corrupt, "recover").with_source(e))?
+    }
+
     /// Initializes any [`Disk`] as [`restore`](Self::restore) does, with a new cluster ID.
     ///
     /// # Errors

@@ -82,6 +82,10 @@ impl Remembered {
         if plan == StorePlan::Found {
             remove_file(&self.data.join(CLUSTER_ID_FILE))?;
         }
+        #[cfg(feature = "etcd")]
+        if plan != StorePlan::Open || !self.had_cluster || self.is_restored {
+            super::snapshots::Ledger::clear(self.data.path())?;
+        }
         self.warn_of_split(options);
         Ok(plan)
     }

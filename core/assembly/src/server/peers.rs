@@ -16,7 +16,7 @@ use crate::{
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client};
 use luthier_env::{Cancel, Env, Message, lock, message};
-use luthier_membership::{PeerNames, peer_tls};
+use luthier_membership::{PeerNames, check_remote_join, peer_tls};
 use luthier_pki::{self as pki, ControlPlaneKeys, PkiDir};
 use luthier_store_raft::{Network, RaftStore, TcpTransport, Tls};
 use std::{
@@ -309,19 +309,17 @@ fn refuse_loopback(server: &str, own: IpAddr, members: &[String]) -> Result<(), 
     if servers.iter().any(|ip| survey.has(*ip)) {
         return Ok(());
     }
-    let is_loopback = |at: &&String| at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-    let (whose, address) = match members.iter().find(is_loopback) {
-        _ if own.is_loopback() => ("this server", own.to_string()),
-        Some(member) => ("a server of that cluster", member.clone()),
-        None => return Ok(()),
-    };
-    Err(Error::message(
-        ErrorKind::Join,
-        message!(
-            "{server} is on another machine, but {whose} has the loopback address {address}: \
-             start it with an address of its network in {NODE_IP}"
-        ),
-    ))
+
+    let members = members.iter().flat_map(|at| at.parse::<SocketAddr>());
+    let members = Vec::from_iter(members.map(|at| at.ip()));
+    check_remote_join(Some(own), &members).map_err(|error| {
+        let text = message!(
+            "{server} is on another machine, but {}: start it with an address of its network in \
+             {NODE_IP}",
+            error.reason()
+        );
+        Error::message(ErrorKind::Join, text)
+    })
 }
 
 /// Keeps the member's peer address equal to the machine's, once the peer port is open.

@@ -1,5 +1,9 @@
 //! Snapshots of the Raft store on a schedule.
 
+mod ledger;
+
+pub(crate) use ledger::Ledger;
+
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{create_private_dir, explain},
@@ -49,7 +53,8 @@ impl SnapshotSchedule {
         }
     }
 
-    /// Sets the number of this server's scheduled snapshots to keep. 0 keeps all.
+    /// Sets the number of this server's scheduled snapshots to keep. 0 keeps all. Those from before
+    /// its store was created, replaced or restored are never removed.
     pub fn with_retention(self, retention: usize) -> Self {
         Self { retention, ..self }
     }
@@ -126,17 +131,20 @@ pub(crate) struct Snapshotter {
 
 impl Snapshotter {
     pub(crate) async fn run(self) {
-        self.schedule.run(&self.env, |now| self.save(now)).await;
+        let ledger = Ledger::load(&self.data, &self.dir);
+        let save = |now| self.save(&ledger, now);
+        self.schedule.run(&self.env, save).await;
     }
 
-    async fn save(&self, now: WallTime) -> Result<(), Error> {
+    async fn save(&self, ledger: &Ledger, now: WallTime) -> Result<(), Error> {
         create_private_dir(&self.dir).map_err(|e| explain(&self.dir, &e))?;
         let name = self.series.name(now);
+        ledger.add(&self.dir, &name);
         let saved = snapshot_file::save(&self.env, &self.data, &self.dir.join(&name)).await;
         saved.map_err(|e| e.with_op("save"))?;
 
         // Not a failure of the snapshot: retries would fill the directory.
-        if let Err(error) = self.prune(&name) {
+        if let Err(error) = self.prune(ledger, &name) {
             warn!(
                 "cannot remove old snapshots in {}: {error}",
                 self.dir.display()
@@ -145,10 +153,11 @@ impl Snapshotter {
         Ok(())
     }
 
-    fn prune(&self, newest: &str) -> io::Result<()> {
+    fn prune(&self, ledger: &Ledger, newest: &str) -> io::Result<()> {
+        let disk = RealDisk::read_only(&self.dir);
         let remove = |name: &str| fs::remove_file(self.dir.join(name));
         self.series
-            .prune(&RealDisk::read_only(&self.dir), newest, remove)
+            .prune(&disk, newest, |name| ledger.has(name), remove)
     }
 }
 
@@ -191,17 +200,43 @@ mod tests {
             .with_dir(&shared)
             .with_retention(1);
 
-        let saved = [(&original, 1), (&copy, 2), (&original, 3), (&copy, 4)].map(|(dir, time)| {
-            let data = DataDir::open(dir).unwrap();
-            let task = schedule.prepare(&Env::real(), &data, "n", true).unwrap();
-            let task = task.unwrap();
-            let name = task.series.name(WallTime(time * 1_000_000_000));
-            let file = shared.join(&name);
-            fs::write(&file, "LUTHSNAP").unwrap();
-            task.prune(&name).unwrap();
-            file
-        });
+        let saved = [(&original, 1), (&copy, 2), (&original, 3), (&copy, 4)]
+            .map(|(dir, second)| start_and_save(&schedule, dir, second));
 
         assert_eq!(saved.map(|file| file.exists()), [false, false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn snapshots_from_before_a_new_history_are_kept_and_those_of_an_upgrade_are_pruned() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let schedule = SnapshotSchedule::default().with_retention(1);
+
+        let of_earlier_release = start_and_save(&schedule, dir, 1);
+        fs::remove_file(dir.join("luthier-snapshots")).unwrap();
+        let of_lost_store = start_and_save(&schedule, dir, 2);
+        Ledger::clear(dir).unwrap();
+        let older = start_and_save(&schedule, dir, 3);
+        let newest = start_and_save(&schedule, dir, 4);
+
+        let saved = [of_earlier_release, of_lost_store, older, newest];
+        assert_eq!(saved.map(|file| file.exists()), [false, true, false, true]);
+    }
+
+    /// Saves a stand-in for a snapshot as the server in `dir` does, and returns its path.
+    fn start_and_save(schedule: &SnapshotSchedule, dir: &Path, second: u64) -> PathBuf {
+        let data = DataDir::open(dir).unwrap();
+        data.reserve(crate::data_dir::Part::Server).unwrap();
+        let task = schedule.prepare(&Env::real(), &data, "n", true).unwrap();
+        let task = task.unwrap();
+        let ledger = Ledger::load(&task.data, &task.dir);
+
+        let name = task.series.name(WallTime(second * 1_000_000_000));
+        let file = task.dir.join(&name);
+        create_private_dir(&task.dir).unwrap();
+        ledger.add(&task.dir, &name);
+        fs::write(&file, "LUTHSNAP").unwrap();
+        task.prune(&ledger, &name).unwrap();
+        file
     }
 }

@@ -9,7 +9,7 @@ use luthier_store_raft::{Options, TcpTransport, Tls, Transport};
 use std::{
     fmt::Debug,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -104,6 +104,10 @@ pub(super) trait Platform: Debug + Send + Sync {
     fn has_interfaces(&self) -> bool {
         false
     }
+    /// Returns whether `ip` is another machine's, from which this one's loopback cannot be reached.
+    fn is_remote(&self, _ip: IpAddr) -> bool {
+        false
+    }
     /// Returns the limit on the open files and sockets of the process, if it is known.
     fn max_descriptors(&self) -> Option<usize> {
         None
@@ -129,6 +133,10 @@ impl Platform for Real {
 
     fn has_interfaces(&self) -> bool {
         true
+    }
+
+    fn is_remote(&self, ip: IpAddr) -> bool {
+        UdpSocket::bind((ip, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
     }
 
     fn max_descriptors(&self) -> Option<usize> {

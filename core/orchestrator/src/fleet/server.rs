@@ -48,7 +48,7 @@ use listener::Gate;
 use loops::UserLoop;
 use luthier_core::{Leadership, MetricRecorder, Options, Runner, lead};
 use luthier_env::{Cancel, CancelOnDrop, Env, Task};
-use luthier_membership::{Backup, Backups, Role};
+use luthier_membership::{Backup, Backups, Member, Role};
 use luthier_sched::{Scheduler, plugins};
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
@@ -143,6 +143,21 @@ impl Server {
         let folder = machine.folder("server")?;
         backup
             .restore(&folder, machine.disk("store")?)
+            .await
+            .map_err(Error::membership)
+    }
+
+    /// Makes the stopped server of `machine` the only one of its fleet, after most servers are lost
+    /// for good. Let further servers join it with empty stores.
+    ///
+    /// It may lack the last writes of the others, so all the rules of [`restore`](Self::restore) apply.
+    ///
+    /// # Errors
+    /// - [`NotFound`](ErrorKind::NotFound) if it has no Raft store.
+    /// - [`Failed`](ErrorKind::Failed) if the directory is in use, damaged or cannot be written.
+    pub async fn recover(machine: &Machine) -> Result<()> {
+        let folder = machine.folder("server")?;
+        Member::recover(&folder, machine.disk("store")?)
             .await
             .map_err(Error::membership)
     }

@@ -2,6 +2,7 @@
 
 luthier_env::terms! {
     ACCEPT_LOSS = "`with_accepted_loss(Loss::{0})`";
+    ADDRESS = "`Server::builder`";
     JOIN = "`with_join`";
     RESTORE = "`Server::restore`";
     RESTORE_KEYS = "`Server::restore_keys`";

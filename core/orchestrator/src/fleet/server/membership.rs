@@ -14,15 +14,21 @@ use crate::fleet::{
     error::{Error, ErrorKind, Result},
     machine::Machine,
     protocol::Request,
+    terms::ADDRESS,
 };
 use futures::future::BoxFuture;
-use luthier_env::{CancelOnDrop, error_chain};
+use luthier_env::{CancelOnDrop, error_chain, message};
 use luthier_macros::compiled_once;
-use luthier_membership::{Backups, Folder, Keys, Loss, Member, PreparedMember, SharedMember};
+use luthier_membership::{
+    Backups, Folder, Keys, Loss, Member, PreparedMember, SharedMember, check_remote_join,
+};
 use luthier_pki::JoinToken;
 use luthier_store::{Limits, Store};
 use luthier_store_raft::{Network, RaftStore};
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 /// Clients can fill 2 GiB of it without any limit.
 const RAFT_QUOTA_BYTES: u64 = 2560 << 20;
@@ -74,7 +80,7 @@ impl Membership {
         folder: Folder,
         ports: &Ports,
     ) -> Result<(Backend, Arc<RaftStore>)> {
-        let prepared = self.prepare(machine, folder).await?;
+        let prepared = self.prepare(machine, folder, ports).await?;
         let mut seeds = Vec::new();
         for seed in prepared.seeds() {
             seeds.extend(peer_seeds(machine, seed.parse()?).await);
@@ -117,7 +123,12 @@ impl Membership {
         }
     }
 
-    async fn prepare(&self, machine: &Machine, folder: Folder) -> Result<PreparedMember> {
+    async fn prepare(
+        &self,
+        machine: &Machine,
+        folder: Folder,
+        ports: &Ports,
+    ) -> Result<PreparedMember> {
         let options = machine
             .platform
             .store_options()
@@ -141,7 +152,14 @@ impl Membership {
             } else {
                 request
             };
-            let keys = keys(machine, stored, &seeds, &token, request).await?;
+
+            let fleet = Connection::new(machine, seeds.clone(), &token)?;
+            check_loopback(machine, &seeds, ports.peer_ip(), &[]).await?;
+            let keys = keys(&fleet, stored, &token, request).await?;
+            // A server with a host name also lists its own resolution, which Raft does not use.
+            if fleet.names().is_empty() {
+                check_loopback(machine, &seeds, None, &fleet.servers()).await?;
+            }
             builder = builder.with_join(keys, seeds.iter().map(Address::to_string).collect());
         }
         builder.prepare().map_err(Error::membership)
@@ -174,7 +192,7 @@ impl Membership {
             listings: listings.clone(),
             addresses: ports.published(),
         };
-        if let Err(error) = upkeep.round(None).await {
+        if let Err(error) = upkeep.renew_listing().await {
             tracing::warn!(error = error_chain(&error), "this server is not listed yet");
         }
         let stop = CancelOnDrop::default();
@@ -217,32 +235,55 @@ impl Membership {
             let seeds = parse_addresses(servers)?;
             let token = parse_token(token)?;
             let found = builder.find_keys(&token).await.map_err(Error::plugged)?;
-            let keys = keys(machine, found, &seeds, &token, Request::JoinPluggedServer).await?;
+            let fleet = Connection::new(machine, seeds, &token)?;
+            let keys = keys(&fleet, found, &token, Request::JoinPluggedServer).await?;
             builder = builder.with_join(keys);
         }
         builder.start().await.map_err(Error::plugged)
     }
 }
 
-/// Returns the keys of the fleet of `token`. Unless they were `found`, it asks `seeds` for them.
-async fn keys(
+/// Rejects a join across machines in which this server or one of the `members` is at loopback.
+async fn check_loopback(
     machine: &Machine,
-    found: Option<Keys>,
     seeds: &[Address],
+    own: Option<IpAddr>,
+    members: &[SocketAddr],
+) -> Result<()> {
+    let members = Vec::from_iter(members.iter().map(SocketAddr::ip));
+    let Err(error) = check_remote_join(own, &members) else {
+        return Ok(());
+    };
+
+    for seed in seeds {
+        let found = machine.env.timeout(CONNECT_TIMEOUT, seed.resolve(machine));
+        let is_remote = |at: &SocketAddr| machine.platform.is_remote(at.ip());
+        if !matches!(found.await, Ok(Ok(all)) if all.iter().all(is_remote)) {
+            return Ok(());
+        }
+    }
+    let why = message!(
+        "its servers are on other machines, but {}: pass an address of their network to {ADDRESS}",
+        error.reason()
+    );
+    Err(Error::new(ErrorKind::Invalid, "join", "the fleet", why))
+}
+
+/// Returns the keys of the fleet of `token`. Unless they were `found`, it asks `fleet` for them.
+async fn keys(
+    fleet: &Connection,
+    found: Option<Keys>,
     token: &JoinToken,
     request: Request,
 ) -> Result<Keys> {
     let keys = match found {
         Some(keys) => keys,
-        None => {
-            let fleet = Connection::new(machine, seeds.to_vec(), token)?;
-            match fleet.call_until_available(&request).await {
-                Err(error) if error.is_unknown_request() => {
-                    fleet.call_until_available(&Request::JoinServer).await?
-                }
-                result => result?,
+        None => match fleet.call_until_available(&request).await {
+            Err(error) if error.is_unknown_request() => {
+                fleet.call_until_available(&Request::JoinServer).await?
             }
-        }
+            result => result?,
+        },
     };
     check_same_fleet(token, keys.certificate())?;
     Ok(keys)

@@ -1,20 +1,22 @@
 //! The duties of a server on the user's store, which Raft otherwise has: a list of the servers,
 //! and a bound on the history.
 
-use super::records::{LEADER, SERVERS};
+use super::records::{COMPACTED, LEADER, SERVERS};
 use crate::{
     Mirror, encode,
     fleet::error::{Error, ErrorKind, Result},
 };
 use luthier_env::{Env, Impact, error_chain};
 use luthier_store::{
-    Delete, ErrorKind::Unsupported, RangeRequest, Revision, Store, StoreExt, Txn, WatchRequest,
+    Delete, ErrorKind::Unsupported, RangeRequest, Store, StoreExt, Txn, WatchRequest,
+    compact_periodically,
 };
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
-/// The pause between two rounds, and so the least history that is kept. It is kube-apiserver's.
-const ROUND_INTERVAL: Duration = Duration::from_secs(300);
+/// The least history that is kept. It is kube-apiserver's.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
+const LISTING_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time for which a stopped server stays listed. It may be the first to return from an outage.
 const LISTING_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -24,7 +26,7 @@ const MAX_LISTED_SERVERS: usize = 16;
 #[derive(Serialize, Deserialize)]
 pub(super) struct Listing {
     addresses: Vec<String>,
-    /// The time of its last round, in nanoseconds since 1970.
+    /// The time of its last renewal, in nanoseconds since 1970.
     renewed: u64,
 }
 
@@ -95,16 +97,20 @@ pub(super) struct Upkeep {
 impl Upkeep {
     /// Keeps this server listed, and compacts the store. It never returns.
     pub(super) async fn run(self) {
+        let compacting =
+            compact_periodically(&self.env, &*self.store, COMPACTED, COMPACTION_INTERVAL);
+        futures::future::join(self.stay_listed(), compacting).await;
+    }
+
+    async fn stay_listed(&self) {
         let check = self
             .env
-            .check("store", "the store's upkeep", Impact::Advisory);
-        let mut previous = None;
+            .check("store", "the list of servers", Impact::Advisory);
         loop {
-            match self.round(previous).await {
-                Ok(revision) => {
+            match self.renew_listing().await {
+                Ok(()) => {
                     check.passed();
-                    previous = Some(revision);
-                    self.env.sleep(ROUND_INTERVAL).await;
+                    self.env.sleep(LISTING_INTERVAL).await;
                 }
                 Err(error) => {
                     check.failed(error_chain(&error));
@@ -114,21 +120,8 @@ impl Upkeep {
         }
     }
 
-    /// Returns the revision up to which the next round compacts.
-    pub(super) async fn round(
-        &self,
-        previous: Option<Revision>,
-    ) -> luthier_store::Result<Revision> {
-        if let Some(previous) = previous
-            && let Err(error) = self.store.compact(previous).await
-            && !matches!(
-                error.kind(),
-                Unsupported | luthier_store::ErrorKind::Compacted { .. }
-            )
-        {
-            return Err(error);
-        }
-
+    /// Writes this server's entry, and removes those that have expired.
+    pub(super) async fn renew_listing(&self) -> luthier_store::Result<()> {
         let now = self.env.wall().0;
         for old in self.listings.list() {
             if Duration::from_nanos(now.saturating_sub(old.renewed)) > LISTING_LIFETIME {
@@ -145,6 +138,6 @@ impl Upkeep {
             renewed: now,
         };
         let value = encode(&key, &listing)?;
-        self.store.put(key, value).await
+        self.store.put(key, value).await.map(drop)
     }
 }

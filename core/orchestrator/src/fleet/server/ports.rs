@@ -8,7 +8,11 @@ use crate::fleet::{
 };
 use luthier_env::{Disk, replace_disk_file};
 use luthier_macros::compiled_once;
-use std::{io, net::SocketAddr, ops::Range};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    ops::Range,
+};
 
 /// The file in the folder `server` with the port that was chosen for port 0.
 const PORT_FILE: &str = "luthier-port";
@@ -86,6 +90,13 @@ impl Ports {
             }
         }
         Ok(sockets)
+    }
+
+    /// Returns the IP address at which other servers reach this one, if it is known. A host name may
+    /// resolve differently for them, which helps only if the server listens beyond loopback.
+    pub(super) fn peer_ip(&self) -> Option<IpAddr> {
+        let is_certain = self.advertised.as_ip().is_some() || self.bound.ip().is_loopback();
+        self.resolved.filter(|_| is_certain).map(|at| at.ip())
     }
 
     /// Returns the addresses that callers learn.

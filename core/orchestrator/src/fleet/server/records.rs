@@ -23,6 +23,8 @@ pub(super) const STREAMS: &str = "fleet/streams/";
 pub(super) const LEADER: &str = "fleet/leader";
 /// The prefix of each server's addresses, unless the store is Raft.
 pub(super) const SERVERS: &str = "fleet/servers/";
+/// The key for which servers compete to compact the store, unless it is Raft.
+pub(super) const COMPACTED: &str = "fleet/compacted";
 /// The prefix of the keys of a client's store.
 pub(super) const USER: &str = "fleet/user/";
 /// The revision up to which a client has compacted that store.

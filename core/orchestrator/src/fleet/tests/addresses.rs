@@ -169,3 +169,15 @@ fn simulated_server_advertises_the_name_of_its_machine() {
         assert_eq!(world.get("web").await.name, "web");
     });
 }
+
+#[test]
+fn server_at_loopback_does_not_join_one_on_another_machine() {
+    site::on_site(async |site| {
+        let first = site.found().await;
+        let joining = Server::builder::<Job>(&site.machine("s2"), "127.0.0.1:7000")
+            .with_join(FIRST, &first.token(Role::Server));
+
+        let cause = "this server has the loopback address 127.0.0.1";
+        assert_fails(joining.start().await, ErrorKind::Invalid, cause);
+    });
+}

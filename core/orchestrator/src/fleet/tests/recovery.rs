@@ -1,7 +1,7 @@
 //! Backups, and lost or older state.
 
 use super::{site::*, *};
-use ErrorKind::{Denied, Exists, Failed, Invalid, Revoked, Unavailable};
+use ErrorKind::{Denied, Exists, Failed, Invalid, NotFound, Revoked, Unavailable};
 use luthier_store::{Membership, StoreExt};
 
 #[test]
@@ -50,6 +50,56 @@ fn lost_servers_are_restored_from_a_scheduled_backup() {
         assert!(again.uid > late.uid);
         assert_eq!(runs(&new).await, [format!("late-{}-1", again.uid)]);
         assert_eq!(runs(&old).await, before);
+    });
+}
+
+#[test]
+fn survivor_that_missed_a_binding_is_recovered_and_holds_exclusive_work() {
+    on_site(async |site| {
+        let first = site.found().await;
+        let second = site.joining(2, 1).start().await.unwrap();
+        let third = site.joining(3, 1).start().await.unwrap();
+        let [cut_off, free] = [(); 2].map(|()| Host::new(&site.sim.env));
+        let client = site.client();
+        let spec = Job {
+            is_exclusive: true,
+            ..job("web")
+        };
+        let agent = site.agent("a", &cut_off);
+        site.run("earlier", "a").await;
+        let cordon = client.set_availability("a", Availability::Cordoned);
+        cordon.await.unwrap();
+        client.create("db", &spec).await.unwrap();
+        site.sleep(10 * SECOND).await;
+        first.stop().await;
+
+        site.sleep(10 * SECOND).await;
+        let uncordon = client.set_availability("a", Availability::Active);
+        uncordon.await.unwrap();
+        client.until("db", is_running).await.unwrap();
+        site.stop(agent).await;
+        second.stop().await;
+        third.stop().await;
+
+        assert_fails(
+            Server::recover(&site.machine("s4")).await,
+            NotFound,
+            "has none",
+        );
+        Server::recover(&site.machine("s1")).await.unwrap();
+        let _first = site.server(1).start().await.unwrap();
+        site.agent("b", &free).detach();
+        site.run("shared", "b").await;
+        site.sleep(40 * SECOND).await;
+
+        let held = client.get("db").await.unwrap().unwrap();
+        assert!(held.message.contains("confirm_restore"), "{held:?}");
+        assert_eq!(
+            [runs(&cut_off).await.len(), runs(&free).await.len()],
+            [2, 1]
+        );
+        site.remove("s2/store");
+        site.joining(2, 1).start().await.unwrap();
     });
 }
 
@@ -383,13 +433,13 @@ fn server_with_peers_does_not_accept_a_store_from_before_they_joined() {
 }
 
 #[test]
-fn backup_interval_below_a_second_is_refused() {
+fn backup_interval_that_is_not_positive_is_refused() {
     on_site(async |site| {
         let server = |cron| {
             site.server(1)
                 .with_backups(site.backups.clone().with_cron(cron))
         };
-        for cron in ["@every 0s", "@every -1h", "@every 999ms"] {
+        for cron in ["@every 0s", "@every -1h"] {
             assert_fails(server(cron).start().await, Invalid, "at least 1s");
         }
         server("@every 1s").start().await.unwrap();

@@ -12,7 +12,7 @@ use luthier_store_raft::Tls;
 use serde_json::Value;
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{
         OnceLock,
@@ -207,6 +207,10 @@ struct OnDisk {
 impl Platform for OnDisk {
     fn directory(&self) -> Option<&Path> {
         Some(&self.directory)
+    }
+
+    fn is_remote(&self, ip: IpAddr) -> bool {
+        !ip.is_loopback()
     }
 
     fn disk(&self, folder: &'static str) -> io::Result<Arc<dyn Disk>> {
