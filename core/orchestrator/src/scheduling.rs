@@ -159,7 +159,8 @@ pub(crate) type Supervisor<W> = fn(&W, &str) -> Option<Demand>;
 ///   few, and those for which a host has room. The rest follow at 1,024 in 10 s, which delays a
 ///   scheduler that overcommits or decides by name. Beyond 32 kinds of waiting workloads, that also
 ///   holds for decisions by their labels, annotations, images or priorities.
-/// - A change costs time for each distinct set of constraints that waits, such as a selector.
+/// - A change of a host costs time for each distinct set of constraints that waits. So does a change
+///   of a workload, except for selectors that match at most 64 hosts, and not that workload's.
 /// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
 ///   and fails the check `binding`.
 pub struct SchedulingLoop<W, H> {

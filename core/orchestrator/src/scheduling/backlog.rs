@@ -7,15 +7,20 @@
 //! Each one that is placed wakes the next, and each one that is refused wakes the next for which a
 //! host has a gap. So freed room costs the same number of attempts behind any length. A scheduler
 //! may decide by name or overcommit, so sweeps try the rest too, at a bounded rate.
+//!
+//! Preemptors that wait for their victims have lines of their own. Otherwise an event would have to
+//! pass through all of them to reach the first workload that has yet to find any.
 
 mod line;
+mod reach;
 
 use super::rooms::Rooms;
 use crate::panics::guarded;
 use line::Line;
 use luthier_env::{Backoff, HashMap, MonotonicTime};
-use luthier_sched::{Event, LabelMap, PodInfo, PodUid, Rejection, Resources, Scheduler};
+use luthier_sched::{Event, LabelMap, PodInfo, PodUid, Rejection, Resources, Scheduler, Snapshot};
 use luthier_store::Revision;
+use reach::Reach;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +38,7 @@ const FRONT: usize = 8;
 const SWEEP_DELAY: Duration = Duration::from_secs(10);
 const MAX_SWEEP_WORKLOADS: usize = 1024;
 /// The number of lines from which only constraints open another. A label may be unique to each
-/// workload, and an event visits every line.
+/// workload, and an event visits every line that is not pinned to other hosts.
 const MAX_EXACT_LINES: usize = 32;
 
 type Rank = (Reverse<i32>, Revision, PodUid);
@@ -49,6 +54,7 @@ pub(super) struct Backlog {
     /// The workloads whose last attempt was refused, by their shape. They stay while they are ready,
     /// so that a burst of events wakes the same front.
     lines: BTreeMap<u64, Line>,
+    reach: Reach,
     sweep_at: Option<MonotonicTime>,
     /// An event may have passed over the resting workloads that are due by this time.
     passed_over: MonotonicTime,
@@ -61,8 +67,10 @@ struct Waiting {
     created: Revision,
     /// The hash of the hosts that it avoids.
     avoided: u64,
-    /// The key of its line, from its first refusal.
+    /// The hash of its constraints, from its first refusal.
     shape: Option<u64>,
+    /// Whether its last attempt has claimed the room of victims.
+    has_claim: bool,
     /// The last refusal, if it was then at the front of its line. It has bits for every host.
     rejection: Option<Box<Rejection>>,
     backoff: Duration,
@@ -76,6 +84,11 @@ impl Waiting {
             self.created,
             self.pod.uid.clone(),
         )
+    }
+
+    /// Returns the key of its line.
+    fn line(&self) -> Option<u64> {
+        self.shape.map(|shape| shape ^ u64::from(self.has_claim))
     }
 
     fn may_gain_from(&self, event: &Event, scheduler: &dyn Scheduler) -> bool {
@@ -123,6 +136,7 @@ impl Backlog {
             created,
             avoided: hash(avoided),
             shape: None,
+            has_claim: false,
             rejection: None,
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
@@ -165,7 +179,14 @@ impl Backlog {
     }
 
     /// Parks a workload until an event may help it. Returns whether the reason may be new.
-    pub(super) fn refused(&mut self, now: MonotonicTime, uid: &PodUid, why: &Rejection) -> bool {
+    pub(super) fn refused(
+        &mut self,
+        now: MonotonicTime,
+        uid: &PodUid,
+        why: &Rejection,
+        has_claim: bool,
+        cluster: &Snapshot,
+    ) -> bool {
         self.withdraw(uid);
         let Some(waiting) = self.all.get_mut(uid) else {
             return false;
@@ -174,9 +195,12 @@ impl Backlog {
             .shape
             .unwrap_or_else(|| waiting.choose_shape(&self.lines));
         waiting.shape = Some(shape);
+        waiting.has_claim = has_claim;
+        let key = waiting.line().unwrap_or(shape);
+        self.reach.refused(key, &waiting.pod, why, cluster);
         let line = self
             .lines
-            .entry(shape)
+            .entry(key)
             .or_insert_with(|| Line::new(&waiting.pod.requests));
         line.insert(waiting.rank(), waiting.pod.clone());
 
@@ -217,7 +241,7 @@ impl Backlog {
     /// Wakes the workload behind `uid` in its line.
     pub(super) fn wake_next(&mut self, uid: &PodUid) {
         let waiting = self.all.get(uid);
-        let next = waiting.and_then(|it| self.lines.get(&it.shape?)?.next(&it.rank()));
+        let next = waiting.and_then(|it| self.lines.get(&it.line()?)?.next(&it.rank()));
         if let Some((_, _, next)) = next.cloned() {
             self.wake(&next);
         }
@@ -230,11 +254,26 @@ impl Backlog {
         }
     }
 
-    /// Wakes the refused workloads that `event` may help.
-    pub(super) fn event(&mut self, event: &Event, scheduler: &dyn Scheduler) {
+    /// Wakes the refused workloads that `event`, which has happened on `host`, may help.
+    pub(super) fn event(&mut self, event: &Event, host: &str, scheduler: &dyn Scheduler) {
+        if let Event::NodeAdded(new) | Event::NodeChanged { new, .. } = event {
+            self.reach.add_host(new);
+        }
+        let concerned = match event {
+            Event::PodPlaced(_) => self.reach.lines_on(host),
+            // Its anti-affinity may have kept a preemptor from another host.
+            Event::PodRemoved(old) | Event::PodResized { old, .. } if old.apart.is_empty() => {
+                self.reach.lines_on(host)
+            }
+            _ => self.lines.keys().copied().collect(),
+        };
+
         let may_add_room = !matches!(event, Event::PodPlaced(_));
         let mut helped = vec![];
-        for line in self.lines.values_mut() {
+        for key in concerned {
+            let Some(line) = self.lines.get_mut(&key) else {
+                continue;
+            };
             line.reopen_gaps();
             let front = line.iter().take(FRONT).map(|(_, _, uid)| uid);
             helped.extend(
@@ -261,7 +300,7 @@ impl Backlog {
 
     fn next_fitting(&mut self, uid: &PodUid, rooms: &Rooms) -> Option<Rank> {
         let waiting = self.all.get(uid)?;
-        let line = self.lines.get_mut(&waiting.shape?)?;
+        let line = self.lines.get_mut(&waiting.line()?)?;
         let rank = waiting.rank();
         // A successor that is ready continues the search after its own attempt.
         if line.is_uniform() || self.ready.contains(line.next(&rank)?) {
@@ -298,12 +337,13 @@ impl Backlog {
             return;
         };
         let rank = waiting.rank();
-        if let Some(shape) = waiting.shape
-            && let Some(line) = self.lines.get_mut(&shape)
+        if let Some(key) = waiting.line()
+            && let Some(line) = self.lines.get_mut(&key)
         {
             line.remove(&rank);
             if line.is_empty() {
-                self.lines.remove(&shape);
+                self.lines.remove(&key);
+                self.reach.remove(key);
             }
         }
 

@@ -1,13 +1,15 @@
 //! The scheduling loop's state machine. It keeps the snapshot and the backlog, and does no I/O.
 
+mod claims;
 mod decisions;
 
 use super::{
     Demand, Fault, Host, Supervisor, Workload,
     backlog::Backlog,
-    rooms::{Rooms, Use},
+    rooms::{Room, Rooms, Use},
 };
 use crate::{Record, panics::guarded};
+use claims::Claims;
 use luthier_core::Delta;
 use luthier_env::{HashMap, MonotonicTime};
 use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
@@ -29,7 +31,7 @@ pub(super) struct Planner<W> {
     /// The workloads that take or need room. A pod's UID is the name of its record.
     known: HashMap<PodUid, Known<W>>,
     /// The preemptors whose victims are stopping. A new leader finds the same victims again.
-    claims: BTreeMap<PodUid, Claim>,
+    claims: Claims,
     /// The workloads that are bound to a missing host, each with the time to unbind it.
     orphans: BTreeMap<PodUid, MonotonicTime>,
     /// The revision at which each host was created.
@@ -42,12 +44,6 @@ struct Known<W> {
     fault: Option<Box<Fault>>,
     stopping_on: Box<[String]>,
     avoided: Box<[String]>,
-}
-
-struct Claim {
-    host: String,
-    /// The UIDs of the rooms that must become free.
-    awaited: Vec<PodUid>,
 }
 
 /// The results of some decisions.
@@ -84,7 +80,7 @@ impl<W: Workload> Planner<W> {
             rooms: Rooms::new(scheduler),
             backlog: Backlog::default(),
             known: HashMap::default(),
-            claims: BTreeMap::new(),
+            claims: Claims::default(),
             orphans: BTreeMap::new(),
             hosts: BTreeMap::new(),
         }
@@ -127,8 +123,8 @@ impl<W: Workload> Planner<W> {
             _ => return,
         };
         self.reopen_claims(record.name());
-        self.claims.retain(|_, claim| claim.host != record.name());
-        self.notify(&event);
+        self.claims.remove_host(record.name());
+        self.notify(&event, record.name());
     }
 
     pub(super) fn workload_changed(&mut self, now: MonotonicTime, delta: Delta<Record<W>>) {
@@ -247,7 +243,7 @@ impl<W: Workload> Planner<W> {
         let mut next = Some(self.backlog.pop(now)?);
         while let Some(pod) = next {
             // Its own claim must not stand in its way.
-            let claimed = self.rooms.free(&Use::Claimed.uid(&pod.uid));
+            let claimed = self.vacate(&Use::Claimed.uid(&pod.uid));
             let result = guarded("the scheduler", || self.decide(now, &pod, &mut plan));
             if let Err(cause) = result.unwrap_or_else(|panic| Err(panic.into())) {
                 self.backlog.failed(now, &pod.uid);
@@ -257,11 +253,11 @@ impl<W: Workload> Planner<W> {
                 plan.writes.extend(explained.unwrap_or_default());
                 plan.errors.push((pod.uid.0.to_string(), cause));
             }
-            if let Some(old) = claimed
+            if let Some((host, old)) = claimed
                 && self.rooms.get(&old.pod.uid).map(|new| new.node) != Some(old.node)
             {
                 // This may wake workloads that have a write in this plan.
-                self.notify(&Event::PodRemoved(old.pod));
+                self.notify(&Event::PodRemoved(old.pod), &host);
                 break;
             }
 
@@ -283,9 +279,9 @@ impl<W: Workload> Planner<W> {
     }
 
     pub(super) fn applied(&mut self, write: &Write<W>) {
-        if let Some((pod, _)) = &write.reserved {
+        if let (Some((pod, _)), Some((host, _))) = (&write.reserved, &write.host) {
             self.backlog.remove(&pod.uid);
-            self.notify(&Event::PodPlaced(pod.clone()));
+            self.notify(&Event::PodPlaced(pod.clone()), host);
         }
     }
 
@@ -344,32 +340,37 @@ impl<W: Workload> Planner<W> {
 
     fn occupy(&mut self, pod: &Arc<PodInfo>, usage: Use, host: &str) {
         if let Some(event) = self.rooms.take(pod, usage, host) {
-            self.notify(&event);
+            self.notify(&event, host);
         }
     }
 
     /// Frees a room, and wakes the workloads that may fit as a result.
     fn release(&mut self, uid: &PodUid) {
-        let host = self.rooms.host(uid).map(str::to_owned);
-        if let Some((host, room)) = host.zip(self.rooms.free(uid)) {
+        if let Some((host, room)) = self.vacate(uid) {
             self.reopen_claims(&host);
-            self.notify(&Event::PodRemoved(room.pod));
+            self.notify(&Event::PodRemoved(room.pod), &host);
         }
+    }
+
+    /// Frees a room and returns it with its host. It wakes no workload.
+    fn vacate(&mut self, uid: &PodUid) -> Option<(String, Room)> {
+        let host = self.rooms.host(uid)?.to_owned();
+        Some((host, self.rooms.free(uid)?))
     }
 
     /// Makes the preemptors of `host` compete again, so that its room goes by rank.
     fn reopen_claims(&mut self, host: &str) {
-        for (uid, _) in self.claims.iter().filter(|(_, claim)| claim.host == host) {
+        for uid in self.claims.on(host) {
             if let Some(room) = self.rooms.free(&Use::Claimed.uid(uid)) {
                 self.backlog.wake(uid);
                 self.backlog
-                    .event(&Event::PodRemoved(room.pod), &*self.rooms.scheduler);
+                    .event(&Event::PodRemoved(room.pod), host, &*self.rooms.scheduler);
             }
         }
     }
 
-    fn notify(&mut self, event: &Event) {
-        self.backlog.event(event, &*self.rooms.scheduler);
+    fn notify(&mut self, event: &Event, host: &str) {
+        self.backlog.event(event, host, &*self.rooms.scheduler);
     }
 }
 

@@ -21,7 +21,11 @@ struct Job {
     memory: i64,
     priority: i32,
     label: String,
+    /// The pool of hosts, unless it is `jobs`.
+    pool: Option<String>,
     host: Option<String>,
+    /// The host that it has last left.
+    left: Option<String>,
 }
 
 impl Workload for Job {
@@ -29,7 +33,10 @@ impl Workload for Job {
         pod.with_requests(Resources::new(self.cpu, self.memory))
             .with_priority(self.priority)
             .with_label("label", &*self.label)
-            .with_selector(NodeSelector::label("pool", "jobs"))
+            .with_selector(NodeSelector::label(
+                "pool",
+                self.pool.as_deref().unwrap_or("jobs"),
+            ))
     }
 
     fn host(&self) -> Option<&str> {
@@ -37,7 +44,8 @@ impl Workload for Job {
     }
 
     fn set_host(&mut self, host: Option<String>) {
-        self.host = host;
+        let before = std::mem::replace(&mut self.host, host);
+        self.left = before.or(self.left.take());
     }
 }
 
@@ -52,8 +60,9 @@ impl Host for Machine {
     }
 }
 
+/// A scheduler with the numbers of its attempts and of its hints.
 #[derive(Debug)]
-struct Counting(Framework, Arc<AtomicUsize>);
+struct Counting(Framework, Arc<AtomicUsize>, Arc<AtomicUsize>);
 
 impl Scheduler for Counting {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
@@ -62,6 +71,7 @@ impl Scheduler for Counting {
     }
 
     fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        self.2.fetch_add(1, Relaxed);
         self.0.may_help(pod, why, event)
     }
 
@@ -75,17 +85,23 @@ struct Pool {
     jobs: Mirror<Job>,
     hosts: Mirror<Machine>,
     attempts: Arc<AtomicUsize>,
+    hints: Arc<AtomicUsize>,
 }
 
 impl Pool {
     /// Starts with one host for `jobs`, and an empty one that they may not use.
     async fn start(jobs: &[Job]) -> Self {
+        Self::start_with(jobs, None).await
+    }
+
+    async fn start_with(jobs: &[Job], supervisor: Option<Supervisor<Job>>) -> Self {
         let env = Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
         let pool = Self {
             jobs: Mirror::start(&env, store.clone(), "jobs/"),
             hosts: Mirror::start(&env, store, "hosts/"),
             attempts: Arc::default(),
+            hints: Arc::default(),
             env,
         };
         pool.add_host("usable", "jobs", CAPACITY).await;
@@ -97,12 +113,15 @@ impl Pool {
                 .unwrap();
         }
 
-        let scheduler = Counting(plugins::kubernetes(), pool.attempts.clone());
-        let mut runner = Runner::new(pool.env.clone());
-        runner.add(
-            SchedulingLoop::new(scheduler, pool.jobs.clone(), pool.hosts.clone()),
-            Options::default(),
+        let scheduler = Counting(
+            plugins::kubernetes(),
+            pool.attempts.clone(),
+            pool.hints.clone(),
         );
+        let scheduling = SchedulingLoop::new(scheduler, pool.jobs.clone(), pool.hosts.clone());
+        lock(&scheduling.state).planner.supervisor = supervisor;
+        let mut runner = Runner::new(pool.env.clone());
+        runner.add(scheduling, Options::default());
         pool.env.spawn("loops", runner.run(Cancel::new())).detach();
         pool.bound().await;
         pool.attempts.store(0, Relaxed);
@@ -210,4 +229,72 @@ async fn sweeps_try_a_long_backlog_once_and_in_parts() {
     assert!((1_000..1_100).contains(&pool.attempts.load(Relaxed)));
     pool.env.sleep(Duration::from_secs(200)).await;
     assert!((2_498..2_600).contains(&pool.attempts.load(Relaxed)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn freed_room_concerns_only_the_selectors_that_match_its_host() {
+    const HOSTS: usize = 100;
+    let pinned = |number: usize| Job {
+        pool: Some((number % HOSTS).to_string()),
+        ..job(CAPACITY, 1)
+    };
+    // The hosts come last, so they are added to lines that exist.
+    let pool = Pool::start(&Vec::from_iter((0..3 * HOSTS).map(pinned))).await;
+    for name in (0..HOSTS).map(|number| number.to_string()) {
+        pool.add_host(&name, &name, CAPACITY).await;
+    }
+    assert_eq!(pool.bound().await, Vec::from_iter(0..HOSTS));
+    pool.attempts.store(0, Relaxed);
+    pool.hints.store(0, Relaxed);
+
+    for number in 0..HOSTS {
+        pool.delete(number).await;
+        assert_eq!(
+            pool.bound().await,
+            Vec::from_iter(number + 1..=number + HOSTS)
+        );
+    }
+    assert_eq!(pool.attempts.load(Relaxed), 2 * HOSTS);
+    assert!(pool.hints.load(Relaxed) <= 4 * HOSTS);
+}
+
+/// Describes a job that takes room on the host that it has left, until it is deleted.
+fn slow_to_stop(job: &Job, name: &str) -> Option<Demand> {
+    Some(Demand {
+        pod: Ok(job.describe(PodInfo::new(name))),
+        last_requests: None,
+        stopping_on: Vec::from_iter(job.left.clone()),
+        stuck_on: vec![],
+        stopping_as: vec![],
+        avoided: vec![],
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn mass_preemption_binds_by_age_in_few_attempts_for_each_victim() {
+    const HOSTS: usize = 200;
+    let pool = Pool::start_with(&vec![job(CAPACITY, 1); HOSTS], Some(slow_to_stop)).await;
+    for number in 1..HOSTS {
+        pool.add_host(&number.to_string(), "jobs", CAPACITY).await;
+    }
+    assert_eq!(pool.bound().await, Vec::from_iter(0..HOSTS));
+    pool.attempts.store(0, Relaxed);
+
+    let urgent = Job {
+        priority: 1,
+        ..job(CAPACITY, 1)
+    };
+    for number in HOSTS..2 * HOSTS {
+        let name = format!("{number:04}");
+        pool.jobs.create(&name, &urgent).await.unwrap();
+        pool.bound().await;
+    }
+    assert!(pool.bound().await.is_empty());
+
+    for number in 0..HOSTS {
+        pool.delete(number).await;
+        assert_eq!(pool.bound().await, Vec::from_iter(HOSTS..=HOSTS + number));
+    }
+    let attempts = pool.attempts.load(Relaxed) / HOSTS;
+    assert!(attempts < 60, "{attempts}");
 }

@@ -1,6 +1,6 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
-use super::{Claim, Plan, Planner, Write, with_host};
+use super::{Plan, Planner, Write, claims::Claim, with_host};
 use crate::{
     Record, Workload,
     scheduling::{Fault, rooms::Use},
@@ -29,9 +29,20 @@ impl<W: Workload> Planner<W> {
         plan: &mut Plan<W>,
     ) -> Result<(), Fault> {
         let claim = self.claims.remove(&pod.uid);
+        let had_claim = claim.is_some();
+        // It gets no further victims while earlier ones are stopping.
+        let claim = claim.filter(|claim| {
+            let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
+            rooms.any(|room| room.pod.priority < pod.priority)
+        });
         let is_moving = self.known[&pod.uid].record.host().is_some();
         let choice = self.choose(pod)?;
-        if !matches!(choice, Choice::Wait(_)) {
+        let has_found_room = match choice {
+            Choice::Bind(_) => true,
+            Choice::Preempt(..) => claim.is_none(),
+            Choice::Wait(_) => false,
+        };
+        if has_found_room {
             self.backlog.wake_next(&pod.uid);
         }
         match choice {
@@ -45,12 +56,17 @@ impl<W: Workload> Planner<W> {
             }
             // A workload that fails to start may fail everywhere, so it displaces nothing.
             Choice::Preempt(host, victims, why) if !is_moving => {
-                self.backlog.refused(now, &pod.uid, &why);
+                let cluster = &self.rooms.cluster;
+                self.backlog.refused(now, &pod.uid, &why, true, cluster);
                 plan.refused.push(pod.uid.0.to_string());
                 plan.writes.extend(self.claim(pod, claim, host, &victims)?);
+                if !has_found_room {
+                    self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
+                }
             }
             Choice::Preempt(_, _, why) | Choice::Wait(why) => {
-                if self.backlog.refused(now, &pod.uid, &why) || claim.is_some() {
+                let cluster = &self.rooms.cluster;
+                if self.backlog.refused(now, &pod.uid, &why, false, cluster) || had_claim {
                     plan.refused.push(pod.uid.0.to_string());
                     plan.writes.extend(self.explain(&pod.uid, &why.to_string()));
                 }
@@ -140,11 +156,6 @@ impl<W: Workload> Planner<W> {
         host: String,
         victims: &[PodUid],
     ) -> Result<Option<Write<W>>, Fault> {
-        // It gets no further victims while earlier ones are stopping.
-        let former = former.filter(|claim| {
-            let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
-            rooms.any(|room| room.pod.priority < pod.priority)
-        });
         let (mut claim, victims) = match former {
             Some(claim) => (claim, &[][..]),
             None => (

@@ -1,0 +1,113 @@
+//! An index of the lines by the hosts whose pods can matter to them.
+//!
+//! A workload that is pinned to a few hosts gains nothing from room on others. Without the index,
+//! each freed room would cost an attempt for each distinct selector that waits.
+
+use luthier_sched::{NodeInfo, PodInfo, Rejection, Snapshot};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The number of hosts above which a line is treated as if it could use any.
+const MAX_HOSTS_PER_LINE: usize = 64;
+const SELECTOR_PLUGIN: &str = "NodeAffinity";
+/// The filters whose verdict on a host does not depend on the pods of other hosts.
+const LOCAL_PLUGINS: [&str; 6] = [
+    SELECTOR_PLUGIN,
+    "NodeName",
+    "NodePorts",
+    "NodeResourcesFit",
+    "NodeUnschedulable",
+    "TaintToleration",
+];
+
+/// Each line, named by its key, is either wide or pinned.
+#[derive(Default)]
+pub(super) struct Reach {
+    wide: BTreeSet<u64>,
+    pinned: BTreeMap<u64, Pinned>,
+    by_host: BTreeSet<(Arc<str>, u64)>,
+}
+
+struct Pinned {
+    /// A member. All have the same selector.
+    pod: Arc<PodInfo>,
+    /// The hosts that match it, or once have.
+    hosts: Vec<Arc<str>>,
+}
+
+impl Reach {
+    /// Records that `pod`, a member of `line`, was refused.
+    pub(super) fn refused(
+        &mut self,
+        line: u64,
+        pod: &Arc<PodInfo>,
+        why: &Rejection,
+        cluster: &Snapshot,
+    ) {
+        let Some(selector) = pod.selector.as_ref().filter(|_| is_local(pod, why)) else {
+            return self.widen(line);
+        };
+        if self.wide.contains(&line) || self.pinned.contains_key(&line) {
+            return;
+        }
+        let selected = cluster.select(selector);
+        if selected.len() > MAX_HOSTS_PER_LINE {
+            return self.widen(line);
+        }
+
+        let hosts = Vec::from_iter(selected.iter().map(|node| Arc::from(cluster.name(node))));
+        self.by_host
+            .extend(hosts.iter().map(|host| (Arc::clone(host), line)));
+        let pod = pod.clone();
+        self.pinned.insert(line, Pinned { pod, hosts });
+    }
+
+    /// Adds a new or changed host to the lines that select it.
+    pub(super) fn add_host(&mut self, host: &NodeInfo) {
+        let mut outgrown = vec![];
+        for (line, pinned) in &mut self.pinned {
+            let selector = pinned.pod.selector.as_ref();
+            if selector.is_some_and(|it| it.matches(host))
+                && self.by_host.insert((host.name.clone(), *line))
+            {
+                pinned.hosts.push(host.name.clone());
+                outgrown.extend((pinned.hosts.len() > MAX_HOSTS_PER_LINE).then_some(*line));
+            }
+        }
+        outgrown.into_iter().for_each(|line| self.widen(line));
+    }
+
+    pub(super) fn remove(&mut self, line: u64) {
+        self.wide.remove(&line);
+        for host in self.pinned.remove(&line).map_or(vec![], |it| it.hosts) {
+            self.by_host.remove(&(host, line));
+        }
+    }
+
+    /// Returns the lines to which a change of the pods on `host` can matter.
+    pub(super) fn lines_on(&self, host: &str) -> Vec<u64> {
+        let mut lines = Vec::from_iter(self.wide.iter().copied());
+        if !self.by_host.is_empty() {
+            let host = Arc::<str>::from(host);
+            let pinned = self.by_host.range((host.clone(), 0)..=(host, u64::MAX));
+            lines.extend(pinned.map(|(_, line)| line));
+        }
+        lines
+    }
+
+    fn widen(&mut self, line: u64) {
+        self.remove(line);
+        self.wide.insert(line);
+    }
+}
+
+/// Returns whether the scheduler has enforced the selector, and judged each host by itself.
+fn is_local(pod: &PodInfo, why: &Rejection) -> bool {
+    // A preemption also has to pass the filters that `why` has not reached.
+    let has_peers = !(pod.near.is_empty() && pod.apart.is_empty() && pod.spread.is_empty());
+    !has_peers
+        && why.plugins().any(|name| name == SELECTOR_PLUGIN)
+        && why.plugins().all(|name| LOCAL_PLUGINS.contains(&name))
+}

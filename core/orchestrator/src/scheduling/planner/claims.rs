@@ -1,0 +1,46 @@
+//! The preemptors whose victims are stopping, by name and by host.
+
+use luthier_sched::PodUid;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(super) struct Claims {
+    all: BTreeMap<PodUid, Claim>,
+    by_host: BTreeMap<String, BTreeSet<PodUid>>,
+}
+
+pub(super) struct Claim {
+    pub(super) host: String,
+    /// The UIDs of the rooms that must become free.
+    pub(super) awaited: Vec<PodUid>,
+}
+
+impl Claims {
+    pub(super) fn insert(&mut self, uid: PodUid, claim: Claim) {
+        self.remove(&uid);
+        let on_host = self.by_host.entry(claim.host.clone()).or_default();
+        on_host.insert(uid.clone());
+        self.all.insert(uid, claim);
+    }
+
+    pub(super) fn remove(&mut self, uid: &PodUid) -> Option<Claim> {
+        let claim = self.all.remove(uid)?;
+        if let Some(on_host) = self.by_host.get_mut(&claim.host) {
+            on_host.remove(uid);
+            if on_host.is_empty() {
+                self.by_host.remove(&claim.host);
+            }
+        }
+        Some(claim)
+    }
+
+    pub(super) fn on(&self, host: &str) -> impl Iterator<Item = &PodUid> {
+        self.by_host.get(host).into_iter().flatten()
+    }
+
+    pub(super) fn remove_host(&mut self, host: &str) {
+        for uid in self.by_host.remove(host).unwrap_or_default() {
+            self.all.remove(&uid);
+        }
+    }
+}
