@@ -24,6 +24,10 @@ use std::collections::BTreeSet;
 
 /// The events after which a page takes no further revision.
 const PAGE_EVENTS: usize = 64;
+/// The stored size up to which a page of work goes on nevertheless. A page costs a round trip, and
+/// so does a write. Small ones would leave a watch ever further behind many writers, until a
+/// compaction made it list again, which the next compaction would interrupt.
+const WORK_PAGE_BYTES: usize = 256 << 10;
 
 /// Returns the work called `name` once its revision is not `seen`, or that it is unchanged.
 pub(super) async fn wait<W: Spec>(
@@ -39,7 +43,7 @@ pub(super) async fn wait<W: Spec>(
         return Ok(Sighting::Missing);
     };
     if Some(kv.modified.0) == seen {
-        let changes = next_changes(env, store, key, found.revision, false).await;
+        let changes = next_changes(env, store, key, found.revision, false, 0).await;
         for event in changes.map_err(Error::store)?.events {
             match event.kind {
                 EventKind::Put => kv = event.kv,
@@ -104,10 +108,19 @@ async fn list<W: Spec>(
         }
     };
     let last = format!("{prefix}{}", after.as_deref().unwrap_or_default());
-    let request = RangeRequest::new(KeyRange::prefix(prefix).after(last.as_bytes()));
-    let found = store
-        .range(request.with_revision(revision).with_limit(PAGE_ENTRIES))
-        .await?;
+    let read_after = |key: &[u8]| {
+        let request = RangeRequest::new(KeyRange::prefix(prefix).after(key));
+        store.range(request.with_revision(revision).with_limit(PAGE_ENTRIES))
+    };
+    let mut found = read_after(last.as_bytes()).await?;
+    while let Some(last) = found.kvs.last()
+        && found.more
+        && found.kvs.iter().map(size).sum::<usize>() < page_bytes(topic)
+    {
+        let next = read_after(&last.key).await?;
+        found.kvs.extend(next.kvs);
+        found.more = next.more;
+    }
 
     let items = match topic {
         Topic::Work | Topic::Names => found.kvs.iter().map(work_item::<W>).collect(),
@@ -141,7 +154,7 @@ async fn follow<W: Spec>(
     };
     let after = Revision(bookmark.revision);
     // Without progress, compaction would overtake the bookmark of a quiet topic.
-    let changes = next_changes(env, store, keys, after, after < head).await?;
+    let changes = next_changes(env, store, keys, after, after < head, page_bytes(topic)).await?;
     let kvs = changes.events.iter().map(|event| &event.kv);
     let items = match topic {
         Topic::Work => kvs.map(work_item::<W>).collect(),
@@ -159,13 +172,15 @@ async fn follow<W: Spec>(
     })
 }
 
-/// Waits up to a heartbeat for a change of `keys`, and adds those that are ready behind it.
+/// Waits up to a heartbeat for a change of `keys`, and adds those that are ready behind it, until
+/// there are both [`PAGE_EVENTS`] and `page_bytes`.
 async fn next_changes(
     env: &Env,
     store: &dyn Store,
     keys: KeyRange,
     after: Revision,
     wants_progress: bool,
+    page_bytes: usize,
 ) -> luthier_store::Result<Changes> {
     let mut request = WatchRequest::new(keys).with_after(after);
     request.progress = wants_progress;
@@ -183,7 +198,8 @@ async fn next_changes(
         env.sleep(HEARTBEAT_INTERVAL / 2).await;
         Ok::<_, luthier_store::Error>(())
     });
-    while all.events.len() < PAGE_EVENTS {
+    let mut bytes = 0;
+    while all.events.len() < PAGE_EVENTS || bytes < page_bytes {
         let next = if all.events.is_empty() {
             luthier_env::select! {
                 ended = &mut deadline => ended.map(|()| None)?,
@@ -196,9 +212,22 @@ async fn next_changes(
         let changes =
             next.ok_or_else(|| luthier_store::Error::new(ErrorKind::Unavailable, "watch"))??;
         all.revision = all.revision.max(changes.revision);
+        bytes += changes.events.iter().map(|it| size(&it.kv)).sum::<usize>();
         all.events.extend(changes.events);
     }
     Ok(all)
+}
+
+fn page_bytes(topic: Topic) -> usize {
+    match topic {
+        Topic::Work | Topic::Names => WORK_PAGE_BYTES,
+        // An item is made of other keys too, so an event says nothing about its size.
+        Topic::Agents => 0,
+    }
+}
+
+fn size(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len()
 }
 
 /// A deletion has an empty value. It and a damaged entry, which no list shows, become removals.

@@ -58,11 +58,9 @@ fn server_lists_in_pages_and_again_only_after_compacting_missed_changes() {
     on_site(async |site| {
         let server = site.found().await;
         let (client, store) = (site.client(), server.store());
+        let large = job(&"x".repeat(2 << 10));
         for number in 0..130 {
-            client
-                .create(&format!("w{number}"), &job("web"))
-                .await
-                .unwrap();
+            client.create(&format!("w{number}"), &large).await.unwrap();
         }
         site.sleep(5 * SECOND).await;
         let watch = client.watch();
@@ -101,6 +99,29 @@ fn server_lists_in_pages_and_again_only_after_compacting_missed_changes() {
         client.delete("w2").await.unwrap();
         compact().await;
         assert_eq!(next().await, (true, 127));
+    });
+}
+
+#[test]
+fn hundreds_of_small_works_take_one_page_of_changes_and_one_of_a_list() {
+    on_site(async |site| {
+        let server = site.found().await;
+        let connection = site.connection(&server.token(Role::Client));
+        let page = async |bookmark| {
+            let topic = Topic::Work;
+            let request = Request::Watch { topic, bookmark };
+            connection.call::<Page>(&request).await.unwrap()
+        };
+        let empty = page(None).await;
+
+        let client = site.client();
+        for number in 0..200 {
+            let name = format!("w{number}");
+            client.create(&name, &job("web")).await.unwrap();
+        }
+        let changes = page(Some(empty.bookmark)).await;
+        assert!(changes.items.iter().any(|(name, _)| name == "w199"));
+        assert_eq!(page(None).await.items.len(), 200);
     });
 }
 
