@@ -21,6 +21,7 @@ const ROWS: [(&str, fn(&Figures) -> f64, f64); 4] = [
 
 pub(crate) async fn beside_nomad(env: &Env) -> Outcome {
     let fleet = measure_fleet(env).await?;
+    print_figures(&fleet);
     let nomad = nomad::measure_isolated()?;
 
     println!("| {AGENTS} agents, {WORKS} works | Nomad | fleet | ratio | target |");
@@ -35,11 +36,14 @@ pub(crate) async fn beside_nomad(env: &Env) -> Outcome {
 }
 
 pub(crate) async fn alone(env: &Env) -> Outcome {
-    let fleet = measure_fleet(env).await?;
-    for (title, figure, _) in ROWS {
-        println!("{title}: {:.1}", figure(&fleet));
-    }
+    print_figures(&measure_fleet(env).await?);
     Ok(())
+}
+
+fn print_figures(fleet: &Figures) {
+    for (title, figure, _) in ROWS {
+        println!("{title}: {:.1}", figure(fleet));
+    }
 }
 
 async fn measure_fleet(env: &Env) -> Outcome<Figures> {

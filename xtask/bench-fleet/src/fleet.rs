@@ -12,7 +12,7 @@ use futures::{
 use luthier_core::{Cache, Delta};
 use luthier_env::Env;
 use luthier_lab::{Daemon, Outcome};
-use luthier_orchestrator::fleet::{Client, Machine, State, Work};
+use luthier_orchestrator::fleet::{Client, ErrorKind, Machine, State, Work};
 use std::{fs, net::TcpListener, ops::Range, path::Path, process::Command, time::Duration};
 use tempfile::TempDir;
 
@@ -21,12 +21,14 @@ const AGENTS_PER_PROCESS: usize = 2_500;
 const CLIENTS: usize = 16;
 const CREATES_IN_FLIGHT: usize = 64;
 /// The time without any change after which a benchmark fails.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The ports below the ephemeral ones, so that no agent takes the server's during a restart.
 const PORTS: Range<u16> = 20_000..32_000;
 
 /// One server and its agents. Dropping it kills them, and removes their files.
 pub(crate) struct Fleet {
+    env: Env,
     address: String,
     clients: Vec<Client<Job>>,
     agents: Vec<Daemon>,
@@ -52,6 +54,7 @@ impl Fleet {
         let clients = (0..CLIENTS).map(|_| Client::new(&machine, &address, client_token));
 
         let mut fleet = Self {
+            env: env.clone(),
             clients: clients.collect::<Result<_, _>>()?,
             address,
             agents: vec![],
@@ -84,6 +87,12 @@ impl Fleet {
         Usage::of(self.server.id())
     }
 
+    /// Returns the CPU time of all agents.
+    pub(crate) fn agents_cpu(&self) -> Outcome<Duration> {
+        let each = self.agents.iter().map(|agents| Usage::of(agents.id()));
+        each.map(|usage| Ok(usage?.cpu)).sum()
+    }
+
     /// Returns the size of the store's files.
     pub(crate) fn disk_bytes(&self) -> Outcome<u64> {
         let files = fs::read_dir(self.directory.path().join("store"))?;
@@ -94,15 +103,24 @@ impl Fleet {
 
     /// Creates a work for each of `numbers`, as fast as the server accepts them.
     pub(crate) async fn create(&self, numbers: Range<usize>, job: &Job) -> Outcome {
-        let creates = stream::iter(numbers).map(|number| async move {
-            self.client_for(number)
-                .create(&work_name(number), job)
-                .await
-        });
-        Ok(creates
+        let creates = stream::iter(numbers).map(|number| self.create_one(number, job));
+        creates
             .buffer_unordered(CREATES_IN_FLIGHT)
             .try_collect()
-            .await?)
+            .await
+    }
+
+    /// Repeats the call as a real client would, since a busy server may miss one's timeout.
+    async fn create_one(&self, number: usize, job: &Job) -> Outcome {
+        let client = self.client_for(number);
+        let deadline = self.env.now() + STALL_TIMEOUT;
+        while let Err(error) = client.create(&work_name(number), job).await {
+            if *error.kind() != ErrorKind::Unavailable || self.env.now() > deadline {
+                return Err(error.into());
+            }
+            self.env.sleep(RETRY_DELAY).await;
+        }
+        Ok(())
     }
 
     /// Kills the server, and starts it again on its directory.

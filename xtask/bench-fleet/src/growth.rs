@@ -5,7 +5,7 @@
 //! The first step still pays for the connection that each agent opens for its reports.
 
 use crate::{
-    fleet::{Fleet, STALL_TIMEOUT, Tally, is_running},
+    fleet::{Fleet, Tally, is_running, work_name},
     job::Job,
     usage::megabytes,
 };
@@ -13,6 +13,7 @@ use futures::future::try_join;
 use luthier_core::Cache;
 use luthier_env::Env;
 use luthier_lab::Outcome;
+use luthier_orchestrator::fleet::Work;
 use std::time::Duration;
 
 const MAX_GROWTH: f64 = 1.5;
@@ -20,6 +21,8 @@ const MAX_PEAK_BYTES: u64 = 4_000_000_000;
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// More than the agents' timeout, after which a new leader may move work.
 const SETTLE_TIME: Duration = Duration::from_secs(25);
+/// The number of works between two lines of progress within a step.
+const PROGRESS_WORKS: usize = 100_000;
 const SERVICE: Job = Job { millis: None };
 
 /// The cost of one work.
@@ -46,14 +49,15 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
     let mut costs = vec![];
     let mut created = 0;
     println!(
-        "    works  works/s   CPU s  of it idle  µs/work  bytes/work     MB  peak MB  disk MB"
+        "    works  works/s   CPU s  of it idle  µs/work  bytes/work     MB  peak MB  disk MB  agents' CPU s"
     );
     for &works in steps {
         let started = env.now();
         let before = fleet.usage()?;
+        let agents_before = fleet.agents_cpu()?;
         try_join(
             fleet.create(created..works, &SERVICE),
-            running.reach(env, works),
+            follow(env, &fleet, &mut running, created, works),
         )
         .await?;
         let after = fleet.usage()?;
@@ -67,13 +71,14 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
             bytes: after.resident.saturating_sub(idle_bytes) as f64 / works as f64,
         };
         println!(
-            "{works:9} {:8.0} {cpu:7.1} {idle_cpu:11.1} {:8.0} {:11.0} {:6.0} {:8.0} {:8.0}",
+            "{works:9} {:8.0} {cpu:7.1} {idle_cpu:11.1} {:8.0} {:11.0} {:6.0} {:8.0} {:8.0} {:14.1}",
             added / seconds,
             cost.cpu_micros,
             cost.bytes,
             megabytes(after.resident),
             megabytes(after.peak),
             megabytes(fleet.disk_bytes()?),
+            (fleet.agents_cpu()? - agents_before).as_secs_f64(),
         );
         costs.push(cost);
         created = works;
@@ -83,43 +88,87 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         100.0 * load(env, &fleet).await?
     );
     let peak = fleet.usage()?.peak;
+    let growth = print_growth(&costs);
 
-    let killed = env.now();
-    fleet.restart_server()?;
-    // The client competes with all agents for a handshake, which can outlast one call.
-    while let Err(error) = fleet.create(total..total + 1, &SERVICE).await {
-        if env.now() - killed > STALL_TIMEOUT {
-            return Err(error);
-        }
+    if let Err(error) = restart(env, &mut fleet, &mut running, agents, total).await {
+        print_state(&fleet, total).await;
+        return Err(error);
     }
-    println!(
-        "after kill -9, new work is accepted in {:.1?}",
-        env.now() - killed
-    );
-    if let Err(stall) = running.reach(env, total + 1).await {
-        match fleet.client().metrics().await {
-            Ok(metrics) => eprintln!("{metrics}"),
-            Err(error) => eprintln!("{error}"),
-        }
-        return Err(stall);
-    }
-    println!("after kill -9, new work runs in {:.1?}", env.now() - killed);
-
-    env.sleep(SETTLE_TIME).await;
-    fleet.until_live(env, agents).await?;
-    let restarted = fleet.usage()?;
-    println!(
-        "the restart: {:.1?} of CPU, a peak of {:.0} MB",
-        restarted.cpu,
-        megabytes(restarted.peak)
-    );
+    let peak = peak.max(fleet.usage()?.peak);
 
     let disturbed = watch
         .list()
         .iter()
         .filter(|work| work.runs != 1 || !is_running(work))
         .count();
-    judge(&costs, peak.max(restarted.peak), disturbed)
+    println!("works that were moved or restarted: {disturbed}");
+    judge(growth, peak, disturbed)
+}
+
+/// Waits until `goal` works run, and prints the progress of a long step that began with `from`.
+async fn follow(
+    env: &Env,
+    fleet: &Fleet,
+    running: &mut Tally<Work<Job>>,
+    from: usize,
+    goal: usize,
+) -> Outcome {
+    let started = env.now();
+    for works in (from..goal).step_by(PROGRESS_WORKS).skip(1) {
+        running.reach(env, works).await?;
+        let usage = fleet.usage()?;
+        eprintln!(
+            "{works} run after {:.0?}; so far {:.0?} of CPU in the server, {:.0?} in agents; {:.0} MB",
+            env.now() - started,
+            usage.cpu,
+            fleet.agents_cpu()?,
+            megabytes(usage.resident),
+        );
+    }
+    running.reach(env, goal).await
+}
+
+/// Kills the server under `works` running ones, and waits until it has started another.
+async fn restart(
+    env: &Env,
+    fleet: &mut Fleet,
+    running: &mut Tally<Work<Job>>,
+    agents: usize,
+    works: usize,
+) -> Outcome {
+    let killed = env.now();
+    let print = |fleet: &Fleet, event: &str| -> Outcome {
+        let usage = fleet.usage()?;
+        println!(
+            "after kill -9, {event} in {:.1?}, with {:.1?} of CPU and a peak of {:.0} MB",
+            env.now() - killed,
+            usage.cpu,
+            megabytes(usage.peak),
+        );
+        Ok(())
+    };
+
+    fleet.restart_server()?;
+    print(fleet, "the store is open")?;
+    fleet.create(works..works + 1, &SERVICE).await?;
+    print(fleet, "new work is accepted")?;
+    running.reach(env, works + 1).await?;
+    print(fleet, "new work runs")?;
+
+    env.sleep(SETTLE_TIME).await;
+    fleet.until_live(env, agents).await?;
+    print(fleet, "all agents are live and have settled")
+}
+
+/// Prints the server's own view, by which its stall can be told from one of the client's watch.
+async fn print_state(fleet: &Fleet, newest: usize) {
+    let work = fleet.client().get(&work_name(newest)).await;
+    let state = work.map(|found| found.map(|work| work.state));
+    eprintln!("the new work: {state:?}");
+    match fleet.client().metrics().await {
+        Ok(metrics) => eprintln!("{metrics}"),
+        Err(error) => eprintln!("{error}"),
+    }
 }
 
 /// Measures the share of a core that the server takes while nothing changes.
@@ -129,7 +178,8 @@ async fn load(env: &Env, fleet: &Fleet) -> Outcome<f64> {
     Ok((fleet.usage()?.cpu - before).div_duration_f64(IDLE_TIME))
 }
 
-fn judge(costs: &[Cost], peak: u64, disturbed: usize) -> Outcome {
+/// Prints the factors from each step to the next, and returns the largest.
+fn print_growth(costs: &[Cost]) -> f64 {
     let mut worst = 0.0_f64;
     for (small, large) in costs.iter().zip(&costs[1..]) {
         let cpu = large.cpu_micros / small.cpu_micros;
@@ -137,11 +187,14 @@ fn judge(costs: &[Cost], peak: u64, disturbed: usize) -> Outcome {
         println!("growth for one work: CPU {cpu:.2}, memory {memory:.2}");
         worst = worst.max(cpu).max(memory);
     }
+    worst
+}
 
+fn judge(growth: f64, peak: u64, disturbed: usize) -> Outcome {
     if disturbed > 0 {
         return Err(format!("{disturbed} healthy works were moved or restarted").into());
     }
-    if worst > MAX_GROWTH {
+    if growth > MAX_GROWTH {
         return Err(format!("the cost of a work must grow by at most {MAX_GROWTH} a step").into());
     }
     if peak > MAX_PEAK_BYTES {
