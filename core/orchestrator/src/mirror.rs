@@ -308,8 +308,9 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     ///
     /// Stored fields that `T` does not know are kept at any depth, so an older program does not
     /// erase those of a newer one. They go only with the field or list item that holds them. An item
-    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else by a
-    /// value that no other item has; else by its place between recognized items.
+    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else if it
+    /// keeps at least half of its strings and numbers, and no other item has those. Its place alone
+    /// does not identify it.
     ///
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if it is unclear which item unknown
@@ -317,8 +318,8 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     /// items in separate updates.
     ///
     /// # Caveats
-    /// An item without such a key that is replaced in its place counts as changed. One that changes
-    /// in all its values and also moves counts as removed.
+    /// The mirror sees two values and not the edit between them, so a new item that passes this test
+    /// is the old one. To replace an item without a key by a similar one, remove it first.
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
         let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))

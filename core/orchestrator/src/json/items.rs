@@ -1,8 +1,8 @@
 //! Finds for each item of a list the one that it was in an earlier version.
 //!
 //! The evidence, from the strongest: the item is unchanged; it has the same key, like the
-//! `patchMergeKey` of Kubernetes' strategic merge patch; it has a value that no other item has; it
-//! is in the same place between recognized items.
+//! `patchMergeKey` of Kubernetes' strategic merge patch; it keeps values that no other item has. A
+//! place alone is no evidence, since another item may have taken it.
 
 use super::unordered;
 use serde_json::Value;
@@ -15,7 +15,7 @@ const KEYS: [&str; 4] = ["uid", "id", "name", "key"];
 pub(super) struct Pairing {
     /// For each new item, the old one that it continues.
     pub(super) origins: Vec<Option<usize>>,
-    /// The old items that may have been either changed or removed.
+    /// The old items that may have become another new item than the one in `origins`, or than none.
     pub(super) doubtful: Vec<usize>,
     /// Groups of equal old items, of which it is unclear which ones remain.
     pub(super) twins: Vec<Vec<usize>>,
@@ -32,22 +32,38 @@ struct Group {
     new: Vec<usize>,
 }
 
+/// The positions of the items that have each [value](leaves).
+type Holders = BTreeMap<String, Group>;
+
 /// Pairs stored items with their encodings. A set reorders its items, and drops repeated ones.
-pub(super) fn decoded(stored: &[&str], before: &[&str]) -> Pairing {
+///
+/// Defaults, aliases and skipped fields can make an item agree with another's encoding.
+/// `is_encoding` asks the type about two positions, which is slow and may have no answer.
+pub(super) fn decoded(
+    stored: &[&str],
+    before: &[&str],
+    is_encoding: impl Fn(usize, usize) -> Option<bool>,
+) -> Pairing {
     let mut pairing = Pairing::new(stored, before);
-    let is_in_order = stored.len() == before.len()
-        && pairing
-            .old
-            .iter()
-            .zip(&pairing.new)
-            .all(|(old, new)| agree(old, new));
+    let mut places = pairing.old.iter().zip(&pairing.new).enumerate();
+    let has_only_written_fields = places.clone().all(|(_, (old, new))| covers(new, old));
+    let is_in_place = |(at, (old, new))| {
+        covers(old, new) || is_encoding(at, at).unwrap_or_else(|| agree(old, new))
+    };
+    let is_in_order =
+        stored.len() == before.len() && (has_only_written_fields || places.all(is_in_place));
+
     if !is_in_order {
-        for group in pairing.groups(whole) {
-            pairing.pair_in_order(&group);
+        for group in pairing.groups(whole).values() {
+            pairing.pair_in_order(group);
         }
         for new in pairing.rest().new {
-            let mut open = pairing.open.iter();
-            if let Some(&old) = open.find(|old| agree(&pairing.old[**old], &pairing.new[new])) {
+            let open = || pairing.open.iter().copied();
+            let found = open()
+                .filter(|old| agree(&pairing.old[*old], &pairing.new[new]))
+                .find(|old| is_encoding(*old, new) != Some(false))
+                .or_else(|| open().find(|old| is_encoding(*old, new) == Some(true)));
+            if let Some(old) = found {
                 pairing.pair(old, new);
             }
         }
@@ -64,28 +80,22 @@ pub(super) fn decoded(stored: &[&str], before: &[&str]) -> Pairing {
 /// Pairs the items of a list before and after the caller's change.
 pub(super) fn changed(before: &[&str], after: &[&str]) -> Pairing {
     let mut pairing = Pairing::new(before, after);
-    pairing.pair_unchanged();
+    if pairing.pair_subsequence() {
+        return pairing;
+    }
+    let equals = pairing.groups(whole);
+    for group in equals.values() {
+        pairing.pair_in_order(group);
+    }
 
     let key = KEYS
         .into_iter()
         .find(|key| is_key(key, &pairing.old) && is_key(key, &pairing.new));
     match key {
-        Some(key) => {
-            for group in pairing.groups(|item| vec![item[key].to_string()]) {
-                pairing.pair_in_order(&group);
-            }
-        }
-        None => pairing.pair_by_distinct_values(),
+        Some(key) => pairing.pair_by_key(key),
+        None => pairing.pair_by_values(),
     }
-
-    for gap in pairing.gaps() {
-        match key {
-            Some(key) => pairing.pair_renamed(&gap, key),
-            None if gap.old.len() == gap.new.len() => pairing.pair_in_order(&gap),
-            None if gap.new.is_empty() => {}
-            None => pairing.doubtful.extend(gap.old),
-        }
-    }
+    pairing.doubt_equals(equals.into_values());
     pairing
 }
 
@@ -105,52 +115,59 @@ impl Pairing {
         }
     }
 
-    fn pair_unchanged(&mut self) {
-        // If items were only removed, their neighbours may tell equal ones apart.
-        let from_front = self.embed(0..self.old.len(), 0..self.new.len());
-        let from_back = self.embed((0..self.old.len()).rev(), (0..self.new.len()).rev());
-        if let Some(pairs) = from_front.filter(|pairs| Some(pairs) == from_back.as_ref()) {
-            return pairs.into_iter().for_each(|(old, new)| self.pair(old, new));
+    /// Pairs the items and returns `true`, if they were only added or only removed in one way.
+    fn pair_subsequence(&mut self) -> bool {
+        let is_shorter = self.new.len() <= self.old.len();
+        let places = if is_shorter {
+            embed(&self.new, &self.old)
+        } else {
+            embed(&self.old, &self.new)
+        };
+        let Some(places) = places else {
+            return false;
+        };
+        for (short, long) in places.into_iter().enumerate() {
+            if is_shorter {
+                self.pair(long, short);
+            } else {
+                self.pair(short, long);
+            }
         }
+        true
+    }
 
-        let has_same_length = self.old.len() == self.new.len();
-        for group in self.groups(whole) {
-            let in_place = group
-                .new
-                .iter()
-                .filter(|at| group.old.binary_search(at).is_ok());
-            if has_same_length && in_place.clone().count() == group.old.len().min(group.new.len()) {
-                in_place.for_each(|at| self.pair(*at, *at));
+    /// Notes the groups of equal items that their places do not tell apart.
+    fn doubt_equals(&mut self, groups: impl Iterator<Item = Group>) {
+        let keeps_order = self.origins.iter().flatten().is_sorted();
+        for group in groups {
+            let is_intact = keeps_order && group.old.len() == group.new.len();
+            if is_intact || group.old == group.new || group.new.is_empty() {
                 continue;
             }
-            self.pair_in_order(&group);
-            if (1..group.old.len()).contains(&group.new.len()) {
+            if group.new.len() > group.old.len() {
+                self.doubtful.extend(group.old);
+            } else {
                 self.twins.push(group.old);
             }
         }
     }
 
-    /// Pairs each of `new` with the next equal item of `old`, if all have one.
-    fn embed(
-        &self,
-        mut old: impl Iterator<Item = usize>,
-        new: impl Iterator<Item = usize>,
-    ) -> Option<BTreeMap<usize, usize>> {
-        new.map(|new| Some((old.find(|old| self.old[*old] == self.new[new])?, new)))
-            .collect()
+    fn pair_by_key(&mut self, key: &str) {
+        for group in self.groups(|item| [item[key].to_string()].into()).values() {
+            self.pair_in_order(group);
+        }
+        let holders = self.groups(leaves);
+        for gap in self.gaps() {
+            self.pair_renamed(&gap, key, &holders);
+        }
+        // Such an item may have been renamed and moved.
+        let linked = self.links(&holders).into_iter().map(|(old, _)| old);
+        self.doubtful.extend(linked);
     }
 
-    fn pair_by_distinct_values(&mut self) {
-        let mut links = BTreeSet::new();
-        for group in self.groups(leaves) {
-            if let (&[old], &[new]) = (&group.old[..], &group.new[..])
-                && self.open.contains(&old)
-                && self.origins[new].is_none()
-            {
-                links.insert((old, new));
-            }
-        }
-
+    fn pair_by_values(&mut self) {
+        let holders = self.groups(leaves);
+        let links = self.links(&holders);
         let mut links_of_old = vec![0; self.old.len()];
         let mut links_of_new = vec![0; self.new.len()];
         for &(old, new) in &links {
@@ -158,17 +175,72 @@ impl Pairing {
             links_of_new[new] += 1;
         }
         for (old, new) in links {
-            if links_of_old[old] == 1 && links_of_new[new] == 1 {
+            let is_only_link = links_of_old[old] == 1 && links_of_new[new] == 1;
+            if is_only_link && self.continues(old, new, &holders) {
                 self.pair(old, new);
             } else {
                 self.doubtful.push(old);
             }
         }
+
+        // Several values together may identify an item, as a row and a column do.
+        if self.old.len() == self.new.len() && self.moved().is_empty() {
+            for at in self.rest().old {
+                if self.continues(at, at, &holders) {
+                    self.pair(at, at);
+                }
+            }
+        }
+
+        // Any of the rest may have changed, and into the likeness of an item that seems to have moved.
+        let rest = self.rest();
+        if !rest.old.is_empty() && !rest.new.is_empty() {
+            let moved = self.moved();
+            self.doubtful.extend(rest.old.into_iter().chain(moved));
+        }
     }
 
-    /// An item whose key is gone was renamed if one in its place has all its other values, and
-    /// removed if none has any.
-    fn pair_renamed(&mut self, gap: &Group, key: &str) {
+    /// Returns the undecided old and new items that share a value which no others have.
+    fn links(&self, holders: &Holders) -> BTreeSet<(usize, usize)> {
+        let link = |group: &Group| match (&group.old[..], &group.new[..]) {
+            (&[old], &[new]) => Some((old, new)),
+            _ => None,
+        };
+        let links = holders.values().filter_map(link);
+        links
+            .filter(|(old, new)| self.open.contains(old) && self.origins[*new].is_none())
+            .collect()
+    }
+
+    /// Returns whether `new` keeps at least half of the values of `old`, and no other item in either
+    /// list has all of those.
+    fn continues(&self, old: usize, new: usize, holders: &Holders) -> bool {
+        let values = leaves(&self.old[old]);
+        let later = leaves(&self.new[new]);
+        let kept = Vec::from_iter(values.intersection(&later).map(|value| &holders[value]));
+        if 2 * kept.len() < values.len() {
+            return false;
+        }
+        let Some(rarest) = kept.iter().min_by_key(|it| it.old.len() + it.new.len()) else {
+            return self.old.len() == 1 && self.new.len() == 1;
+        };
+        let old_has_all = |at: &usize| kept.iter().all(|it| it.old.binary_search(at).is_ok());
+        let new_has_all = |at: &usize| kept.iter().all(|it| it.new.binary_search(at).is_ok());
+        !rarest.old.iter().any(|at| *at != old && old_has_all(at))
+            && !rarest.new.iter().any(|at| *at != new && new_has_all(at))
+    }
+
+    /// Returns the old items that are paired with one in another place.
+    fn moved(&self) -> Vec<usize> {
+        let pairs = self.origins.iter().enumerate();
+        pairs
+            .filter_map(|(new, old)| old.filter(|old| *old != new))
+            .collect()
+    }
+
+    /// An item whose key is gone was renamed if one in its place has all its other values and these
+    /// identify it, and removed if none has any.
+    fn pair_renamed(&mut self, gap: &Group, key: &str, holders: &Holders) {
         let without_key = |item: &Value| {
             let mut item = item.clone();
             item[key] = Value::Null;
@@ -176,14 +248,11 @@ impl Pairing {
         };
         let values = BTreeSet::from_iter(gap.new.iter().flat_map(|new| leaves(&self.new[*new])));
         for (at, &old) in gap.old.iter().enumerate() {
-            if gap.old.len() == gap.new.len()
-                && without_key(&self.old[old]) == without_key(&self.new[gap.new[at]])
-            {
+            let is_alike = gap.old.len() == gap.new.len()
+                && without_key(&self.old[old]) == without_key(&self.new[gap.new[at]]);
+            if is_alike && self.continues(old, gap.new[at], holders) {
                 self.pair(old, gap.new[at]);
-            } else if leaves(&self.old[old])
-                .iter()
-                .any(|leaf| values.contains(leaf))
-            {
+            } else if is_alike || !leaves(&self.old[old]).is_disjoint(&values) {
                 self.doubtful.push(old);
             }
         }
@@ -216,7 +285,7 @@ impl Pairing {
     }
 
     /// Groups all items by each of their `traits`.
-    fn groups(&self, traits: impl Fn(&Value) -> Vec<String>) -> Vec<Group> {
+    fn groups(&self, traits: impl Fn(&Value) -> BTreeSet<String>) -> BTreeMap<String, Group> {
         let mut groups = BTreeMap::<String, Group>::new();
         for (at, item) in self.old.iter().enumerate() {
             for one in traits(item) {
@@ -228,7 +297,7 @@ impl Pairing {
                 groups.entry(one).or_default().new.push(at);
             }
         }
-        groups.into_values().collect()
+        groups
     }
 
     fn rest(&self) -> Group {
@@ -252,6 +321,18 @@ impl Pairing {
     }
 }
 
+/// Returns the places of the items of `short` in `long`, if they keep their order in only one way.
+fn embed(short: &[Value], long: &[Value]) -> Option<Vec<usize>> {
+    let mut places = 0..long.len();
+    let find_first = |item: &Value| places.find(|at| long[*at] == *item);
+    let first: Vec<_> = short.iter().map(find_first).collect::<Option<_>>()?;
+
+    let mut places = 0..long.len();
+    let find_last = |item: &Value| places.rfind(|at| long[*at] == *item);
+    let last = short.iter().rev().filter_map(find_last);
+    last.eq(first.iter().rev().copied()).then_some(first)
+}
+
 fn is_key(key: &str, items: &[Value]) -> bool {
     let values = items.iter().filter_map(|item| item.get(key));
     BTreeSet::from_iter(values.map(Value::to_string)).len() == items.len()
@@ -273,12 +354,25 @@ fn agree(a: &Value, b: &Value) -> bool {
     }
 }
 
-fn whole(item: &Value) -> Vec<String> {
-    vec![item.to_string()]
+/// Returns whether `a` has all fields of `b`, with the same values.
+fn covers(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Object(a), Value::Object(b)) => b
+            .iter()
+            .all(|(name, b)| a.get(name).is_some_and(|a| covers(a, b))),
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| covers(a, b))
+        }
+        _ => agree(a, b),
+    }
+}
+
+fn whole(item: &Value) -> BTreeSet<String> {
+    [item.to_string()].into()
 }
 
 /// Returns the strings and numbers of an item, each with its path. Flags identify nothing.
-fn leaves(item: &Value) -> Vec<String> {
+fn leaves(item: &Value) -> BTreeSet<String> {
     match item {
         Value::Object(fields) => {
             let named = fields.iter().flat_map(|(name, value)| {
@@ -289,7 +383,7 @@ fn leaves(item: &Value) -> Vec<String> {
             named.collect()
         }
         Value::Array(items) => items.iter().flat_map(leaves).collect(),
-        Value::Null | Value::Bool(_) => vec![],
+        Value::Null | Value::Bool(_) => BTreeSet::new(),
         scalar => whole(scalar),
     }
 }

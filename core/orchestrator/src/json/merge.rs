@@ -190,7 +190,9 @@ impl<'a> Merger<'a> {
         before: &[&str],
         after: &[&str],
     ) -> Result<String, MergeError> {
-        let decoded = items::decoded(stored, before);
+        let is_encoding =
+            |old: usize, new: usize| self.probe.is_written_as(stored[old], before[new]);
+        let decoded = items::decoded(stored, before, is_encoding);
         let changed = items::changed(before, after);
         let source = |old: usize| decoded.origins[old].map(|at| stored[at]);
 
@@ -230,7 +232,8 @@ impl fmt::Display for MergeError {
             Self::AmbiguousItems(path) => write!(
                 f,
                 "it is unclear which items of {path} they now belong to; \
-                 change, add and remove items in separate updates, or upgrade the program"
+                 change, add and remove items in separate updates, keep the values that \
+                 identify an item, or upgrade the program"
             ),
             Self::Converted(path) => write!(
                 f,

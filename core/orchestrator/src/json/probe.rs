@@ -9,6 +9,8 @@ use std::cell::{Cell, OnceCell};
 
 /// The bytes that all probes of one write may decode. Further fields count as unknown.
 const MAX_DECODED_BYTES: usize = 64 << 20;
+/// The same for the pairing of items, which must not use up the bytes for fields.
+const MAX_PAIRING_BYTES: usize = 16 << 20;
 
 /// Returns what the type makes of a text, or `None` if it does not decode.
 pub(super) type Meaning<'a> = &'a dyn Fn(&str) -> Option<Value>;
@@ -20,6 +22,7 @@ pub(super) struct Probe<'a> {
     /// The meaning of the stored text, unless it varies, as with a default that reads a clock.
     original: OnceCell<Option<Value>>,
     decoded_bytes: Cell<usize>,
+    pairing_bytes: Cell<usize>,
 }
 
 impl<'a> Probe<'a> {
@@ -29,6 +32,7 @@ impl<'a> Probe<'a> {
             meaning,
             original: OnceCell::new(),
             decoded_bytes: Cell::new(0),
+            pairing_bytes: Cell::new(0),
         }
     }
 
@@ -81,6 +85,17 @@ impl<'a> Probe<'a> {
         })
     }
 
+    /// Returns whether the type writes the item `part` as `known`, or `None` if that is unclear.
+    pub(super) fn is_written_as(&self, part: &str, known: &str) -> Option<bool> {
+        let spent = self.pairing_bytes.get();
+        if spent >= MAX_PAIRING_BYTES {
+            return None;
+        }
+        self.pairing_bytes.set(spent + self.stored.len());
+        let original = self.original().as_ref()?;
+        Some((self.meaning)(&self.replaced(part, known))? == *original)
+    }
+
     fn can_tell(&self) -> bool {
         self.decoded_bytes.get() < MAX_DECODED_BYTES && self.original().is_some()
     }
@@ -97,12 +112,17 @@ impl<'a> Probe<'a> {
     }
 
     fn meaning_with(&self, part: &str, replacement: &str) -> Option<Value> {
-        let start = part.as_ptr().addr() - self.stored.as_ptr().addr();
-        let mut text = self.stored.to_owned();
-        text.replace_range(start..start + part.len(), replacement);
+        let text = self.replaced(part, replacement);
         self.decoded_bytes
             .set(self.decoded_bytes.get() + text.len());
         (self.meaning)(&text)
+    }
+
+    fn replaced(&self, part: &str, replacement: &str) -> String {
+        let start = part.as_ptr().addr() - self.stored.as_ptr().addr();
+        let mut text = self.stored.to_owned();
+        text.replace_range(start..start + part.len(), replacement);
+        text
     }
 }
 

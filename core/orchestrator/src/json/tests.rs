@@ -77,12 +77,14 @@ async fn unknown_fields_survive_aliases_skipped_structs_and_sets() {
         "{former:2,x:2} {n:1} {n:1,x:2}",
         "{former:0,x:0} {m:1,n:1} {m:1,n:1,x:0}",
         "{former:2,x:1} {} {x:1}",
-        "{children:[{former:1,x:1}],x:2} {sub:[{n:3}]} {sub:[{n:3,x:1}],x:2}",
+        "{children:[{former:1,m:1,x:1}],x:2} {sub:[{m:1,n:3}]} {sub:[{m:1,n:3,x:1}],x:2}",
         "{options:{x:1}} {options:{n:1}} {options:{n:1,x:1}}",
         "{options:{n:1,x:1}} {} {options:{x:1}}",
         "{one:{n:1,x:1}} {} {}",
         "{sub:[{n:1,x:1}]} {} {}",
         "{set:[{n:2,x:2},{n:1,x:1}]} {set:[{n:2}]} {set:[{n:2,x:2}]}",
+        "{set:[{m:2,n:1,x:2},{n:1,x:1}]} {set:[{n:1}]} {set:[{n:1,x:1}]}",
+        "{set:[{former:2,x:2},{former:1,x:1}]} {set:[{n:2}]} {set:[{n:2,x:2}]}",
     ] {
         let case = Vec::from_iter(case.split(' '));
         assert_eq!(
@@ -102,9 +104,15 @@ async fn unknown_fields_follow_their_item() {
     for (stored, new) in [
         (plain, "{n:2,x:2}"),
         (plain, "{n:2,x:2},{n:1,x:1}"),
-        (plain, "{n:2,x:1},{n:2,x:2}"),
-        (plain, "{n:9,x:1},{n:2,x:2},{n:3}"),
-        (plain, "{n:2,x:2},{n:3}"),
+        (plain, "{n:3},{n:1,x:1},{n:2,x:2}"),
+        (plain, "{m:5,n:1,x:1},{n:2,x:2},{n:3}"),
+        ("{n:2},{n:1,x:1}", "{n:1},{n:2},{n:1,x:1}"),
+        ("{n:1,x:1},{n:2}", "{n:1,x:1},{n:9}"),
+        ("{m:1,n:1,x:1}", "{m:1,n:9,x:1}"),
+        (
+            "{m:1,n:1,x:1},{m:1,n:2,x:2},{m:2,n:1,x:3}",
+            "{m:1,n:1,name:7,x:1},{m:1,n:2,x:2},{m:2,n:1,x:3}",
+        ),
         (wide, "{m:2,n:9,x:2}"),
         (wide, "{m:3},{m:2,n:8,x:2},{m:1,n:9,x:1}"),
         (named, "{n:1,name:2,x:2}"),
@@ -127,8 +135,33 @@ async fn update_is_refused_if_the_owner_of_an_unknown_field_is_unclear() {
         ("{n:1,x:1},{n:2,x:2}", "{n:9}"),
         ("{n:1,x:1},{n:1,x:2}", "{n:1}"),
         ("{m:1,n:1,x:1},{m:2,n:2,x:2}", "{m:1,n:2},{m:2,n:1}"),
+        // Changed or replaced.
+        ("{n:1,x:1}", "{n:9}"),
+        ("{n:1,x:1},{n:2,x:2}", "{n:8},{n:9}"),
+        ("{m:1,n:1,x:1},{m:1,n:2,x:2}", "{m:1,n:9},{m:1,n:2}"),
+        ("{m:1,n:1,one:{n:1},x:1}", "{m:1,n:9,one:{n:9}}"),
+        ("{name:1,x:1}", "{name:2}"),
+        // Changed and moved, or removed.
+        ("{n:1,x:1},{n:2}", "{n:2},{n:9}"),
+        ("{n:1,name:1,x:1},{name:2}", "{name:2},{n:1,name:3}"),
+        // Both counted up, or the list was shifted.
+        ("{n:1},{n:2,x:2}", "{n:2},{n:3}"),
+        // Either of two equal items.
+        ("{n:1,x:1},{n:2,x:2}", "{n:2},{n:2}"),
+        ("{n:1,x:1},{n:2},{n:1,x:3}", "{n:1},{n:1},{n:2}"),
     ] {
         let error = update(&list(stored), &list(new)).await.unwrap_err();
         assert!(error.contains("which items of $.sub"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_change_is_accepted_if_the_type_reads_all_stored_fields() {
+    let stored = ["{n:1},{n:2}", "{former:1},{m:0,n:2}", "{former:1},{n:1}"];
+    for stored in stored {
+        for new in ["{n:9}", "{n:8},{n:9}", "{n:2},{n:3}", "{n:1},{n:1},{n:1}"] {
+            let updated = update(&list(stored), &list(new)).await.unwrap();
+            assert_eq!(updated.replace("m:0,", ""), list(new), "{stored}");
+        }
     }
 }
