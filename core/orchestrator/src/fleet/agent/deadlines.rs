@@ -61,6 +61,8 @@ struct Deadline {
 #[derive(PartialEq)]
 enum Phase {
     Waiting,
+    /// The run was due, but its state was unknown. It is due again at this time.
+    Postponed(MonotonicTime),
     Due,
     /// The run keeps this state, so that an exit which the stop causes is not taken for its own.
     Stopping(State),
@@ -129,17 +131,19 @@ impl Deadlines {
         }
     }
 
-    /// Waits for runs whose deadline has passed, and returns each once. Dropping the future loses none.
+    /// Waits for runs whose deadline has passed, and returns each once, unless it is
+    /// [postponed](Self::postpone). Dropping the future loses none.
     pub(super) async fn next_due(&self) -> Vec<String> {
         loop {
             let mut due = vec![];
             let mut next = None::<MonotonicTime>;
             let now = self.env.now();
-            for (id, run) in lock(&self.runs)
-                .iter_mut()
-                .filter(|(_, run)| run.phase == Phase::Waiting)
-            {
-                let at = run.at + GRACE;
+            for (id, run) in lock(&self.runs).iter_mut() {
+                let at = match run.phase {
+                    Phase::Waiting => run.at + GRACE,
+                    Phase::Postponed(at) => at,
+                    Phase::Due | Phase::Stopping(_) | Phase::Stopped => continue,
+                };
                 if at <= now {
                     run.phase = Phase::Due;
                     due.push(id.clone());
@@ -153,6 +157,15 @@ impl Deadlines {
                 Some(next) => drop(self.env.timeout(next - now, rescheduled).await),
                 None => rescheduled.await,
             }
+        }
+    }
+
+    /// Makes a run that is due wait until `at`.
+    pub(super) fn postpone(&self, id: &str, at: MonotonicTime) {
+        let mut runs = lock(&self.runs);
+        if let Some(run) = runs.get_mut(id).filter(|run| run.phase == Phase::Due) {
+            run.phase = Phase::Postponed(at);
+            self.rescheduled.notify_one();
         }
     }
 
@@ -208,7 +221,7 @@ impl Deadlines {
         for (id, run) in lock(&self.runs).iter_mut() {
             run.has_exited = matches!(listed.get(id), Some(State::Exited(_)));
             let state = match &run.phase {
-                Phase::Waiting | Phase::Due => continue,
+                Phase::Waiting | Phase::Postponed(_) | Phase::Due => continue,
                 Phase::Stopping(state) => state.clone(),
                 Phase::Stopped => State::Exited(Policy::DEADLINE_EXIT_CODE),
             };

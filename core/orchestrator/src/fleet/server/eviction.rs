@@ -165,6 +165,7 @@ impl<W: Spec> Eviction<W> {
             }
             (_, Presence::Live) => return Ok(()),
             (_, Presence::Failing) => {
+                entry.status.leave_unlisted(agent);
                 entry.status.leave_failing(agent);
                 (Txn::new(), "can start nothing")
             }

@@ -139,6 +139,14 @@ impl Status {
         self.course.as_ref().is_some_and(|it| it.is_overdue)
     }
 
+    /// Starts the loss delay of overdue work on an agent that cannot tell whether its run has exited.
+    pub(in crate::fleet) fn leave_unlisted(&mut self, agent: &str) {
+        let course = self.course.as_ref();
+        if course.is_some_and(|it| it.is_overdue && it.policy.loss_delay.is_some()) {
+            self.leave_silent(agent, true);
+        }
+    }
+
     /// Forbids further runs, and frees the room of one that has not begun.
     pub(super) fn mark_overdue(&mut self) {
         if let Some(course) = &mut self.course {

@@ -47,7 +47,8 @@ pub(in crate::fleet) enum Observation {
     Stopped,
     /// The result of the driver's update to this version.
     Updated(u64, Result<bool, String>),
-    /// The deadline that the agent knows has passed. This changes nothing, and asks for a later one.
+    /// The deadline that the agent knows has passed. This asks for a later one, and gets the
+    /// verdict to stop if no exit of the run would be recorded.
     Overdue,
     /// The driver's start has yet to return. A server of an earlier release rejects this and the next.
     StartIsSlow,
@@ -143,6 +144,7 @@ impl<W: Spec> Entry<W> {
 
         match report.observation {
             Observation::Listed(_) => self.complete_verdict(verdict, report),
+            Observation::Overdue if !self.status.awaits_exit(agent, run) => Verdict::Stop,
             Observation::Overdue if is_current && !self.status.is_overdue(now) => {
                 Verdict::Timed(self.status.time_left(now), Box::new(verdict))
             }
@@ -350,6 +352,17 @@ impl Status {
         }
         if self.detail != before.detail {
             self.stamp = stamp;
+        }
+    }
+
+    /// Returns whether an exit of this run would be recorded.
+    fn awaits_exit(&self, agent: &str, run: u64) -> bool {
+        if run != self.runs || self.is_deleting || self.has_exited() {
+            return false;
+        }
+        match self.find_stray(agent, run) {
+            Some(at) => self.strays[at].is_revocable(),
+            None => self.is_bound_to(agent),
         }
     }
 

@@ -270,21 +270,66 @@ fn exit_that_the_stop_at_a_deadline_causes_is_not_recorded_after_the_agent_resta
 }
 
 #[test]
-fn deadline_ends_work_whose_driver_cannot_list() {
+fn overdue_work_waits_until_its_driver_lists_whether_the_run_has_exited() {
+    for (exit, expected) in [(Some(0), State::Exited(0)), (None, OVERDUE)] {
+        pool(async move |p| {
+            p.run("w", |it| {
+                it.image = "sturdy".into();
+                it.exit = exit;
+                it.outage = 3..300;
+                it.policy = Policy::new().with_deadline(20 * SECOND);
+            })
+            .await;
+            p.sleep(290).await;
+            let waiting = p.get("w").await;
+            assert!(waiting.message.contains("waiting for the agent to report"));
+            assert_eq!(p.runs(), [waiting.spec]);
+
+            let done = p.exited("w").await;
+            assert_eq!((done.state, done.runs), (expected, 1));
+            assert_eq!(done.detail == "result", exit.is_some());
+        });
+    }
+}
+
+#[test]
+fn loss_delay_bounds_the_wait_for_a_driver_that_cannot_list() {
+    for (outage, expected) in [(3..60, State::Exited(0)), (3..u64::MAX, OVERDUE)] {
+        pool(async move |p| {
+            let policy = Policy::new().with_deadline(20 * SECOND);
+            p.run("w", |it| {
+                it.image = "sturdy".into();
+                it.exit = Some(0);
+                it.outage = outage;
+                it.policy = policy.with_loss_delay(MINUTE);
+            })
+            .await;
+            p.sleep(90).await;
+
+            assert_eq!(p.get("w").await.state, expected);
+            assert_eq!(p.runs(), []);
+        });
+    }
+}
+
+#[test]
+fn agent_without_a_server_stops_an_overdue_run_once_its_driver_lists_again() {
     pool(async |p| {
-        p.create("w", |it| {
-            it.image = "unlistable".into();
+        p.run("w", |it| {
+            it.outage = 3..100;
             it.policy = Policy::new().with_deadline(20 * SECOND);
         })
         .await;
-        assert_eq!(p.exited("w").await.state, OVERDUE);
+        p.sim.network.isolate("a");
+        p.sleep(115).await;
+        assert_eq!(p.runs(), []);
     });
 }
 
 #[test]
 fn timely_exit_is_kept_if_the_driver_cannot_list_at_the_deadline() {
-    // A short outage begins before the exit, and a long one after the agent has seen it.
-    for outage in [3..40, 10..120] {
+    // An outage begins before the exit, or after the agent has seen it.
+    for outage in [3..40, 3..120, 10..120] {
         pool(async move |p| {
             p.run("w", |it| {
                 it.exit = Some(0);

@@ -16,7 +16,8 @@ pub(super) struct Sandbox {
     /// The code with which each run exits after 5 s.
     pub(super) exit: Option<i32>,
     pub(super) policy: Policy,
-    /// The ages of a run, in seconds, at which its driver cannot list.
+    /// The ages of a run, in seconds, at which its driver cannot list. It can then stop only a run
+    /// of the image `sturdy`.
     pub(super) outage: Range<u64>,
 }
 
@@ -76,13 +77,22 @@ impl Driver<Sandbox> for Sandboxes {
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
-        self.list().await?;
+        let is_sturdy = |(run, _): &(Sandbox, _)| run.image == "sturdy";
+        if !lock(&self.runs).get(id).is_some_and(is_sturdy) {
+            self.list().await?;
+        }
         let mut cleanup = 2 * SECOND;
         if let Some((run, _)) = lock(&self.runs).get_mut(id)
             && run.image == "graceful"
         {
             run.exit = Some(0);
             cleanup = MINUTE;
+        }
+        if lock(&self.runs)
+            .get(id)
+            .is_some_and(|(run, _)| run.image == "slow")
+        {
+            cleanup = 2 * MINUTE;
         }
         self.env.sleep(cleanup).await;
         lock(&self.runs).remove(id);
@@ -91,7 +101,7 @@ impl Driver<Sandbox> for Sandboxes {
 
     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
         let is_down = |(run, began): &(Sandbox, MonotonicTime)| {
-            run.image == "unlistable" || run.outage.contains(&(self.env.now() - *began).as_secs())
+            run.outage.contains(&(self.env.now() - *began).as_secs())
         };
         if lock(&self.runs).values().any(is_down) {
             return Err("the runtime is down".into());

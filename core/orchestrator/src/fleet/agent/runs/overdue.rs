@@ -2,17 +2,17 @@
 
 use super::{BACKOFF, Runs};
 use crate::fleet::{
-    status::Observation,
+    status::{Observation, Verdict},
     work::{Spec, State},
 };
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use luthier_env::error_chain;
-use std::{collections::BTreeMap, convert::Infallible, pin::pin, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 /// The time that the servers get to extend a deadline that has passed.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time that a driver which cannot list gets to recover, since a stop discards a timely exit.
-const LIST_PATIENCE: Duration = Duration::from_secs(30);
+/// The time between two attempts to learn the state of a run that is due.
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
 
 impl<W: Spec> Runs<W> {
     pub(in crate::fleet::agent) async fn enforce_deadlines(&self) -> Infallible {
@@ -31,34 +31,35 @@ impl<W: Spec> Runs<W> {
         }
     }
 
-    async fn end_overdue(&self, mut due: Vec<String>) {
-        // A run whose step is slow may have missed an update. The verdicts set the deadlines.
-        let queries = due.iter().map(|id| self.report(id, Observation::Overdue));
-        let _ = self.env.timeout(QUERY_TIMEOUT, join_all(queries)).await;
-
+    /// A stop discards an exit that nobody has seen. So a run is stopped only once the driver has
+    /// listed it as not exited, or a server no longer waits for its exit.
+    async fn end_overdue(&self, due: Vec<String>) {
+        let unwanted = join_all(due.iter().map(|id| self.is_exit_unwanted(id))).await;
         // The supervisor reports a driver that cannot list, and that may still be able to stop.
-        let mut listed = self.list_patiently().await.unwrap_or_default();
-        due.retain(|id| match listed.remove(id).unwrap_or(State::Starting) {
-            State::Exited(_) => false,
-            state => self.deadlines.begin_stop(id, state),
-        });
-        if !due.is_empty() {
+        let listed = self.list().await.ok();
+
+        let recheck = self.env.now() + RECHECK_DELAY;
+        let mut stopping = vec![];
+        for (id, is_unwanted) in due.iter().zip(unwanted) {
+            let state = listed.as_ref().and_then(|listed| listed.get(id).cloned());
+            match state.unwrap_or(State::Starting) {
+                _ if listed.is_none() && !is_unwanted => self.deadlines.postpone(id, recheck),
+                State::Exited(_) => {}
+                state => stopping.extend(self.deadlines.begin_stop(id, state).then_some(id)),
+            }
+        }
+        if !stopping.is_empty() {
             self.deadlines.save_stops().await;
         }
-        join_all(due.iter().map(|id| self.stop_overdue(id))).await;
+        join_all(stopping.into_iter().map(|id| self.stop_overdue(id))).await;
     }
 
-    async fn list_patiently(&self) -> Option<BTreeMap<String, State>> {
-        let end = self.env.now() + LIST_PATIENCE;
-        let mut backoff = BACKOFF;
-        loop {
-            let listed = self.list().await.ok();
-            let now = self.env.now();
-            if listed.is_some() || now >= end {
-                return listed;
-            }
-            self.env.sleep(backoff.next_delay().min(end - now)).await;
-        }
+    /// Asks a server about a run that is due. The verdict also sets the deadline, since a run whose
+    /// step is slow may have missed an update.
+    async fn is_exit_unwanted(&self, id: &str) -> bool {
+        let query = self.report(id, Observation::Overdue);
+        let verdict = self.env.timeout(QUERY_TIMEOUT, query).await;
+        matches!(verdict, Ok(Ok(Verdict::Stop)))
     }
 
     async fn stop_overdue(&self, id: &str) {
