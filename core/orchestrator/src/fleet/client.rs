@@ -300,6 +300,12 @@ impl<W: Spec> Client<W> {
     }
 
     /// Deletes work, if it exists. It keeps its name, and is listed, until its runs have stopped.
+    ///
+    /// A store that is too full to record that removes the work at once, and its runs stop afterwards.
+    ///
+    /// # Errors
+    /// [`Failed`](ErrorKind::Failed) in such a store for [exclusive](Spec::is_exclusive) work whose run
+    /// may be alive, because new work of its name could overlap with it.
     pub async fn delete(&self, name: &str) -> Result<()> {
         // With the UID, a repeated request cannot hit later work of the same name.
         let Some(Work { name, uid, .. }) = self.get_json(name).await? else {

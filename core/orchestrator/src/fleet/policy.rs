@@ -28,12 +28,11 @@ use std::time::Duration;
 ///   and has a [`last_exit`](super::Work::last_exit).
 /// - The policy, its counts and its times are stored with the work, so they hold under any leader.
 /// - Work with a policy is refused while a server of a release without policies is a member. Once
-///   there is such work, no such server can join.
+///   there is such work, no such server can join. A member that is rolled back to that release
+///   cannot read the work, and leaves it unchanged.
 ///
 /// # Assumptions
-/// - The servers' wall clocks agree. A time is off by as much as they differ.
-/// - No member is rolled back to that release while work has a policy. It would record each exit as
-///   final, and its writes would make the counts and times start again.
+/// The servers' wall clocks agree. A time is off by as much as they differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct Policy {
@@ -117,13 +116,14 @@ impl Policy {
     /// goes by the last deadline that it has received.
     ///
     /// A run that has exited before it is stopped keeps its exit and its result, however late they are
-    /// reported. So the work waits for a silent agent to return or to be removed, or for the
-    /// [loss delay](Self::with_loss_delay) if there is one. No run begins after the deadline.
+    /// reported. So the work waits for a silent agent to return, and for a driver that cannot list to
+    /// recover, until the agent is removed or the [loss delay](Self::with_loss_delay) has passed. No
+    /// run begins after the deadline.
     ///
     /// # Caveats
     /// - An agent of a release without policies stops the run only when it reaches a server.
-    /// - A driver that cannot list at the deadline gets 30 s to recover. The run is then stopped,
-    ///   unless the agent has seen its exit.
+    /// - While the work waits for its driver to list, the run is not stopped, since that would
+    ///   discard its exit. Set a loss delay to bound that time.
     pub fn with_deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(Deadline {
             after,

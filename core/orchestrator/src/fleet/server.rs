@@ -5,6 +5,7 @@ mod agents;
 mod api;
 mod assignments;
 mod backend;
+mod deletion;
 mod eviction;
 mod fairness;
 mod handshakes;
@@ -132,8 +133,8 @@ impl Server {
     ///
     /// # Caveats
     /// Work that has finished since the backup runs again, whatever its run limit. The first start
-    /// rewrites all unfinished work, which needs room in the store. Use no server of a release without
-    /// this method from then on: it would drop these rules.
+    /// rewrites all unfinished work, which needs room in the store. A server of a release without this
+    /// method cannot read that work.
     ///
     /// # Errors
     /// - [`Exists`](ErrorKind::Exists) if the folder `store` has files.
@@ -363,6 +364,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             env: env.clone(),
             servers: backend.servers.clone(),
             store: store.clone(),
+            space: space.clone(),
             authority: authority.clone(),
             agents,
             network: network::Network::new(env, store.clone(), work.clone()),
@@ -376,7 +378,6 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             work: work.clone(),
             backlog_limit: self.backlog_limit,
             restored,
-            first_run: (is_plugged && restored > 0).then_some(restored),
         };
         let api = Arc::new(api);
         let gate = Gate::new(&self.machine, &backend, space.clone(), api.clone());
@@ -468,7 +469,7 @@ fn schedule<W: Spec>(
             metrics.recorder.clone(),
         );
         runner.add(eviction, Options::default());
-        policies::Policies::add(&mut runner, work.fenced(term));
+        policies::Policies::add(&mut runner, work.fenced(term), servers.clone());
         runner
     };
     let terms = lead(env.clone(), elector, stop.clone(), loops);

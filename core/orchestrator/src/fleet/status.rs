@@ -12,6 +12,7 @@
 //! jobs finish (`nomad/drainer/watch_jobs.go`), which a cordon does here.
 
 mod course;
+mod format;
 mod reports;
 mod restore;
 mod updates;
@@ -29,6 +30,7 @@ use crate::{
     scheduling::{Demand, Fault},
 };
 use course::Course;
+use format::Format;
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -40,13 +42,18 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 const FAILURES_TO_MOVE: u32 = 3;
 const MAX_AVOIDED_AGENTS: usize = 64;
 
-/// A work as it is stored.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// A work as it is stored. The module `format` has its encoding.
+#[derive(Clone, Debug, Deserialize)]
 pub(super) struct Entry<W> {
+    #[serde(default)]
+    format: Format,
     pub(super) spec: Json,
+    #[serde(alias = "status_v2")]
     pub(super) status: Status,
-    #[serde(skip_serializing_if = "Option::is_none")]
     needs: Option<Needs>,
+    /// The difference between its UID and the revision that created it.
+    #[serde(default)]
+    pub(super) uid_offset: u64,
     #[serde(flatten)]
     unknown: Unknown,
     #[serde(skip)]
@@ -198,9 +205,11 @@ impl<W: Spec> Entry<W> {
         let mut status = Status::default();
         status.set_policy(policy.unwrap_or_default());
         Self {
+            format: Format::V1,
             needs,
             spec,
             status,
+            uid_offset: 0,
             unknown: Unknown::default(),
             spec_type: PhantomData,
         }

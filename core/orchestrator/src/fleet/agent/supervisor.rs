@@ -52,6 +52,8 @@ pub(super) struct Supervisor<W> {
     next_poll: MonotonicTime,
     /// The time at which the charges for the lists so far have run off.
     charged_until: MonotonicTime,
+    /// Whether a start waits for the end of a run that the servers have forgotten.
+    awaits_room: bool,
 }
 
 /// The reason for a list.
@@ -83,6 +85,8 @@ struct Tracked {
     doubted_until: MonotonicTime,
     /// The health check, while the last step has failed.
     failure: Option<Check>,
+    /// Whether it has failed for another reason than an unavailable server.
+    is_stuck: bool,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -109,6 +113,7 @@ impl<W: Spec> Supervisor<W> {
             next_list: env.now(),
             next_poll: env.now(),
             charged_until: env.now(),
+            awaits_room: false,
         }
     }
 
@@ -202,7 +207,7 @@ impl<W: Spec> Supervisor<W> {
         let run = self.tracked.get_mut(id)?;
         let cause = match result {
             Ok(Progress::Acted) => Some(Cause::Change),
-            _ if self.runs.sweep().is_due() => Some(Cause::Change),
+            _ if self.awaits_room || self.runs.sweep().is_due() => Some(Cause::Change),
             _ if run.is_behind => Some(Cause::CatchUp),
             _ => None,
         };
@@ -229,6 +234,20 @@ impl<W: Spec> Supervisor<W> {
             None => run.phase == Phase::Stepping,
         });
         assigned.sweep.observe(has_lost_runs);
+    }
+
+    /// Returns whether a run that is not assigned takes room, which the servers count as free. A full
+    /// store forgets deleted work before its runs have stopped. One that is stuck holds up no other.
+    fn has_forgotten_runs(&self, listed: &BTreeMap<String, State>) -> bool {
+        let assigned = lock(&self.runs.assigned);
+        let mut assigned = Walk::new(&assigned.runs);
+        self.tracked
+            .iter()
+            .filter(|(id, run)| assigned.get(id).is_none() && !run.is_stuck)
+            .any(|(id, run)| match listed.get(id) {
+                Some(state) => !matches!(state, State::Exited(_)),
+                None => run.is_starting(),
+            })
     }
 
     /// Spreads the reports that are not urgent over the coming lists.
@@ -265,6 +284,8 @@ impl<W: Spec> Supervisor<W> {
         };
 
         self.find_lost_runs(listed);
+        let has_forgotten_runs = self.has_forgotten_runs(listed);
+        self.awaits_room = false;
 
         let now = self.env.now();
         let mut listed = Walk::new(listed);
@@ -279,7 +300,13 @@ impl<W: Spec> Supervisor<W> {
                 return false;
             };
 
-            if *state == State::Pending && is_wanted == Some(true) && self.runs.sweep().delays(id) {
+            let would_begin = *state == State::Pending && is_wanted == Some(true);
+            if would_begin && self.runs.sweep().delays(id) {
+                return true;
+            }
+            // A restore has its own rule, by which some runs are reported at once.
+            if would_begin && has_forgotten_runs && !self.runs.sweep().is_due() {
+                self.awaits_room = true;
                 return true;
             }
 
@@ -343,6 +370,12 @@ impl Tracked {
             .or(self.due)
     }
 
+    fn is_starting(&self) -> bool {
+        self.phase == Phase::Stepping
+            && self.state == State::Pending
+            && self.is_wanted == Some(true)
+    }
+
     fn advances_to(&self, state: &State) -> bool {
         matches!(state, State::Running(_) | State::Exited(_))
             && mem::discriminant(state) != mem::discriminant(&self.state)
@@ -382,6 +415,7 @@ impl Tracked {
             self.due = Some(now + self.retry_delay);
         }
 
+        self.is_stuck = matches!(&result, Err(e) if *e.kind() != ErrorKind::Unavailable);
         match result {
             Ok(_) => self.failure = None,
             Err(error) => {

@@ -8,6 +8,7 @@ use super::{
     metrics::Metrics,
     network::Network,
     records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
+    space::Space,
     streams::{Leg, Streams},
     user_keys, watch,
 };
@@ -37,6 +38,7 @@ pub(super) struct Api<W> {
     pub(super) env: Env,
     pub(super) servers: Servers,
     pub(super) store: Arc<dyn Store>,
+    pub(super) space: Arc<Space>,
     pub(super) authority: Arc<Authority>,
     pub(super) agents: Agents,
     pub(super) streams: Arc<Streams>,
@@ -47,8 +49,6 @@ pub(super) struct Api<W> {
     pub(super) backlog_limit: Option<usize>,
     /// The revision of the store's last restore, or 0.
     pub(super) restored: u64,
-    /// The number of a new work's first run, if lost work may have had the same UID.
-    pub(super) first_run: Option<u64>,
 }
 
 #[async_trait]
@@ -106,7 +106,7 @@ impl<W: Spec> Handler for Api<W> {
                     latest.ok_or_else(|| missing("the work has no run on any agent"))?;
                 let id = RunId {
                     name,
-                    uid: kv.created.0,
+                    uid: entry.uid(kv.created),
                     run,
                 };
                 let id = id.to_string();
@@ -148,7 +148,7 @@ impl<W: Spec> Handler for Api<W> {
             }
             (Token(Role::Client), Request::List { after }) => json(self.page(after).await?),
             (Token(Role::Client), Request::Delete { name, uid }) => {
-                json(self.delete(name, *uid).await?)
+                json(self.delete(name, *uid, None).await?)
             }
             (
                 Token(Role::Client),
@@ -157,7 +157,7 @@ impl<W: Spec> Handler for Api<W> {
                     uid,
                     revision,
                 },
-            ) => json(self.delete_unchanged(name, *uid, *revision).await?),
+            ) => json(self.delete(name, *uid, Some(*revision)).await?),
             (Token(Role::Client), Request::Update { name, update }) => {
                 json(self.update(name, update).await?)
             }
@@ -267,6 +267,7 @@ impl<W: Spec> Api<W> {
         Self {
             env: self.env.clone(),
             servers: self.servers.clone(),
+            space: self.space.clone(),
             authority: self.authority.clone(),
             agents: Agents {
                 store: store.clone(),
@@ -280,16 +281,13 @@ impl<W: Spec> Api<W> {
             work: self.work.fenced(term),
             backlog_limit: self.backlog_limit,
             restored: self.restored,
-            first_run: self.first_run,
             store,
         }
     }
 
     async fn create(&self, name: &str, spec: &Json, policy: Option<&Policy>) -> Result<()> {
         let mut entry = Entry::new(name, spec.clone());
-        if let Some(number) = self.first_run {
-            entry.status.skip_runs(number);
-        }
+        entry.uid_offset = self.uid_offset();
         if let Some(policy) = policy {
             entry.status.add_settings(policy.clone());
         }
@@ -301,6 +299,7 @@ impl<W: Spec> Api<W> {
             }
             if entry.status.needs_current_servers() {
                 self.check_releases("create", name).await?;
+                entry.guard();
             }
             if let Some(limit) = self.backlog_limit
                 && self.work.count(BACKLOG, "") >= limit
@@ -325,6 +324,18 @@ impl<W: Spec> Api<W> {
         Err(Error::new(ErrorKind::Exists, "create", name, why))
     }
 
+    /// Returns the number that a new work's UID adds to its revision.
+    ///
+    /// Raft skips the revisions that a restore has lost. The user's store may repeat them, unnoticed if
+    /// no server remembers it. No store takes a write each microsecond, so time outruns that loss.
+    fn uid_offset(&self) -> u64 {
+        match self.servers {
+            Servers::Raft(_) => 0,
+            // Agents tell new work by a UID above the last restore.
+            Servers::Plugged(_) => (self.env.wall().0 / 1000).max(self.restored),
+        }
+    }
+
     async fn page(&self, after: &str) -> Result<Vec<Work<Json>>> {
         let mut keys = KeyRange::prefix(WORK).after(format!("{WORK}{after}").as_bytes());
         loop {
@@ -337,17 +348,6 @@ impl<W: Spec> Api<W> {
                 _ => return Ok(page),
             }
         }
-    }
-
-    async fn delete(&self, name: &str, uid: u64) -> Result<()> {
-        while let Some(kv) = self.read(name).await?.filter(|kv| kv.created.0 == uid) {
-            let mut entry: Entry<W> = decode(&kv)?;
-            entry.status.delete();
-            if self.write(Txn::new(), name, kv.modified, &entry).await? {
-                break;
-            }
-        }
-        Ok(())
     }
 
     pub(super) async fn read(&self, name: &str) -> Result<Option<KeyValue>> {
@@ -372,7 +372,8 @@ impl<W: Spec> Api<W> {
 
 pub(super) fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
     let entry: Entry<W> = decode(kv)?;
-    Ok(entry.into_work(name_of(WORK, kv), kv.created.0, kv.modified.0))
+    let uid = entry.uid(kv.created);
+    Ok(entry.into_work(name_of(WORK, kv), uid, kv.modified.0))
 }
 
 pub(super) fn json(value: impl Serialize) -> Result<Json> {

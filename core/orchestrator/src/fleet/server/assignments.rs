@@ -277,7 +277,7 @@ fn note<W: Spec>(changed: &mut Changed, agent: &str, delta: Delta<Record<Entry<W
 fn settled_run<W: Spec>(entry: &Record<Entry<W>>, agent: &str) -> Option<String> {
     let id = RunId {
         name: entry.name(),
-        uid: entry.kv.created.0,
+        uid: entry.uid(entry.kv.created),
         run: entry.wanted_run(agent)?,
     };
     let is_running = matches!(entry.status.state(), State::Running(_));
@@ -292,7 +292,7 @@ fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<
     let runs = strays.chain(wanted).map(|(run, is_current)| {
         let id = RunId {
             name: entry.name(),
-            uid: entry.kv.created.0,
+            uid: entry.uid(entry.kv.created),
             run,
         };
         // Nothing but a change of this flag makes an agent of an earlier release report.

@@ -1,6 +1,8 @@
 //! The loop that takes the timed steps of policies: restarts, deadlines and expiry.
+//!
+//! It also guards the work that got its policy while a server of an earlier release was a member.
 
-use super::records::write_entry;
+use super::{backend::Servers, records::write_entry};
 use crate::{
     Mirror, Record,
     fleet::{status::Entry, work::Spec},
@@ -9,17 +11,21 @@ use async_trait::async_trait;
 use luthier_core::{ControlLoop, Ctx, Next, Options, Runner, Sources};
 use luthier_env::WallTime;
 use luthier_store::{Error, Result, Txn};
+use std::time::Duration;
 
 const MAX_WRITES_IN_FLIGHT: usize = 64;
+/// The time between two looks at the members' releases, whose changes have no events.
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct Policies<W> {
     work: Mirror<Entry<W>>,
+    servers: Servers,
 }
 
 impl<W: Spec> Policies<W> {
-    pub(super) fn add(runner: &mut Runner, work: Mirror<Entry<W>>) {
+    pub(super) fn add(runner: &mut Runner, work: Mirror<Entry<W>>, servers: Servers) {
         let options = Options::default().with_workers(MAX_WRITES_IN_FLIGHT);
-        runner.add(Self { work }, options);
+        runner.add(Self { work, servers }, options);
     }
 }
 
@@ -37,8 +43,8 @@ impl<W: Spec> ControlLoop for Policies<W> {
         sources.deltas(
             self.work.subscribe_in_turns(),
             |entry: &Record<Entry<W>>| {
-                let due = entry.due_in(WallTime::default());
-                Vec::from_iter(due.map(|_| entry.name().to_owned()))
+                let has_steps = entry.lacks_guard() || entry.due_in(WallTime::default()).is_some();
+                Vec::from_iter(has_steps.then(|| entry.name().to_owned()))
             },
         );
     }
@@ -48,15 +54,21 @@ impl<W: Spec> ControlLoop for Policies<W> {
             return Ok(Next::Done);
         };
         let now = cx.env.wall();
-        let Some(wait) = seen.due_in(now) else {
-            return Ok(Next::Done);
-        };
-        if !wait.is_zero() {
-            return Ok(Next::After(wait));
+        let wait = seen.due_in(now);
+        let is_due = wait == Some(Duration::ZERO);
+        if !is_due && !seen.lacks_guard() {
+            return Ok(wait.map_or(Next::Done, Next::After));
         }
 
         let mut entry = seen.value().clone();
         entry.advance(now);
+        if entry.lacks_guard() && self.servers.earlier().await?.is_empty() {
+            entry.guard();
+        } else if !is_due {
+            return Ok(Next::After(
+                wait.unwrap_or(Duration::MAX).min(UPGRADE_INTERVAL),
+            ));
+        }
 
         // This write, or the one that it conflicts with, causes the next reconcile.
         let txn = Txn::new()

@@ -10,7 +10,7 @@ use crate::{
 use luthier_store::{Delete, KeyRange, KeyValue, Op, Put};
 use serde::de::DeserializeOwned;
 
-/// The prefix of each [`Entry`]. The revision that created one is the work's UID.
+/// The prefix of each [`Entry`]. The work's UID is based on the revision that created it.
 pub(in crate::fleet) const WORK: &str = "fleet/work/";
 /// The prefix of each [`Registration`].
 pub(in crate::fleet) const AGENTS: &str = "fleet/agents/";

@@ -3,6 +3,7 @@
 //! Such a server records each exit as final, drops the fields of an entry that it does not know, and
 //! orders stops without storing that. As with `ServersMeetMinimumVersion` and `checkFailedServers` in
 //! Nomad, each member declares its version, and one that is down counts until it is removed.
+//! No gate stops a rollback, so work that has passed this one gets a format that such a server refuses.
 
 use super::{api::Api, backend::Servers};
 use crate::fleet::{
@@ -57,11 +58,11 @@ impl<W: Spec> Api<W> {
 
         self.work.ready().await;
         let all = self.work.list();
-        let Some(work) = all.iter().find(|it| it.status.needs_current_servers()) else {
+        let Some(work) = all.iter().find(|it| it.is_guarded() || it.lacks_guard()) else {
             return Ok(());
         };
         let why = format!(
-            "the work {} has a policy or other state that this server's release would drop; upgrade it",
+            "the work {} has a policy or other state that this server's release cannot keep; upgrade it",
             work.name()
         );
         Err(Error::new(ErrorKind::Invalid, "join", "the fleet", why))

@@ -101,13 +101,15 @@ impl<W: Spec> Api<W> {
         let Some(id) = RunId::parse(&report.run).filter(|id| check_name(id.name).is_ok()) else {
             return Ok(Decision::unchanged(Verdict::Stop));
         };
-        let found = self.read(id.name).await?;
-        let Some(kv) = found.filter(|kv| kv.created.0 == id.uid) else {
+        let Some(kv) = self.read(id.name).await? else {
             return Ok(Decision::unchanged(Verdict::Stop));
         };
+        let mut entry: Entry<W> = decode(&kv)?;
+        if entry.uid(kv.created) != id.uid {
+            return Ok(Decision::unchanged(Verdict::Stop));
+        }
 
         let agent = permit.name;
-        let mut entry: Entry<W> = decode(&kv)?;
         let before = entry.status.clone();
         if before.is_in_doubt(&report.observation) {
             let earlier = self.servers.earlier().await.map_err(Error::store)?;

@@ -1,8 +1,8 @@
 //! Keeps clients from filling the store, and recovers one that is full.
 //!
-//! A full store rejects every put, including those of elections, reports and the deletion of running
-//! work. So clients are refused earlier. Admitted work still grows, by its messages and details, so
-//! the last part of the quota is [kept](reserve) from that too.
+//! A full store rejects every put, including those of elections, reports and orderly deletions of
+//! running work. So clients are refused earlier. Admitted work still grows, by its messages and
+//! details, so the last part of the quota is [kept](reserve) from that too.
 
 mod reserve;
 

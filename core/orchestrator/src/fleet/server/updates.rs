@@ -1,4 +1,4 @@
-//! The requests that change a work only if it is as their client has seen it.
+//! The request that changes a work only if it is as its client has seen it.
 
 use super::{api::Api, records::decode};
 use crate::{
@@ -10,19 +10,18 @@ use crate::{
         work::{Spec, Work},
     },
 };
-use luthier_store::Txn;
 
 impl<W: Spec> Api<W> {
     pub(super) async fn update(&self, name: &str, update: &Update) -> Result<Work<Json>> {
         let refusal = |kind, why: &str| Error::new(kind, "update", name, why);
         // The read after a write finds its receipt, even if an earlier attempt has stored that.
         loop {
-            let found = self
-                .read(name)
-                .await?
-                .filter(|kv| kv.created.0 == update.uid);
-            let kv = found.ok_or_else(|| refusal(ErrorKind::NotFound, "no such work"))?;
+            let missing = || refusal(ErrorKind::NotFound, "no such work");
+            let kv = self.read(name).await?.ok_or_else(missing)?;
             let mut entry: Entry<W> = decode(&kv)?;
+            if entry.uid(kv.created) != update.uid {
+                return Err(missing());
+            }
             if kv.modified.0 != update.revision {
                 return match entry.status.has_applied(update) {
                     Some(true) => Ok(entry.into_work(name.to_owned(), update.uid, kv.modified.0)),
@@ -35,6 +34,7 @@ impl<W: Spec> Api<W> {
             }
 
             self.check_releases("update", name).await?;
+            entry.guard();
             let now = self.env.wall();
             if entry.is_finished() || entry.status.is_overdue(now) {
                 let why = "it has exited, is past its deadline or is being deleted";
@@ -47,22 +47,5 @@ impl<W: Spec> Api<W> {
                 tracing::info!(work = name, agent = entry.host(), "the spec is updated");
             }
         }
-    }
-
-    pub(super) async fn delete_unchanged(&self, name: &str, uid: u64, revision: u64) -> Result<()> {
-        while let Some(kv) = self.read(name).await?.filter(|kv| kv.created.0 == uid) {
-            let mut entry: Entry<W> = decode(&kv)?;
-            if entry.status.is_deleting() {
-                break;
-            }
-            if kv.modified.0 != revision {
-                return Err(Error::conflict("delete", name));
-            }
-            entry.status.delete();
-            if self.write(Txn::new(), name, kv.modified, &entry).await? {
-                break;
-            }
-        }
-        Ok(())
     }
 }

@@ -31,6 +31,7 @@ impl<W: Spec> Entry<W> {
         if self.is_finished() {
             return;
         }
+        self.guard();
         self.hold_if_exclusive();
 
         let status = &mut self.status;
@@ -50,7 +51,10 @@ impl<W: Spec> Entry<W> {
 
     /// Forbids further runs of exclusive work until the restore is confirmed.
     pub(in crate::fleet) fn hold_if_exclusive(&mut self) {
-        self.status.awaits_confirmation |= self.is_exclusive();
+        if self.is_exclusive() {
+            self.guard();
+            self.status.awaits_confirmation = true;
+        }
     }
 
     pub(in crate::fleet) fn release(&mut self) {
@@ -60,7 +64,7 @@ impl<W: Spec> Entry<W> {
 
 impl Status {
     /// Numbers further runs from `next_number` on.
-    pub(in crate::fleet) fn skip_runs(&mut self, next_number: u64) {
+    fn skip_runs(&mut self, next_number: u64) {
         self.gap = Some(Box::new(Gap {
             runs_before: self.run_count(),
             next_number,

@@ -154,6 +154,21 @@ impl<W: Spec> Entry<W> {
         }
     }
 
+    /// Returns the agents that may have an unwanted run with which no other may overlap.
+    pub(in crate::fleet) fn agents_of_exclusive_strays(&self) -> Vec<&str> {
+        let was_exclusive = |stray: &Stray| {
+            stray
+                .former
+                .as_ref()
+                .is_some_and(|it| it.needs.is_exclusive)
+        };
+        let strays = self.status.strays.iter();
+        strays
+            .filter(|stray| self.is_exclusive() || was_exclusive(stray))
+            .map(|stray| stray.agent.as_str())
+            .collect()
+    }
+
     /// Stores the receipt and the policy of an update.
     fn record(&mut self, update: &Update, effects: [&Effect; 2]) {
         let receipts = &mut self.status.updates.get_or_insert_default().receipts;

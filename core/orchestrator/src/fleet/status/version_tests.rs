@@ -161,3 +161,22 @@ fn fields_of_a_later_release_are_written_back() {
 
     assert_eq!(json!(entry), stored);
 }
+
+#[test]
+fn entry_of_the_second_format_is_written_back_and_one_of_a_later_is_refused() {
+    let stored = r#"{"format":"v2","spec":9,"uid_offset":5,"status_v2":{"agent":null,"failures":0,
+        "state":"Pending","message":"","runs":0,"stamp":{"epoch":0,"sequence":0},"strays":[],
+        "is_deleting":false,"course":{"policy":{"restart":"Always"},"runs":0}}}"#;
+    let entry: Entry<Job> = serde_json::from_str(stored).unwrap();
+    assert_eq!(json!(entry), serde_json::from_str::<Value>(stored).unwrap());
+
+    let later = stored.replace(r#""v2""#, r#""v3""#);
+    assert!(serde_json::from_str::<Entry<Job>>(&later).is_err());
+}
+
+#[test]
+fn restored_work_gets_the_second_format() {
+    let mut entry = running(Job(None));
+    entry.restore(luthier_store::Revision(100));
+    assert!(json!(entry).get("status").is_none());
+}

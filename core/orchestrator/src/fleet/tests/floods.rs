@@ -2,6 +2,7 @@
 
 use super::{
     plugged::{Faulty, found_on, start_agent},
+    pool::{Pool, Sandbox, pool},
     site::*,
     *,
 };
@@ -137,6 +138,68 @@ fn store_whose_alarm_is_raised_deletes_running_work_and_recovers() {
 
         client.store().delete("0").await.unwrap();
         site.run("db", "a").await;
+    });
+}
+
+/// Runs the works `w0` to `w29`, and lowers the quota to about half of their size.
+async fn overfill(p: &mut Pool) {
+    for n in 0..30 {
+        p.run(&format!("w{n}"), |it| it.owner = "x".repeat(60_000))
+            .await;
+    }
+    let server = Server::builder::<Sandbox>(&p.machines.boot("server"), FIRST);
+    p.server = server.with_quota(QUOTA_BYTES).start().await.unwrap();
+    assert!(p.server.store().status().await.unwrap().no_space);
+}
+
+#[test]
+fn store_far_over_its_quota_deletes_running_work_and_overfills_no_agent() {
+    pool(async |mut p| {
+        p.run("slow", |it| (it.image, it.slots) = ("slow".into(), 4))
+            .await;
+        overfill(&mut p).await;
+
+        p.client.delete("slow").await.unwrap();
+        let first = p.get("w0").await;
+        p.client.delete_unchanged(&first).await.unwrap();
+        for n in 1..20 {
+            p.client.delete(&format!("w{n}")).await.unwrap();
+        }
+        p.run("next", |it| it.slots = 4).await;
+
+        let left = p.client.list().await.unwrap();
+        assert!(left.iter().all(|work| work.runs == 1));
+        assert_eq!((left.len(), p.runs().len()), (11, 11));
+    });
+}
+
+#[test]
+fn full_store_keeps_exclusive_work_until_there_is_room_or_its_agent_is_removed() {
+    pool(async |mut p| {
+        for agent in ["a", "b"] {
+            p.run(agent, |it| {
+                (it.is_exclusive, it.place) = (true, Some(agent.into()))
+            })
+            .await;
+        }
+        overfill(&mut p).await;
+        for name in ["a", "b"] {
+            assert_fails(
+                p.client.delete(name).await,
+                ErrorKind::Failed,
+                "first delete other work",
+            );
+        }
+
+        p.machines.boot("b");
+        p.client.remove_agent("b").await.unwrap();
+        p.client.delete("b").await.unwrap();
+        for n in 0..20 {
+            p.client.delete(&format!("w{n}")).await.unwrap();
+        }
+        p.client.delete("a").await.unwrap();
+        p.sleep(30).await;
+        assert_eq!(p.client.list().await.unwrap().len(), 10);
     });
 }
 

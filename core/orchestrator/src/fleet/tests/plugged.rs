@@ -143,7 +143,7 @@ fn callers_fail_over_between_servers_on_one_store_which_is_compacted() {
         site.sleep(11 * MINUTE).await;
         let web = client.get("web").await.unwrap().unwrap();
         assert_eq!(web.runs, 1);
-        assert!(store.status().await.unwrap().compacted.0 > web.uid);
+        assert!(store.status().await.unwrap().compacted.0 > web.revision);
     });
 }
 
@@ -204,7 +204,7 @@ fn empty_or_older_store_is_refused_until_its_loss_is_accepted() {
 }
 
 #[test]
-fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
+fn ids_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
     on_site(async |site| {
         let records = Records::default();
         let (server, client) = found_on(&site, records.open(&site).await).await;
@@ -213,7 +213,7 @@ fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
         server.stop().await;
         site.copy("s1", "backup");
 
-        let mut last = 1;
+        let mut last = 0;
         for _ in 0..2 {
             site.copy("backup", "s1");
             let server = site.server(1).with_store(records.copy().open(&site).await);
@@ -226,11 +226,53 @@ fn numbers_of_runs_do_not_repeat_after_a_loss_that_no_server_remembers() {
             let web = client.until("web", is_running).await.unwrap();
 
             assert_eq!(web.runs, 1);
-            assert!(web.run_number.unwrap() > last);
+            assert!(web.uid > last);
             assert_eq!(runs(&host).await[1..], [web.run_id().unwrap()]);
-            last = web.run_number.unwrap();
+            last = web.uid;
             server.stop().await;
             site.sleep(SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn uids_do_not_repeat_after_a_restore_of_the_store_and_the_loss_of_all_directories() {
+    on_site(async |site| {
+        let records = Records::default();
+        let (server, _) = found_on(&site, records.open(&site).await).await;
+        let tokens = [Role::Server, Role::Client].map(|role| server.token(role));
+        server.stop().await;
+
+        let mut lost: Option<(Work<Job>, store::Revision)> = None;
+        for _ in 0..2 {
+            site.remove("s1");
+            let store = records.copy().open(&site).await;
+            let server = site.server(1).with_store(store.clone());
+            let server = server.with_join(FIRST, &tokens[0]).start().await.unwrap();
+            site.sleep(MINUTE).await;
+            let client = Client::new(&site.machine("laptop"), FIRST, &tokens[1]).unwrap();
+            client.create("web", &job("web")).await.unwrap();
+            let web = client
+                .until("web", |it| !it.message.is_empty())
+                .await
+                .unwrap();
+            let created = store.get("fleet/work/web").await.unwrap().unwrap().created;
+
+            if let Some((lost, repeated)) = &lost {
+                assert_eq!(created, *repeated);
+                assert!(web.uid > lost.uid);
+                assert_fails(
+                    client.update(lost, &job("db")).await,
+                    ErrorKind::NotFound,
+                    "",
+                );
+                client.delete_unchanged(lost).await.unwrap();
+                client.update(&web, &job("db")).await.unwrap();
+                client.delete("web").await.unwrap();
+                assert!(client.list().await.unwrap().is_empty());
+            }
+            lost = Some((web, created));
+            server.stop().await;
         }
     });
 }

@@ -2,6 +2,8 @@
 
 use super::{pool::*, *};
 use ErrorKind::Invalid;
+use luthier_store::StoreExt;
+use serde::de::IgnoredAny;
 
 const OTHER: &str = "10.0.0.2:7000";
 
@@ -15,6 +17,56 @@ fn restarting() -> Sandbox {
         policy: Policy::new().with_restart(Restart::Always),
         ..Sandbox::default()
     }
+}
+
+/// Returns whether the stored work has the fields that the earlier release needs to decode it.
+async fn is_read_by_earlier(p: &Pool, name: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Entry {
+        #[serde(rename = "spec")]
+        _spec: IgnoredAny,
+        #[serde(rename = "status")]
+        _status: IgnoredAny,
+    }
+
+    let stored = p.server.store().get(format!("fleet/work/{name}")).await;
+    serde_json::from_slice::<Entry>(&stored.unwrap().unwrap().value).is_ok()
+}
+
+#[test]
+fn earlier_server_reads_only_work_without_a_policy_or_an_update() {
+    pool(async |p| {
+        p.run("plain", |_| {}).await;
+        p.run("updated", |_| {}).await;
+        p.update("updated", |_| {}).await;
+        p.client.create("restarting", &restarting()).await.unwrap();
+
+        assert!(is_read_by_earlier(&p, "plain").await);
+        assert!(!is_read_by_earlier(&p, "updated").await);
+        assert!(!is_read_by_earlier(&p, "restarting").await);
+    });
+}
+
+#[test]
+fn work_of_an_earlier_server_stays_readable_to_it_until_the_last_member_is_upgraded() {
+    pool(async |p| {
+        let _third = joining(&p, "10.0.0.3:7000").start().await.unwrap();
+        let earlier = joining(&p, OTHER).posing_as_earlier();
+        earlier.start().await.unwrap().stop().await;
+        let spec = serde_json::to_string(&restarting()).unwrap();
+        let status = r#"{"agent":null,"state":"Pending","message":"","runs":0,
+            "stamp":{"epoch":0,"sequence":0},"strays":[],"is_deleting":false}"#;
+        let entry = format!(r#"{{"spec":{spec},"status":{status}}}"#);
+        p.server.store().put("fleet/work/w", entry).await.unwrap();
+        p.settled("w").await;
+        p.sleep(60).await;
+        assert!(is_read_by_earlier(&p, "w").await);
+
+        let _upgraded = joining(&p, OTHER).start().await.unwrap();
+        p.sleep(35).await;
+        assert!(!is_read_by_earlier(&p, "w").await);
+        assert_eq!(p.settled("w").await.runs, 1);
+    });
 }
 
 #[test]

@@ -33,7 +33,7 @@ impl<W: Spec> Recorded<W> {
         let entry: Entry<W> = decode(kv).ok()?;
         let work = entry
             .clone()
-            .into_work(name.to_owned(), kv.created.0, kv.modified.0);
+            .into_work(name.to_owned(), entry.uid(kv.created), kv.modified.0);
         let pod = spec::read(&work.spec, |spec: W| spec.describe(PodInfo::new(name)));
         let pod = pod.ok().map(|pod| Arc::new(pod.with_uid(name)));
         Some(Self { work, pod, entry })

@@ -1,0 +1,80 @@
+//! The deletion of work, also from a store that is full.
+//!
+//! A deletion is first recorded, so that the work keeps its name and its room until its runs have
+//! stopped. A full store takes no such record. The work is then removed at once, as by a deletion
+//! with `--force` in Kubernetes: its agents stop the runs that no server knows, and begin no others
+//! until then. That cannot keep a successor on another agent waiting, so exclusive work stays.
+
+use super::{
+    api::Api,
+    records::{AGENTS, decode, write_entry},
+};
+use crate::fleet::{
+    error::{Error, ErrorKind, Result},
+    status::Entry,
+    work::Spec,
+};
+use luthier_store::{Compare, Delete, ErrorKind::NoSpace, KeyRange, KeyValue, Op, StoreExt, Txn};
+
+impl<W: Spec> Api<W> {
+    /// Deletes the work with this UID, unless it has changed since `revision`.
+    pub(super) async fn delete(&self, name: &str, uid: u64, revision: Option<u64>) -> Result<()> {
+        let mut has_reclaimed = false;
+        while let Some(kv) = self.read(name).await? {
+            let mut entry: Entry<W> = decode(&kv)?;
+            if entry.uid(kv.created) != uid || (revision.is_some() && entry.status.is_deleting()) {
+                break;
+            }
+            if revision.is_some_and(|seen| seen != kv.modified.0) {
+                return Err(Error::conflict("delete", name));
+            }
+
+            entry.status.delete();
+            let record = write_entry(name, &entry).map_err(Error::store)?;
+            let is_done = match self.replace(&kv, record).await {
+                Err(error) if *error.kind() == NoSpace && !has_reclaimed => {
+                    self.space.has_made_room().await;
+                    has_reclaimed = true;
+                    false
+                }
+                Err(error) if *error.kind() == NoSpace => self.remove(name, &kv, &entry).await?,
+                written => written.map_err(Error::store)?,
+            };
+            if is_done {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a work whose runs may be alive. Returns `false` after a conflict.
+    async fn remove(&self, name: &str, seen: &KeyValue, entry: &Entry<W>) -> Result<bool> {
+        for agent in entry.agents_of_exclusive_strays() {
+            let registration = self.store.get(format!("{AGENTS}{agent}")).await;
+            if registration.map_err(Error::store)?.is_some() {
+                let why = format!(
+                    "the store is too full to record that this exclusive work must stop on {agent}; \
+                     first delete other work or keys, raise the quota, or remove that agent"
+                );
+                return Err(Error::new(ErrorKind::Failed, "delete", name, why));
+            }
+        }
+
+        let removal = Delete::new(KeyRange::one(seen.key.clone()));
+        let is_removed = self.replace(seen, removal.into()).await;
+        let is_removed = is_removed.map_err(Error::store)?;
+        if is_removed {
+            tracing::warn!(
+                work = name,
+                "the store is full, so the work is removed before its runs have stopped"
+            );
+        }
+        Ok(is_removed)
+    }
+
+    async fn replace(&self, seen: &KeyValue, op: Op) -> luthier_store::Result<bool> {
+        let unchanged = Compare::modified(seen.key.clone(), seen.modified);
+        let response = self.store.txn(Txn::new().when(unchanged).then(op)).await?;
+        Ok(response.succeeded)
+    }
+}
