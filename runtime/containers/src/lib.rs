@@ -64,8 +64,7 @@
 //! | cached responses of a credential provider | 1,024 | the one that expires first is dropped |
 //! | threads of a log reader and its clones | 2 | reads wait their turn |
 //! | an entry of a log | 1 MiB | it is dropped |
-//! | the runtime's reopening of a log | 4 min | the rotation is undone |
-//! | a rotation in [`logs::rotate_all`] | 16 at once; 10 s each | the next call completes it |
+//! | the runtime's reopening of a log | 10 s; 16 at once | the rotation is undone; others wait their turn |
 //! | an HTTP check | 10 requests; 64 KiB of headers and 10 KiB of body each | more redirects fail it; more bytes are not read |
 //! | a gRPC response | 64 KiB | the check fails |
 //! | the output that an outcome quotes | 1 KiB | the rest is dropped |

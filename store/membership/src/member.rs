@@ -45,7 +45,7 @@ impl Member {
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) if there is no store, [`Damaged`](ErrorKind::Damaged) if
-    /// it is, and [`Failed`](ErrorKind::Failed) if it cannot be written. Call it again then.
+    /// it is, and [`Failed`](ErrorKind::Failed) if it has no data yet or cannot be written.
     #[compiled_once(Self)]
     pub async fn recover(folder: &Folder, store: Arc<dyn Disk>) -> Result<()> {
         if !RaftStore::exists_on(&*store).map_err(Error::opening)? {
@@ -54,9 +54,12 @@ impl Member {
         }
 
         // The mark comes first, or a crash could leave a store that has lost writes unnoticed.
+        let former = marks::get(&*store, marks::RESTORED)?;
         marks::set(&folder.env, &store, marks::RESTORED, Some("")).await?;
-        let recovered = RaftStore::recover_on(&folder.env, store).await;
-        recovered.map_err(Error::opening)?;
+        if let Err(error) = RaftStore::recover_on(&folder.env, store.clone()).await {
+            marks::set(&folder.env, &store, marks::RESTORED, former.as_deref()).await?;
+            return Err(Error::opening(error));
+        }
         marks::set(&folder.env, &folder.disk, marks::PEERS, None).await
     }
 
@@ -146,5 +149,29 @@ pub(crate) async fn save_position(env: &Env, authority: &Authority, witness: &Wi
         if let Err(error) = env.blocking(move || witness.save()).await {
             tracing::debug!("the position was not saved: {error}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier_env::MemoryDisk;
+    use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
+
+    #[tokio::test(start_paused = true)]
+    async fn server_that_never_received_the_store_is_not_recovered() {
+        let env = Env::simulated(1);
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
+        let folder = Folder::open(&env, Arc::new(MemoryDisk::new()), "server", "pool").unwrap();
+        let network = Network::new(SimulatedNetwork::new(&env).at("b"), "b").with_join(["lost"]);
+        let joining = RaftStore::open_member(&env, disk.clone(), Options::default(), network);
+        let joined = env.timeout(Duration::from_secs(5), joining).await;
+        assert!(joined.is_err());
+        env.sleep(Duration::from_secs(5)).await;
+
+        let error = Member::recover(&folder, disk.clone()).await.unwrap_err();
+
+        assert!(error.reason().contains("not finished joining"), "{error:?}");
+        assert_eq!(marks::get(&*disk, marks::RESTORED).unwrap(), None);
     }
 }

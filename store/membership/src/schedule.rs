@@ -25,12 +25,8 @@ impl Schedule {
     /// interval. A shorter one than a second counts as a second.
     pub fn parse(env: &Env, cron: &str) -> Result<Self> {
         let subject = format!("the schedule {cron:?}");
-        // robfig/cron takes `@every 0s` for every second. A user who means "never" by it would soon
-        // have no snapshot but those of the last seconds.
-        if let Some((_, interval)) = cron.split_once("@every ")
-            && duration::parse(interval.trim()).is_ok_and(|interval| !interval.is_positive())
-        {
-            let why = "expected an interval of at least 1s";
+        if Self::lacks_interval(cron) {
+            let why = "expected a positive interval";
             return Err(Error::new(ErrorKind::Invalid, "use", subject, why));
         }
 
@@ -45,6 +41,13 @@ impl Schedule {
             ));
         }
         Ok(Self(parsed))
+    }
+
+    /// Returns whether `cron` is `@every 0s` or less. robfig/cron takes that for every second, so a
+    /// user who means "never" would soon have no snapshot but those of the last seconds.
+    pub fn lacks_interval(cron: &str) -> bool {
+        let interval = cron.split_once("@every ").map(|(_, text)| text.trim());
+        interval.is_some_and(|text| duration::parse(text).is_ok_and(|time| !time.is_positive()))
     }
 
     /// Calls `save` with the time whenever a snapshot is due, and never returns.

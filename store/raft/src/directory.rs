@@ -234,6 +234,12 @@ impl DataDirReport {
 
     fn recover_locked(env: &Env, disk: Arc<dyn Disk>, name: &str) -> Result<Self> {
         let (mut this, mut metadata, newest) = Self::find(disk.clone())?;
+        if metadata.voters.is_empty() {
+            let why = io::Error::other("it has not finished joining, and has no data");
+            let error = Error::new(ErrorKind::Invalid, "recover").with_subject(name);
+            return Err(error.with_source(why));
+        }
+
         this.state.skip_to_unused_revision(env, Revision(0));
         metadata.term += RECOVERY_TERM_BUMP;
         let others = this.members.iter().filter(|m| m.id != this.member);

@@ -287,7 +287,8 @@ impl RaftStore {
     ///
     /// # Errors
     ///
-    /// The same as for [`open`](Self::open). On error, nothing has changed.
+    /// [`Invalid`](ErrorKind::Invalid) if the member has not finished joining, and otherwise the
+    /// same as for [`open`](Self::open). On error, nothing has changed.
     #[doc(alias = "force_new_cluster")]
     #[compiled_once(Self)]
     pub async fn recover(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport> {

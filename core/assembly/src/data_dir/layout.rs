@@ -165,7 +165,7 @@ const LAYOUT: &[(Pattern, Part, Proof)] = &[
     ("datastore", Server, Json("\"kind\"")),
     ("kubeconfig", Server, Beside(SERVER_TRACES, &Content(is_own_kubeconfig))),
     ("kubeconfig.servers", Shared, URLS),
-    ("luthier-snapshots", Server, HEADER),
+    ("luthier-snapshot-ledger", Server, HEADER),
     ("node-address", Server, Json("\"address\"")),
     ("node-takeover", Server, BLANK),
     ("peer-address", Server, Content(|text| is_hex_or(text, ".:[]%"))),

@@ -83,11 +83,21 @@ impl Remembered {
             remove_file(&self.data.join(CLUSTER_ID_FILE))?;
         }
         #[cfg(feature = "etcd")]
-        if plan != StorePlan::Open || !self.had_cluster || self.is_restored {
+        if !self.continues_history(plan) {
             super::snapshots::Ledger::clear(self.data.path())?;
         }
         self.warn_of_split(options);
         Ok(plan)
+    }
+
+    /// Returns whether the store is known to have all that this server has written before. Another
+    /// store opens only once the record of the former one's ID is gone.
+    #[cfg(feature = "etcd")]
+    fn continues_history(&self, plan: StorePlan) -> bool {
+        plan == StorePlan::Open
+            && self.had_cluster
+            && !self.is_restored
+            && self.data.join(CLUSTER_ID_FILE).exists()
     }
 
     /// A setting that is left in a service would also accept the next loss.

@@ -67,6 +67,18 @@ impl SnapshotSchedule {
         }
     }
 
+    /// Earlier releases accepted an interval of zero, so it must not stop a start.
+    fn usable_cron(&self) -> &str {
+        if !Schedule::lacks_interval(&self.cron) {
+            return &self.cron;
+        }
+        warn!(
+            "{SNAPSHOT_CRON} `{}` would replace all snapshots within seconds, so the default applies",
+            self.cron
+        );
+        Schedule::DEFAULT_CRON
+    }
+
     /// Checks the settings, and returns the task of the server `node` in the directory `data`.
     pub(crate) fn prepare(
         &self,
@@ -81,7 +93,7 @@ impl SnapshotSchedule {
         if !is_raft {
             return Err(Error::message(ErrorKind::Config, SNAPSHOTS_REQUIRE_RAFT));
         }
-        let schedule = Schedule::parse(env, &self.cron).map_err(|e| {
+        let schedule = Schedule::parse(env, self.usable_cron()).map_err(|e| {
             let message = message!(
                 "invalid value `{}` for {SNAPSHOT_CRON}: {}",
                 self.cron,
@@ -157,7 +169,7 @@ impl Snapshotter {
         let disk = RealDisk::read_only(&self.dir);
         let remove = |name: &str| fs::remove_file(self.dir.join(name));
         self.series
-            .prune(&disk, newest, |name| ledger.has(name), remove)
+            .prune(&disk, newest, |name| ledger.releases(name), remove)
     }
 }
 
@@ -213,7 +225,7 @@ mod tests {
         let schedule = SnapshotSchedule::default().with_retention(1);
 
         let of_earlier_release = start_and_save(&schedule, dir, 1);
-        fs::remove_file(dir.join("luthier-snapshots")).unwrap();
+        fs::remove_file(dir.join("luthier-snapshot-ledger")).unwrap();
         let of_lost_store = start_and_save(&schedule, dir, 2);
         Ledger::clear(dir).unwrap();
         let older = start_and_save(&schedule, dir, 3);
@@ -221,6 +233,17 @@ mod tests {
 
         let saved = [of_earlier_release, of_lost_store, older, newest];
         assert_eq!(saved.map(|file| file.exists()), [false, true, false, true]);
+    }
+
+    #[test]
+    fn interval_of_zero_gives_the_default_schedule() {
+        for (given, used) in [
+            ("@every 0s", Schedule::DEFAULT_CRON),
+            ("@every 500ms", "@every 500ms"),
+        ] {
+            let schedule = SnapshotSchedule::default().with_cron(given);
+            assert_eq!(schedule.usable_cron(), used);
+        }
     }
 
     /// Saves a stand-in for a snapshot as the server in `dir` does, and returns its path.

@@ -157,6 +157,11 @@ impl Connection {
         known.iter().filter_map(Address::as_ip).collect()
     }
 
+    /// Returns the addresses in the last response.
+    pub(super) fn listed(&self) -> Vec<Address> {
+        lock(&self.servers).learned().to_vec()
+    }
+
     /// Returns the known host names, with their ports.
     pub(super) fn names(&self) -> Vec<String> {
         let known = lock(&self.servers).all();

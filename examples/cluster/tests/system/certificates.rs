@@ -203,7 +203,6 @@ fn scheduled_snapshots_are_intact_and_the_oldest_is_pruned() {
             "--etcd-snapshot-schedule-cron '0 0 30 2 *'",
             "matches no date",
         ),
-        ("--etcd-snapshot-schedule-cron '@every 0s'", "at least 1s"),
         ("--etcd-snapshot-dir /dev/null/x", "--etcd-snapshot-dir"),
         (
             "--etcd-snapshot-retention 1 --store memory",

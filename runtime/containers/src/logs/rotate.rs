@@ -13,10 +13,8 @@ use std::{
 };
 
 const SUFFIX_FORMAT: &str = "%Y%m%d-%H%M%S";
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(240);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_ROTATIONS_IN_FLIGHT: usize = 16;
-/// The next call completes a rotation that was dropped.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bounds on the log of one container. The default is five files of 10 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,8 +106,7 @@ pub async fn rotate_all(
     policy: Rotation,
 ) -> io::Result<()> {
     let rotations = Vec::from_iter(full.into_iter().map(|(id, log)| async move {
-        let rotation = env.timeout(ROTATION_TIMEOUT, log.rotate(env, runtime, &id, policy));
-        let rotated = rotation.await.map_err(io::Error::other).flatten();
+        let rotated = log.rotate(env, runtime, &id, policy).await;
         rotated.map_err(|e| {
             let text = format!("cannot rotate {}: {e}", log.path().display());
             io::Error::new(e.kind(), text)
@@ -180,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hung_rotations_wait_together_and_remain_due() {
+    async fn hung_rotations_wait_together_and_are_undone() {
         let env = Env::simulated(1);
         let runtime = Wrapped(Hung(Simulated::new(env.clone())));
         let policy = Rotation::default().with_max_file_bytes(1);
@@ -195,8 +192,8 @@ mod tests {
         let error = rotate_all(&env, &runtime, full.clone(), policy).await;
 
         assert!(error.unwrap_err().to_string().contains(".log"));
-        assert!(env.now() - start < 2 * ROTATION_TIMEOUT);
-        assert!(full.iter().all(|(_, log)| log.needs_rotation(policy)));
+        assert!(env.now() - start < 2 * REOPEN_TIMEOUT);
+        assert!(full.iter().all(|(_, log)| log.files() == [log.path()]));
     }
 
     #[test]

@@ -1,30 +1,45 @@
-//! `luthier-snapshots`: the names of the scheduled snapshots that the store's history includes.
+//! `luthier-snapshot-ledger`: the names of the scheduled snapshots that the store's history includes.
 //!
 //! A snapshot does not show from which history it was taken. So a server prunes only the files that
 //! it has listed here since its store was last created, replaced or restored.
 
-use crate::{Error, data_dir::write_atomically};
+use crate::{
+    Error,
+    data_dir::{check_replaceable, explain, write_atomically},
+};
 use luthier_env::lock;
 use std::{
     collections::BTreeSet,
     ffi::OsString,
-    fs, io,
+    fs::{self, OpenOptions},
+    io,
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Mutex,
 };
 
-const FILE: &str = "luthier-snapshots";
-const HEADER: &str = "luthier-snapshots 1\n";
+const FILE: &str = "luthier-snapshot-ledger";
+const HEADER: &str = "luthier-snapshot-ledger 1\n";
 
 pub(crate) struct Ledger {
     file: PathBuf,
     names: Mutex<BTreeSet<String>>,
+    /// The unlisted files that have been logged.
+    reported: Mutex<BTreeSet<String>>,
 }
 
 impl Ledger {
     /// Keeps all existing snapshots from being pruned by the server in `data`.
     pub(crate) fn clear(data: &Path) -> Result<(), Error> {
-        write_atomically(&data.join(FILE), HEADER)
+        let file = data.join(FILE);
+        check_replaceable(&file)?;
+        write_atomically(&file, HEADER).or_else(|_| {
+            // On a full disk, only a running store can free space. An empty file needs none.
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let emptied = options.open(&file).and_then(|file| file.sync_all());
+            emptied.map_err(|e| explain(&file, &e))
+        })
     }
 
     /// Reads the ledger of the server in `data`, which saves to `snapshots`. One that is damaged or
@@ -40,8 +55,11 @@ impl Ledger {
                 lines.map(str::to_owned).collect()
             }
         };
-        let names = Mutex::new(listed);
-        Self { file, names }
+        Self {
+            file,
+            names: Mutex::new(listed),
+            reported: Mutex::default(),
+        }
     }
 
     /// Lists a file that is about to be saved, and forgets those that `snapshots` no longer has.
@@ -58,8 +76,16 @@ impl Ledger {
         }
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        lock(&self.names).contains(name)
+    /// Returns whether an old file may be removed. One that may not is logged once.
+    pub(super) fn releases(&self, name: &str) -> bool {
+        let is_listed = lock(&self.names).contains(name);
+        if !is_listed && lock(&self.reported).insert(name.to_owned()) {
+            warn!(
+                "keeping the snapshot {name} beyond the retention, because it may have data that \
+                 this store lacks: delete it once you no longer need it"
+            );
+        }
+        is_listed
     }
 }
 

@@ -156,10 +156,7 @@ impl Membership {
             let fleet = Connection::new(machine, seeds.clone(), &token)?;
             check_loopback(machine, &seeds, ports.peer_ip(), &[]).await?;
             let keys = keys(&fleet, stored, &token, request).await?;
-            // A server with a host name also lists its own resolution, which Raft does not use.
-            if fleet.names().is_empty() {
-                check_loopback(machine, &seeds, None, &fleet.servers()).await?;
-            }
+            check_loopback(machine, &seeds, None, &fleet.listed()).await?;
             builder = builder.with_join(keys, seeds.iter().map(Address::to_string).collect());
         }
         builder.prepare().map_err(Error::membership)
@@ -243,15 +240,17 @@ impl Membership {
     }
 }
 
-/// Rejects a join across machines in which this server or one of the `members` is at loopback.
+/// Rejects a join across machines in which this server is at loopback, or all `members` are.
 async fn check_loopback(
     machine: &Machine,
     seeds: &[Address],
     own: Option<IpAddr>,
-    members: &[SocketAddr],
+    members: &[Address],
 ) -> Result<()> {
-    let members = Vec::from_iter(members.iter().map(SocketAddr::ip));
-    let Err(error) = check_remote_join(own, &members) else {
+    // One other address is enough to join, and a host name may resolve differently here.
+    let loopback = |one: &Address| one.as_ip().map(|at| at.ip()).filter(IpAddr::is_loopback);
+    let members: Option<Vec<_>> = members.iter().map(loopback).collect();
+    let Err(error) = check_remote_join(own, &members.unwrap_or_default()) else {
         return Ok(());
     };
 

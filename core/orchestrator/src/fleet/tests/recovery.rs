@@ -440,7 +440,7 @@ fn backup_interval_that_is_not_positive_is_refused() {
                 .with_backups(site.backups.clone().with_cron(cron))
         };
         for cron in ["@every 0s", "@every -1h"] {
-            assert_fails(server(cron).start().await, Invalid, "at least 1s");
+            assert_fails(server(cron).start().await, Invalid, "a positive interval");
         }
         server("@every 1s").start().await.unwrap();
     });
