@@ -9,7 +9,7 @@ use luthier_store::{
     Compare, Delete, Error, ErrorKind, KeyRange, LeaseId, Put, RangeRequest, Result, Revision,
     Store, StoreExt, Txn, WatchRequest,
 };
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
@@ -53,6 +53,16 @@ pub struct StoreElector {
     session: Session,
     identity: String,
     alive: Arc<CancelOnDrop>,
+    varying_ttl: Option<VaryingTtl>,
+}
+
+#[derive(Clone)]
+struct VaryingTtl(Arc<dyn Fn() -> Duration + Send + Sync>);
+
+impl fmt::Debug for VaryingTtl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0().fmt(f)
+    }
 }
 
 impl StoreElector {
@@ -71,6 +81,7 @@ impl StoreElector {
             session: Session::new(env, store, key.into(), DEFAULT_TTL)?,
             identity: identity.into(),
             alive: Arc::default(),
+            varying_ttl: None,
         })
     }
 
@@ -80,6 +91,19 @@ impl StoreElector {
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.session.set_ttl(ttl);
         self
+    }
+
+    /// Makes each term take its TTL from `ttl` when it is won, however long the candidate has waited.
+    #[cfg(feature = "fleet")]
+    pub(crate) fn with_varying_ttl(
+        self,
+        ttl: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        let first = ttl();
+        Self {
+            varying_ttl: Some(VaryingTtl(Arc::new(ttl))),
+            ..self.with_ttl(first)
+        }
     }
 
     /// Returns the identity of the current leader, if there is one.
@@ -152,6 +176,13 @@ impl Elector for StoreElector {
         let mut session = self.session.clone();
         let check = env.check("election", &*session.key, Impact::Unhealthy);
         let created = loop {
+            // A lease keeps the TTL with which it was granted.
+            if let Some(ttl) = &self.varying_ttl
+                && session.lease.is_none()
+            {
+                session.set_ttl(ttl.0());
+            }
+
             // Two thirds of the TTL remain after an attempt, so a term never starts expired.
             let limit = session.interval();
             let result = match within(env, limit, "campaign", self.campaign(&mut session)).await {
@@ -226,5 +257,35 @@ async fn renew(mut session: Session, current: Compare, end: CancelOnDrop, check:
                 session.retry_delay()
             }
         };
+    }
+}
+
+#[cfg(all(test, feature = "fleet"))]
+mod tests {
+    use super::*;
+    use luthier_store::MemoryStore;
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+    #[tokio::test(start_paused = true)]
+    async fn successor_takes_the_ttl_of_the_time_of_its_election() {
+        let env = Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let [first, second] =
+            ["a", "b"].map(|name| StoreElector::new(&env, store.clone(), "leader", name).unwrap());
+        let seconds = Arc::new(AtomicU64::new(6));
+        let read = seconds.clone();
+        let second = second.with_varying_ttl(move || Duration::from_secs(read.load(Relaxed)));
+
+        let term = first.elected().await;
+        let hand_over = async {
+            env.sleep(Duration::from_secs(1)).await;
+            seconds.store(16, Relaxed);
+            first.resign(term).await;
+        };
+        let _elected = futures::future::join(second.elected(), hand_over).await;
+
+        let key = store.get("leader").await.unwrap().unwrap();
+        let lease = store.leases().unwrap().lease(key.lease).await.unwrap();
+        assert_eq!(lease.ttl, Duration::from_secs(16));
     }
 }

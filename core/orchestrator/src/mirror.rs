@@ -234,18 +234,23 @@ impl<T: Send + Sync + 'static> Mirror<T> {
             .await
     }
 
-    /// Subscribes for a loop that passes over most records, and would keep its thread meanwhile.
+    /// Subscribes to an index for a loop that may pass over most of its records, and would keep its
+    /// thread meanwhile.
     #[cfg(feature = "fleet")]
-    pub(super) fn subscribe_in_turns(&self) -> BoxStream<'static, Delta<Record<T>>> {
-        let deltas = self
-            .subscribe()
-            .enumerate()
-            .then(|(count, delta)| async move {
-                if (count + 1) % reflector::STEPS_PER_TURN == 0 {
-                    tokio::task::yield_now().await;
-                }
-                delta
-            });
+    pub(super) fn subscribe_in_turns(
+        &self,
+        index: &'static str,
+        value: &str,
+    ) -> BoxStream<'static, Delta<Record<T>>> {
+        let deltas =
+            self.subscribe_index(index, value)
+                .enumerate()
+                .then(|(count, delta)| async move {
+                    if (count + 1) % reflector::STEPS_PER_TURN == 0 {
+                        tokio::task::yield_now().await;
+                    }
+                    delta
+                });
         deltas.boxed()
     }
 

@@ -5,6 +5,8 @@ mod agents;
 mod api;
 mod assignments;
 mod backend;
+mod candidacy;
+mod census;
 mod deletion;
 mod eviction;
 mod fairness;
@@ -40,10 +42,12 @@ use super::{
     status::Entry,
     work::Spec,
 };
-use crate::{Mirror, SchedulingLoop, StoreElector};
+use crate::{Mirror, SchedulingLoop};
 use agents::Agents;
 use api::Api;
 use backend::Backend;
+use candidacy::Candidacy;
+use census::Census;
 use eviction::Eviction;
 use listener::Gate;
 use loops::UserLoop;
@@ -56,7 +60,7 @@ use luthier_store_raft::RaftStore;
 use membership::{Membership, Open};
 use metrics::Metrics;
 use ports::Ports;
-use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, LEADER, Registration, WORK};
+use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, Registration, WITH_STEPS, WORK};
 use space::Space;
 use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -64,7 +68,6 @@ const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest lets an agent give up on one silent server, and reach the next.
 const AGENT_TIMEOUT_SECONDS: RangeInclusive<u64> = 10..=86_400;
 const MIN_QUOTA_BYTES: u64 = 1 << 20;
-const LEADER_TTL: Duration = Duration::from_secs(6);
 
 /// A running server of a fleet. Dropping it stops it without waiting.
 ///
@@ -344,7 +347,12 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             .with_index(BACKLOG, |entry| {
                 Vec::from_iter(entry.status.is_unbound().then(String::new))
             })
+            .with_index(WITH_STEPS, |entry| {
+                let has_steps = entry.may_be_timed() || entry.lacks_guard();
+                Vec::from_iter(has_steps.then(String::new))
+            })
             .start();
+        let census = Census::start(env, &work);
         let agents = Agents {
             store: store.clone(),
             roster: backend.roster.clone().with_store(store.clone()),
@@ -356,6 +364,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         let metrics = Metrics::start(
             env,
             work.clone(),
+            census.clone(),
             hosts.clone(),
             registrations.clone(),
             streams.clone(),
@@ -390,6 +399,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             loops::adding(self.loops, api, gate.clone()),
             Mirrors {
                 work,
+                census,
                 hosts,
                 agents: registrations,
                 servers: backend.servers.clone(),
@@ -422,6 +432,7 @@ fn adding<W: Spec, S: Scheduler>(new: impl Fn() -> S + Send + Sync + 'static) ->
 /// The caches of a leader's loops.
 struct Mirrors<W> {
     work: Mirror<Entry<W>>,
+    census: Arc<Census>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
     servers: backend::Servers,
@@ -435,6 +446,7 @@ fn schedule<W: Spec>(
     add_user_loops: impl Fn(&mut Runner, &Leadership) + Send + Sync + 'static,
     Mirrors {
         work,
+        census,
         hosts,
         agents,
         servers,
@@ -444,8 +456,8 @@ fn schedule<W: Spec>(
     agent_timeout: Duration,
     stop: &Cancel,
 ) -> Result<Task<()>> {
-    let elector = StoreElector::new(env, store.clone(), LEADER, address);
-    let elector = elector.map_err(Error::store)?.with_ttl(LEADER_TTL);
+    let elector = Candidacy::new(env, store.clone(), address, census.clone());
+    let elector = elector.map_err(Error::store)?;
 
     let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
@@ -462,6 +474,7 @@ fn schedule<W: Spec>(
             &own,
             store.clone(),
             work.fenced(term),
+            census.clone(),
             hosts.clone(),
             agents.clone(),
             servers.clone(),

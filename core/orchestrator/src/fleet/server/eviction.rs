@@ -2,6 +2,7 @@
 
 use super::{
     backend::Servers,
+    census::{Census, Holder},
     liveness::{Liveness, Presence, Survey},
     records::{AGENTS, BY_AGENT, HOSTS, Registration, write_entry},
     transitions::Transitions,
@@ -35,6 +36,7 @@ pub(super) struct Eviction<W> {
     env: Env,
     store: Arc<dyn Store>,
     work: Mirror<Entry<W>>,
+    census: Arc<Census>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
     servers: Servers,
@@ -50,6 +52,7 @@ impl<W: Spec> Eviction<W> {
         env: &Env,
         store: Arc<dyn Store>,
         work: Mirror<Entry<W>>,
+        census: Arc<Census>,
         hosts: Mirror<Offer>,
         agents: Mirror<Registration>,
         servers: Servers,
@@ -67,6 +70,7 @@ impl<W: Spec> Eviction<W> {
             env: env.clone(),
             store,
             work,
+            census,
             hosts,
             agents,
             servers,
@@ -247,15 +251,10 @@ impl<W: Spec> ControlLoop for Eviction<W> {
 
     fn sources(&self, sources: &mut Sources<String>) {
         let this = self.clone();
-        sources.deltas(
-            self.work.subscribe_in_turns(),
-            move |entry: &Record<Entry<W>>| {
-                // The others are reconciled, with all their work, when their offers change.
-                let mut agents = entry.status.agents();
-                agents.retain(|agent| !this.keeps_its_work(agent));
-                agents
-            },
-        );
+        sources.watch(self.census.holders(), move |holder: &Holder| {
+            // The others are reconciled, with all their work, when their offers change.
+            Vec::from_iter((!this.keeps_its_work(&holder.agent)).then(|| holder.agent.clone()))
+        });
 
         let this = self.clone();
         sources

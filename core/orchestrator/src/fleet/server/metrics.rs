@@ -1,6 +1,7 @@
 //! A server's metrics. Work is counted as it changes, so a scrape reads none of it.
 
 use super::{
+    census::Census,
     records::{BACKLOG, Registration},
     streams::Streams,
 };
@@ -10,12 +11,11 @@ use crate::{
         error::Error,
         protocol::{Availability, Offer, Request},
         status::Entry,
-        work::{Spec, State},
+        work::Spec,
     },
 };
-use futures::StreamExt;
-use luthier_core::{Cache, CounterFamily, Delta, Leadership, MetricRecorder, MetricSet, Runner};
-use luthier_env::{CancelOnDrop, Env, lock};
+use luthier_core::{Cache, CounterFamily, Leadership, MetricRecorder, MetricSet, Runner};
+use luthier_env::{Env, lock};
 use std::{
     fmt,
     sync::{Arc, Mutex},
@@ -31,19 +31,7 @@ const REFUSALS: CounterFamily<1> = CounterFamily::new(
     "Connections and requests that were refused or have failed",
     ["kind"],
 );
-const WORK_STATES: [&str; 6] = [
-    "pending",
-    "starting",
-    "running",
-    "succeeded",
-    "failed",
-    "deleting",
-];
 const AGENT_STATES: [&str; 5] = ["active", "cordoned", "draining", "failing", "silent"];
-const CHANGES_PER_TURN: usize = 4096;
-
-/// The number of works in each of the [`WORK_STATES`].
-type Census = Arc<Mutex<[i64; WORK_STATES.len()]>>;
 
 pub(super) struct Metrics {
     env: Env,
@@ -51,43 +39,21 @@ pub(super) struct Metrics {
     loops: luthier_core::Metrics,
     /// The server's last term, which may have ended.
     term: Mutex<Option<Leadership>>,
-    _counting: CancelOnDrop,
 }
 
 impl Metrics {
     pub(super) fn start<W: Spec>(
         env: &Env,
         work: Mirror<Entry<W>>,
+        census: Arc<Census>,
         hosts: Mirror<Offer>,
         agents: Mirror<Registration>,
         streams: Arc<Streams>,
     ) -> Arc<Self> {
-        let census = Census::default();
-        let counting = CancelOnDrop::default();
-        let mut changes = Box::pin(
-            work.subscribe()
-                .ready_chunks(CHANGES_PER_TURN)
-                .take_until(counting.0.cancelled()),
-        );
-        let counts = census.clone();
-        let count = async move {
-            while let Some(deltas) = changes.next().await {
-                for delta in &deltas {
-                    count(&mut *lock(&counts), delta);
-                }
-                if deltas.len() == CHANGES_PER_TURN {
-                    tokio::task::yield_now().await;
-                }
-            }
-        };
-        env.spawn("fleet metrics", count).detach();
-
         let recorder = MetricRecorder::enabled();
         recorder.add_source(move |set| {
-            let works = *lock(&census);
-            let works = WORK_STATES
-                .into_iter()
-                .zip(works)
+            let works = census
+                .works_by_state()
                 .map(|(state, n)| ([("state", state)], n as f64));
             let states = Vec::from_iter(
                 agents
@@ -119,7 +85,6 @@ impl Metrics {
             recorder,
             loops: luthier_core::Metrics::default(),
             term: Mutex::default(),
-            _counting: counting,
         })
     }
 
@@ -152,32 +117,6 @@ impl fmt::Display for Metrics {
             )
             .with_health(self.env.health());
         write!(f, "{}{own}{}", self.recorder, self.loops)
-    }
-}
-
-fn count<W>(census: &mut [i64], delta: &Delta<crate::Record<Entry<W>>>) {
-    let mut add = |entry: &Entry<W>, amount| {
-        let state = work_state(entry);
-        if let Some(at) = WORK_STATES.iter().position(|it| *it == state) {
-            census[at] += amount;
-        }
-    };
-    if let Delta::Upsert { old: Some(old), .. } | Delta::Delete(old) = delta {
-        add(old, -1);
-    }
-    if let Delta::Upsert { new, .. } = delta {
-        add(new, 1);
-    }
-}
-
-fn work_state<W>(entry: &Entry<W>) -> &'static str {
-    match entry.status.state() {
-        _ if entry.status.is_deleting() => "deleting",
-        State::Pending => "pending",
-        State::Starting => "starting",
-        State::Running(_) => "running",
-        State::Exited(0) => "succeeded",
-        State::Exited(_) => "failed",
     }
 }
 

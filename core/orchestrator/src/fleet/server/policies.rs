@@ -2,7 +2,10 @@
 //!
 //! It also guards the work that got its policy while a server of an earlier release was a member.
 
-use super::{backend::Servers, records::write_entry};
+use super::{
+    backend::Servers,
+    records::{WITH_STEPS, write_entry},
+};
 use crate::{
     Mirror, Record,
     fleet::{status::Entry, work::Spec},
@@ -41,7 +44,7 @@ impl<W: Spec> ControlLoop for Policies<W> {
 
     fn sources(&self, sources: &mut Sources<String>) {
         sources.deltas(
-            self.work.subscribe_in_turns(),
+            self.work.subscribe_in_turns(WITH_STEPS, ""),
             |entry: &Record<Entry<W>>| {
                 let has_steps = entry.lacks_guard() || entry.due_in(WallTime::default()).is_some();
                 Vec::from_iter(has_steps.then(|| entry.name().to_owned()))

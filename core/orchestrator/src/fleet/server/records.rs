@@ -37,6 +37,8 @@ pub(super) const TIMELINES: &str = "fleet/timelines";
 pub(super) const BY_AGENT: &str = "agent";
 /// The index of the work that waits for an agent, whose only value is empty.
 pub(super) const BACKLOG: &str = "backlog";
+/// The index of the work on which the loop of policies may have to act, whose only value is empty.
+pub(super) const WITH_STEPS: &str = "steps";
 
 /// An agent's claim to its name. Only the roster reads its content.
 pub(super) type Registration = serde::de::IgnoredAny;

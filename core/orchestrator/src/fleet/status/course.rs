@@ -91,6 +91,11 @@ impl<W: Spec> Entry<W> {
         self.status.next_step(now).map(|(wait, _)| wait)
     }
 
+    /// Returns `true` whenever [`due_in`](Self::due_in) has a time. It calls none of the user's code.
+    pub(in crate::fleet) fn may_be_timed(&self) -> bool {
+        self.needs.is_none() || self.status.next_step(WallTime::default()).is_some()
+    }
+
     /// Takes the steps of the policy that are due.
     pub(in crate::fleet) fn advance(&mut self, now: WallTime) {
         if self.has_lost_policy() {
