@@ -178,7 +178,7 @@ fn full_store_keeps_exclusive_work_until_there_is_room_or_its_agent_is_removed()
     pool(async |mut p| {
         for agent in ["a", "b"] {
             p.run(agent, |it| {
-                (it.is_exclusive, it.place) = (true, Some(agent.into()))
+                (it.is_exclusive, it.place) = (true, Some(agent.into()));
             })
             .await;
         }
