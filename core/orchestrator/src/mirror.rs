@@ -313,9 +313,9 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     ///
     /// Stored fields that `T` does not know are kept at any depth, so an older program does not
     /// erase those of a newer one. They go only with the field or list item that holds them. An item
-    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else if it
-    /// keeps at least half of its strings and numbers, and no other item has those. Its place alone
-    /// does not identify it.
+    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else by its
+    /// place, if no item was added, removed or moved; else if it keeps at least half of its strings
+    /// and numbers, and no other item has those.
     ///
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if it is unclear which item unknown
@@ -324,7 +324,7 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     ///
     /// # Caveats
     /// The mirror sees two values and not the edit between them, so a new item that passes this test
-    /// is the old one. To replace an item without a key by a similar one, remove it first.
+    /// is the old one. To replace an item without a key by another, remove it first.
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
         let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))
@@ -368,7 +368,9 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
         // A value may decode and not encode, as with a variant that is skipped.
         let before = encode_text(&seen.name, &seen.value).unwrap_or_else(|_| "{}".to_owned());
 
-        json::merge(&stored, &before, after, &meaning).map_err(|cause| {
+        // Released programs edit items in place, and cannot handle a refusal of that.
+        let trusts_places = true;
+        json::merge(&stored, &before, after, &meaning, trusts_places).map_err(|cause| {
             let error = Error::new(ErrorKind::Invalid, "update");
             error.with_subject(self.key(&seen.name)).with_source(cause)
         })

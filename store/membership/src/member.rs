@@ -157,16 +157,35 @@ mod tests {
     use super::*;
     use luthier_env::MemoryDisk;
     use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
+    use std::task::Poll;
 
     #[tokio::test(start_paused = true)]
     async fn server_that_never_received_the_store_is_not_recovered() {
         let env = Env::simulated(1);
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
         let folder = Folder::open(&env, Arc::new(MemoryDisk::new()), "server", "pool").unwrap();
-        let network = Network::new(SimulatedNetwork::new(&env).at("b"), "b").with_join(["lost"]);
-        let joining = RaftStore::open_member(&env, disk.clone(), Options::default(), network);
-        let joined = env.timeout(Duration::from_secs(5), joining).await;
-        assert!(joined.is_err());
+        let network = SimulatedNetwork::new(&env);
+        let open = |disk, network| RaftStore::open_member(&env, disk, Options::default(), network);
+        let seed = open(
+            Arc::new(MemoryDisk::new()) as _,
+            Network::new(network.at("a"), "a"),
+        );
+        let seed = seed.await.unwrap();
+
+        // The joining server stops as soon as it has created its files.
+        let joining = Network::new(network.at("b"), "b").with_join(["a"]);
+        let mut joining = Box::pin(open(disk.clone(), joining));
+        std::future::poll_fn(|cx| {
+            assert!(joining.as_mut().poll(cx).is_pending());
+            if RaftStore::exists_on(&*disk).unwrap() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+        drop(joining);
+        seed.close().await;
         env.sleep(Duration::from_secs(5)).await;
 
         let error = Member::recover(&folder, disk.clone()).await.unwrap_err();

@@ -176,7 +176,7 @@ impl<W: Spec> Agent<W> {
         let mut rng = env.rng("heartbeats");
         loop {
             let mut offer = self.offer.clone();
-            offer.is_failing = runs.is_driver_failing();
+            offer.is_failing = runs.is_driver_failing() || runs.is_blocked();
             offer.has_streams = true;
             runs.sweep().describe(&mut offer);
             #[cfg(feature = "network")]

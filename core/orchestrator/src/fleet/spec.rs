@@ -97,11 +97,14 @@ pub(super) fn edit<W: Spec>(
         });
         Some(unordered(&serde_json::from_str(&known.ok()?.ok()?).ok()?))
     };
+    // A setting of a newer client must not pass to an item that has replaced its own.
+    let trusts_places = false;
     let merged = json::merge(
         stored.get(),
         &serde_json::to_string(before)?,
         after.get(),
         &meaning,
+        trusts_places,
     );
     RawValue::from_string(merged.map_err(<serde_json::Error as serde::ser::Error>::custom)?)
 }

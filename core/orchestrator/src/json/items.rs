@@ -2,7 +2,7 @@
 //!
 //! The evidence, from the strongest: the item is unchanged; it has the same key, like the
 //! `patchMergeKey` of Kubernetes' strategic merge patch; it keeps values that no other item has. A
-//! place alone is no evidence, since another item may have taken it.
+//! place alone counts only on request, since another item may have taken it.
 
 use super::unordered;
 use serde_json::Value;
@@ -77,8 +77,9 @@ pub(super) fn decoded(
     pairing
 }
 
-/// Pairs the items of a list before and after the caller's change.
-pub(super) fn changed(before: &[&str], after: &[&str]) -> Pairing {
+/// Pairs the items of a list before and after the caller's change. If it `trusts_places`, items
+/// without a key keep their identity in a list in which none was added, removed or moved.
+pub(super) fn changed(before: &[&str], after: &[&str], trusts_places: bool) -> Pairing {
     let mut pairing = Pairing::new(before, after);
     if pairing.pair_subsequence() {
         return pairing;
@@ -93,6 +94,10 @@ pub(super) fn changed(before: &[&str], after: &[&str]) -> Pairing {
         .find(|key| is_key(key, &pairing.old) && is_key(key, &pairing.new));
     match key {
         Some(key) => pairing.pair_by_key(key),
+        None if trusts_places && pairing.keeps_places() => {
+            let rest = pairing.rest();
+            pairing.pair_in_order(&rest);
+        }
         None => pairing.pair_by_values(),
     }
     pairing.doubt_equals(equals.into_values());
@@ -198,6 +203,14 @@ impl Pairing {
             let moved = self.moved();
             self.doubtful.extend(rest.old.into_iter().chain(moved));
         }
+    }
+
+    /// Returns whether the lists have one length, and no item or distinct value has moved.
+    fn keeps_places(&self) -> bool {
+        let links = self.links(&self.groups(leaves));
+        self.old.len() == self.new.len()
+            && self.moved().is_empty()
+            && links.iter().all(|(old, new)| old == new)
     }
 
     /// Returns the undecided old and new items that share a value which no others have.

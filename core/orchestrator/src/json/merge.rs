@@ -20,14 +20,17 @@ pub(crate) enum MergeError {
     Incompatible,
 }
 
-/// Applies the change from `before` to `after` to `stored`.
+/// Applies the change from `before` to `after` to `stored`. Unless it `trusts_places`, a list item
+/// that changes beyond recognition in its place is ambiguous.
 pub(crate) fn merge(
     stored: &str,
     before: &str,
     after: &str,
     meaning: Meaning,
+    trusts_places: bool,
 ) -> Result<String, MergeError> {
     let mut merger = Merger::new(stored, meaning);
+    merger.trusts_places = trusts_places;
     for resolves_aliases in [false, true] {
         merger.resolves_aliases = resolves_aliases;
         let merged = merger.value("$", stored, before, after)?;
@@ -50,6 +53,7 @@ pub(crate) fn with_defaults(stored: &str, known: &str) -> String {
 
 struct Merger<'a> {
     probe: Probe<'a>,
+    trusts_places: bool,
     /// Aliases are rare and cost probes, so they are sought only after a merge has failed.
     resolves_aliases: bool,
     /// The roles of the fields by an object's path and names, which the items of a list share.
@@ -69,6 +73,7 @@ impl<'a> Merger<'a> {
     fn new(stored: &'a str, meaning: Meaning<'a>) -> Self {
         Self {
             probe: Probe::new(stored, meaning),
+            trusts_places: false,
             resolves_aliases: false,
             roles: BTreeMap::new(),
         }
@@ -193,7 +198,7 @@ impl<'a> Merger<'a> {
         let is_encoding =
             |old: usize, new: usize| self.probe.is_written_as(stored[old], before[new]);
         let decoded = items::decoded(stored, before, is_encoding);
-        let changed = items::changed(before, after);
+        let changed = items::changed(before, after, self.trusts_places);
         let source = |old: usize| decoded.origins[old].map(|at| stored[at]);
 
         let has_unknown = |old: &usize| {

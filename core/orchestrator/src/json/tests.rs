@@ -109,6 +109,9 @@ async fn unknown_fields_follow_their_item() {
         ("{n:2},{n:1,x:1}", "{n:1},{n:2},{n:1,x:1}"),
         ("{n:1,x:1},{n:2}", "{n:1,x:1},{n:9}"),
         ("{m:1,n:1,x:1}", "{m:1,n:9,x:1}"),
+        ("{n:1,x:1}", "{n:9,x:1}"),
+        (plain, "{n:8,x:1},{n:9,x:2}"),
+        ("{m:1,n:1,x:1},{m:1,n:2,x:2}", "{m:1,n:9,x:1},{m:1,n:2,x:2}"),
         (
             "{m:1,n:1,x:1},{m:1,n:2,x:2},{m:2,n:1,x:3}",
             "{m:1,n:1,name:7,x:1},{m:1,n:2,x:2},{m:2,n:1,x:3}",
@@ -135,11 +138,7 @@ async fn update_is_refused_if_the_owner_of_an_unknown_field_is_unclear() {
         ("{n:1,x:1},{n:2,x:2}", "{n:9}"),
         ("{n:1,x:1},{n:1,x:2}", "{n:1}"),
         ("{m:1,n:1,x:1},{m:2,n:2,x:2}", "{m:1,n:2},{m:2,n:1}"),
-        // Changed or replaced.
-        ("{n:1,x:1}", "{n:9}"),
-        ("{n:1,x:1},{n:2,x:2}", "{n:8},{n:9}"),
-        ("{m:1,n:1,x:1},{m:1,n:2,x:2}", "{m:1,n:9},{m:1,n:2}"),
-        ("{m:1,n:1,one:{n:1},x:1}", "{m:1,n:9,one:{n:9}}"),
+        // Renamed or replaced.
         ("{name:1,x:1}", "{name:2}"),
         // Changed and moved, or removed.
         ("{n:1,x:1},{n:2}", "{n:2},{n:9}"),
@@ -163,5 +162,27 @@ async fn any_change_is_accepted_if_the_type_reads_all_stored_fields() {
             let updated = update(&list(stored), &list(new)).await.unwrap();
             assert_eq!(updated.replace("m:0,", ""), list(new), "{stored}");
         }
+    }
+}
+
+#[test]
+fn item_that_changes_beyond_recognition_is_ambiguous_unless_places_are_trusted() {
+    let meaning = |text: &str| {
+        let tree: Tree = serde_json::from_str(text).ok()?;
+        serde_json::to_value(tree).ok()
+    };
+    for (stored, new) in [
+        ("{n:1,x:1}", "{n:9}"),
+        ("{n:1,x:1},{n:2,x:2}", "{n:8},{n:9}"),
+        ("{m:1,n:1,x:1},{m:1,n:2,x:2}", "{m:1,n:9},{m:1,n:2}"),
+        ("{m:1,n:1,one:{n:1},x:1}", "{m:1,n:9,one:{n:9}}"),
+    ] {
+        let [stored, after] = [stored, new].map(|items| quoted(&list(items)));
+        let before = meaning(&stored).unwrap().to_string();
+        let merge = |trusts_places| super::merge(&stored, &before, &after, &meaning, trusts_places);
+
+        let error = merge(false).unwrap_err().to_string();
+        assert!(error.contains("which items of $.sub"), "{error}");
+        assert!(merge(true).unwrap().contains("\"x\":1"));
     }
 }

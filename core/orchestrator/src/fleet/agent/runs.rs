@@ -66,6 +66,8 @@ pub(super) struct Runs<W> {
     half_stopped: Mutex<BTreeSet<String>>,
     starts: Semaphore,
     pub(super) is_driver_failing: AtomicBool,
+    /// Whether a run that the servers have forgotten holds up starts.
+    pub(super) is_blocked: AtomicBool,
 }
 
 pub(super) enum Progress {
@@ -106,6 +108,7 @@ impl<W: Spec> Runs<W> {
             sequence: AtomicU64::new(1),
             starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
             is_driver_failing: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
         })
     }
 
@@ -121,6 +124,14 @@ impl<W: Spec> Runs<W> {
 
     pub(super) fn is_driver_failing(&self) -> bool {
         self.is_driver_failing.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_failed_to_stop(&self, id: &str) -> bool {
+        lock(&self.half_stopped).contains(id)
     }
 
     /// Returns the driver's notices as a stream that ends at a panic.
@@ -158,7 +169,7 @@ impl<W: Spec> Runs<W> {
         state: State,
         detail: Option<Detail>,
     ) -> Result<Progress> {
-        let verdict = if lock(&self.half_stopped).contains(id) {
+        let verdict = if self.has_failed_to_stop(id) {
             Verdict::Stop
         } else {
             self.report_with(id, Observation::Listed(state), detail)

@@ -85,8 +85,6 @@ struct Tracked {
     doubted_until: MonotonicTime,
     /// The health check, while the last step has failed.
     failure: Option<Check>,
-    /// Whether it has failed for another reason than an unavailable server.
-    is_stuck: bool,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -237,13 +235,14 @@ impl<W: Spec> Supervisor<W> {
     }
 
     /// Returns whether a run that is not assigned takes room, which the servers count as free. A full
-    /// store forgets deleted work before its runs have stopped. One that is stuck holds up no other.
+    /// store forgets deleted work before its runs have stopped. One whose stop has failed holds up
+    /// no other, since that may never end.
     fn has_forgotten_runs(&self, listed: &BTreeMap<String, State>) -> bool {
         let assigned = lock(&self.runs.assigned);
         let mut assigned = Walk::new(&assigned.runs);
         self.tracked
             .iter()
-            .filter(|(id, run)| assigned.get(id).is_none() && !run.is_stuck)
+            .filter(|(id, _)| assigned.get(id).is_none() && !self.runs.has_failed_to_stop(id))
             .any(|(id, run)| match listed.get(id) {
                 Some(state) => !matches!(state, State::Exited(_)),
                 None => run.is_starting(),
@@ -322,6 +321,10 @@ impl<W: Spec> Supervisor<W> {
             }
             true
         });
+
+        // It stays set after the waiting work has left, or that would be bound here again.
+        let is_blocked = has_forgotten_runs && (self.awaits_room || self.runs.is_blocked());
+        self.runs.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 }
 
@@ -415,7 +418,6 @@ impl Tracked {
             self.due = Some(now + self.retry_delay);
         }
 
-        self.is_stuck = matches!(&result, Err(e) if *e.kind() != ErrorKind::Unavailable);
         match result {
             Ok(_) => self.failure = None,
             Err(error) => {

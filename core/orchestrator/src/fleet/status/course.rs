@@ -294,13 +294,17 @@ impl Status {
         self.message = message;
     }
 
-    /// Returns whether the latest run is with a silent agent, within the loss delay.
+    /// Returns whether the latest run is with a silent agent, within the loss delay. After the
+    /// deadline, any agent that has not reported the run's end counts as silent.
     fn awaits_agent(&self) -> bool {
         let is_patient =
             |it: &Course| it.policy.loss_delay.is_some() && it.silence != Silence::Over;
+        let is_awaited = |stray: &Stray| {
+            matches!(stray.doubt, Some(Doubt::Silent(_)))
+                || (self.is_marked_overdue() && stray.is_revocable())
+        };
         let mut latest = self.strays.iter().filter(|stray| stray.run == self.runs);
-        self.course.as_deref().is_some_and(is_patient)
-            && latest.any(|stray| matches!(stray.doubt, Some(Doubt::Silent(_))))
+        self.course.as_deref().is_some_and(is_patient) && latest.any(is_awaited)
     }
 
     /// Returns whether the latest run may have an exit of its own that is not reported yet.

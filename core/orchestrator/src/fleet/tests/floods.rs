@@ -174,6 +174,33 @@ fn store_far_over_its_quota_deletes_running_work_and_overfills_no_agent() {
 }
 
 #[test]
+fn forgotten_run_whose_report_was_refused_keeps_its_room_and_repels_new_work() {
+    pool(async |mut p| {
+        p.run("slow", |it| {
+            it.image = "slow".into();
+            it.slots = 4;
+        })
+        .await;
+        overfill(&mut p).await;
+        // A restarted agent reports every run, which the full store does not record.
+        p.boot_agent("a");
+        p.sleep(20).await;
+
+        p.client.delete("slow").await.unwrap();
+        for n in 0..20 {
+            p.client.delete(&format!("w{n}")).await.unwrap();
+        }
+        p.sleep(20).await;
+        p.create("next", |it| it.slots = 4).await;
+
+        let left = p.until("next", |work| work.agent.is_some()).await;
+        assert_eq!(left.state, State::Pending);
+        p.until("next", |work| work.agent.is_none()).await;
+        assert_eq!(p.settled("next").await.runs, 1);
+    });
+}
+
+#[test]
 fn full_store_keeps_exclusive_work_until_there_is_room_or_its_agent_is_removed() {
     pool(async |mut p| {
         for agent in ["a", "b"] {

@@ -313,6 +313,26 @@ fn loss_delay_bounds_the_wait_for_a_driver_that_cannot_list() {
 }
 
 #[test]
+fn loss_delay_bounds_the_wait_for_a_drained_agent_that_cannot_list() {
+    pool(async |p| {
+        let policy = Policy::new().with_deadline(20 * SECOND);
+        p.run("w", |it| {
+            it.image = "sturdy".into();
+            it.outage = 3..u64::MAX;
+            it.policy = policy.with_loss_delay(MINUTE);
+        })
+        .await;
+        p.sleep(5).await;
+        let drain = p.client.set_availability("a", Availability::Draining);
+        drain.await.unwrap();
+        p.sleep(100).await;
+
+        assert_eq!(p.get("w").await.state, OVERDUE);
+        assert_eq!(p.runs(), []);
+    });
+}
+
+#[test]
 fn agent_without_a_server_stops_an_overdue_run_once_its_driver_lists_again() {
     pool(async |p| {
         p.run("w", |it| {
