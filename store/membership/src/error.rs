@@ -34,7 +34,8 @@ pub enum ErrorKind {
     NotFound,
     /// This server cannot decide. Another one may.
     Unavailable,
-    /// The file or folder in [`Error::subject`] is damaged, and must be moved away.
+    /// The file or folder in [`Error::subject`] is damaged or a removed member's, and must be
+    /// moved away.
     Damaged,
     /// The server does not start, because it has lost a part of its state.
     Lost(Loss),
@@ -83,9 +84,12 @@ impl Error {
 
     /// Converts an error of the store's files.
     pub(crate) fn opening(error: luthier_store::Error) -> Self {
-        use luthier_store::ErrorKind::{Corrupt, Foreign};
+        use luthier_store::{
+            ErrorKind::{Corrupt, Foreign, Member},
+            MemberRefusal::Removed,
+        };
         let kind = match error.kind() {
-            Corrupt | Foreign => ErrorKind::Damaged,
+            Corrupt | Foreign | Member(Removed) => ErrorKind::Damaged,
             _ => ErrorKind::Failed,
         };
         Self::new(kind, "open", "the store", error)

@@ -200,8 +200,8 @@ impl PreparedMember {
     /// # Errors
     /// - [`Lost`](ErrorKind::Lost) if the store is missing and there is no server to join, or if it
     ///   is older than this server remembers, or of another cluster.
-    /// - [`Damaged`](ErrorKind::Damaged) if the store is.
-    /// - [`Failed`](ErrorKind::Failed) if a disk cannot be used, or the member was removed.
+    /// - [`Damaged`](ErrorKind::Damaged) if the store is, or the member was removed.
+    /// - [`Failed`](ErrorKind::Failed) if a disk cannot be used.
     #[compiled_once]
     pub async fn start(self, network: Network) -> Result<Member> {
         self.open(network).await

@@ -98,6 +98,11 @@ fn survivor_that_missed_a_binding_is_recovered_and_holds_exclusive_work() {
             [runs(&cut_off).await.len(), runs(&free).await.len()],
             [2, 1]
         );
+        assert_fails(
+            site.joining(2, 1).start().await,
+            Failed,
+            "move the store away",
+        );
         site.remove("s2/store");
         site.joining(2, 1).start().await.unwrap();
     });
