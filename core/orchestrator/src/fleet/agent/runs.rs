@@ -130,10 +130,6 @@ impl<W: Spec> Runs<W> {
         self.is_blocked.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_failed_to_stop(&self, id: &str) -> bool {
-        lock(&self.half_stopped).contains(id)
-    }
-
     /// Returns the driver's notices as a stream that ends at a panic.
     pub(super) fn changes(&self) -> BoxStream<'static, ()> {
         let changes = guarded("the driver", || self.driver.changes());
@@ -169,7 +165,7 @@ impl<W: Spec> Runs<W> {
         state: State,
         detail: Option<Detail>,
     ) -> Result<Progress> {
-        let verdict = if self.has_failed_to_stop(id) {
+        let verdict = if lock(&self.half_stopped).contains(id) {
             Verdict::Stop
         } else {
             self.report_with(id, Observation::Listed(state), detail)

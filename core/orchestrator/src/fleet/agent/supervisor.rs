@@ -7,6 +7,7 @@ use super::{
 use crate::fleet::{
     detail::Detail,
     error::{Error, ErrorKind, Result},
+    status::RunId,
     work::{Spec, State},
 };
 use futures::{
@@ -235,14 +236,14 @@ impl<W: Spec> Supervisor<W> {
     }
 
     /// Returns whether a run that is not assigned takes room, which the servers count as free. A full
-    /// store forgets deleted work before its runs have stopped. One whose stop has failed holds up
-    /// no other, since that may never end.
+    /// store forgets deleted work before its runs have stopped. An ID of another form was never
+    /// given room.
     fn has_forgotten_runs(&self, listed: &BTreeMap<String, State>) -> bool {
         let assigned = lock(&self.runs.assigned);
         let mut assigned = Walk::new(&assigned.runs);
         self.tracked
             .iter()
-            .filter(|(id, _)| assigned.get(id).is_none() && !self.runs.has_failed_to_stop(id))
+            .filter(|(id, _)| assigned.get(id).is_none() && RunId::parse(id).is_some())
             .any(|(id, run)| match listed.get(id) {
                 Some(state) => !matches!(state, State::Exited(_)),
                 None => run.is_starting(),

@@ -201,6 +201,27 @@ fn forgotten_run_whose_report_was_refused_keeps_its_room_and_repels_new_work() {
 }
 
 #[test]
+fn forgotten_run_keeps_its_room_while_its_stop_fails() {
+    pool(async |mut p| {
+        p.run("stubborn", |it| {
+            it.image = "stubborn".into();
+            it.slots = 4;
+        })
+        .await;
+        overfill(&mut p).await;
+
+        p.client.delete("stubborn").await.unwrap();
+        for n in 0..20 {
+            p.client.delete(&format!("w{n}")).await.unwrap();
+        }
+        p.sleep(40).await;
+
+        assert_eq!(p.run("next", |it| it.slots = 4).await.runs, 1);
+        assert!(p.runs().iter().all(|run| run.image != "stubborn"));
+    });
+}
+
+#[test]
 fn full_store_keeps_exclusive_work_until_there_is_room_or_its_agent_is_removed() {
     pool(async |mut p| {
         for agent in ["a", "b"] {

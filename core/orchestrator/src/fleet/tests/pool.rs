@@ -81,6 +81,12 @@ impl Driver<Sandbox> for Sandboxes {
         if !lock(&self.runs).get(id).is_some_and(is_sturdy) {
             self.list().await?;
         }
+        let is_stubborn = |(run, began): &(Sandbox, MonotonicTime)| {
+            run.image == "stubborn" && self.env.now() - *began < 3 * MINUTE
+        };
+        if lock(&self.runs).get(id).is_some_and(is_stubborn) {
+            return Err("the device is busy".into());
+        }
         let mut cleanup = 2 * SECOND;
         if let Some((run, _)) = lock(&self.runs).get_mut(id)
             && run.image == "graceful"
