@@ -7,8 +7,8 @@ kind: Role
 metadata: { name: site-operator }
 rules:
 - { apiGroups: [""], resources: [configmaps], verbs: [list, watch] }
-- { apiGroups: [""], resources: [services], verbs: [create, patch] }
-- { apiGroups: [apps], resources: [deployments], verbs: [create, patch] }
+- { apiGroups: [""], resources: [services], verbs: [create, list, patch, watch] }
+- { apiGroups: [apps], resources: [deployments], verbs: [create, list, patch, watch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -3,6 +3,8 @@
 //! Most benchmarks are in the crate `xtask/bench`, so that running tests never builds them. Those
 //! in `STANDALONE` build only their own crate, which is quicker.
 
+mod explore;
+
 use crate::{
     Outcome,
     process::{root, succeed},
@@ -32,6 +34,9 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     if args == ["wireguard"] {
         let mut run = cargo(&["run", "--release", "--package", "luthier-bench-wireguard"]);
         return succeed(&mut run);
+    }
+    if args.first().is_some_and(|name| name == "explore") {
+        return explore::run(&args[1..]);
     }
     if args.first().is_some_and(|name| name == "fleet") {
         if args.len() == 1 {

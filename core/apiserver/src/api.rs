@@ -89,6 +89,14 @@ impl ApiServer {
         http::client_with(router, None, certificate, running)
     }
 
+    /// Returns the JSON of an object of the core group from the server's cache, without a request.
+    /// For `luthier::testing` only.
+    #[doc(hidden)]
+    pub fn cached_json(&self, plural: &str, namespace: &str, name: &str) -> Option<Vec<u8>> {
+        let view = self.0.server.cx.view();
+        Some(view.get("", plural, namespace, name)?.tree().bytes())
+    }
+
     /// Waits until the store has [failed](Store::failed) for good, and returns the cause. From then
     /// on the server fails `/livez`.
     pub async fn failed(&self) -> luthier_store::Error {

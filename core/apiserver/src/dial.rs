@@ -192,6 +192,9 @@ impl Dialer {
         if let Some(service) = self.settings.local.find(target) {
             return local::call(&service, request).await;
         }
+        if let Some(connecting) = self.settings.local.connect(target) {
+            return Box::pin(self.send_over(cx, target, connecting, request)).await;
+        }
         let proxy = self.proxy_for(target)?;
         if let Some(proxy) = &proxy
             && let url = target.uri()?
@@ -237,6 +240,28 @@ impl Dialer {
         Err(failure)
     }
 
+    /// Sends a request over a connection that serves no other.
+    async fn send_over(
+        &self,
+        cx: &Context,
+        target: &Target,
+        connecting: local::Connecting,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>, String> {
+        let name = target::authority(&target.host, target.port);
+        let connected = connecting.await;
+        let mut stream = connected.map_err(|error| format!("dial tcp {name}: {error}"))?;
+        if let Some(options) = &target.tls {
+            let config = self.configs.get(&cx.env, options)?;
+            stream = tls::connect(options, config, stream).await?;
+        }
+
+        let broken = |error: hyper::Error| error_chain(&error);
+        let mut sender = exchange::handshake(&cx.env, stream).await.map_err(broken)?;
+        let response = sender.send_request(request).await.map_err(broken)?;
+        Ok(response.map(crate::response::erase))
+    }
+
     /// Returns the proxy for `target`. A proxy resolves names itself, so none is used for a host
     /// whose addresses must be checked.
     fn proxy_for(&self, target: &Target) -> Result<Option<Proxy>, String> {
@@ -252,7 +277,8 @@ impl Dialer {
 
     /// Returns whether `target` is served in this process.
     pub(crate) fn is_local(&self, target: &Target) -> bool {
-        self.settings.local.find(target).is_some()
+        let local = &self.settings.local;
+        local.find(target).is_some() || local.connect(target).is_some()
     }
 
     /// Connects to an application behind a proxy. As in Kubernetes, its certificate is not verified:

@@ -6,8 +6,10 @@ use luthier_pki::{
     self as pki, CertificateAuthority, CertificateTemplate, Credentials, PkiDir, ServerIdentity,
     ServerTls,
 };
+#[cfg(feature = "server")]
+use std::net::SocketAddr;
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -95,17 +97,6 @@ impl Pki {
         }
     }
 
-    /// Returns the API's TLS configuration, valid for `names` and the standard names. It accepts
-    /// the client certificates of the cluster's CA and of `proxy_authority_pem`.
-    pub(crate) fn serving(
-        &self,
-        names: impl IntoIterator<Item = String>,
-        proxy_authority_pem: Option<&str>,
-    ) -> Result<ServerTls, Error> {
-        let identity = self.api_identity(names, &[])?;
-        self.serving_as(&identity, proxy_authority_pem)
-    }
-
     /// Returns the API's identity, valid for `names`, the standard names and `addresses`.
     pub(crate) fn api_identity(
         &self,
@@ -157,7 +148,8 @@ impl Pki {
         })
     }
 
-    /// As [`serving`](Self::serving), with an identity from [`api_identity`](Self::api_identity).
+    /// Returns the API's TLS configuration, which accepts the client certificates of this CA and of
+    /// `proxy_authority_pem`.
     pub(crate) fn serving_as(
         &self,
         identity: &ChangingIdentity,
@@ -180,6 +172,7 @@ impl Pki {
 
     /// Returns a kubeconfig with full permissions for the API at `own`. With the servers' `shared`
     /// address, that is the current context, and `own` is a second one.
+    #[cfg(feature = "server")]
     pub(crate) fn admin_kubeconfig(
         &self,
         own: SocketAddr,

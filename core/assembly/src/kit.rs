@@ -11,15 +11,27 @@ pub use crate::worker::given::{GivenCluster, cluster_dns, connect_to_kubelet, im
 
 use crate::{Error, https::Pki};
 use luthier_env::Env;
-use luthier_pki::ServerTls;
-use std::net::SocketAddr;
+use luthier_pki::{CertificateAuthority, ServerTls};
+use std::{net::SocketAddr, sync::Arc};
 
-/// Returns the TLS settings for an API at `address`, and an administrator's kubeconfig for it. Both
-/// come from a new CA that exists only in memory.
-pub fn ephemeral_credentials(env: &Env, address: SocketAddr) -> Result<(ServerTls, String), Error> {
-    let pki = Pki::ephemeral(env)?;
-    let tls = pki.serving([address.ip().to_string()], None)?;
-    Ok((tls, pki.admin_kubeconfig(address, None)?))
+/// Returns the TLS settings for an API at `address` with a certificate of `authority`, and an
+/// administrator's kubeconfig for it. The users' CA is new, and exists only in memory.
+pub fn ephemeral_credentials(
+    env: &Env,
+    authority: Arc<CertificateAuthority>,
+    address: SocketAddr,
+) -> Result<(ServerTls, String), Error> {
+    let users = Pki::ephemeral(env)?;
+    let url = format!("https://{address}");
+    let kubeconfig = luthier_pki::kubeconfig(
+        "luthier",
+        &url,
+        authority.certificate_pem(),
+        &users.admin()?,
+    );
+
+    let identity = Pki::in_memory(env, authority).api_identity([address.ip().to_string()], &[])?;
+    Ok((users.serving_as(&identity, None)?, kubeconfig))
 }
 
 /// Returns a builder on which a test cannot replace the store or the election that its cluster has set.

@@ -78,7 +78,7 @@ const ROLE: &str = "worker";
 ///     tokio::runtime::Runtime::new()?.block_on(async {
 ///         let builder = Worker::builder(Env::real()).data_dir("node-data");
 ///         let worker = builder.join("https://server:6443").with_token(token).start().await?;
-///         tokio::signal::ctrl_c().await?;
+///         luthier::kube::shutdown_signal().await?;
 ///         worker.stop().await;
 ///         Ok(())
 ///     })

@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let worker = master.local_worker("node-1");
         let worker = worker.with_network_kind(NetworkKind::Ptp).start().await?;
         println!("export KUBECONFIG=luthier-data/kubeconfig");
-        tokio::signal::ctrl_c().await?;
+        luthier::kube::shutdown_signal().await?;
         worker.shutdown().await?;
         master.stop().await;
         Ok(())

@@ -225,10 +225,20 @@ struct TestingGuide;
 #[doc = include_str!("../../../docs/sdk/faults.md")]
 struct FaultsGuide;
 
+/// Runs the examples of the guide to whole programs as doctests.
+#[cfg(all(doctest, target_os = "linux", target_env = "gnu"))]
+#[doc = include_str!("../../../docs/sdk/programs.md")]
+struct ProgramsGuide;
+
 /// Runs the examples of the guide to controllers as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/controllers.md")]
 struct ControllersGuide;
+
+/// Runs the example of the guide to webhooks as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/webhooks.md")]
+struct WebhooksGuide;
 
 /// Runs the examples of the guide to orchestrators as doctests.
 #[cfg(doctest)]

@@ -1,23 +1,40 @@
 //! The list and watch requests of an informer.
 
+use crate::{
+    ObjectKey,
+    location::Location,
+    requests::{list_metadata, name_selector},
+};
 use kube::{
-    Error, Resource,
+    Client, Error, Resource,
     api::{ListParams, WatchParams},
     core::{Request, TypeMeta},
 };
+use std::collections::BTreeMap;
 
 const PAGE_OBJECTS: u32 = 500;
 
 /// The objects of one resource that the selectors match.
+#[derive(Clone)]
 pub(crate) struct Collection {
     /// The path of the resource in all namespaces.
     pub(crate) path: String,
     /// The kind of the objects, which the items of a list may omit.
     pub(crate) types: TypeMeta,
+    /// The resource, and the namespace if there is only one.
+    pub(crate) location: Location,
     requests: Request,
     metadata_only: bool,
     fields: Option<String>,
     labels: Option<String>,
+}
+
+/// The versions in a list. One that is no number is 0.
+#[derive(Default)]
+pub(crate) struct Versions {
+    pub(crate) version: u64,
+    /// The version of each object, by name.
+    pub(crate) objects: BTreeMap<String, u64>,
 }
 
 impl Collection {
@@ -39,10 +56,58 @@ impl Collection {
                 api_version: K::api_version(kind).into_owned(),
                 kind: K::kind(kind).into_owned(),
             },
+            location: Location::of_collection(&K::url_path(kind, namespace)),
             requests: Request::new(K::url_path(kind, namespace)),
             metadata_only: K::metadata_api(),
             fields: selector(fields),
             labels: selector(labels),
+        }
+    }
+
+    /// Returns whether the selectors may exclude an object of [`location`](Self::location).
+    pub(crate) fn is_filtered(&self) -> bool {
+        let terms = self.fields.iter().flat_map(|fields| fields.split(','));
+        let namespace_terms = usize::from(!self.location.key.namespace.is_empty());
+        self.labels.is_some() || terms.count() > namespace_terms
+    }
+
+    /// Lists the selected objects in the namespace of `key` that have its name, if it has one.
+    pub(crate) async fn versions(
+        &self,
+        client: &Client,
+        key: &ObjectKey,
+    ) -> Result<Versions, Error> {
+        let (group, plural) = self.path.rsplit_once('/').unwrap_or_default();
+        let requests = Request::new(match &*key.namespace {
+            "" => self.path.clone(),
+            namespace => format!("{group}/namespaces/{namespace}/{plural}"),
+        });
+        let mut fields = Vec::from_iter(self.fields.clone());
+        // A role may allow the list only for the one name that the cache selects.
+        if !key.name.is_empty() && !fields.iter().any(|terms| terms.contains("metadata.name=")) {
+            fields.push(name_selector(&key.name));
+        }
+        let mut params = ListParams {
+            label_selector: self.labels.clone(),
+            field_selector: Some(fields.join(",")),
+            limit: Some(PAGE_OBJECTS),
+            ..ListParams::default()
+        };
+
+        let number = |version: Option<String>| version.unwrap_or_default().parse().unwrap_or(0);
+        let mut versions = Versions::default();
+        loop {
+            let page = list_metadata(client, &requests, &params).await?;
+            for item in page.items.into_iter().flatten() {
+                let name = item.metadata.name.unwrap_or_default();
+                let version = number(item.metadata.resource_version);
+                versions.objects.insert(name, version);
+            }
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                versions.version = number(page.metadata.resource_version);
+                return Ok(versions);
+            }
         }
     }
 

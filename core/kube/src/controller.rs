@@ -1,17 +1,22 @@
 //! A control loop made of functions, for the objects of one kind.
 
+mod prune;
+
 use crate::{
-    KubeSources, ObjectKey, Objects, Parts, Writer, controller_of,
-    error::BoxError,
+    KubeSources, ObjectKey, Objects, ObjectsExt, Parts, Trigger, Writer, controller_of,
     kind::{KnownKind, has_cluster_scope, types_of},
+    own_writes::{OwnWrites, recorded},
     sources::owner_key,
+    trigger::Requested,
     version_of,
+    watch::Watches,
 };
 use async_trait::async_trait;
-use futures::future::BoxFuture;
+use futures::{Stream, StreamExt, future::BoxFuture};
 use kube::Resource;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
+use prune::{Children, Foreign, Pruning};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -19,7 +24,11 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
+
+/// The delay of a reconcile that has to be repeated, because a cache was behind.
+const STALE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a [`Controller`]'s function. After an error the object is retried with backoff.
 pub type ReconcileResult = Result<Next, Box<dyn std::error::Error + Send + Sync>>;
@@ -53,10 +62,16 @@ type AddSource = Box<dyn Fn(&mut Sources<ObjectKey>) + Send + Sync>;
 /// [`Informers::dynamic`](crate::Informers::dynamic).
 ///
 /// # Guarantees
-/// Those of [`ControlLoop`]. Also, the function never receives an object that is older than the
-/// status which an earlier call stored with [`Writer::apply_status`].
+/// Those of [`ControlLoop`]. Also, the function is called for an object only once the caches of
+/// [`Parts::informers`] show what its earlier calls for that object wrote, through the [`Writer`],
+/// [`Writer::client`] or [`Parts::client`]. That includes deletions, and writes whose response was
+/// lost. While a cache is more than 5 s behind, the object is requeued and the advisory health check
+/// `own-writes` fails.
 ///
 /// # Caveats
+/// A cache need not show a write during the call that makes it, nor during a call for another
+/// object. A task that the function spawns must write through the [`Writer`] or its client.
+///
 /// The function is not called for an object that is gone or being deleted. Use
 /// [`with_finalizer`](Self::with_finalizer) to act on deletions. Implement [`ControlLoop`] yourself
 /// for other keys, priorities, retry policies or child tasks.
@@ -68,8 +83,18 @@ pub struct Controller<K> {
     apply: Step<K>,
     finalizers: Vec<(String, Step<K>)>,
     sources: Vec<AddSource>,
-    /// For each cached object, the version of a write to its status that the cache may lack, or 0.
-    written: Mutex<BTreeMap<ObjectKey, Arc<AtomicU64>>>,
+    pruned: Vec<Box<dyn Children>>,
+    watches: Watches,
+    records: Mutex<BTreeMap<ObjectKey, Arc<Record>>>,
+}
+
+/// The state that one reconcile of a cached object leaves for the next.
+struct Record {
+    writes: Arc<OwnWrites>,
+    /// The version of the last write to the status, or 0. Unlike `writes`, it also serves a cache
+    /// that is not from the informers of the controller's parts.
+    status_version: Arc<AtomicU64>,
+    foreign_children: Foreign,
 }
 
 impl<K> fmt::Debug for Controller<K> {
@@ -94,7 +119,9 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             apply: Box::new(move |object, writer| Box::pin(apply(object, writer))),
             finalizers: vec![],
             sources: vec![],
-            written: Mutex::default(),
+            pruned: vec![],
+            watches: parts.informers.watches(),
+            records: Mutex::default(),
         }
     }
 
@@ -110,6 +137,22 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
         })
     }
 
+    /// Acts like [`owns`](Self::owns), and after each successful call of the function deletes those
+    /// of the object's `children` that the call did not write.
+    ///
+    /// # Guarantees
+    /// A child is deleted only if the API confirms that a controller of this name, and no other,
+    /// applied it for this very owner, and that the function saw the owner's current generation.
+    /// That holds for children from before a restart too.
+    ///
+    /// # Assumptions
+    /// A call that returns `Ok`, also with [`Next::After`], has applied every child that it wants,
+    /// or has called [`Writer::keep`] or [`Writer::keep_all`]. The client may `delete` the kind.
+    pub fn prunes<C: KnownKind + Send + Sync + 'static>(mut self, children: &Objects<C>) -> Self {
+        self.pruned.push(Box::new(children.clone()));
+        self.owns(children)
+    }
+
     /// Reconciles the keys that `map` returns for each changed object of `related`, in its old and
     /// its new state. See [`keys_by_index`](crate::ObjectsExt::keys_by_index).
     pub fn watches<R: Send + Sync + 'static, I: IntoIterator<Item = ObjectKey>>(
@@ -121,6 +164,32 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
         self.sources.push(Box::new(move |sources| {
             let map = map.clone();
             sources.watch(&*related, move |object| map(object).into_iter().collect());
+        }));
+        self
+    }
+
+    /// Reconciles each key of a stream, such as the messages of a queue. `open` is called when the
+    /// controller starts. The controller continues if the stream ends.
+    pub fn watches_stream<S: Stream<Item = ObjectKey> + Send + 'static>(
+        mut self,
+        open: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        self.sources.push(Box::new(move |sources| {
+            sources.stream(open().map(|key| vec![key]));
+        }));
+        self
+    }
+
+    /// Reconciles the objects that `trigger` requests.
+    pub fn with_trigger(mut self, trigger: &Trigger) -> Self {
+        let trigger = trigger.clone();
+        let objects = self.objects.clone();
+        self.sources.push(Box::new(move |sources| {
+            let objects = objects.clone();
+            sources.stream(trigger.subscribe().map(move |requested| match requested {
+                Requested::Keys(keys) => Vec::from_iter(keys),
+                Requested::All => objects.keys(),
+            }));
         }));
         self
     }
@@ -149,23 +218,29 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
         self
     }
 
-    /// Returns the object once the cache has the last write to its status, and a writer that
-    /// records the next.
-    async fn current(&self, cx: &Ctx, key: &ObjectKey) -> Option<(Arc<K>, Writer)> {
-        let written = lock(&self.written).remove(key).unwrap_or_default();
-        let cached = self.objects.get(key)?;
-        lock(&self.written).insert(key.clone(), written.clone());
-        let version = written.load(Relaxed);
-        if version_of(&*cached) < version {
-            self.objects.observed(version).await;
-        }
-        written.store(0, Relaxed);
-        let object = self.objects.get(key)?;
-        let writer = self.writer.tracking(cx, &*object, written);
-        Some((object, writer))
+    fn record(&self, key: &ObjectKey) -> Arc<Record> {
+        let mut records = lock(&self.records);
+        let record = records.entry(key.clone()).or_insert_with(|| {
+            Arc::new(Record {
+                writes: Arc::new(OwnWrites::new(self.watches.clone())),
+                status_version: Arc::default(),
+                foreign_children: Foreign::default(),
+            })
+        });
+        record.clone()
     }
 
-    async fn step(&self, object: Arc<K>, writer: Writer) -> Result<Next, BoxError> {
+    /// Returns the object once the cache has the last write to its status.
+    async fn current(&self, key: &ObjectKey, record: &Record) -> Option<Arc<K>> {
+        let version = record.status_version.load(Relaxed);
+        if version_of(&*self.objects.get(key)?) < version {
+            self.objects.observed(version).await;
+        }
+        record.status_version.store(0, Relaxed);
+        self.objects.get(key)
+    }
+
+    async fn step(&self, object: Arc<K>, writer: Writer, record: &Record) -> ReconcileResult {
         if object.meta().deletion_timestamp.is_some() {
             for (name, cleanup) in &self.finalizers {
                 let cleanup = |object| cleanup(object, writer.clone());
@@ -181,7 +256,29 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
                 return Ok(Next::Done);
             }
         }
-        (self.apply)(object, writer).await
+        if self.pruned.is_empty() {
+            return (self.apply)(object, writer).await;
+        }
+
+        record.writes.collect_wanted();
+        let applied = (self.apply)(object.clone(), writer.clone()).await;
+        let wanted = record.writes.take_wanted();
+        let next = applied?;
+        let pruning = Pruning {
+            writer: &writer,
+            target: writer.target(&*object).await?,
+            owner: object.meta(),
+            wanted,
+            writes: &record.writes,
+            foreign: &record.foreign_children,
+        };
+        if pruning.run(&self.pruned).await? {
+            return Ok(next);
+        }
+        Ok(Next::After(match next {
+            Next::After(delay) => delay.min(STALE_RETRY_DELAY),
+            _ => STALE_RETRY_DELAY,
+        }))
     }
 }
 
@@ -217,9 +314,24 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next, Self::Error> {
-        match self.current(cx, key).await {
-            Some((object, writer)) => self.step(object, writer).await.map_err(Arc::from),
-            None => Ok(Next::Done),
+        // This also precedes the end of a record, since a new object may take the name.
+        let record = self.record(key);
+        let is_current = luthier_env::select! {
+            waited = record.writes.wait(&cx.env) => waited.map_err(|e| Arc::new(e) as Self::Error)?,
+            () = cx.cancel.cancelled() => false,
+        };
+        if !is_current {
+            return Ok(Next::After(STALE_RETRY_DELAY));
         }
+        let Some(object) = self.current(key, &record).await else {
+            lock(&self.records).remove(key);
+            return Ok(Next::Done);
+        };
+
+        let status = record.status_version.clone();
+        let writes = record.writes.clone();
+        let writer = self.writer.tracking(cx, object.meta(), status, writes);
+        let step = recorded(record.writes.clone(), self.step(object, writer, &record));
+        step.await.map_err(Arc::from)
     }
 }

@@ -4,6 +4,9 @@ use std::{fmt, sync::Arc};
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The reason with which a writer refuses the child of another owner.
+pub(crate) const ALREADY_OWNED: &str = "AlreadyOwned";
+
 /// An error from starting an [`Operator`](crate::Operator) or installing a
 /// CustomResourceDefinition.
 ///
@@ -106,6 +109,11 @@ pub trait ApiError {
     /// Returns whether an object of that name already exists.
     fn is_already_exists(&self) -> bool {
         self.reason() == "AlreadyExists"
+    }
+    /// Returns whether [`apply_owned`](crate::Writer::apply_owned) refused a child, because another
+    /// owner controls it.
+    fn is_already_owned(&self) -> bool {
+        self.reason() == ALREADY_OWNED
     }
     /// Returns whether a create was rejected because the namespace is terminating.
     fn is_terminating(&self) -> bool;

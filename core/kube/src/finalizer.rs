@@ -1,11 +1,14 @@
 //! Finalizers: clean-up that must finish before an object is deleted.
 
-use crate::{ApiError, Writer, kind::KnownKind, requests::Target};
+use crate::{
+    ApiError, Writer,
+    kind::KnownKind,
+    requests::{Target, metadata_in},
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Error, ResourceExt};
 use luthier_core::Next;
 use luthier_macros::compiled_once;
-use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;
 
@@ -164,16 +167,10 @@ async fn update(
 
 /// Returns the current metadata of the object that `known` is from, or `None` if it is gone.
 async fn reread(target: &Target<'_>, known: &ObjectMeta) -> Result<Option<ObjectMeta>, Error> {
-    #[derive(Deserialize)]
-    struct Object {
-        metadata: ObjectMeta,
-    }
     let text = match target.get().await {
         Err(e) if e.is_not_found() => return Ok(None),
         text => text?,
     };
-    let object = serde_json::from_str::<Object>(&text);
-    let object = object.or_else(|_| serde_json::from_str(&crate::repair::text(&text)));
-    let live = object.map_err(Error::SerdeError)?.metadata;
+    let live = metadata_in(&text)?;
     Ok((live.uid == known.uid).then_some(live))
 }

@@ -7,21 +7,23 @@ use crate::{
     omit::Omitted,
     packing::JsonPacking,
     reflector::Reflector,
+    shards,
     sink::{CachedResource, Sink, Writer},
     trimmed_pod::{self, TrimmedPod},
+    watch::{Watch, Watches},
 };
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache, Packing};
-use luthier_env::{Check, Env, Impact, Task, lock};
+use luthier_env::{Env, Impact, lock};
 use serde::Serialize;
 use std::{
     any::{Any, TypeId},
     collections::BTreeMap,
     fmt::Debug,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, Weak,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -79,34 +81,14 @@ struct Inner {
     /// The shared informers by name, one for each Rust type and set of omitted fields.
     started: Mutex<BTreeMap<String, Vec<Informer>>>,
     /// All watches, including those of caches that are not shared.
-    watches: Mutex<Vec<Weak<Watch>>>,
+    watches: Watches,
 }
 
 struct Informer {
     /// An `InformerCache<K>`.
     cache: Box<dyn Any + Send + Sync>,
     omitted: Arc<Omitted>,
-    watch: Arc<Watch>,
-}
-
-/// The task that fills a cache. It is aborted when this value is dropped.
-#[derive(Debug)]
-struct Watch {
-    /// The path and the selectors.
-    subject: String,
-    sink: Arc<dyn Sink>,
-    task: Task<()>,
-    optional: Arc<AtomicBool>,
-    /// Non-zero while the server is behind a version that it had previously reached.
-    lost_version: Arc<AtomicU64>,
-    /// The failed check, once an unknown index has been requested.
-    unknown_index: OnceLock<Check>,
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    watches: Arc<[Arc<Watch>]>,
 }
 
 /// A cache that keeps its watch running.
@@ -114,24 +96,27 @@ impl Drop for Watch {
 pub(crate) struct InformerCache<K> {
     env: Env,
     objects: Arc<MemoryCache<ObjectKey, K>>,
-    watch: Arc<Watch>,
+    /// One watch, or one for each namespace.
+    watches: Arc<[Arc<Watch>]>,
     /// Whether an unknown index panics.
     pub(crate) is_strict: bool,
 }
 
 impl<K: CachedResource> InformerCache<K> {
     pub(crate) fn set_optional(&self) {
-        self.watch.optional.store(true, Relaxed);
+        for watch in &*self.watches {
+            watch.optional.store(true, Relaxed);
+        }
     }
 
     fn check_index(&self, index: &str) {
         if self.objects.has_index(index) {
             return;
         }
-        let subject = &self.watch.subject;
+        let subject = &self.watches[0].subject;
         let fault = format!("no index {index:?}; add it with Informers::of and index");
         assert!(!self.is_strict, "the cache of {subject} has {fault}");
-        self.watch.unknown_index.get_or_init(|| {
+        self.watches[0].unknown_index.get_or_init(|| {
             let check = self.env.check("unknown-index", subject, Impact::Unhealthy);
             let check = check.with_grace(Duration::ZERO);
             check.failed(fault);
@@ -140,10 +125,10 @@ impl<K: CachedResource> InformerCache<K> {
     }
 
     fn keep_watching(&self, deltas: BoxStream<'static, Delta<K>>) -> BoxStream<'static, Delta<K>> {
-        let watch = self.watch.clone();
+        let watches = self.watches.clone();
         deltas
             .inspect(move |_| {
-                let _running = &watch;
+                let _running = &watches;
             })
             .boxed()
     }
@@ -194,10 +179,10 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
         let observed = self.objects.observed(version);
-        let watch = self.watch.clone();
+        let watches = self.watches.clone();
         let env = self.env.clone();
         Box::pin(async move {
-            if watch.lost_version.load(Relaxed) == 0 {
+            if watches.iter().all(|w| w.lost_version.load(Relaxed) == 0) {
                 return observed.await;
             }
             let _ = env.timeout(LOST_WRITE_TIMEOUT, observed).await;
@@ -212,7 +197,7 @@ impl Informers {
             env,
             client: client.clone(),
             started: Mutex::default(),
-            watches: Mutex::default(),
+            watches: Watches::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -297,7 +282,8 @@ impl Informers {
     /// Returns the cache of a kind that the server may not serve. While it is not served, the cache
     /// is empty and counts as synced.
     pub fn optional<K: CachedResource<DynamicType = ()>>(&self) -> Objects<K> {
-        let cache = self.shared(name_of::<K>("", ""), Collection::of::<K>(&(), "", ""));
+        let collection = Collection::of::<K>(&(), "", "");
+        let cache = self.shared(vec![(name_of::<K>("", ""), collection)]);
         cache.set_optional();
         Arc::new(cache)
     }
@@ -339,18 +325,21 @@ impl Informers {
     /// served.
     pub fn forget(&self, resource: &ApiResource) {
         let informers = self.started().remove(&metadata_name(resource));
-        for Informer { watch, .. } in informers.into_iter().flatten() {
+        for watch in informers.iter().flatten().flat_map(|i| &*i.watches) {
             watch.task.abort();
-            lock(&self.inner.watches).retain(|other| other.as_ptr() != Arc::as_ptr(&watch));
+            self.inner.watches.remove(watch);
         }
     }
 
     /// Returns the path and selectors of each cache that has not read its objects yet.
     pub fn unsynced(&self) -> Vec<String> {
-        let watches = lock(&self.inner.watches);
-        let running = watches.iter().filter_map(Weak::upgrade);
+        let running = self.inner.watches.running().into_iter();
         let unsynced = running.filter(|watch| !watch.sink.is_synced());
         unsynced.map(|watch| watch.subject.clone()).collect()
+    }
+
+    pub(crate) fn watches(&self) -> Watches {
+        self.inner.watches.clone()
     }
 
     fn started(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Informer>>> {
@@ -364,35 +353,35 @@ impl Informers {
 
     /// Returns the shared cache `name` of type `K`, and starts its watch if it is new.
     fn start<K: CachedResource>(&self, name: String, collection: Collection) -> Objects<K> {
-        Arc::new(self.shared(name, collection))
+        Arc::new(self.shared(vec![(name, collection)]))
     }
 
+    /// Returns the shared cache of the named `collections`, which differ only in their namespace.
     pub(crate) fn shared<K: CachedResource>(
         &self,
-        name: String,
-        collection: Collection,
+        collections: Vec<(String, Collection)>,
     ) -> InformerCache<K> {
+        let name = joined_names(&collections);
         let mut started = self.started();
-        let informers = started.entry(name.clone()).or_default();
+        let informers = started.entry(name).or_default();
         let omitted = self.omitted::<K>();
         let mut caches = informers.iter().filter(|i| i.omitted == omitted);
         if let Some(cache) = caches.find_map(|i| i.cache.downcast_ref::<InformerCache<K>>()) {
             return cache.clone();
         }
-        let cache = self.unshared(&name, collection, indexed::<K>());
+        let cache = self.unshared(collections, indexed::<K>());
         informers.push(Informer {
             cache: Box::new(cache.clone()),
             omitted,
-            watch: cache.watch.clone(),
+            watches: cache.watches.clone(),
         });
         cache
     }
 
-    /// Starts a watch that fills `objects` for as long as the returned cache is in use.
+    /// Starts the watches that fill `objects` for as long as the returned cache is in use.
     pub(crate) fn unshared<K: CachedResource>(
         &self,
-        name: &str,
-        collection: Collection,
+        collections: Vec<(String, Collection)>,
         mut objects: MemoryCache<ObjectKey, K>,
     ) -> InformerCache<K> {
         let packing = self.packed.get(&TypeId::of::<K>());
@@ -403,10 +392,24 @@ impl Informers {
         let objects = Arc::new(objects);
         InformerCache {
             env: self.inner.env.clone(),
-            watch: self.spawn(name, collection, self.omitted::<K>(), objects.clone()),
+            watches: self.spawn_all(collections, self.omitted::<K>(), objects.clone()),
             objects,
             is_strict: false,
         }
+    }
+
+    fn spawn_all(
+        &self,
+        collections: Vec<(String, Collection)>,
+        omitted: Arc<Omitted>,
+        sink: Arc<dyn Sink>,
+    ) -> Arc<[Arc<Watch>]> {
+        let keys = collections.iter().map(|(_, c)| &c.location.key);
+        let sinks = shards::split(sink, keys.map(|key| key.namespace.clone()).collect());
+        let parts = collections.into_iter().zip(sinks);
+        parts
+            .map(|((name, collection), sink)| self.spawn(&name, collection, omitted.clone(), sink))
+            .collect()
     }
 
     fn spawn(
@@ -431,7 +434,7 @@ impl Informers {
         let reflector = Reflector {
             env: env.clone(),
             client: self.inner.client.clone(),
-            collection,
+            collection: collection.clone(),
             cache: Writer::new(env, subject, types, omitted, sink.clone(), lost),
             optional: optional.clone(),
             name: name.to_owned(),
@@ -439,17 +442,22 @@ impl Informers {
         };
         let watch = Arc::new(Watch {
             subject: subject.to_owned(),
+            client: self.inner.client.clone(),
+            collection,
             sink,
+            version: reflector.cache.version.clone(),
             task: reflector.spawn(),
             optional,
             lost_version,
             unknown_index: OnceLock::new(),
         });
-        let mut watches = lock(&self.inner.watches);
-        watches.retain(|watch| watch.strong_count() > 0);
-        watches.push(Arc::downgrade(&watch));
+        self.inner.watches.add(&watch);
         watch
     }
+}
+
+fn joined_names(collections: &[(String, Collection)]) -> String {
+    Vec::from_iter(collections.iter().map(|(name, _)| name.as_str())).join(" ")
 }
 
 fn metadata_name(resource: &ApiResource) -> String {

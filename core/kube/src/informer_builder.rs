@@ -1,4 +1,4 @@
-//! The builder of a cache with a namespace, selectors and indexes.
+//! The builder of a cache with namespaces, selectors and indexes.
 
 use crate::{
     Informers, ObjectKey, Objects,
@@ -14,6 +14,7 @@ use luthier_apimachinery::name::is_label;
 use luthier_core::MemoryCache;
 use std::{
     any::TypeId,
+    collections::BTreeSet,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
@@ -43,7 +44,8 @@ use std::{
 pub struct InformerBuilder<K> {
     informers: Informers,
     resource: ApiResource,
-    namespace: Option<String>,
+    /// Empty for all namespaces.
+    namespaces: BTreeSet<String>,
     fields: Vec<String>,
     labels: Vec<String>,
     /// The cache, once it has an index of its own.
@@ -56,7 +58,7 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
         Self {
             informers,
             resource,
-            namespace: None,
+            namespaces: BTreeSet::new(),
             fields: vec![],
             labels: vec![],
             indexed: None,
@@ -64,10 +66,11 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
         }
     }
 
-    /// Watches one namespace only. A Role there is enough to read the objects.
+    /// Watches only this namespace, and those of other calls. A Role there is enough to read the
+    /// objects.
     ///
     /// # Panics
-    /// Panics if `namespace` is not a valid name, or another namespace is already set.
+    /// Panics if `namespace` is not a valid name.
     #[track_caller]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self
     where
@@ -78,12 +81,31 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
             is_label(&namespace),
             "{namespace:?} is not the name of a namespace; to watch all, do not call namespace()"
         );
-        if let Some(other) = self.namespace.replace(namespace.clone()) {
-            assert!(
-                other == namespace,
-                "a cache cannot watch both {other:?} and {namespace:?}; start one for each"
-            );
+        self.namespaces.insert(namespace);
+        self
+    }
+
+    /// Watches only these namespaces, each with a watch of its own, in one cache.
+    ///
+    /// # Caveats
+    /// The cache has synced, or [`observed`](luthier_core::Cache::observed) a version, once all its
+    /// watches have. A quiet namespace learns of a version only by a bookmark, after up to a minute.
+    /// A [`Controller`](crate::Controller) waits only for the namespace that it wrote to.
+    ///
+    /// # Panics
+    /// Panics if there is no namespace, or a name is not valid.
+    #[track_caller]
+    pub fn namespaces(mut self, namespaces: impl IntoIterator<Item = impl AsRef<str>>) -> Self
+    where
+        K::Scope: MayBeNamespaced,
+    {
+        for namespace in namespaces {
+            self = self.namespace(namespace.as_ref());
         }
+        assert!(
+            !self.namespaces.is_empty(),
+            "the list of namespaces is empty; to watch all, do not call namespaces()"
+        );
         self
     }
 
@@ -156,14 +178,22 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
     /// A watch that the server refuses, for a selector or a permission, is logged at `warn`, fails
     /// the health check `watch`, and is retried.
     pub fn start(self) -> Objects<K> {
-        let namespace = self.namespace.map(|n| format!("metadata.namespace={n}"));
-        let fields = join(namespace.into_iter().chain(self.fields));
+        let kind = K::dynamic_type(&self.resource);
         let labels = join(self.labels.into_iter());
-        let collection = Collection::of::<K>(&K::dynamic_type(&self.resource), &fields, &labels);
-        let name = format!("{}?{fields}&{labels}", collection.path);
+        let select = |namespace: Option<&String>| {
+            let namespace = namespace.map(|name| format!("metadata.namespace={name}"));
+            let fields = join(namespace.into_iter().chain(self.fields.clone()));
+            let collection = Collection::of::<K>(&kind, &fields, &labels);
+            (format!("{}?{fields}&{labels}", collection.path), collection)
+        };
+        let mut collections = Vec::from_iter(self.namespaces.iter().map(Some).map(select));
+        if collections.is_empty() {
+            collections.push(select(None));
+        }
+
         let mut cache = match self.indexed {
-            Some(objects) => self.informers.unshared(&name, collection, objects),
-            None => self.informers.shared(name, collection),
+            Some(objects) => self.informers.unshared(collections, objects),
+            None => self.informers.shared(collections),
         };
         if self.is_optional {
             cache.set_optional();

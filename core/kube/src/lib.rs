@@ -11,6 +11,8 @@
 //! | match label selectors, in both directions | [`SelectExt`] |
 //! | select the changes that wake a loop | [`ObjectsExt::when`], [`KubeSources`] |
 //! | apply owned objects and statuses, keep a finalizer | [`Writer`] |
+//! | reconcile after an event outside the cluster | [`Trigger`] |
+//! | serve admission webhooks | [`Webhooks`], [`WebhookCertificate`] |
 //! | report | [`conditions`], [`Recorder`], [`Monitoring`] |
 //! | install CustomResourceDefinitions | [`install_crds`] |
 //! | elect a leader and reject the writes of a stale one | [`LeaseElector`], [`fenced`] |
@@ -42,7 +44,7 @@
 //!     .with_loop(generations)
 //!     .with_election(ObjectKey::new("default", "generations"), "replica-1")
 //!     .listen(([0, 0, 0, 0], 8080))
-//!     .run_until(tokio::signal::ctrl_c())
+//!     .run_until(luthier_kube::shutdown_signal())
 //!     .await?;
 //! # Ok(()) }
 //! ```
@@ -67,17 +69,22 @@
 //! | back-off after failures | 16 s | |
 //! | one write of an event | 15 s | the event is dropped |
 //! | one attempt to take a Lease | two thirds of its term | a failure |
-//! | conflicts while changing a finalizer | 5 | the reconcile fails |
+//! | conflicts while changing a finalizer or applying a child | 5 | the reconcile fails |
+//! | a controller's wait for its own writes | 5 s | the object is requeued |
+//! | undelivered keys of a [`Trigger`] | 10,000 | all objects are reconciled |
+//! | connections to the webhooks | 512, idle for 120 s | further ones wait |
+//! | one request to a webhook | 7 MiB | 413 |
 //! | installing one CustomResourceDefinition | 60 s | an error |
 //! | connections to the monitoring port | 16, for 10 s each | further ones wait |
 //!
 //! # Health checks
 //! Persistent failures are logged at `warn` and fail a check of
 //! [`Env::health`](luthier_env::Env::health). `watch`, `election` and `unknown-index` fail
-//! `/healthz`; `metadata-watch`, `undecodable-object` and `events` are advisory.
+//! `/healthz`; `metadata-watch`, `undecodable-object`, `events`, `own-writes` and
+//! `webhook-certificate` are advisory.
 //!
 //! # Caveats
-//! An informer caches whole objects from all namespaces, unless it is given one by
+//! An informer caches whole objects from all namespaces, unless it is given some by
 //! [`Informers::of`], and needs permission to list and watch them there. A loop starts only when
 //! all its caches have synced, so a kind that the server does not serve blocks it, unless it is
 //! [`Informers::optional`]. An object that has been undecodable since the informer started is
@@ -104,9 +111,11 @@ mod informer_tests;
 mod key;
 mod kind;
 mod lease;
+mod location;
 mod monitoring;
 mod omit;
 mod operator;
+mod own_writes;
 mod packing;
 mod pod_group;
 mod predicates;
@@ -120,11 +129,16 @@ mod select;
 #[cfg(test)]
 mod selector_tests;
 mod selectors;
+mod shards;
+mod shutdown;
 mod sink;
 mod sources;
+mod trigger;
 mod trim;
 mod trimmed_pod;
 mod versions;
+mod watch;
+mod webhooks;
 mod writer;
 
 pub use client_metrics::measured;
@@ -148,11 +162,14 @@ pub use predicates::{ObjectsExt, annotations_changed, generation_changed, labels
 pub use quantity::ParsedQuantity;
 pub use select::SelectExt;
 pub use selectors::Selects;
+pub use shutdown::shutdown_signal;
 pub use sources::KubeSources;
+pub use trigger::Trigger;
 #[doc(hidden)]
 pub use trimmed_pod::{
     TrimmedContainer, TrimmedContainerStatus, TrimmedPod, TrimmedPodSpec, TrimmedPodStatus,
     TrimmedVolume,
 };
 pub use versions::VersionedField;
+pub use webhooks::{Admission, WebhookCertificate, Webhooks};
 pub use writer::Writer;

@@ -1,9 +1,10 @@
 //! An operator: control loops with their definitions, election and endpoints.
 
 use crate::{
-    Error, ErrorKind, Informers, LeaseElector, Monitoring, ObjectKey, Writer, crds, fenced,
-    monitoring::unsynced,
+    Error, ErrorKind, Informers, LeaseElector, Monitoring, ObjectKey, WebhookCertificate, Webhooks,
+    Writer, crds, fenced, monitoring::unsynced, own_writes::recording, webhooks::WebhookServer,
 };
+use futures::future::{join, join_all};
 use kube::{Client, CustomResourceExt};
 use luthier_apimachinery::name::{is_label, is_subdomain};
 use luthier_core::{ControlLoop, Metrics, Options, Runner, ShutdownReport, lead};
@@ -47,13 +48,14 @@ impl Parts {
         Self {
             informers: Informers::new(env.clone(), client.clone()),
             env,
-            client,
+            client: recording(client, None),
         }
     }
 
     /// Returns a writer with the field manager `manager`.
     pub fn writer(&self, manager: &str) -> Writer {
         Writer::new(self.env.clone(), self.client.clone(), manager)
+            .with_caches(self.informers.watches())
     }
 }
 
@@ -81,6 +83,7 @@ pub struct Operator {
     elections: Vec<(ObjectKey, String)>,
     lease_durations: Vec<Duration>,
     addresses: Vec<SocketAddr>,
+    webhooks: Vec<WebhookServer>,
     metrics: Metrics,
     monitoring: Monitoring,
     phase: Arc<Mutex<Phase>>,
@@ -123,6 +126,7 @@ impl Operator {
             elections: vec![],
             lease_durations: vec![],
             addresses: vec![],
+            webhooks: vec![],
             metrics,
             monitoring,
             phase,
@@ -179,6 +183,23 @@ impl Operator {
         self
     }
 
+    /// Serves `webhooks` over TLS on `address`, on every replica, whether or not it is the leader.
+    ///
+    /// In a simulation no port is opened and no certificate is made or read: add `webhooks` to the
+    /// test cluster's services.
+    pub fn with_webhooks(
+        mut self,
+        webhooks: Webhooks,
+        address: impl Into<SocketAddr>,
+        certificate: WebhookCertificate,
+    ) -> Self {
+        let server = WebhookServer::new(self.env.clone(), webhooks, address.into(), certificate);
+        self.webhooks.push(server.clone());
+        let reasons = move || Vec::from_iter(server.unready());
+        self.monitoring = self.monitoring.with_readiness(reasons);
+        self
+    }
+
     /// Adds the text that `metrics` returns at each scrape to `/metrics`.
     pub fn with_metrics(mut self, metrics: impl Fn() -> String + Send + Sync + 'static) -> Self {
         self.monitoring = self.monitoring.with_metrics(metrics);
@@ -200,15 +221,16 @@ impl Operator {
     }
 
     /// Runs the operator until `stop` completes. Then it lets running reconciles finish, for at
-    /// most 10 s, and releases the Lease.
+    /// most 10 s, and releases the Lease. In `main`, pass
+    /// [`shutdown_signal()`](crate::shutdown_signal).
     ///
     /// # Errors
-    /// Fails at the start if there is no loop, the election's settings are invalid or conflict, a
-    /// port cannot be opened, or a definition cannot be installed. Later failures are logged and
-    /// retried, and fail health checks.
+    /// Fails at the start if there is neither a loop nor a webhook, settings are invalid or
+    /// conflict, a port cannot be opened, a certificate's files cannot be read, or a definition
+    /// cannot be installed. Later failures are logged and retried, and fail health checks.
     pub async fn run_until(self, stop: impl Future) -> Result<ShutdownReport, Error> {
         let _stopped = StopGuard(self.phase.clone());
-        if self.loops.is_empty() {
+        if self.loops.is_empty() && self.webhooks.is_empty() {
             return Err(invalid("it has no loop; call with_loop"));
         }
         let elector = self.elector()?;
@@ -238,6 +260,25 @@ impl Operator {
 
     #[compiled_once]
     async fn operate(
+        &self,
+        elector: Option<LeaseElector>,
+        cancel: Cancel,
+    ) -> Result<ShutdownReport, Error> {
+        // The webhooks stop last, since the writes of the last reconciles may need them.
+        let loops_ended = Cancel::new();
+        let mut servers = vec![];
+        for server in &self.webhooks {
+            servers.push(server.start(&self.client, loops_ended.clone())?);
+        }
+        let loops = async {
+            let result = self.run_loops(elector, cancel).await;
+            loops_ended.cancel();
+            result
+        };
+        join(loops, join_all(servers)).await.0
+    }
+
+    async fn run_loops(
         &self,
         elector: Option<LeaseElector>,
         cancel: Cancel,

@@ -1,17 +1,19 @@
 //! Requests for one object of any kind and scope. They are compiled once for all kinds.
 
+use crate::{location::Location, repair};
 use kube::{
     Client, Error, Resource,
-    api::{GetParams, Patch, PatchParams},
-    core::{Request, request},
+    api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, Preconditions},
+    core::{ListMeta, ObjectMeta, Request, request},
 };
-use serde_json::Value;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 
 /// The location of one object. Responses are JSON text.
 pub(crate) struct Target<'a> {
     client: &'a Client,
     collection: Request,
-    name: &'a str,
+    name: String,
 }
 
 impl<'a> Target<'a> {
@@ -19,30 +21,68 @@ impl<'a> Target<'a> {
         client: &'a Client,
         kind: &K::DynamicType,
         namespace: Option<&str>,
-        name: &'a str,
+        name: &str,
     ) -> Self {
         Self {
             client,
             collection: Request::new(K::url_path(kind, namespace)),
-            name,
+            name: name.to_owned(),
         }
     }
 
+    pub(crate) fn location(&self) -> Location {
+        let mut location = Location::of_collection(&self.collection.url_path);
+        location.key.name.clone_from(&self.name);
+        location
+    }
+
+    /// Reads the object's metadata with the verb `list`.
+    pub(crate) async fn find(&self) -> Result<Option<ObjectMeta>, Error> {
+        let params = ListParams::default().fields(&name_selector(&self.name));
+        let page = list_metadata(self.client, &self.collection, &params).await?;
+        let mut found = page.items.into_iter().flatten().map(|item| item.metadata);
+        Ok(found.find(|metadata| metadata.name.as_ref() == Some(&self.name)))
+    }
+
+    /// Reads the object with the verb `patch`.
+    pub(crate) async fn patch_nothing(&self) -> Result<String, Error> {
+        let params = PatchParams::default().dry_run();
+        let patch = Patch::Merge(&json!({}));
+        let request = self.collection.patch(&self.name, &params, &patch);
+        self.send("patch", request).await
+    }
+
+    pub(crate) async fn create(&self, object: &Value) -> Result<String, Error> {
+        let body = object.to_string().into_bytes();
+        let request = self.collection.create(&PostParams::default(), body);
+        self.send("create", request).await
+    }
+
+    /// Deletes the object and its dependents, or fails with a conflict if it is not as `known`.
+    pub(crate) async fn delete_unchanged(&self, known: &ObjectMeta) -> Result<String, Error> {
+        let params = DeleteParams::background().preconditions(Preconditions {
+            uid: known.uid.clone(),
+            resource_version: known.resource_version.clone(),
+        });
+        let request = self.collection.delete(&self.name, &params);
+        self.send("delete", request).await
+    }
+
     pub(crate) async fn get(&self) -> Result<String, Error> {
-        let request = self.collection.get(self.name, &GetParams::default());
+        let request = self.collection.get(&self.name, &GetParams::default());
         self.send("get", request).await
     }
 
     pub(crate) async fn merge(&self, patch: &Value) -> Result<String, Error> {
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
-        let request = self.collection.patch(self.name, &params, &patch);
+        let request = self.collection.patch(&self.name, &params, &patch);
         self.send("patch", request).await
     }
 
     pub(crate) async fn apply(&self, manager: &str, object: &Value) -> Result<String, Error> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
-        let request = self.collection.patch(self.name, &params, &patch);
+        let request = self.collection.patch(&self.name, &params, &patch);
         self.send("patch", request).await
     }
 
@@ -54,7 +94,7 @@ impl<'a> Target<'a> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
         let collection = &self.collection;
-        let request = collection.patch_subresource("status", self.name, &params, &patch);
+        let request = collection.patch_subresource("status", &self.name, &params, &patch);
         self.send("patch_status", request).await
     }
 
@@ -67,6 +107,49 @@ impl<'a> Target<'a> {
         request.extensions_mut().insert(verb);
         self.client.request_text(request).await
     }
+}
+
+/// An object of which only the metadata is decoded.
+#[derive(Deserialize)]
+pub(crate) struct Item {
+    pub(crate) metadata: ObjectMeta,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Page {
+    #[serde(default)]
+    pub(crate) metadata: ListMeta,
+    pub(crate) items: Option<Vec<Item>>,
+}
+
+pub(crate) async fn list_metadata(
+    client: &Client,
+    collection: &Request,
+    params: &ListParams,
+) -> Result<Page, Error> {
+    let request = collection.list_metadata(params);
+    let mut request = request.map_err(Error::BuildRequest)?;
+    request.extensions_mut().insert("list_metadata");
+    decode(&client.request_text(request).await?)
+}
+
+/// Returns the metadata of the object in `json`.
+pub(crate) fn metadata_in(json: &str) -> Result<ObjectMeta, Error> {
+    Ok(decode::<Item>(json)?.metadata)
+}
+
+fn decode<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
+    let decoded = serde_json::from_str(json).or_else(|_| serde_json::from_str(&repair::text(json)));
+    decoded.map_err(Error::SerdeError)
+}
+
+/// Returns the field selector for one name. That of a role may have the selector's own separators.
+pub(crate) fn name_selector(name: &str) -> String {
+    let name = name
+        .replace('\\', r"\\")
+        .replace(',', r"\,")
+        .replace('=', r"\=");
+    format!("metadata.name={name}")
 }
 
 /// Returns the error for a request that is not sent, because of `fault`.

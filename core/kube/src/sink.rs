@@ -1,9 +1,10 @@
 //! The writing end of an informer's cache, and the handling of objects that cannot be decoded.
 
 use crate::{ObjectKey, key_of, omit::Omitted, repair, trim, version_of};
+use futures::future::BoxFuture;
 use kube::{
     Resource,
-    core::{DynamicObject, TypeMeta},
+    core::{DynamicObject, ObjectMeta, TypeMeta},
 };
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::{Check, Env, Impact};
@@ -14,7 +15,10 @@ use std::{
     fmt::Debug,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, Release},
+        },
     },
     time::Duration,
 };
@@ -24,13 +28,18 @@ const CHECK_NAME: &str = "undecodable-object";
 /// A type-erased cache. `put` returns the object's key and version.
 pub(crate) trait Sink: Debug + Send + Sync {
     fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)>;
-    fn uid(&self, key: &ObjectKey) -> Option<String>;
+    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta>;
+    /// Returns the keys in `namespace`, or all if it is empty.
+    fn keys_in(&self, namespace: &str) -> Vec<ObjectKey>;
     fn remove(&self, key: &ObjectKey);
     /// Drops every object but `keys`, and marks the cache as synced.
     fn complete(&self, keys: &BTreeSet<ObjectKey>);
+    fn set_synced(&self);
     fn is_synced(&self) -> bool;
     fn advance(&self, version: u64);
     fn rewind(&self, version: u64);
+    /// Waits until the cache has advanced to `version`, or is rewound.
+    fn reached(&self, version: u64) -> BoxFuture<'static, ()>;
 }
 
 impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
@@ -59,8 +68,16 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
         Ok((key, version))
     }
 
-    fn uid(&self, key: &ObjectKey) -> Option<String> {
-        self.get(key)?.meta().uid.clone()
+    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
+        Some(self.get(key)?.meta().clone())
+    }
+
+    fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {
+        let objects = match namespace {
+            "" => self.list(),
+            _ => self.by_index("namespace", namespace),
+        };
+        objects.iter().map(|object| key_of(&**object)).collect()
     }
 
     fn remove(&self, key: &ObjectKey) {
@@ -70,6 +87,10 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
     fn complete(&self, keys: &BTreeSet<ObjectKey>) {
         self.retain(keys);
         self.set_synced();
+    }
+
+    fn set_synced(&self) {
+        MemoryCache::set_synced(self);
     }
 
     fn is_synced(&self) -> bool {
@@ -82,6 +103,10 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
 
     fn rewind(&self, version: u64) {
         MemoryCache::rewind(self, version);
+    }
+
+    fn reached(&self, version: u64) -> BoxFuture<'static, ()> {
+        self.observed(version)
     }
 }
 
@@ -101,7 +126,7 @@ pub(crate) struct Writer {
     omitted: Arc<Omitted>,
     sink: Arc<dyn Sink>,
     /// The newest version in the cache.
-    version: u64,
+    pub(crate) version: Arc<AtomicU64>,
     /// The newest version that the server has lost, until it passes that version again; otherwise
     /// 0.
     lost_version: Arc<AtomicU64>,
@@ -150,7 +175,7 @@ impl Writer {
             types,
             omitted,
             sink,
-            version: 0,
+            version: Arc::default(),
             lost_version: lost,
             undecodable: BTreeMap::new(),
             nameless: env
@@ -185,7 +210,7 @@ impl Writer {
             Err(error) => error,
         };
         let (key, version, uid) = self.identify(json)?;
-        if self.sink.uid(&key) != uid {
+        if self.sink.metadata(&key).and_then(|cached| cached.uid) != uid {
             self.sink.remove(&key); // the cached object was deleted and its name reused
         }
         let check = self.undecodable.entry(key.clone()).or_insert_with(|| {
@@ -222,22 +247,23 @@ impl Writer {
     pub(crate) fn complete(&mut self, keys: &BTreeSet<ObjectKey>, version: u64) {
         self.sink.complete(keys);
         self.undecodable.retain(|key, _| keys.contains(key));
-        if 0 < version && version < self.version {
+        let before = self.version.load(Relaxed);
+        if 0 < version && version < before {
             let watch = &self.name;
-            let before = self.version;
             tracing::warn!(
                 watch,
                 "the server went back from version {before} to {version}"
             );
             self.lost_version.fetch_max(before, Relaxed);
-            self.version = version;
+            self.version.store(version, Release);
             self.sink.rewind(version);
         }
         self.advance(version);
     }
 
     pub(crate) fn advance(&mut self, version: u64) {
-        self.version = self.version.max(version);
+        let newest = self.version.load(Relaxed).max(version);
+        self.version.store(newest, Release);
         if version > self.lost_version.load(Relaxed) {
             self.lost_version.store(0, Relaxed);
         }

@@ -50,6 +50,6 @@ pub(crate) fn owner_key(
     Some(ObjectKey::new(namespace.unwrap_or_default(), &owner.name))
 }
 
-fn group(api_version: &str) -> &str {
+pub(crate) fn group(api_version: &str) -> &str {
     api_version.split_once('/').map_or("", |(group, _)| group)
 }

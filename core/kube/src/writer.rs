@@ -1,24 +1,34 @@
 //! Server-side apply of objects, owned objects and statuses.
 
+mod ownership;
+
 use crate::{
     ApiError,
     discovery::{Discovery, Served},
     key_of,
     kind::{KnownKind, has_cluster_scope, required_types},
+    own_writes::{OwnWrites, recording},
     requests::{Target, invalid},
     version_of,
+    watch::Watches,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::{Client, Error, Resource, ResourceExt, core::TypeMeta, discovery::ApiResource};
+use kube::{
+    Client, Error, Resource, ResourceExt,
+    core::{ObjectMeta, TypeMeta},
+    discovery::ApiResource,
+};
 use luthier_core::Ctx;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
+use ownership::Ownership;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeSet,
     fmt,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -50,10 +60,19 @@ pub struct Writer {
     client: Client,
     manager: Arc<str>,
     discovery: Arc<Discovery>,
-    /// The UID of an object, and the newest version that a write of its status returned.
-    tracked: Option<(String, Arc<AtomicU64>)>,
+    ownership: Arc<Ownership>,
+    reconcile: Option<Arc<Reconcile>>,
     attempt: u32,
     cancel: Cancel,
+}
+
+/// The state that the clones of a writer share during one reconcile of a controller.
+struct Reconcile {
+    uid: Option<String>,
+    /// The newest version that a write of the object's status returned.
+    status_version: Arc<AtomicU64>,
+    kept_uids: Mutex<BTreeSet<Option<String>>>,
+    keeps_all: AtomicBool,
 }
 
 impl fmt::Debug for Writer {
@@ -71,7 +90,8 @@ impl Writer {
             client,
             manager: manager.into(),
             discovery: Arc::default(),
-            tracked: None,
+            ownership: Arc::default(),
+            reconcile: None,
             attempt: 0,
             cancel: Cancel::new(),
         }
@@ -94,9 +114,36 @@ impl Writer {
         self.cancel.cancelled().await;
     }
 
-    /// Returns the client, for all other requests.
+    /// Returns the client, for all other requests. A [`Controller`](crate::Controller) reads the
+    /// writes of this client as it reads those of the writer.
     pub fn client(&self) -> Client {
         self.client.clone()
+    }
+
+    /// Exempts `child`, as read from a cache or the API, from
+    /// [pruning](crate::Controller::prunes) after this reconcile. Call it for a child that is
+    /// applied only once, such as a generated password.
+    ///
+    /// # Panics
+    /// Panics if `child` has no UID.
+    #[track_caller]
+    pub fn keep(&self, child: &impl Resource) {
+        assert!(
+            child.meta().uid.is_some(),
+            "the child {} has no UID; read it from the API or a cache",
+            key_of(child)
+        );
+        if let Some(reconcile) = &self.reconcile {
+            lock(&reconcile.kept_uids).insert(child.uid());
+        }
+    }
+
+    /// Skips [pruning](crate::Controller::prunes) after this reconcile. Call it before an early
+    /// return, for example while the object is paused.
+    pub fn keep_all(&self) {
+        if let Some(reconcile) = &self.reconcile {
+            reconcile.keeps_all.store(true, Relaxed);
+        }
     }
 
     /// Creates or updates an object of kind `K`, and returns it as stored. `object` is a `K` or
@@ -111,20 +158,22 @@ impl Writer {
     {
         let object = serde_json::to_value(object).map_err(Error::SerdeError)?;
         let served = self.served::<K>(&object).await?;
-        self.send(&served, manifest(object, &served.resource)?)
+        self.send(&served, manifest(object, &served.resource)?, None)
             .await
     }
 
     /// Applies `child` like [`apply`](Self::apply), with `owner` as its controller. The child is
     /// deleted with the owner. Its name and namespace default to the owner's.
     ///
-    /// # Caveats
-    /// An object that already has that name is adopted, so choose names that only this owner uses.
+    /// # Guarantees
+    /// An object that another owner controls is never changed, even if both apply it at once. One
+    /// without a controller is adopted, and so is the child of an earlier owner of the same kind and
+    /// name.
     ///
     /// # Errors
     /// Fails also if the owner has no UID, or is namespaced and the child is not in its namespace:
-    /// the garbage collector does not follow such a reference. The server rejects a child that
-    /// another manager has given a different controller.
+    /// the garbage collector does not follow such a reference. For the child of another owner,
+    /// [`ApiError::is_already_owned`] is true.
     pub async fn apply_owned<K>(
         &self,
         owner: &(impl KnownKind + Sync),
@@ -138,22 +187,28 @@ impl Writer {
         let mut child = manifest(child, &served.resource)?;
 
         let types = required_types(owner)?;
-        let reference = json!(OwnerReference {
+        let reference = OwnerReference {
             api_version: types.api_version,
             kind: types.kind,
             name: owner.meta().name.clone().unwrap_or_default(),
             uid: owner.uid().unwrap_or_default(),
             controller: Some(true),
             block_owner_deletion: Some(true),
-        });
+        };
         let namespace = owner.meta().namespace.as_deref();
         let metadata = &mut child["metadata"];
-        adopt(metadata, served.has_cluster_scope, reference, namespace).map_err(|fault| {
+        adopt(
+            metadata,
+            served.has_cluster_scope,
+            json!(reference),
+            namespace,
+        )
+        .map_err(|fault| {
             let kind = &served.resource.kind;
             let owner = key_of(owner);
             invalid(format!("{owner} cannot own this {kind}: {fault}"))
         })?;
-        self.send(&served, child).await
+        self.send(&served, child, Some(&reference)).await
     }
 
     /// Sets the status of `object` through its `status` subresource, and returns the object as
@@ -178,35 +233,61 @@ impl Writer {
         let target = self.target(object).await?;
         let stored = target.apply_status(&self.manager, &patch).await?;
         let stored: K = serde_json::from_str(&stored).map_err(Error::SerdeError)?;
-        if let Some((uid, version)) = &self.tracked
-            && stored.meta().uid.as_ref() == Some(uid)
+        if let Some(reconcile) = &self.reconcile
+            && stored.meta().uid == reconcile.uid
         {
-            version.fetch_max(version_of(&stored), Relaxed);
+            reconcile
+                .status_version
+                .fetch_max(version_of(&stored), Relaxed);
         }
         Ok(stored)
     }
 
-    /// Returns the writer for one reconcile of `object`. It records in `version` its writes to the
-    /// object's status.
+    /// Lets the writer look up the owners of children in these caches.
+    pub(crate) fn with_caches(mut self, watches: Watches) -> Self {
+        self.ownership = Arc::new(Ownership::new(watches));
+        self
+    }
+
+    /// Returns the writer for one reconcile of `object`.
     pub(crate) fn tracking(
         &self,
         cx: &Ctx,
-        object: &impl Resource,
-        version: Arc<AtomicU64>,
+        object: &ObjectMeta,
+        status_version: Arc<AtomicU64>,
+        writes: Arc<OwnWrites>,
     ) -> Self {
+        let reconcile = Reconcile {
+            uid: object.uid.clone(),
+            status_version,
+            kept_uids: Mutex::default(),
+            keeps_all: AtomicBool::new(false),
+        };
         Self {
+            client: recording(self.client.clone(), Some(writes)),
             attempt: cx.attempt,
             cancel: cx.cancel.clone(),
-            tracked: object.meta().uid.clone().map(|uid| (uid, version)),
+            reconcile: Some(Arc::new(reconcile)),
             ..self.clone()
         }
     }
 
+    pub(crate) fn manager(&self) -> &str {
+        &self.manager
+    }
+
+    /// Returns whether this reconcile has exempted `child` from pruning.
+    pub(crate) fn keeps(&self, child: &ObjectMeta) -> bool {
+        self.reconcile.as_ref().is_some_and(|reconcile| {
+            // A function that is asked to stop may return before it has applied everything.
+            self.cancel.is_cancelled()
+                || reconcile.keeps_all.load(Relaxed)
+                || lock(&reconcile.kept_uids).contains(&child.uid)
+        })
+    }
+
     /// Returns the location of `object`.
-    pub(crate) async fn target<'a, K: KnownKind>(
-        &'a self,
-        object: &'a K,
-    ) -> Result<Target<'a>, Error> {
+    pub(crate) async fn target<K: KnownKind>(&self, object: &K) -> Result<Target<'_>, Error> {
         let resource = match K::fixed() {
             Some(resource) => resource,
             None => {
@@ -245,7 +326,12 @@ impl Writer {
         self.discovery.find(&self.client, &types).await
     }
 
-    async fn send<K>(&self, served: &Served, object: Value) -> Result<K, Error>
+    async fn send<K>(
+        &self,
+        served: &Served,
+        object: Value,
+        owner: Option<&OwnerReference>,
+    ) -> Result<K, Error>
     where
         K: KnownKind + DeserializeOwned + 'static,
     {
@@ -267,7 +353,11 @@ impl Writer {
         }
         tracing::debug!(kind, namespace, name, "applying the object");
         let target = Target::new::<K>(&self.client, &K::dynamic_type(resource), namespace, name);
-        let stored = target.apply(&self.manager, &object).await;
+        let manager = self.manager();
+        let stored = match owner {
+            Some(owner) => self.ownership.apply(&target, manager, owner, object).await,
+            None => target.apply(manager, &object).await,
+        };
         if stored.as_ref().is_err_and(ApiError::is_not_found) {
             self.discovery.forget(resource);
         }

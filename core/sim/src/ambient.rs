@@ -7,10 +7,9 @@
     allow(dead_code, reason = "only the hooks read it")
 )]
 
-use crate::monitor::Monitor;
-use luthier_env::Rng;
 use std::{
     cell::Cell,
+    fmt::Debug,
     mem::ManuallyDrop,
     sync::{
         Arc,
@@ -40,8 +39,7 @@ pub(crate) struct Ambient {
     pub(crate) seed: u64,
     /// The time from the Unix epoch to the start.
     pub(crate) wall_start: Duration,
-    /// The monitor of a simulation that may not open sockets.
-    pub(crate) confined: Option<Arc<Monitor>>,
+    pub(crate) confined: Option<Arc<dyn Confinement>>,
     /// The monotonic clock at the start in nanoseconds, or 0 before it is first read.
     monotonic_start: AtomicU64,
     elapsed_nanos: AtomicU64,
@@ -51,11 +49,24 @@ pub(crate) struct Ambient {
     reads: AtomicU64,
 }
 
+/// The observer of a simulation that may not open sockets.
+pub(crate) trait Confinement: Debug + Send + Sync {
+    /// Fails the simulation.
+    fn report_socket(&self, message: String);
+}
+
+/// Random numbers (SplitMix64). The preloaded library cannot link those of luthier-env.
+pub(crate) struct Stream(u64);
+
 /// A guard that keeps the current thread in a run.
 pub(crate) struct Entered(());
 
 impl Ambient {
-    pub(crate) fn new(seed: u64, wall_start: Duration, confined: Option<Arc<Monitor>>) -> Self {
+    pub(crate) fn new(
+        seed: u64,
+        wall_start: Duration,
+        confined: Option<Arc<dyn Confinement>>,
+    ) -> Self {
         Self {
             seed,
             wall_start,
@@ -80,8 +91,13 @@ impl Ambient {
     /// Counts a guest's read of the clock, and moves the clock if the guest spins.
     pub(crate) fn count_read(&self) {
         if self.reads.fetch_add(1, Relaxed) >= MAX_FREE_READS {
-            self.elapsed_nanos.fetch_add(SPIN_STEP_NANOS, Relaxed);
+            self.spin();
         }
+    }
+
+    /// Moves a guest's clock a little ahead of the simulation's.
+    pub(crate) fn spin(&self) {
+        self.elapsed_nanos.fetch_add(SPIN_STEP_NANOS, Relaxed);
     }
 
     /// Returns the monotonic clock at the start, which the first caller's `initial` sets.
@@ -95,14 +111,14 @@ impl Ambient {
 
     /// Returns a new random stream. It depends on no earlier instant, so a static that draws only
     /// in a binary's first run does not shift the rest of that run.
-    pub(crate) fn draw(&self) -> Rng {
+    pub(crate) fn draw(&self) -> Stream {
         let inputs = [
             self.seed,
             self.elapsed_nanos.load(Relaxed),
             self.draws.fetch_add(1, Relaxed),
         ];
-        let mix = |state: u64, input: u64| Rng::new(state ^ input).next_u64();
-        Rng::new(inputs.into_iter().fold(0, mix))
+        let mix = |state: u64, input: u64| Stream::new(state ^ input).next_u64();
+        Stream::new(inputs.into_iter().fold(0, mix))
     }
 
     /// Makes the current thread follow this run.
@@ -110,6 +126,19 @@ impl Ambient {
         leave();
         CURRENT.set(Some(ManuallyDrop::new(self.clone())));
         Entered(())
+    }
+}
+
+impl Stream {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    pub(crate) fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
     }
 }
 

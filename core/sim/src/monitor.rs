@@ -1,12 +1,13 @@
 //! The state that a simulation shares with its panic observer and its watchdog.
 
-use crate::{Failure, FailureKind};
+use crate::{Failure, FailureKind, ambient::Confinement};
 use futures::task::AtomicWaker;
 use luthier_env::lock;
 use std::{
+    cell::RefCell,
     panic::PanicHookInfo,
     path::PathBuf,
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     task::Waker,
     time::Duration,
 };
@@ -23,6 +24,10 @@ const NO_DRIVER_HINT: &str = "\nVirtual time has no sockets, signals or child pr
     For a signal handler (`shutdown_on_signal`, `ctrl_c`), add `interpose!();` to the test binary. \
     For a program that listens, calls other services or uses `Client::try_default`, also start it \
     with `process_main`. `with_real_io()` allows real sockets, which reach real clusters too.";
+
+thread_local! {
+    static CURRENT: RefCell<Weak<Monitor>> = const { RefCell::new(Weak::new()) };
+}
 
 /// The progress and the first failure of one simulation.
 #[derive(Debug, Default)]
@@ -43,6 +48,10 @@ struct State {
     failure: Option<Failure>,
     /// The latest panic outside any task. It is a failure only if the history does not catch it.
     own_panic: Option<String>,
+    /// The reason why the thread waits for a program, while it does.
+    stall_cause: Option<String>,
+    /// The time that this program has spent running or blocked, since the watchdog last asked.
+    program_time: Duration,
 }
 
 impl Monitor {
@@ -54,7 +63,8 @@ impl Monitor {
     }
 
     /// Records the current thread and runtime.
-    pub(crate) fn attach(&self) {
+    pub(crate) fn attach(self: &Arc<Self>) {
+        CURRENT.set(Arc::downgrade(self));
         let runtime = Handle::current();
         let started = now(&runtime);
         let thread = std::fs::read_link("/proc/thread-self").ok();
@@ -86,6 +96,17 @@ impl Monitor {
 
     pub(crate) fn thread(&self) -> Option<PathBuf> {
         self.lock().thread.clone()
+    }
+
+    pub(crate) fn stall_cause(&self) -> Option<String> {
+        self.lock().stall_cause.clone()
+    }
+
+    /// Returns the time that counts in place of the thread's own, while it waits for a program.
+    pub(crate) fn take_program_time(&self) -> Option<Duration> {
+        let mut state = self.lock();
+        let time = std::mem::take(&mut state.program_time);
+        state.stall_cause.is_some().then_some(time)
     }
 
     /// Counts a step of the clock, and fails a simulation that has become endless.
@@ -146,6 +167,28 @@ impl Monitor {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
+    }
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+impl Monitor {
+    /// Returns the monitor of the simulation that runs on this thread.
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        CURRENT.with_borrow(Weak::upgrade)
+    }
+
+    pub(crate) fn set_stall_cause(&self, cause: Option<String>) {
+        self.lock().stall_cause = cause;
+    }
+
+    pub(crate) fn add_program_time(&self, time: Duration) {
+        self.lock().program_time += time;
+    }
+}
+
+impl Confinement for Monitor {
+    fn report_socket(&self, message: String) {
+        self.fail(FailureKind::Socket, message);
     }
 }
 

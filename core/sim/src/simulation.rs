@@ -236,7 +236,7 @@ impl Simulation {
         // The retry delays of kube-runtime come from this thread's generator.
         fastrand::seed(self.seed);
         let start = self.start();
-        let confined = (!self.real_io).then(|| monitor.clone());
+        let confined = (!self.real_io).then(|| monitor.clone() as _);
         let ambient = Ambient::new(self.seed, Duration::from_nanos(start.0), confined);
         let ambient = Arc::new(ambient);
         // Before the runtime exists, so that its clock and the system's show the same `Instant`.

@@ -19,6 +19,10 @@ const MAX_DEFAULT_LIMIT: Duration = Duration::from_secs(600);
 /// The unit of processor time in /proc.
 const TICK: Duration = Duration::from_millis(10);
 
+const CAUSE_IN_TASKS: &str = "It advances only when every task waits: look for a loop that wakes \
+    itself or requeues without a delay, a loop without an await, or a blocking call. If the work \
+    is expected, raise `with_stall_limit`";
+
 /// An observer of one simulation's thread.
 pub(crate) struct Watchdog<'a> {
     monitor: &'a Monitor,
@@ -48,6 +52,7 @@ impl<'a> Watchdog<'a> {
         while stalled <= self.limit() {
             let spent = self.sample()?;
             let now = Some(self.monitor.elapsed());
+            let spent = self.monitor.take_program_time().unwrap_or(spent);
             stalled = if now == clock {
                 stalled + spent
             } else {
@@ -56,11 +61,12 @@ impl<'a> Watchdog<'a> {
             clock = now;
         }
         let message = format!(
-            "the virtual clock stood still for {:.1?} of real work. It advances only when every \
-             task waits: look for a loop that wakes itself or requeues without a delay, a loop \
-             without an await, or a blocking call. If the work is expected, raise \
-             `with_stall_limit`",
-            self.limit()
+            "the virtual clock stood still for {:.1?} of real work. {}",
+            self.limit(),
+            self.monitor
+                .stall_cause()
+                .as_deref()
+                .unwrap_or(CAUSE_IN_TASKS)
         );
         Some(self.monitor.fail(FailureKind::Stall, message))
     }

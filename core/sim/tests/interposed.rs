@@ -185,20 +185,15 @@ fn exit_inside_a_run_prints_the_seed_and_is_never_a_success() {
 #[test]
 fn program_has_its_own_arguments_environment_and_exit_status() {
     let program = Main::new(|| {
-        let file = std::fs::read_to_string(std::env::var("FILE").unwrap()).unwrap();
         let arguments = Vec::from_iter(std::env::args());
-        println!("{arguments:?} {:?} {file}", std::env::var("A"));
+        println!("{arguments:?} {:?}", std::env::var("A"));
         eprint!("no newline");
         std::process::ExitCode::from(3)
     });
     let program = program.with_args(["--flag"]).with_env("A", "b");
-    let program = program.with_file("FILE", "content");
     let (status, host) = execute(1, program);
     assert_eq!(status.code(), Some(3));
-    assert_eq!(
-        host.lines,
-        [r#"["p", "--flag"] Ok("b") content"#, "no newline"]
-    );
+    assert_eq!(host.lines, [r#"["p", "--flag"] Ok("b")"#, "no newline"]);
 }
 
 #[test]
@@ -276,7 +271,7 @@ fn connections_of_a_program_lead_only_to_its_host() {
         let output = copy.env(SUBPROCESS_TARGET, &taken).output()?;
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(
-            report.contains("connect: Err(PermissionDenied)"),
+            report.contains("connect: Err(ConnectionRefused)"),
             "{output:?}"
         );
         assert_eq!(unix_seconds(), START + 1);

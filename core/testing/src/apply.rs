@@ -1,7 +1,7 @@
 //! Applying manifests and typed objects.
 
 use super::{
-    Result, TestCluster, manifest,
+    Manifests, RenderOptions, Result, TestCluster,
     report::{described, failure},
 };
 use kube::CustomResourceExt;
@@ -23,15 +23,20 @@ impl TestCluster {
     /// A file may hold several documents and `List`s. Namespaces and CustomResourceDefinitions go
     /// first, and the latter are awaited until they are established. Classes, accounts, roles,
     /// ConfigMaps and Secrets follow, and then the rest in the order of file names. An object
-    /// without a namespace goes to `default`. Hidden files and folders are skipped. A folder with a
-    /// `kustomization.yaml` stands for the `resources` that it lists.
+    /// without a namespace goes to `default`. Hidden files and folders are skipped.
+    ///
+    /// A folder with a `kustomization.yaml` stands for the output of `kubectl kustomize`; one that
+    /// only lists local `resources` needs no kubectl. A folder with a `Chart.yaml`, or a `.tgz`
+    /// file, stands for the objects that `helm install` would create, and needs helm. The runs of
+    /// one `explore`, `seeds` or `each_crash_point` share the output of these programs. To give a
+    /// chart values, use [`Manifests::render`].
     ///
     /// Each object is written by a forced server-side apply, so applying it again updates it.
     ///
     /// # Errors
     /// Fails, naming the file and the document, if a file cannot be parsed (then nothing is
     /// applied), or if an object is rejected, as for an unknown field. Also fails if there is no
-    /// object at all, or if a kustomization would change objects, as by `patches` or `namePrefix`.
+    /// object at all, or if kubectl or helm is needed and either fails or is not on `PATH`.
     pub async fn apply(&self, path: impl AsRef<Path>) -> Result {
         self.apply_in("default", path).await
     }
@@ -42,9 +47,19 @@ impl TestCluster {
     /// # Errors
     /// As for [`apply`](Self::apply).
     pub async fn apply_in(&self, namespace: &str, path: impl AsRef<Path>) -> Result {
-        let path = path.as_ref();
-        let manifests = manifest::read(path).map_err(failure)?;
-        self.apply_all(namespace, &path.display().to_string(), manifests)
+        self.apply_path(namespace, path.as_ref()).await
+    }
+
+    /// Applies objects that were read before, like [`apply`](Self::apply). There may be none.
+    ///
+    /// # Errors
+    /// Fails, naming the file and the document, if an object is rejected.
+    pub async fn apply_manifests(&self, manifests: &Manifests) -> Result {
+        if manifests.is_empty() {
+            return Ok(());
+        }
+        let items = manifests.items.clone();
+        self.apply_all(manifests.namespace(), "the list", items)
             .await
     }
 
@@ -88,6 +103,23 @@ impl TestCluster {
     /// Fails if the definition is rejected, or its names are taken.
     pub async fn install<K: CustomResourceExt>(&self) -> Result {
         self.apply_object(&K::crd()).await.map(drop)
+    }
+
+    #[compiled_once]
+    async fn apply_path(&self, namespace: &str, path: &Path) -> Result {
+        let source = path.display().to_string();
+        let path = path.to_owned();
+        let options = RenderOptions::new().with_namespace(namespace);
+        let shared = self.shared().clone();
+        let load = move || Manifests::load(&path, &options, &shared.plan.renderings);
+
+        // Virtual time stands still while helm runs. In real time, the cluster must go on.
+        let manifests = if self.env().is_simulated() {
+            load()?
+        } else {
+            self.env().blocking(load).await??
+        };
+        self.apply_all(namespace, &source, manifests.items).await
     }
 
     #[compiled_once]

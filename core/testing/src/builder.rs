@@ -2,7 +2,9 @@
 
 use super::{
     Result, TestCluster,
+    manifest::{Renderings, SharedRenderings},
     node::{MAX_NODES, NodeOptions},
+    pace::Pace,
     report::failure,
     shared::{RESERVED_NAMES, Shared},
 };
@@ -20,6 +22,8 @@ const MAX_MASTERS: usize = 9;
 /// Long enough for the eviction of pods from a dead node, which takes six minutes.
 const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(600);
 const REAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default time that a deleted pod has to end.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 type Configure<T> = Arc<dyn Fn(T) -> T + Send + Sync>;
 
@@ -45,6 +49,7 @@ pub struct Builder {
     named_nodes: Vec<NodeOptions>,
     api_only: bool,
     without_load_balancer: bool,
+    without_standard_objects: bool,
     shared_caches: bool,
     timeout: Option<Duration>,
     store: Option<Arc<dyn Fn(&Env) -> Arc<dyn Store> + Send + Sync>>,
@@ -53,6 +58,7 @@ pub struct Builder {
     controllers: Vec<Configure<Options>>,
     #[cfg(feature = "containers")]
     containers: Option<ContainerOptions>,
+    renderings: Option<SharedRenderings>,
     conflicts: Vec<String>,
     pub(super) run: super::run::Options,
 }
@@ -73,8 +79,11 @@ pub(super) struct Plan {
     pub(super) masters: Vec<String>,
     pub(super) nodes: Vec<NodeOptions>,
     pub(super) api_only: bool,
+    pub(super) pace: Pace,
     pub(super) load_balancer: bool,
+    pub(super) standard_objects: bool,
     pub(super) shared_caches: bool,
+    pub(super) renderings: Renderings,
     pub(super) control_plane: Vec<Configure<luthier_assembly::Builder>>,
     #[cfg(feature = "nodes")]
     pub(super) controllers: Vec<Configure<Options>>,
@@ -179,6 +188,14 @@ impl Builder {
         self
     }
 
+    /// Leaves out the ConfigMaps that every cluster has, such as each namespace's
+    /// `kube-root-ca.crt`, and the endpoints of the Service `kubernetes`. A cluster with
+    /// [`api_only`](Self::api_only) never has them, and real containers keep those that they need.
+    pub fn without_standard_objects(mut self) -> Self {
+        self.without_standard_objects = true;
+        self
+    }
+
     /// Sets the time after which the cluster's waits, such as [`until`](TestCluster::until), fail.
     /// The default is 10 minutes in virtual time and 60 seconds in real time.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
@@ -260,11 +277,11 @@ impl Builder {
             .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
         #[cfg(feature = "containers")]
         let plan = self.add_real_node(&env, plan).await?;
-        let env = env.node("test cluster", None);
-        let default_timeout = if env.is_simulated() {
-            VIRTUAL_TIMEOUT
-        } else {
-            REAL_TIMEOUT
+        let env = env.node("test cluster", plan.pace.clock(&env));
+        let default_timeout = match plan.pace {
+            _ if !env.is_simulated() => REAL_TIMEOUT,
+            Pace::Virtual => VIRTUAL_TIMEOUT,
+            Pace::Real { patience } => GRACE_PERIOD.saturating_add(patience),
         };
         let store = match &self.store {
             Some(create) => create(&env),
@@ -272,6 +289,7 @@ impl Builder {
         };
         // The handle exists first, so that a failed or abandoned start leaves nothing running.
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
+        cluster.faults().traffic().lock().ignored_fields = self.run.ignored_fields.clone();
         Box::pin(cluster.boot()).await?;
         Ok(cluster.with_timeout(self.timeout.unwrap_or(default_timeout)))
     }
@@ -293,6 +311,13 @@ impl Builder {
         let node = created.map_err(|why| failure(format!("cannot start the test cluster: {why}")));
         plan.real_node = Some(Arc::new(node?));
         Ok(plan)
+    }
+
+    /// Returns a builder whose clusters share the output of kubectl and helm.
+    pub(super) fn sharing_renderings(&self) -> Self {
+        let mut builder = self.clone();
+        builder.renderings.get_or_insert_default();
+        builder
     }
 
     pub(super) fn set_once<T: PartialEq + fmt::Debug>(
@@ -342,8 +367,11 @@ impl Builder {
             masters,
             nodes,
             api_only: self.api_only,
+            pace: self.run.pace,
             load_balancer: !self.api_only && !self.without_load_balancer,
+            standard_objects: !self.api_only && !self.without_standard_objects,
             shared_caches: self.shared_caches,
+            renderings: Renderings::new(self.renderings.clone()),
             control_plane: self.control_plane.clone(),
             #[cfg(feature = "nodes")]
             controllers: self.controllers.clone(),

@@ -137,6 +137,25 @@ impl TestCluster {
         &self.shared().services
     }
 
+    /// Returns the certificate of the run's authority as PEM. Programs trust it, and it is the
+    /// `caBundle` of a webhook with an [issued](Self::issue_certificate) certificate.
+    pub fn authority_pem(&self) -> &str {
+        self.shared().authority.certificate_pem()
+    }
+
+    /// Issues a certificate of the run's authority for DNS names and IP addresses. It has an Ed25519
+    /// key, serves both servers and clients, and is the same in each run of a seed.
+    ///
+    /// # Errors
+    /// Fails if there is no name, or if one is neither a DNS name nor an IP address.
+    pub fn issue_certificate(
+        &self,
+        names: impl IntoIterator<Item: Into<String>>,
+    ) -> super::Result<luthier_pki::Credentials> {
+        let names: Vec<_> = names.into_iter().map(Into::into).collect();
+        self.shared().authority.issue(&names)
+    }
+
     /// Returns the rules that make requests of processes and actors fail.
     pub fn faults(&self) -> &Faults {
         &self.owner.faults
@@ -173,11 +192,22 @@ impl TestCluster {
         Self { owner, timeout }
     }
 
+    /// Returns a client whose requests a search does not take for the scenario's.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) fn own_client(&self) -> Client {
+        self.owner.admin.clone()
+    }
+
+    pub(super) fn pace(&self) -> crate::pace::Pace {
+        self.shared().plan.pace
+    }
+
     pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.owner.shared
     }
 
-    pub(crate) fn timeout(&self) -> Duration {
+    /// Returns the time after which the waits of this handle fail.
+    pub fn timeout(&self) -> Duration {
         self.timeout
     }
 

@@ -4,9 +4,12 @@ mod diff;
 mod end_state;
 mod masks;
 mod rollouts;
+mod variation;
 
-pub(super) use diff::shorten;
-pub(super) use end_state::Objects;
+pub(super) use diff::{Change, Difference, below, overlap, shorten};
+pub(super) use end_state::{Objects, remove};
+pub(super) use masks::{Masks, UNKNOWN_UID};
+pub(super) use variation::{SecretValues, Variation};
 
 use super::{
     Builder, Failure, FailureKind, Result, TestCluster,
@@ -16,6 +19,7 @@ use super::{
 use end_state::EndState;
 use luthier_env::lock;
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Debug},
     sync::Arc,
@@ -27,7 +31,9 @@ use std::{
 pub(super) const TAIL: Duration = Duration::from_secs(30);
 /// The time for which two runs that differ are continued, to see whether one was only slower.
 pub(super) const LONG_TAIL: Duration = Duration::from_secs(660);
-/// A process that changes one object more often than this is taken to be in a loop.
+/// The number of undisturbed runs with other entropy, from which random values are learned.
+pub(super) const LEARNING_RUNS: u32 = 3;
+/// A process that changes one object more often than this is taken to be in a loop, or to poll.
 const MAX_REPEATED_CHANGES: usize = 100;
 
 /// A point just before or just after one write of a process.
@@ -103,6 +109,8 @@ impl fmt::Display for CrashPoint {
 pub(super) struct Trial<T> {
     returned: T,
     state: EndState,
+    /// The values of Secrets that a process has replaced.
+    pub(super) replaced: BTreeSet<variation::Place>,
     pub(super) points: Vec<CrashPoint>,
     has_crashed: bool,
     history: History,
@@ -128,8 +136,9 @@ impl Builder {
         self.run.crash_seed.unwrap_or(0)
     }
 
-    /// Leaves a field of every object of `kind`, such as a random password, out of the end states
+    /// Leaves a field of every object of `kind`, such as a count of attempts, out of the end states
     /// that [`each_crash_point`](Self::each_crash_point) and [`explore`](Self::explore) compare.
+    /// [`settle`](TestCluster::settle) does not wait for it either.
     ///
     /// `pointer` is a JSON pointer, such as `/data/password`. An empty one leaves out the whole
     /// kind. Calls add up. An unknown kind or a malformed pointer fails the first run.
@@ -157,7 +166,8 @@ impl Builder {
     /// The comparison leaves out UIDs, resource versions, generations, managed fields, RFC 3339
     /// timestamps, generated names, PEM blocks, allocated addresses and ports, the placement of
     /// pods, the details of the status of pods and nodes, Events, Leases, and the endpoints that
-    /// the cluster derives from pods.
+    /// the cluster derives from pods. It also leaves out values that differ between runs with other
+    /// seeds and no crash, such as a generated password, unless a process replaces one in a Secret.
     ///
     /// # Assumptions
     /// The scenario creates its mocks itself, so that each run starts afresh. It calls
@@ -188,29 +198,51 @@ impl Builder {
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Vec<CrashPoint>, Failure> {
         let seed = self.crash_seed();
+        let builder = self.sharing_renderings();
         let scenario = Arc::new(scenario);
-        let attempt = |crash: Option<&CrashPoint>, rest: Duration, transcript: Transcript| {
-            let scenario = scenario.clone();
-            let ignored = self.run.ignored_fields.clone();
-            let is_clean = crash.is_none();
-            let plan = Plan {
-                seed,
-                crash: crash.cloned(),
-                extra_time: TAIL * 2 + rest,
-                transcript,
+        let attempt_in =
+            |builder: &Self, crash: Option<&CrashPoint>, rest: Duration, transcript: Transcript| {
+                let scenario = scenario.clone();
+                let is_clean = crash.is_none();
+                let plan = Plan {
+                    seed: builder.crash_seed(),
+                    crash: crash.cloned(),
+                    extra_time: TAIL * 2 + rest,
+                    transcript,
+                };
+                builder.execute(plan, async move |c: TestCluster| {
+                    let returned = scenario(c.clone()).await?;
+                    conclude(&c, returned, is_clean, c.pace().shorten(rest)).await
+                })
             };
-            self.execute(plan, async move |c: TestCluster| {
-                let returned = scenario(c.clone()).await?;
-                conclude(&c, returned, is_clean, rest, &ignored).await
-            })
+        let attempt = |crash: Option<&CrashPoint>, rest, transcript| {
+            attempt_in(&builder, crash, rest, transcript)
         };
 
         let clean = with_replay(|transcript| attempt(None, TAIL, transcript))?;
+        let learned = OnceCell::new();
+        let learn = || {
+            // The scenario itself may be at fault, as with a mock that outlives its run.
+            let again = clean.repeat(|transcript| attempt(None, TAIL, transcript))?;
+            let mut variation = Variation::default();
+            clean.check_equal(&again, &variation, seed, "Create mocks inside the scenario, and leave random values out with `with_ignored_field`.")?;
+            let others = (1..=LEARNING_RUNS).map(|index| builder.with_other_entropy(index));
+            for other in
+                others.flat_map(|other| attempt_in(&other, None, TAIL, Transcript::default()))
+            {
+                variation.learn(&clean, &other);
+            }
+            Ok::<_, Failure>(variation)
+        };
+
         let mut tested = vec![];
         for point in &clean.points {
             let checked = with_replay(|transcript| {
                 let trial = attempt(Some(point), TAIL, transcript)?;
-                clean.check_crash(&trial, point, seed)?;
+                if clean.compare(&trial, &Variation::default()).is_some() {
+                    let variation = learned.get_or_init(learn).clone()?;
+                    clean.check_crash(&trial, &variation, point, seed)?;
+                }
                 Ok(trial.has_crashed)
             });
             let failure = match checked {
@@ -225,12 +257,12 @@ impl Builder {
             if failure.kind() != FailureKind::EndStateDiffers {
                 return Err(failure);
             }
-            // The scenario itself may be at fault, as with a mock that outlives its run.
-            clean.check_repeats(seed, |transcript| attempt(None, TAIL, transcript))?;
+            let variation = learned.get_or_init(learn).clone()?;
 
             // Still a failure: a duplicate that expires would also leave no trace in the end.
             let later = |crash| attempt(crash, LONG_TAIL, Transcript::default());
-            let continued = later(None).and_then(|clean| Ok(clean.compare(&later(Some(point))?)));
+            let continued =
+                later(None).and_then(|clean| Ok(clean.compare(&later(Some(point))?, &variation)));
             return Err(match continued {
                 Ok(Some(_)) => failure,
                 Ok(None) => failure.with_note(&format!(
@@ -258,10 +290,18 @@ pub(super) async fn conclude<T>(
     returned: T,
     is_clean: bool,
     rest: Duration,
-    ignored: &[(String, String)],
 ) -> Result<Trial<T>> {
     let ledgers = || cluster.faults().traffic().lock().processes.clone();
-    cluster.env().sleep(TAIL).await;
+    cluster.env().sleep(cluster.pace().shorten(TAIL)).await;
+    let traffic = cluster.faults().traffic();
+    // As for `settle`, a process may then record up to two polls a second.
+    let may_poll = traffic.interceptor().is_some() || !traffic.lock().ignored_fields.is_empty();
+    let polls = if may_poll {
+        2 * cluster.env().now().0.as_secs() as usize
+    } else {
+        0
+    };
+
     let mut points = vec![];
     for (process, ledger) in ledgers().iter().filter(|_| is_clean) {
         let ledger = lock(ledger);
@@ -272,24 +312,41 @@ pub(super) async fn conclude<T>(
                 format!("{process:?} made {sent} writes; at most {kept} can be tested").into(),
             );
         }
-        points.extend(crash_points(process, ledger.writes.iter())?);
+        points.extend(crash_points(process, ledger.writes.iter(), polls)?);
     }
     cluster.env().sleep(rest).await;
     Ok(Trial {
-        returned,
-        state: EndState::read(cluster, ignored).await?,
         points,
-        has_crashed: !ledgers()
-            .values()
-            .any(|ledger| lock(ledger).has_planned_crash()),
-        history: History::of(cluster),
-        transcript: Transcript::of(cluster),
+        ..Trial::read(cluster, returned).await?
     })
+}
+
+impl<T> Trial<T> {
+    /// Reads the present state of a run, without its crash points.
+    pub(super) async fn read(cluster: &TestCluster, returned: T) -> Result<Self> {
+        let traffic = cluster.faults().traffic();
+        let ignored = traffic.lock().ignored_fields.clone();
+        let state = EndState::read(cluster, &ignored).await?;
+        let ledgers = traffic.lock().processes.clone();
+        let replaced = traffic.lock().secret_values.replaced.clone();
+        Ok(Self {
+            returned,
+            state,
+            replaced,
+            points: vec![],
+            has_crashed: !ledgers
+                .values()
+                .any(|ledger| lock(ledger).has_planned_crash()),
+            history: History::of(cluster),
+            transcript: Transcript::of(cluster),
+        })
+    }
 }
 
 fn crash_points<'a>(
     process: &str,
     writes: impl Iterator<Item = &'a Write>,
+    polls: usize,
 ) -> Result<Vec<CrashPoint>, String> {
     let mut points = vec![];
     let mut idle = BTreeSet::new();
@@ -301,6 +358,9 @@ fn crash_points<'a>(
             *count += 1;
             // A name with `*` is generated, and stands for many objects.
             if *count > MAX_REPEATED_CHANGES && !summary.ends_with('*') {
+                if *count <= MAX_REPEATED_CHANGES + polls {
+                    continue;
+                }
                 return Err(format!(
                     "the process {process:?} does not settle: it repeats {summary} more than \
                      {MAX_REPEATED_CHANGES} times"
@@ -328,29 +388,42 @@ impl<T: PartialEq + Debug> Trial<T> {
         &self.state.objects
     }
 
-    /// Checks that a second run without a crash, which `run` makes, ends as this one.
-    pub(super) fn check_repeats(
+    /// Makes a second run with the same seed. Its failure names the request where it diverged.
+    pub(super) fn repeat(
         &self,
-        seed: u64,
         run: impl FnOnce(Transcript) -> Result<Self, Failure>,
-    ) -> Result<(), Failure> {
+    ) -> Result<Self, Failure> {
         let second = Transcript::default();
-        let again = run(second.clone());
-        let again = again.map_err(|f| second.compare(f, &self.transcript.course(None)))?;
-        let Some(differences) = self.compare(&again) else {
+        run(second.clone())
+            .map_err(|failure| second.compare(failure, &self.transcript.course(None)))
+    }
+
+    /// Checks that `again`, a second run without a crash, has ended as this one.
+    pub(super) fn check_equal(
+        &self,
+        again: &Self,
+        variation: &Variation,
+        seed: u64,
+        remedy: &str,
+    ) -> Result<(), Failure> {
+        let Some(differences) = self.compare(again, variation) else {
             return Ok(());
         };
-        let message = format!(
-            "two runs without a crash end in different states. Create mocks inside the scenario, \
-             and leave random values out with `with_ignored_field`:\n{differences}"
-        );
+        let message =
+            format!("two runs without a crash end in different states:\n{differences}\n{remedy}");
         let failure = self.failure(seed, FailureKind::EndStateDiffers, message);
-        Err(failure.with_replay(self.transcript.explain(&second.course(None))))
+        Err(failure.with_replay(self.transcript.explain(&again.transcript.course(None))))
     }
 
     /// Checks that `crashed`, a run with a crash at `point`, has ended as this one.
-    fn check_crash(&self, crashed: &Self, point: &CrashPoint, seed: u64) -> Result<(), Failure> {
-        let Some(differences) = self.compare(crashed) else {
+    fn check_crash(
+        &self,
+        crashed: &Self,
+        variation: &Variation,
+        point: &CrashPoint,
+        seed: u64,
+    ) -> Result<(), Failure> {
+        let Some(differences) = self.compare(crashed, variation) else {
             return Ok(());
         };
         let message =
@@ -365,32 +438,47 @@ impl<T: PartialEq + Debug> Trial<T> {
     }
 
     /// Describes how `other` ended differently, if it did.
-    fn compare(&self, other: &Self) -> Option<String> {
-        let lines = self.differences(other, Rollouts::Compared);
-        (!lines.is_empty()).then(|| diff::shorten(lines))
+    fn compare(&self, other: &Self, variation: &Variation) -> Option<String> {
+        let found = self.differences(other, Rollouts::Compared, variation);
+        (!found.is_empty()).then(|| shorten(&found))
     }
 
-    /// Returns one line for each way in which `other` ended differently.
-    pub(super) fn differences(&self, other: &Self, rollouts: Rollouts) -> Vec<String> {
-        let mut lines = vec![];
+    /// Returns each way in which `other` ended differently, and which `variation` does not explain.
+    pub(super) fn differences(
+        &self,
+        other: &Self,
+        rollouts: Rollouts,
+        variation: &Variation,
+    ) -> Vec<Difference> {
+        let found = self.all_differences(other, rollouts, variation);
+        variation.unexplained(&found, &other.replaced)
+    }
+
+    fn all_differences(
+        &self,
+        other: &Self,
+        rollouts: Rollouts,
+        variation: &Variation,
+    ) -> Vec<Difference> {
+        let [left, right] = [self, other].map(|trial| variation.rename(trial.objects()));
+        let mut found = diff::objects(&left, &right);
+        if !found.is_empty() && rollouts == Rollouts::Ignored {
+            found = diff::objects(&rollouts::forget(&left), &rollouts::forget(&right));
+        }
+
         if self.returned != other.returned {
-            let [left, right] = [self, other].map(|trial| format!("{:?}", trial.returned));
+            let short = [self, other].map(|trial| format!("{:?}", trial.returned));
+            let long = [self, other].map(Self::result);
             // A mock may hold UIDs or generated names.
-            let is_explained =
-                left != right && self.state.masks.apply(&left) == other.state.masks.apply(&right);
-            if !is_explained {
-                lines.push(format!(
-                    "the scenario's result: {}",
-                    diff::texts(&left, &right)
-                ));
+            if short[0] == short[1] || long[0] != long[1] {
+                found.insert(0, Difference::of_results(short, long));
             }
         }
-        let mut found = diff::objects(self.objects(), other.objects());
-        if !found.is_empty() && rollouts == Rollouts::Ignored {
-            let [left, right] = [self, other].map(|trial| rollouts::forget(trial.objects()));
-            found = diff::objects(&left, &right);
-        }
-        lines.extend(found);
-        lines
+        found
+    }
+
+    /// Returns the scenario's result with a line for each value, and without what the cluster chose.
+    fn result(&self) -> String {
+        self.state.masks.apply(&format!("{:#?}", self.returned))
     }
 }

@@ -2,48 +2,48 @@
 //!
 //! The kinds of disturbance follow Sieve (OSDI 2022) and Acto (SOSP 2023).
 
+mod actors;
 mod candidates;
-mod detour;
+mod disturbance;
+mod drifts;
+mod examiner;
 mod findings;
+mod gaps;
+mod interceptor;
 mod invariants;
+mod judge;
+mod objects;
+mod pool;
+mod progress;
 mod rights;
 mod runner;
 mod schema;
 mod search;
+mod specs;
 mod step;
+mod symptom;
+mod timeline;
+mod timing;
 
-pub use findings::{Exploration, Finding};
+pub use disturbance::Disturbance;
+pub use findings::{Coverage, Exploration, Finding};
+pub(super) use interceptor::{Interceptor, Wait};
 pub use invariants::Snapshot;
+pub use progress::{Hint, Progress};
 
 use super::{Builder, Failure, Result, TestCluster, run::or_panic};
 use futures::FutureExt;
+use luthier_env::Cancel;
+use progress::Output;
 use runner::{Returned, Scenario};
 use std::{
+    collections::BTreeSet,
     fmt::{self, Debug},
-    num::NonZero,
     sync::Arc,
-    thread,
+    time::Duration,
 };
 
 const DEFAULT_MAX_RUNS: usize = 2000;
-
-/// A way in which an [`Explorer`] disturbs a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum Disturbance {
-    /// A process is killed just before or just after a write, and restarts.
-    Crash,
-    /// A request gets the status 500, once or three times in a row.
-    FailedRequest,
-    /// A write takes effect, and its response is lost.
-    LostResponse,
-    /// One watch event arrives 10 s late, or every event of one resource 3 s late.
-    StaleCache,
-    /// A watch delivers nothing for 20 s, and then expires.
-    MissedEvent,
-    /// A custom object starts with another spec, and is then changed to that of the scenario.
-    SpecChange,
-}
 
 /// A search for bugs, returned by [`Builder::explore`].
 #[derive(Clone)]
@@ -58,6 +58,10 @@ pub struct Explorer {
     threads: usize,
     max_runs: usize,
     max_findings: usize,
+    time_budget: Duration,
+    stop: Cancel,
+    accepted: BTreeSet<String>,
+    output: Output,
     replayed: Option<Vec<String>>,
 }
 
@@ -68,13 +72,15 @@ impl Builder {
     /// 1. The scenario runs undisturbed, with the [crash seed](Self::with_crash_seed). Its
     ///    processes' requests and watch events, and the custom objects that it creates, are recorded.
     /// 2. It runs again with each [`Disturbance`] at each place where that can happen. Then the
-    ///    requests that only a disturbed run sent are made to fail, and random disturbances that
-    ///    were harmless alone are combined, except for changes of a spec.
+    ///    requests that only a disturbed run sent are made to fail, and random faults that were
+    ///    harmless alone are combined.
     /// 3. A run shows a bug if it fails, if it breaks an [invariant](TestCluster::always), if RBAC
     ///    refuses a request, or if it ends in another state than the undisturbed run. The states
     ///    are compared as by [`each_crash_point`](Self::each_crash_point), but a difference in the
-    ///    objects that is gone 22 virtual minutes later does not count.
-    /// 4. Each new symptom is reduced to the fewest disturbances that cause it.
+    ///    objects that is gone 22 virtual minutes later does not count. Where the search acts as
+    ///    another client, a run shows a bug if a child is not repaired, if a foreign finalizer or
+    ///    field is erased, or if an early deletion leaves more behind than one at rest.
+    /// 4. Each new symptom is reduced to the fewest disturbances that cause it, and printed.
     ///
     /// # Assumptions
     /// Those of `each_crash_point`. The scenario must also tolerate delays: it waits for states,
@@ -82,23 +88,28 @@ impl Builder {
     ///
     /// # Caveats
     /// Only the first 10,000 requests and watch events of a run are considered. A spec is changed
-    /// only if [`TestCluster::client`] creates the object, under a fixed name.
+    /// only if the scenario creates the object under a fixed name. The report names
+    /// [what was not tested](Exploration::untested).
     pub fn explore<T: PartialEq + Debug + Send + Sync + 'static>(
         &self,
         scenario: impl AsyncFn(TestCluster) -> Result<T> + Send + Sync + 'static,
     ) -> Explorer {
         let scenario = Arc::new(scenario);
         Explorer {
-            builder: self.clone(),
+            builder: self.sharing_renderings(),
             scenario: Arc::new(move |cluster| {
                 let scenario = scenario.clone();
                 async move { scenario(cluster).await.map(Returned::new) }.boxed_local()
             }),
             disturbances: None,
             fixed_fields: vec![],
-            threads: thread::available_parallelism().map_or(1, NonZero::get),
+            threads: self.run.pace.default_threads(),
             max_runs: DEFAULT_MAX_RUNS,
             max_findings: usize::MAX,
+            time_budget: Duration::MAX,
+            stop: Cancel::new(),
+            accepted: BTreeSet::new(),
+            output: Output::default(),
             replayed: None,
         }
     }
@@ -154,13 +165,56 @@ impl Explorer {
         self
     }
 
+    /// Starts no disturbed run once the search has taken `budget` of real time. Those in progress
+    /// are completed, and the report counts the rest. By default there is no limit.
+    pub fn with_time_budget(mut self, budget: Duration) -> Self {
+        self.time_budget = budget;
+        self
+    }
+
+    /// Starts no run once `stop` is cancelled, and returns what was known until then.
+    pub fn with_stop(mut self, stop: Cancel) -> Self {
+        self.stop = stop;
+        self
+    }
+
+    /// Accepts the finding with this [name](Finding::name), so that it no longer fails the search.
+    /// Calls add up. The report lists the names that no finding has.
+    pub fn with_accepted_finding(mut self, name: impl Into<String>) -> Self {
+        self.accepted.insert(name.into());
+        self
+    }
+
+    /// Calls `callback` as a round begins and after each disturbed run. By default the search
+    /// prints a line to standard error every ten seconds.
+    pub fn on_progress(mut self, callback: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        self.output.on_progress = Some(Arc::new(callback));
+        self
+    }
+
+    /// Calls `callback` with each finding as soon as it is known, also with an accepted one. By
+    /// default the search prints the others to standard error.
+    pub fn on_finding(mut self, callback: impl Fn(&Finding) + Send + Sync + 'static) -> Self {
+        self.output.on_finding = Arc::new(callback);
+        self
+    }
+
+    /// Replaces the advice in reports, which names Rust methods, by the sentences of `wording`.
+    pub fn with_hints(
+        mut self,
+        wording: impl Fn(Hint<'_>) -> String + Send + Sync + 'static,
+    ) -> Self {
+        self.output.wording = Arc::new(wording);
+        self
+    }
+
     /// Replaces the search by one run with the [steps](Finding::steps) of a finding.
     pub fn replay(mut self, steps: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.replayed = Some(steps.into_iter().map(Into::into).collect());
         self
     }
 
-    /// Runs the search. It blocks, so call it from a plain `#[test]`.
+    /// Runs the search, and prints its report. It blocks, so call it from a plain `#[test]`.
     ///
     /// # Panics
     /// Panics with the report if there is a finding, or if [`try_run`](Self::try_run) would fail.
@@ -168,6 +222,7 @@ impl Explorer {
     pub fn run(&self) -> Exploration {
         let exploration = or_panic(self.try_run());
         assert!(exploration.findings().is_empty(), "{exploration}");
+        eprintln!("explore: {exploration}");
         exploration
     }
 
@@ -175,9 +230,14 @@ impl Explorer {
     ///
     /// # Errors
     /// Fails if an undisturbed run fails, if two of them end differently, or if there is nothing
-    /// to disturb. A replay also fails if a step is malformed or does not take place.
+    /// to disturb or no time for it. A replay also fails if
+    /// a step is malformed or does not take place.
     pub fn try_run(&self) -> Result<Exploration, Failure> {
         search::run(self)
+    }
+
+    fn hint(&self, hint: Hint<'_>) -> String {
+        (self.output.wording)(hint)
     }
 
     fn uses(&self, disturbance: Disturbance) -> bool {

@@ -1,6 +1,8 @@
 //! Faults of the API, chosen by verb and resource.
 
 mod exchange;
+mod expiry;
+mod frames;
 mod rule;
 mod trace;
 mod traffic;
@@ -9,17 +11,17 @@ mod watch;
 #[cfg(feature = "containers")]
 pub(super) use exchange::failure_status;
 pub(super) use exchange::{BoxError, Origin};
-pub(super) use trace::{Trace, TracedRequest, resource_of};
-pub(super) use traffic::Traffic;
+pub(super) use trace::{Trace, TracedRequest, accepts_stale, resource_of};
+pub(super) use traffic::{Gap, Traffic};
 
-use super::{Request, Result, TestCluster, report::failure};
+use super::{Request, Result, TestCluster, needed_rights::Servers, report::failure};
 use kube::Client;
-use luthier_apiserver::{ApiServer, extend::Kind, server::Server};
+use luthier_apiserver::{ApiServer, extend::Kind};
 use luthier_env::{Env, lock};
 use rule::{Effect, Rule, Selector};
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -49,7 +51,7 @@ pub struct Faults(Arc<Owner>);
 /// The part of [`Faults`] that no client or task holds, so that it is dropped with the cluster.
 struct Owner {
     traffic: Arc<Traffic>,
-    servers: Mutex<Vec<Weak<Server>>>,
+    servers: Servers,
     /// The replacement of the test's own client.
     test_client: OnceLock<Client>,
 }
@@ -115,9 +117,10 @@ impl Faults {
     }
 
     pub(super) fn new(env: Env) -> Self {
+        let servers = Servers::default();
         Self(Arc::new(Owner {
-            traffic: Arc::new(Traffic::new(env)),
-            servers: Mutex::default(),
+            traffic: Arc::new(Traffic::new(env, servers.clone())),
+            servers,
             test_client: OnceLock::new(),
         }))
     }
@@ -235,7 +238,8 @@ impl Selection {
     }
 
     /// Ends the open watches with 410 Gone, or the next one if none is open, so that the client
-    /// must list again. [`Fault::after`] counts events, and [`Fault::times`] counts watches.
+    /// must list again: the version that it has reached stays expired.
+    /// [`Fault::after`] counts events, and [`Fault::times`] counts watches.
     ///
     /// # Panics
     /// Panics unless the verb is `watch` or `*`.
@@ -246,8 +250,8 @@ impl Selection {
     }
 
     /// Drops a watch event and all that follow it, and ends that watch with 410 Gone `gap` later.
-    /// The client lists again, and never sees the states in between. [`Fault::after`] counts
-    /// events, and [`Fault::times`] counts gaps.
+    /// The client lists again, since its version stays expired, and never sees the states in
+    /// between. [`Fault::after`] counts events, and [`Fault::times`] counts gaps.
     ///
     /// # Panics
     /// Panics unless the verb is `watch` or `*`.

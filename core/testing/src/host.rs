@@ -236,6 +236,9 @@ impl TestCluster {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             other => drop(other.map_err(|e| not_created("the default ServiceAccount", &e))?),
         }
+        if shared.plan.standard_objects {
+            super::standard_objects::create(self).await?;
+        }
         #[cfg(feature = "nodes")]
         super::node::agent::follow_volume_tasks(shared);
         #[cfg(feature = "containers")]

@@ -30,6 +30,7 @@
 //! | script containers | [`TestCluster::image`] |
 //! | run real containers | [`Builder::with_containers`], [`TestCluster::load_image`], [`TestCluster::fetch`] |
 //! | run an operator | [`TestCluster::process`], [`TestCluster::service_account`] |
+//! | print an operator's RBAC role | [`TestCluster::least_role`] |
 //! | use another version of kube | [`ApiService`], [`TestCluster::until_dynamic`] |
 //! | kill, restart and partition | [`Host`], [`Process`] |
 //! | make API requests fail | [`TestCluster::faults`] |
@@ -42,10 +43,11 @@
 //!
 //! # Caveats
 //! Simulated nodes run no image, and their pods exchange no traffic. So a webhook or an aggregated
-//! API exists only if it is among [`TestCluster::services`]. All masters share one store, which
-//! never fails.
+//! API exists only if it is among [`TestCluster::services`], or if a program of `process_main`
+//! serves it. All masters share one store, which never fails.
 
 mod apply;
+mod authority;
 mod builder;
 mod cluster;
 #[cfg(feature = "containers")]
@@ -57,11 +59,14 @@ mod host;
 #[cfg(feature = "nodes")]
 mod images;
 mod kind;
+mod least_role;
 mod links;
 mod load_balancer;
 mod manifest;
 mod master;
+mod needed_rights;
 mod node;
+mod pace;
 mod process;
 #[cfg(any(feature = "containers", all(target_os = "linux", target_env = "gnu")))]
 mod relay;
@@ -72,6 +77,7 @@ mod serve;
 mod service;
 mod settle;
 mod shared;
+mod standard_objects;
 mod transport;
 mod wait;
 
@@ -80,16 +86,25 @@ pub use cluster::TestCluster;
 #[cfg(feature = "containers")]
 pub use containers::{ContainerOptions, ProgramImage, run_before_main, run_node_if_asked};
 pub use crash_points::CrashPoint;
-pub use explore::{Disturbance, Exploration, Explorer, Finding, Snapshot};
+pub use explore::{
+    Coverage, Disturbance, Exploration, Explorer, Finding, Hint, Progress, Snapshot,
+};
 pub use faults::{Fault, Faults, Selection};
 pub use host::Host;
 #[cfg(feature = "nodes")]
 pub use images::Image;
 pub use kind::Kind;
+pub use least_role::LeastRole;
 pub use luthier_apiserver::Identity;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub use luthier_sim::{interpose, interposition::Main};
+pub use luthier_sim::{
+    interpose,
+    interposition::{Main, Unsupported, check_virtual_time},
+};
+pub use manifest::{Manifests, RenderOptions};
 pub use node::NodeOptions;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use process::{Connection, PodOptions};
 pub use process::{Exit, Process};
 pub use requests::Request;
 pub use run::{Failure, FailureKind};

@@ -1,105 +1,160 @@
-//! Reading objects from YAML and JSON files, as `kubectl apply --recursive` does.
+//! The objects in files, folders, kustomizations and charts.
 
-use luthier_assembly::kit::{Manifest, has_manifest_extension, parse};
+mod cache;
+mod render;
+mod sources;
+
+pub(super) use cache::{Renderings, SharedRenderings};
+
+use super::{Result, report::failure};
+use luthier_assembly::kit::{Manifest, parse};
 use serde_json::Value;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-};
+use sources::Source;
+use std::path::{Path, PathBuf};
 
-/// Reads a file, or the manifests of a folder and its subfolders in the order of their names. A
-/// folder with a kustomization stands for the resources that it lists.
-pub(super) fn read(path: &Path) -> Result<Vec<Manifest>, String> {
-    let mut files = vec![];
-    collect(path, &mut BTreeSet::new(), &mut files)?;
-    let mut manifests = vec![];
-    for file in files {
-        manifests.extend(parse(&file.display().to_string(), &read_text(&file)?)?);
-    }
-    Ok(manifests)
+/// The objects of a file, a folder, a kustomization or a Helm chart, to inspect or change before
+/// [`TestCluster::apply_manifests`](crate::TestCluster::apply_manifests) applies them.
+///
+/// ```
+/// use luthier::testing::{Manifests, TestCluster};
+///
+/// # let folder = tempfile::tempdir()?;
+/// # let install = folder.path().join("install.yaml");
+/// # std::fs::write(&install, "{ apiVersion: v1, kind: ServiceAccount, metadata: { name: op } }")?;
+/// let mut manifests = Manifests::read(install)?;
+/// manifests.retain(|object| object["kind"] != "Deployment");
+/// TestCluster::builder().api_only().run(1, async move |c| c.apply_manifests(&manifests).await);
+/// # luthier::testing::Result::<()>::Ok(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Manifests {
+    namespace: String,
+    pub(super) items: Vec<Manifest>,
 }
 
-/// Collects the files that `path` stands for. `seen` holds the paths so far, because links and
-/// kustomizations can form a cycle.
-fn collect(
-    path: &Path,
-    seen: &mut BTreeSet<PathBuf>,
-    files: &mut Vec<PathBuf>,
-) -> Result<(), String> {
-    let failed = |error| unreadable(path, error);
-    if !path.is_dir() && !is_kustomization(path) {
-        files.push(path.to_owned());
-        return Ok(());
+/// The namespace for [`Manifests::render`], and the release and values of a chart.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[must_use]
+pub struct RenderOptions {
+    namespace: Option<String>,
+    release: Option<String>,
+    values_files: Vec<PathBuf>,
+    values: Vec<(String, String)>,
+}
+
+impl Manifests {
+    /// Reads the objects that [`TestCluster::apply`](crate::TestCluster::apply) would apply. It
+    /// blocks while kubectl or helm runs.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or parsed, or if kubectl or helm is needed and either fails
+    /// or is not on `PATH`.
+    pub fn read(path: impl AsRef<Path>) -> Result<Self> {
+        Self::render(path, &RenderOptions::new())
     }
-    if !seen.insert(path.canonicalize().map_err(failed)?) {
-        return Ok(());
+
+    /// Reads objects like [`read`](Self::read), with a namespace and the settings of a chart.
+    ///
+    /// # Errors
+    /// As for [`read`](Self::read). Also fails if there is a release or a value, but no chart.
+    pub fn render(path: impl AsRef<Path>, options: &RenderOptions) -> Result<Self> {
+        Self::load(path.as_ref(), options, &Renderings::default())
     }
-    let parts = if path.is_dir() {
-        let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let mut entries = entries.map_err(failed)?;
-        entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-        entries.sort_by_key(fs::DirEntry::file_name);
-        let mut parts = Vec::from_iter(entries.iter().map(fs::DirEntry::path));
-        parts.retain(|part| part.is_dir() || has_manifest_extension(part));
-        match parts.iter().find(|part| is_kustomization(part)) {
-            Some(kustomization) => vec![kustomization.clone()],
-            None => parts,
+
+    /// Returns the namespace of the objects that name none.
+    pub fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// Returns the objects, in the order in which they were read.
+    pub fn objects(&self) -> impl Iterator<Item = &Value> {
+        self.items.iter().map(|item| &item.object)
+    }
+
+    /// Returns the objects, to change them.
+    pub fn objects_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+        self.items.iter_mut().map(|item| &mut item.object)
+    }
+
+    /// Removes the objects for which `keep` is false.
+    pub fn retain(&mut self, mut keep: impl FnMut(&Value) -> bool) {
+        self.items.retain(|item| keep(&item.object));
+    }
+
+    /// Returns whether there is no object.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    pub(super) fn load(path: &Path, options: &RenderOptions, cache: &Renderings) -> Result<Self> {
+        let sources = sources::find(path).map_err(failure)?;
+        let has_chart = sources
+            .iter()
+            .any(|source| matches!(source, Source::Chart(_)));
+        if options.needs_chart() && !has_chart {
+            return Err(failure(format!(
+                "{}: a release and values need a chart, but there is no Chart.yaml",
+                path.display()
+            )));
         }
-    } else {
-        resources(path).map_err(|why| {
-            let remedy = "apply the output of `kubectl kustomize`, or a folder of plain manifests";
-            format!("{why}; {remedy}")
-        })?
-    };
-    parts.iter().try_for_each(|part| collect(part, seen, files))
-}
 
-fn is_kustomization(path: &Path) -> bool {
-    let stem = path.file_stem().unwrap_or_default();
-    stem.eq_ignore_ascii_case("kustomization") && !path.is_dir()
-}
-
-/// Returns the paths that a kustomization lists. Fails if it would also change their objects.
-fn resources(kustomization: &Path) -> Result<Vec<PathBuf>, String> {
-    let origin = kustomization.display();
-    let fields: BTreeMap<String, Value> = serde_saphyr::from_str(&read_text(kustomization)?)
-        .map_err(|error| format!("{origin}: {error}"))?;
-    let mut paths = vec![];
-    for (field, value) in fields {
-        match (&*field, value) {
-            // `configurations` only tells other kustomizations where to substitute names.
-            ("apiVersion" | "kind" | "configurations", _) | (_, Value::Null) => {}
-            (_, Value::Array(items)) if items.is_empty() => {}
-            ("resources", Value::Array(items)) => {
-                for item in items {
-                    let folder = kustomization.parent().zip(item.as_str());
-                    let path = folder.map(|(folder, item)| folder.join(item));
-                    let missing = || format!("{origin}: {item} is no local file or folder");
-                    paths.push(path.filter(|path| path.exists()).ok_or_else(missing)?);
+        let mut items = vec![];
+        for source in sources {
+            let objects = match &source {
+                Source::File(file) => read_file(file),
+                Source::Kustomization { file, reason } => {
+                    cache.get_or_render(file, options, || render::kustomization(file, reason))
                 }
-            }
-            _ => {
-                return Err(format!(
-                    "{origin}: kustomize's {field:?} is not supported, only a list of \"resources\""
-                ));
-            }
+                Source::Chart(chart) => {
+                    cache.get_or_render(chart, options, || render::chart(chart, options))
+                }
+            };
+            items.extend(objects.map_err(failure)?);
         }
+        let namespace = options.namespace().to_owned();
+        Ok(Self { namespace, items })
     }
-    Ok(paths)
 }
 
-fn read_text(file: &Path) -> Result<String, String> {
-    let bytes = fs::read(file).map_err(|error| unreadable(file, error))?;
-    let origin = file.display();
-    luthier_env::decode_text(&bytes).map_err(|error| format!("{origin}: {error}"))
+impl RenderOptions {
+    /// Returns the options for the namespace `default`, and a chart's own name and values.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the namespace of a chart's release, and of the objects that name none.
+    pub fn with_namespace(mut self, namespace: impl Into<String>) -> Self {
+        self.namespace = Some(namespace.into());
+        self
+    }
+
+    /// Sets the name of the release. The default is the chart's name.
+    pub fn with_release(mut self, name: impl Into<String>) -> Self {
+        self.release = Some(name.into());
+        self
+    }
+
+    /// Adds a file of values, as `helm --values` does.
+    pub fn with_values_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.values_files.push(path.into());
+        self
+    }
+
+    /// Sets a value, with the syntax of `helm --set KEY=VALUE`. It overrides those of files.
+    pub fn with_value(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.values.push((key.into(), value.into()));
+        self
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_deref().unwrap_or("default")
+    }
+
+    fn needs_chart(&self) -> bool {
+        self.release.is_some() || !self.values_files.is_empty() || !self.values.is_empty()
+    }
 }
 
-fn unreadable(path: &Path, error: std::io::Error) -> String {
-    if path.as_os_str().as_encoded_bytes().contains(&b'\n') {
-        return "expected a path, not text; use apply_yaml for that".to_owned();
-    }
-    // A relative path is relative to the package under `cargo test`, which is easy to forget.
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    format!("cannot read {}: {error}", path.display())
+fn read_file(file: &Path) -> Result<Vec<Manifest>, String> {
+    parse(&file.display().to_string(), &sources::read_text(file)?)
 }

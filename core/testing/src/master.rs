@@ -68,6 +68,13 @@ pub(super) async fn start(
     if !plan.api_only {
         use luthier_assembly::kit::adjust_controllers;
         builder = adjust_controllers(builder, |options| options.with_local_storage(true));
+        if plan.standard_objects {
+            let pem = super::standard_objects::root_ca_pem(shared);
+            builder = adjust_controllers(builder, |mut options| {
+                options.root_ca.get_or_insert(pem);
+                options
+            });
+        }
         for configure in plan.controllers.iter().cloned() {
             builder = adjust_controllers(builder, move |options| configure(options));
         }

@@ -4,13 +4,21 @@ mod connection;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod entry;
 mod instance;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod leases;
 mod ledger;
 mod log;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod mocks;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod pod;
 mod quiet;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod server;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod stream;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod tls;
 
 pub(super) use connection::{KILLED, jitter};
 pub(super) use instance::Instance;
@@ -19,7 +27,9 @@ pub(super) use log::Log;
 #[cfg(feature = "containers")]
 pub(super) use log::log_to_stderr;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub(super) use mocks::Mock;
+pub(super) use {mocks::Mock, pod::Pod};
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use {pod::PodOptions, stream::Connection};
 
 use super::TestCluster;
 use futures::FutureExt;
@@ -29,8 +39,9 @@ use ledger::OnExit;
 use luthier_apiserver::Identity;
 use luthier_env::{Env, lock};
 use std::{
+    collections::BTreeMap,
     fmt::{self, Display},
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 /// A program that runs against a [`TestCluster`], such as an operator. Dropping the handle leaves
@@ -156,6 +167,34 @@ impl TestCluster {
         supervisor.start();
         Process(supervisor)
     }
+
+    /// Waits until each program in which a task has panicked has exited, or has failed the run.
+    pub(crate) async fn until_panics_are_judged(&self) {
+        for ledger in self.ledgers().into_values() {
+            let running = lock(&ledger).running.clone();
+            if let Some((_, dead)) = running.filter(|_| lock(&ledger).panic.is_some()) {
+                dead.cancelled().await;
+            }
+        }
+    }
+
+    /// Returns the causes for which connections of programs have failed, for a report.
+    pub(crate) fn refusals(&self) -> Vec<String> {
+        let mut lines = vec![];
+        for (name, ledger) in self.ledgers() {
+            lines.extend(
+                lock(&ledger)
+                    .refusals
+                    .iter()
+                    .map(|cause| format!("{name}: {cause}")),
+            );
+        }
+        lines
+    }
+
+    fn ledgers(&self) -> BTreeMap<String, Arc<Mutex<Ledger>>> {
+        self.faults().traffic().lock().processes.clone()
+    }
 }
 
 impl Process {
@@ -209,6 +248,9 @@ impl Process {
     }
 
     /// Restarts the program a second after it returns, as a pod would, instead of failing the test.
+    ///
+    /// In a program of `process_main`, the panic of a task is then no failure if the program exits
+    /// within 30 s of it.
     pub fn restart_on_exit(&self) {
         lock(&self.0.ledger).on_exit = OnExit::Restart;
     }

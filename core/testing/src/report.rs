@@ -40,6 +40,9 @@ impl TestCluster {
     /// Returns the error of a wait for `what` that reached the timeout.
     #[compiled_once]
     pub(super) async fn timed_out(&self, what: &str, details: &str) -> Error {
+        if let Some(interceptor) = self.faults().traffic().interceptor() {
+            interceptor.note_timeout(what);
+        }
         let mut text = format!("timed out after {:?} waiting for {what}", self.timeout());
         if !details.is_empty() {
             text.push_str(&format!("\n{}", details.trim_end()));

@@ -5,6 +5,8 @@ use luthier_apiserver::request::{Info, Query};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
+/// The group of the requests that stand for calls to mocks. No API serves it.
+pub(super) const MOCK_GROUP: &str = "mocks.luthier.test";
 /// Subresources that stream or proxy, and store nothing.
 const STREAMS: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 /// Groups whose objects are questions, and are never stored.

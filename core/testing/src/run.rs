@@ -8,7 +8,7 @@ pub use failure::{Failure, FailureKind};
 pub(super) use replay::{Transcript, with_replay};
 
 use super::{
-    Builder, CrashPoint, Result, TestCluster, process::KILLED, report::described,
+    Builder, CrashPoint, Result, TestCluster, pace::Pace, process::KILLED, report::described,
     requests::latest_distinct,
 };
 use futures::{FutureExt, future::LocalBoxFuture};
@@ -26,6 +26,10 @@ type Scenario = Box<dyn FnOnce(TestCluster) -> LocalBoxFuture<'static, Result<Ou
 type Output = Box<dyn Any + Send>;
 
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
+/// 2026-01-01T00:00:00Z, where a simulation starts.
+const DEFAULT_START: Duration = Duration::from_secs(1_767_225_600);
+/// It changes the minutes, seconds and milliseconds of every time that a program stores.
+const CLOCK_SHIFT: Duration = Duration::from_millis(67_123);
 /// The number of events, and of failed requests, in a report.
 const REPORTED_LINES: usize = 15;
 const REPORTED_LOG_LINES: usize = 30;
@@ -37,6 +41,7 @@ pub(super) struct Options {
     stall_limit: Option<Duration>,
     start_time: Option<SystemTime>,
     real_io: bool,
+    pub(super) pace: Pace,
     pub(super) crash_seed: Option<u64>,
     /// Kinds and JSON pointers that are left out of end states.
     pub(super) ignored_fields: Vec<(String, String)>,
@@ -86,6 +91,27 @@ impl Builder {
     pub fn with_real_io(mut self) -> Self {
         self.run.real_io = true;
         self
+    }
+
+    /// Runs every `Main::executable` in real time and in a sandbox, for programs that cannot run in
+    /// virtual time, such as those in Go. `patience` is the longest pause after which such a program
+    /// is still expected to act, as before a retry.
+    ///
+    /// While a program runs, the cluster's clock follows the machine's. It stands still while
+    /// either side waits for a processor, so a loaded machine causes no timeout. The clock starts at
+    /// the present, waits time out after 30 s plus `patience`, and a search has shorter delays and
+    /// many runs at once. The Leases of a killed program are released when it starts again.
+    ///
+    /// # Caveats
+    /// The seed does not determine the history. A program that recovers only after a longer pause
+    /// than `patience` is taken not to recover. In a binary with `interpose!()`, the cluster's
+    /// timestamps can fall behind the program's clock.
+    pub fn with_real_time(mut self, patience: Duration) -> Self {
+        let earlier = match std::mem::replace(&mut self.run.pace, Pace::Real { patience }) {
+            Pace::Real { patience } => Some(patience),
+            Pace::Virtual => None,
+        };
+        self.set_once("with_real_time", earlier, patience)
     }
 
     /// Runs `scenario` on a new cluster in virtual time, and returns its result. `seed` determines
@@ -158,14 +184,28 @@ impl Builder {
             let message = "the range of seeds is empty".to_owned();
             return Err(Failure::new(0, FailureKind::Untested, message));
         }
+        let builder = self.sharing_renderings();
         seeds.try_for_each(|seed| {
             let run = |transcript: Transcript| {
                 let scenario = scenario.clone();
                 let plan = Plan::new(seed, transcript);
-                self.execute(plan, async move |c| scenario(c).await)
+                builder.execute(plan, async move |c| scenario(c).await)
             };
             with_replay(run).map(drop)
         })
+    }
+
+    /// Returns the builder of the `index`-th run, from 1, that differs from the first undisturbed
+    /// one only in its random numbers and in the time of day.
+    pub(super) fn with_other_entropy(&self, index: u32) -> Self {
+        let mut other = self.clone();
+        other.run.crash_seed = Some(self.crash_seed().wrapping_add(index.into()));
+        if !self.run.pace.is_real() {
+            let default = SystemTime::UNIX_EPOCH + DEFAULT_START;
+            other.run.start_time =
+                Some(self.run.start_time.unwrap_or(default) + CLOCK_SHIFT * index);
+        }
+        other
     }
 
     pub(super) fn execute<T: Send + 'static>(
@@ -204,6 +244,7 @@ impl Builder {
         let result = outcome.unwrap_or_else(|failure| Err(Failure::from_simulation(&failure)));
         let cluster = lock(&started).take();
         let result = result.map_err(|failure| failure.with_crash_point(plan.crash));
+        let result = result.map_err(|failure| failure.in_real_time(self.run.pace.is_real()));
         let Some(cluster) = cluster else {
             return result;
         };
@@ -234,7 +275,9 @@ impl Options {
         if let Some(limit) = self.stall_limit {
             simulation = simulation.with_stall_limit(limit);
         }
-        if let Some(start) = self.start_time {
+        #[expect(clippy::disallowed_methods, reason = "the programs have that clock")]
+        let present = self.pace.is_real().then(SystemTime::now);
+        if let Some(start) = self.start_time.or(present) {
             simulation = simulation.with_start_time(start);
         }
         if self.real_io {
@@ -253,9 +296,14 @@ async fn supervise(
     let traffic = cluster.faults().traffic();
     let has_crash = crash.is_some();
     traffic.lock().planned_crash = crash;
+    let played = async {
+        let result = scenario(cluster.clone()).await;
+        cluster.until_panics_are_judged().await;
+        result
+    };
     let result = luthier_env::select! {
         failure = traffic.failure() => return Err(failure),
-        result = scenario(cluster.clone()) => result,
+        result = played => result,
     };
     let result = result.map_err(|error| (FailureKind::Error, described(&*error)))?;
     // A crash may take the process along another path, on which a fault is not met.
@@ -278,6 +326,7 @@ pub(super) struct History {
     unfired: Vec<String>,
     events: Vec<String>,
     failed_requests: Vec<String>,
+    refusals: Vec<String>,
     log: Vec<String>,
 }
 
@@ -289,6 +338,7 @@ impl History {
             log: cluster.shared().log.last(REPORTED_LOG_LINES),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
+            refusals: cluster.refusals(),
             failed_requests: latest_distinct(failed, REPORTED_LINES),
         }
     }
@@ -302,6 +352,7 @@ pub(super) fn add_history(mut failure: Failure, history: &History) -> Failure {
     if !failure.message().contains("\nlast events:\n") {
         failure.add_section("last events", &history.events);
     }
+    failure.add_section("failed connections", &history.refusals);
     failure.add_section("last failed requests", &history.failed_requests);
     failure.add_section("last lines of the log", &history.log);
     failure

@@ -98,11 +98,11 @@ impl TestCluster {
     #[compiled_once]
     pub async fn serve_on(&self, address: SocketAddr) -> Result<Served> {
         let (shared, env) = (self.shared(), self.env());
-        if env.is_simulated() {
+        let Some(authority) = shared.port_authority.clone() else {
             return Err(failure(
                 "a cluster in virtual time cannot be served on a port; start it with `start`",
             ));
-        }
+        };
         if shared.stopped.is_cancelled() {
             return Err(failure(STOPPED));
         }
@@ -116,7 +116,8 @@ impl TestCluster {
                 SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
             });
         }
-        let (tls, kubeconfig) = luthier_assembly::kit::ephemeral_credentials(env, local)?;
+        let (tls, kubeconfig) =
+            luthier_assembly::kit::ephemeral_credentials(env, authority, local)?;
 
         let closed = Cancel::new();
         let work = follow_masters(shared.clone(), listener.into_std()?, tls, closed.clone());

@@ -1,6 +1,12 @@
 //! Waiting until the cluster stops changing.
 
-use super::{Result, TestCluster, report::failure, shared::Shared, transport::STOPPED};
+use super::{
+    Result, TestCluster,
+    crash_points::{Masks, remove},
+    report::failure,
+    shared::Shared,
+    transport::STOPPED,
+};
 use futures::StreamExt;
 use luthier_env::{lock, select};
 use luthier_macros::compiled_once;
@@ -24,6 +30,9 @@ const MAX_CHANGES_OF_ONE_OBJECT: usize = 500;
 const CHANGES_PER_OTHER_OBJECT: usize = 5;
 /// The number of objects, and of distinct requests, that one wait keeps track of.
 const MAX_TALLY_ENTRIES: usize = 50_000;
+/// A process may change ignored fields of one object this often, and twice more for each second.
+/// Beyond that, it does not poll but reacts to its own writes.
+const IGNORED_CHANGES_BURST: u64 = 20;
 const MAX_REPORTED_LINES: usize = 5;
 const REGISTRY: &str = "/registry/";
 
@@ -36,6 +45,13 @@ pub(super) struct Tally {
     requests: BTreeMap<String, usize>,
 }
 
+/// The changes that one wait passes over, such as those of the time of the last poll.
+struct Noise {
+    ignored_fields: Vec<(String, String)>,
+    ignores_times: bool,
+    counts: BTreeMap<bytes::Bytes, u64>,
+}
+
 impl TestCluster {
     /// Waits until no object has changed for 60 seconds of virtual time, or for one second of real
     /// time. See [`settle_for`](Self::settle_for).
@@ -44,7 +60,7 @@ impl TestCluster {
     /// Fails with the busiest objects and writers if the cluster keeps changing.
     pub async fn settle(&self) -> Result {
         self.settle_for(if self.env().is_simulated() {
-            VIRTUAL_QUIET_TIME
+            self.pace().shorten(VIRTUAL_QUIET_TIME)
         } else {
             REAL_QUIET_TIME
         })
@@ -57,11 +73,29 @@ impl TestCluster {
     /// its object as it was; [`assert_no_writes`](Self::assert_no_writes) finds those. Work that is
     /// due after a longer pause, such as an eviction, may still be to come.
     ///
+    /// Up to two changes a second of [ignored fields](crate::Builder::with_ignored_field) do not
+    /// count either. In a [search](crate::Builder::explore), the same holds for timestamps.
+    ///
     /// # Errors
     /// Fails with the busiest objects and writers if objects still change after the
     /// [timeout](Self::with_timeout), or as soon as one of them changes endlessly.
     #[compiled_once]
     pub async fn settle_for(&self, quiet: Duration) -> Result {
+        let interceptor = self.faults().traffic().interceptor();
+        if let Some(interceptor) = &interceptor {
+            interceptor.finish_detours().await;
+        }
+        let result = self.until_quiet(quiet).await;
+        if let Some(interceptor) = interceptor.filter(|_| result.is_err()) {
+            interceptor.note_timeout("the cluster to settle");
+        }
+        result
+    }
+
+    /// Waits as `settle_for` does, but not for the actions of a search, which use this.
+    #[compiled_once]
+    pub(crate) async fn until_quiet(&self, quiet: Duration) -> Result {
+        let mut noise = Noise::new(self);
         let (shared, env) = (self.shared(), self.env());
         let tally = Arc::new(Mutex::new(Tally::default()));
         shared.add_tally(&tally);
@@ -75,7 +109,12 @@ impl TestCluster {
                 () = env.sleep_until(changed_at + quiet) => return Ok(()),
             };
             let mut is_endless = false;
-            for object in batch.events.iter().filter_map(changed_object) {
+            for event in &batch.events {
+                let object = changed_object(event);
+                let Some(object) = object.filter(|_| !noise.absorbs(event, env.now() - start))
+                else {
+                    continue;
+                };
                 changed_at = env.now();
                 is_endless |= lock(&tally).count_change(object);
             }
@@ -109,6 +148,54 @@ impl Shared {
                 *requests.entry(format!("{actor}: {request}")).or_default() += 1;
             }
         }
+    }
+}
+
+impl Noise {
+    fn new(cluster: &TestCluster) -> Self {
+        let state = cluster.faults().traffic().lock();
+        Self {
+            ignored_fields: state.ignored_fields.clone(),
+            ignores_times: state.trace.is_some(),
+            counts: BTreeMap::new(),
+        }
+    }
+
+    fn absorbs(&mut self, event: &Event, elapsed: Duration) -> bool {
+        if self.ignored_fields.is_empty() && !self.ignores_times {
+            return false;
+        }
+        let before = event.prev.as_ref().and_then(|kv| self.essence(&kv.value));
+        if before.is_none() || before != self.essence(&event.kv.value) {
+            return false;
+        }
+        let count = self.counts.entry(event.kv.key.clone()).or_default();
+        *count += 1;
+        *count <= IGNORED_CHANGES_BURST + 2 * elapsed.as_secs()
+    }
+
+    /// Returns the text of a stored object without what does not count.
+    fn essence(&self, stored: &[u8]) -> Option<String> {
+        let mut object: Value = serde_json::from_slice(stored).ok()?;
+        for (kind, pointer) in &self.ignored_fields {
+            if object["kind"] != *kind {
+                continue;
+            }
+            if pointer.is_empty() {
+                return Some(String::new());
+            }
+            remove(&mut object, pointer);
+        }
+        for field in ["generation", "managedFields", "resourceVersion"] {
+            object.get_mut("metadata")?.as_object_mut()?.remove(field);
+        }
+
+        let text = object.to_string();
+        Some(if self.ignores_times {
+            Masks::new(&[], &[]).apply(&text)
+        } else {
+            text
+        })
     }
 }
 

@@ -1,9 +1,11 @@
 //! The state that all handles, clients and hosts of one cluster share.
 
-use super::{Result, builder::Plan, process::Log, run::Transcript, settle::Tally};
+use super::{
+    Result, authority::Authority, builder::Plan, process::Log, run::Transcript, settle::Tally,
+};
 use luthier_apiserver::{ApiServer, LocalServices};
 use luthier_env::{Cancel, Env, Task, WallTime, lock};
-use luthier_pki::TokenKey;
+use luthier_pki::{CertificateAuthority, TokenKey};
 use luthier_sim::Network;
 use luthier_store::Store;
 use std::{
@@ -40,6 +42,9 @@ pub(super) struct Shared {
     pub(super) services: LocalServices,
     /// Signs service account tokens, which therefore outlive a master.
     pub(super) token_key: Arc<TokenKey>,
+    pub(super) authority: Authority,
+    /// The CA of the ports' certificates. A cluster in virtual time has no port.
+    pub(super) port_authority: Option<Arc<CertificateAuthority>>,
     pub(super) started_at: WallTime,
     pub(super) stopped: Cancel,
     pub(super) log: Arc<Log>,
@@ -65,6 +70,12 @@ pub(super) struct State {
     /// The services that programs reach, by `name:port`.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     pub(super) mocks: BTreeMap<String, super::process::Mock>,
+    /// The programs that run in processes of the operating system, by name.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) pods: BTreeMap<String, Arc<super::process::Pod>>,
+    /// Whether the masters may connect to nothing but those programs.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) refuses_outside_hosts: bool,
     envs: Vec<Env>,
 }
 
@@ -117,6 +128,11 @@ impl Shared {
     ) -> Result<Arc<Self>> {
         network.add_node(STORE);
         plan.masters.iter().for_each(|name| network.add_node(name));
+        let port_authority = if env.is_simulated() {
+            None
+        } else {
+            Some(Arc::new(CertificateAuthority::create(&env, "luthier-ca")?))
+        };
         Ok(Arc::new(Self {
             #[cfg(feature = "nodes")]
             scripts: super::images::Scripts::default(),
@@ -126,6 +142,8 @@ impl Shared {
             pod_writes: luthier_kubelet::WriteLimit::new(MAX_POD_WRITES_IN_FLIGHT),
             services: LocalServices::default(),
             token_key: Arc::new(TokenKey::generate()?),
+            authority: Authority::new(&env)?,
+            port_authority,
             started_at: env.wall(),
             stopped: Cancel::new(),
             log: Log::new(env.clone()),
@@ -223,6 +241,8 @@ impl Shared {
         // A mock may hold a client, or the cluster itself.
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         let _mocks = std::mem::take(&mut state.mocks);
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        let _pods = std::mem::take(&mut state.pods);
         drop(state);
         boots.into_values().for_each(Boot::end);
         envs.iter().for_each(Env::kill);

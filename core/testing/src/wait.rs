@@ -4,6 +4,7 @@ mod watched;
 
 use super::{
     Kind, Result, TestCluster,
+    explore::Wait,
     report::{described, failure},
 };
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -12,7 +13,7 @@ use kube::{
     core::{ApiResource, DynamicObject, GroupVersion},
     discovery::{Scope, pinned_kind},
 };
-use luthier_env::Backoff;
+use luthier_env::{Backoff, select};
 use luthier_macros::compiled_once;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -124,6 +125,7 @@ impl TestCluster {
         what: &str,
         mut condition: impl AsyncFnMut() -> Result<bool>,
     ) -> Result {
+        let wait = Wait::begin(self, what);
         let mut details = String::new();
         let attempts = async {
             for pause in self.pauses() {
@@ -133,6 +135,12 @@ impl TestCluster {
                     Err(error) => details = format!("last error: {}", described(&*error)),
                 }
                 self.sleep(pause).await;
+            }
+        };
+        let attempts = async {
+            select! {
+                () = attempts => wait.record(),
+                _ = wait.excused() => {}
             }
         };
         match self.env().timeout(self.timeout(), attempts).await {
@@ -182,10 +190,15 @@ impl TestCluster {
         goal: &str,
         mut check: impl FnMut(Option<Value>) -> serde_json::Result<Option<T>>,
     ) -> Result<T> {
+        let what = format!("{} {goal}", watched.subject);
+        let mut wait = Wait::begin(self, &what);
         let states = async {
             loop {
-                match check(watched.next_state(self).await) {
-                    Ok(Some(value)) => return value,
+                match check(next_state(self, &mut watched, &mut wait).await) {
+                    Ok(Some(value)) => {
+                        wait.record();
+                        return value;
+                    }
                     Ok(None) => {}
                     Err(error) => watched.error = Some(format!("cannot decode it: {error}")),
                 }
@@ -194,8 +207,6 @@ impl TestCluster {
         if let Ok(value) = self.env().timeout(self.timeout(), states).await {
             return Ok(value);
         }
-
-        let what = format!("{} {goal}", watched.subject);
         Err(self.timed_out(&what, &watched.into_details()).await)
     }
 
@@ -208,6 +219,21 @@ impl TestCluster {
         let mut backoff = Backoff::new(first, longest);
         std::iter::repeat_with(move || backoff.next_delay())
     }
+}
+
+/// Returns the object's next state, or else one that ended this wait in the undisturbed run.
+#[compiled_once]
+async fn next_state(
+    cluster: &TestCluster,
+    watched: &mut Watched,
+    wait: &mut Wait,
+) -> Option<Value> {
+    let state = select! {
+        state = watched.next_state(cluster) => state,
+        state = wait.excused() => state,
+    };
+    wait.observe(state.as_ref());
+    state
 }
 
 fn check_gone(state: Option<Value>) -> serde_json::Result<Option<()>> {

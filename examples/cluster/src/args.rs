@@ -9,6 +9,7 @@ mod cli_page_tests;
 mod controllers;
 pub(crate) mod doctor;
 pub(crate) mod envtest;
+pub(crate) mod explore;
 pub(crate) mod install;
 mod kubelet;
 mod node;
@@ -20,7 +21,9 @@ pub(crate) mod test_server;
 pub(crate) use crate::kubeconfig::Kubeconfig;
 pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
-pub(crate) use store::{Backup, ClusterState, Etcd, EtcdPeers, Quota, Snapshot, Update};
+pub(crate) use store::{
+    Backup, ClusterState, CompactionMode, Etcd, EtcdPeers, Quota, Snapshot, Update,
+};
 
 use crate::discovery::LOCAL_DATA_DIR;
 use clap::{Args, Subcommand, ValueEnum};
@@ -157,8 +160,8 @@ pub(crate) struct Server {
     /// false under --defaults 0.1.0]
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub(crate) proxy_webhooks: Option<bool>,
-    /// Admission plugins to add to the default ones, comma-separated: DenyServiceExternalIPs.
-    /// NodeRestriction is always on. Kept for later starts
+    /// Admission plugins to add to the default ones, comma-separated: DenyServiceExternalIPs and
+    /// OwnerReferencesPermissionEnforcement. NodeRestriction is always on. Kept for later starts
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(value_parser = admission::available_name)]
     pub(crate) enable_admission_plugins: Vec<String>,

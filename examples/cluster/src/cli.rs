@@ -58,6 +58,9 @@ pub(crate) enum Command {
     /// Run a test cluster with simulated nodes or real containers, without root or a data
     /// directory. It prints its kubeconfig once it is ready, and then closes standard output
     TestServer(test_server::TestServer),
+    /// Search an operator for bugs, by running a scenario under crashes, failed requests and other
+    /// writers. It exits with 1 if it finds one, and with 2 if it could not search
+    Explore(Box<crate::args::explore::Explore>),
     /// Make a folder for KUBEBUILDER_ASSETS, in which this binary is envtest's kube-apiserver and
     /// etcd. It prints the folder's absolute path
     Envtest(Envtest),

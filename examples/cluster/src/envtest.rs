@@ -2,6 +2,8 @@
 //!
 //! Source: `pkg/internal/testing/process/bin_path_finder.go` of controller-runtime.
 
+mod flags;
+
 use crate::{Context, Outcome, args::envtest::Envtest, kubectl, output::outln};
 use std::{
     env,
@@ -12,7 +14,8 @@ use std::{
 };
 
 /// The programs that this binary stands in for. Each is also one of its commands.
-const PROGRAMS: [&str; 2] = [API_SERVER, "etcd"];
+const PROGRAMS: [&str; 2] = [API_SERVER, ETCD];
+const ETCD: &str = "etcd";
 const API_SERVER: &str = "kube-apiserver";
 /// The file beside the links that holds flags for the API server, one a line.
 const FLAGS_FILE: &str = "kube-apiserver.flags";
@@ -64,9 +67,29 @@ fn link(target: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Turns the command line of one of envtest's programs into that of `luthier`. Any other is
-/// returned as it is.
-pub(crate) fn command_line(words: Vec<OsString>) -> Outcome<Vec<OsString>> {
+/// Turns the command line of kube-apiserver or etcd into one that clap takes, with a note on each flag
+/// that has no effect. Any other is returned as it is.
+pub(crate) fn command_line(words: Vec<OsString>) -> Outcome<(Vec<OsString>, Vec<String>)> {
+    let mut words = with_command(words)?;
+    let mut index = 1;
+    let table = loop {
+        match words.get(index).and_then(|word| word.to_str()) {
+            Some(API_SERVER) => break flags::API_SERVER,
+            Some(ETCD) => break flags::ETCD,
+            // The flags of every command may come first.
+            Some("--log-format" | "--logging-format") => index += 2,
+            Some(flag) if flag == "--debug" || flag.starts_with("--log") => index += 1,
+            _ => return Ok((words, vec![])),
+        }
+    };
+
+    let sorted = flags::sort(table, &words.split_off(index + 1))?;
+    words.extend(sorted.words);
+    Ok((words, sorted.notes))
+}
+
+/// Replaces the name of one of envtest's programs with `luthier` and the command of that name.
+fn with_command(words: Vec<OsString>) -> Outcome<Vec<OsString>> {
     let Some((program, given)) = words.split_first() else {
         return Ok(words);
     };

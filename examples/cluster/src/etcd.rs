@@ -1,11 +1,14 @@
 //! `luthier etcd`: a standalone store that serves the etcd API.
 
+mod compaction;
+
 use crate::{
     Outcome,
     args::{self, ClusterState, Etcd},
     machine::shutdown_signal,
     output::announce,
 };
+use compaction::Compactor;
 use luthier::{
     admin::{EtcdBuilder, EtcdMember, EtcdPeers},
     env::{Env, select},
@@ -14,6 +17,7 @@ use luthier::{
 
 pub(crate) async fn run(args: Etcd) -> Outcome {
     let env = Env::real();
+    let compactor = Compactor::new(args.auto_compaction_mode, &args.auto_compaction_retention)?;
     let options = ServerOptions::default()
         .with_request(args.max_request_bytes)
         .with_txn_ops(args.max_txn_ops)
@@ -48,7 +52,14 @@ pub(crate) async fn run(args: Etcd) -> Outcome {
     for url in member.client_urls() {
         announce(&format!("clients of etcd are served at {url}"));
     }
+    let compaction = async {
+        match compactor {
+            Some(compactor) => compactor.run(env.clone(), member.store().clone()).await,
+            None => std::future::pending().await,
+        }
+    };
     let ended = select! {
+        () = compaction => Ok(()),
         () = stop.cancelled() => Ok(()),
         why = member.failed() => Err(why.into()),
     };

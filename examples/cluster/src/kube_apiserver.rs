@@ -3,12 +3,17 @@
 //! Source: `pkg/internal/testing/controlplane/apiserver.go` of controller-runtime.
 
 mod features;
+mod key_prefix;
 mod pod_removal;
 mod users;
 
 use crate::{
-    Context, Outcome, args::envtest::KubeApiserver, components, machine::shutdown_signal,
-    output::announce, server::node_ports,
+    Context, Outcome,
+    args::envtest::{EndpointReconciler, KubeApiserver},
+    components,
+    machine::shutdown_signal,
+    output::announce,
+    server::node_ports,
 };
 use luthier::{
     ControlPlane,
@@ -25,17 +30,25 @@ use tokio::net::TcpListener;
 
 /// The time for each step of a stop. etcd may be gone, and a client may never close its watch.
 const STOP_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// kube-apiserver's default of `--max-requests-inflight`.
+const DEFAULT_READ_SEATS: u32 = 400;
+/// So many seats that no request waits.
+const UNLIMITED_SEATS: u32 = 1 << 20;
 
 pub(crate) async fn run(args: KubeApiserver) -> Outcome {
     let env = Env::real();
     let stop = shutdown_signal(&env);
-    let configure = settings(&args)?;
-    let tls = serving_tls(&env, &args)?;
+    let client_ca = client_ca(&env, &args)?;
+    let configure = settings(&args, client_ca.clone())?;
+    let serving = serving_credentials(&args)?;
+    let identity = ServerIdentity::new(&serving)?;
     let (api, _cluster) = select! {
         () = stop.cancelled() => return Ok(()),
-        started = start(&env, &args, configure) => started?,
+        started = start(&env, &args, &serving, configure) => started?,
     };
     features::check_runtime_config(&args.runtime_config, &api)?;
+    let trusted = [&client_ca, api.proxy_authority_pem().unwrap_or_default()].join("\n");
+    let tls = ServerTls::new(&env, &identity, &trusted)?;
 
     // envtest goes on as soon as /healthz responds, so the port opens last.
     let address = SocketAddr::new(args.bind_address, args.secure_port);
@@ -60,13 +73,15 @@ pub(crate) async fn run(args: KubeApiserver) -> Outcome {
 async fn start(
     env: &Env,
     args: &KubeApiserver,
+    serving: &Credentials,
     configure: impl Fn(apiserver::Builder) -> apiserver::Builder + Send + Sync + 'static,
 ) -> Outcome<(ApiServer, Option<TestCluster>)> {
-    let etcd = connect(env, args).await.context("--etcd-servers")?;
-    let store = Arc::new(WrappedStore(DelayedPodRemoval::new(env.clone(), etcd)));
+    let etcd = Arc::new(connect(env, args).await.context("--etcd-servers")?);
+    let own = key_prefix::below(etcd.clone(), &args.etcd_prefix);
+    let store = Arc::new(WrappedStore(DelayedPodRemoval::new(env.clone(), own)));
     let interval = args.etcd_compaction_interval;
     if !interval.is_zero() {
-        let compaction = luthier::compact_periodically(env.clone(), store.clone(), interval);
+        let compaction = luthier::compact_periodically(env.clone(), etcd, interval);
         env.spawn("compaction", compaction).detach();
     }
 
@@ -78,7 +93,11 @@ async fn start(
             .with_api(configure);
         return Ok((builder.start().await?.api().clone(), None));
     };
+    // The flags decide on the certificates and the endpoint that are published.
+    let root_ca = serving.chain_pem.clone();
     let builder = TestCluster::builder()
+        .without_standard_objects()
+        .with_controllers(move |options| options.with_root_ca(&root_ca))
         .with_store(move |_| store.clone())
         .with_nodes(nodes.into())
         .with_api(configure);
@@ -90,6 +109,7 @@ async fn start(
 /// Checks the flags, and returns the function that applies them.
 fn settings(
     args: &KubeApiserver,
+    client_ca: String,
 ) -> Outcome<impl Fn(apiserver::Builder) -> apiserver::Builder + Send + Sync + use<>> {
     let authenticator = users::authenticator(args)?;
     let access = users::access(args)?;
@@ -97,7 +117,11 @@ fn settings(
         .into_iter()
         .fold(access, apiserver::Access::without_admission_plugin);
     let allows_all = users::allows_all(args);
-    let has_pod_groups = features::has_pod_groups(&args.feature_gates)?;
+    let gates = features::gates(&args.feature_gates)?;
+    let proxy_client = match (&args.proxy_client_cert_file, &args.proxy_client_key_file) {
+        (Some(certificate), Some(key)) => Some(credentials(certificate, key)?),
+        _ => None,
+    };
 
     let ports = node_ports(&args.service_node_port_range)?;
     let (range, secondary_range) = match args.service_cluster_ip_range[..] {
@@ -107,7 +131,11 @@ fn settings(
     };
     let port = args.secure_port;
     let advertised = args.advertise_address.unwrap_or(args.bind_address);
-    let seats = args.max_requests_inflight;
+    let has_endpoint =
+        !advertised.is_unspecified() && args.endpoint_reconciler_type != EndpointReconciler::None;
+    let seats = seats(args);
+    let not_ready_seconds = args.default_not_ready_toleration_seconds;
+    let unreachable_seconds = args.default_unreachable_toleration_seconds;
 
     Ok(move |api: apiserver::Builder| {
         let mut api = api
@@ -116,44 +144,65 @@ fn settings(
             .with_optional_service_accounts(false)
             .with_service_ranges(range, ports.clone())
             .with_proxies(components::proxies())
+            .with_external_front_proxy(&client_ca, proxy_client.clone())
+            .with_default_toleration_seconds(not_ready_seconds, unreachable_seconds)
             .with_port(port);
         if allows_all {
             api = api.add_authorizer(users::allow);
         }
-        if has_pod_groups {
+        if !gates.has_watch_list {
+            api = api.without_watch_list();
+        }
+        if gates.has_pod_groups {
             api = api.with_pod_groups();
         }
         if let Some(range) = secondary_range {
             api = api.with_secondary_service_range(range);
         }
-        if !advertised.is_unspecified() {
+        if has_endpoint {
             api = api.with_advertise_address(SocketAddr::new(advertised, port));
         }
         if let Some(seats) = seats {
-            api = api.with_max_requests_inflight(seats.get());
+            api = api.with_max_requests_inflight(seats as usize);
         }
         api
     })
 }
 
-fn serving_tls(env: &Env, args: &KubeApiserver) -> Outcome<ServerTls> {
-    let dir = args.cert_dir.clone().unwrap_or_default();
-    let credentials = match args
-        .tls_cert_file
-        .as_ref()
-        .zip(args.tls_private_key_file.as_ref())
+/// Returns the number of seats, unless the flags leave it at its default.
+fn seats(args: &KubeApiserver) -> Option<u32> {
+    let reads = args.max_requests_inflight;
+    let writes = args.max_mutating_requests_inflight;
+    if reads.is_none() && writes.is_none() {
+        return (args.enable_priority_and_fairness == Some(false)).then_some(UNLIMITED_SEATS);
+    }
+    match reads
+        .unwrap_or(DEFAULT_READ_SEATS)
+        .saturating_add(writes.unwrap_or(0))
     {
-        Some((certificate, key)) => credentials(certificate, key)?,
-        None => credentials(&dir.join("apiserver.crt"), &dir.join("apiserver.key"))?,
-    };
-    let clients = match &args.client_ca_file {
-        Some(path) => read(path)?,
+        0 => Some(UNLIMITED_SEATS),
+        total => Some(total),
+    }
+}
+
+fn serving_credentials(args: &KubeApiserver) -> Outcome<Credentials> {
+    let dir = args.cert_dir.clone().unwrap_or_default();
+    match (&args.tls_cert_file, &args.tls_private_key_file) {
+        (Some(certificate), Some(key)) => credentials(certificate, key),
+        _ => credentials(&dir.join("apiserver.crt"), &dir.join("apiserver.key")),
+    }
+}
+
+/// Returns the CA of the users' certificates, as PEM.
+fn client_ca(env: &Env, args: &KubeApiserver) -> Outcome<String> {
+    let Some(path) = &args.client_ca_file else {
         // A CA that has issued nothing, so no certificate names a user.
-        None => CertificateAuthority::create(env, "nobody")?
-            .certificate_pem()
-            .to_owned(),
+        let nobody = CertificateAuthority::create(env, "nobody")?;
+        return Ok(nobody.certificate_pem().to_owned());
     };
-    ServerTls::new(env, &ServerIdentity::new(&credentials)?, &clients).context("--client-ca-file")
+    let pem = read(path)?;
+    pki::Roots::from_pem(pem.as_bytes()).context("--client-ca-file")?;
+    Ok(pem)
 }
 
 async fn connect(env: &Env, args: &KubeApiserver) -> Outcome<EtcdStore> {

@@ -27,22 +27,23 @@ pub(crate) struct Logging {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// Lines for a terminal or the journal
+    #[value(alias = "console")]
     Text,
     /// One object a line, with timestamp, level, target and message
     Json,
 }
 
 impl Logging {
-    /// Installs the process's subscriber.
-    pub(crate) fn install(&self) {
+    /// Installs the process's subscriber, with `default_filter` unless the user chose one.
+    pub(crate) fn install(&self, default_filter: &str) {
         let chosen = match std::env::var("LUTHIER_LOG") {
             _ if self.debug => DEBUG_LOG_FILTER.to_owned(),
             Ok(filter) if !filter.is_empty() => filter,
-            _ => DEFAULT_LOG_FILTER.to_owned(),
+            _ => default_filter.to_owned(),
         };
         let invalid = EnvFilter::try_new(&chosen).err();
         let chosen = if invalid.is_some() {
-            DEFAULT_LOG_FILTER
+            default_filter
         } else {
             &chosen
         };

@@ -21,6 +21,8 @@ mod down_request;
 mod envtest;
 mod etcd;
 mod explain;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod explore;
 mod failure;
 mod health;
 mod help;
@@ -80,7 +82,11 @@ fn main() -> ExitCode {
         return code;
     }
     let invocation = match envtest::command_line(std::env::args_os().collect()) {
-        Ok(words) => Invocation::parse(words).unwrap_or_else(|e| e.exit()),
+        Ok((words, notes)) => {
+            let mut invocation = Invocation::parse(words).unwrap_or_else(|e| e.exit());
+            invocation.notes.extend(notes);
+            invocation
+        }
         Err(why) => {
             output::remark(&format!("luthier: {why}"));
             return ExitCode::FAILURE;
@@ -98,7 +104,14 @@ fn main() -> ExitCode {
     unsafe {
         allocator::switch(small_page_heap_kib);
     }
-    invocation.cli.logging.install();
+    invocation
+        .cli
+        .logging
+        .install(match invocation.cli.command {
+            // Hundreds of clusters would warn of the faults that the search itself causes.
+            Command::Explore(_) => "off",
+            _ => logging::DEFAULT_LOG_FILTER,
+        });
     if !open_files::is_passed_on(&invocation.cli.command) {
         open_files::raise_limit();
     }
@@ -134,14 +147,18 @@ fn main() -> ExitCode {
                 let env = luthier::env::Env::real();
                 let release = allocator::release_free_memory(env.clone());
                 env.spawn("release free memory", release).detach();
-                run(invocation).await
+                match invocation.cli.command {
+                    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+                    Command::Explore(args) => Ok(explore::run(*args).await),
+                    _ => run(invocation).await.map(|()| ExitCode::SUCCESS),
+                }
             });
             runtime.shutdown_background();
             result
         }
         Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
     };
-    result.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS)
+    result.unwrap_or_else(|why| fail(&why))
 }
 
 /// Enters the namespaces that `command` needs without root, if any.
@@ -157,12 +174,16 @@ fn enter_namespaces(command: &Command) -> Outcome {
 }
 
 fn fail(why: &Failure) -> ExitCode {
+    print_failure(why);
+    ExitCode::FAILURE
+}
+
+fn print_failure(why: &Failure) {
     if logging::is_structured() {
         tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
     } else {
         output::remark(&format!("luthier: {why}"));
     }
-    ExitCode::FAILURE
 }
 
 async fn run(invocation: Invocation) -> Outcome {
@@ -178,6 +199,8 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Server(args) => up::serve(args).await,
         Command::Agent(args) => agent::run(args).await,
         Command::TestServer(args) => test_server::run(args).await,
+        // Where it is supported, `main` runs it, since it has exit codes of its own.
+        Command::Explore(_) => Err("explore needs a build for Linux with glibc".into()),
         Command::Envtest(args) => envtest::run(&args),
         Command::KubeApiserver(args) => kube_apiserver::run(*args).await,
         Command::Controllers(args) => components::controllers(args).await,

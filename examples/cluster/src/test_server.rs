@@ -2,7 +2,10 @@
 
 use crate::{
     Outcome,
-    args::test_server::{ImageScript, Step, TestServer},
+    args::{
+        access,
+        test_server::{ImageScript, Step, TestServer},
+    },
     failure::Context,
     machine::shutdown_signal,
 };
@@ -37,7 +40,8 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
 }
 
 async fn start(args: &TestServer) -> Outcome<Served> {
-    let builder = TestCluster::builder();
+    let access = access::with_plugins(&args.enable_admission_plugins);
+    let builder = TestCluster::builder().with_api(move |api| api.with_access(access.clone()));
     let builder = if args.api_only {
         builder.api_only()
     } else if args.containers {
@@ -47,18 +51,8 @@ async fn start(args: &TestServer) -> Outcome<Served> {
         builder.with_nodes(args.nodes.into()).with_shared_caches()
     };
     let cluster = builder.start().await?;
-    for ImageScript { pattern, steps } in &args.image {
-        let image = cluster.image(pattern);
-        for step in steps {
-            match step {
-                Step::ReadyAfter(time) => image.ready_after(*time),
-                Step::NeverReady => image.never_ready(),
-                Step::Exit(code) => image.then_exit(*code),
-                Step::Crash => image.crash(),
-                Step::FailPull => image.fail_pull("the image is scripted with fail-pull"),
-                Step::Log(line) => image.log(line),
-            };
-        }
+    for script in &args.image {
+        script_image(&cluster, script);
     }
     for archive in &args.load {
         cluster.load_archive(archive).await.context("--load")?;
@@ -68,6 +62,20 @@ async fn start(args: &TestServer) -> Outcome<Served> {
     }
     let served = cluster.serve_on((Ipv4Addr::LOCALHOST, args.port).into());
     served.await.context("--port")
+}
+
+pub(crate) fn script_image(cluster: &TestCluster, script: &ImageScript) {
+    let image = cluster.image(&script.pattern);
+    for step in &script.steps {
+        match step {
+            Step::ReadyAfter(time) => image.ready_after(*time),
+            Step::NeverReady => image.never_ready(),
+            Step::Exit(code) => image.then_exit(*code),
+            Step::Crash => image.crash(),
+            Step::FailPull => image.fail_pull("the image is scripted with fail-pull"),
+            Step::Log(line) => image.log(line),
+        };
+    }
 }
 
 /// Prints `text` and closes standard output, so that a parent can read the pipe to its end.

@@ -17,7 +17,7 @@
 pub mod plain;
 mod web_apps;
 
-pub use web_apps::{WebApp, WebAppSpec, WebAppStatus, web_apps};
+pub use web_apps::{WebApp, WebAppSpec, WebAppStatus, apply, listed_app, web_apps};
 
 use luthier::{env::Env, kube::Operator};
 

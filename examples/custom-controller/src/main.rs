@@ -1,10 +1,12 @@
-//! Runs the controller against the cluster in the kubeconfig until Ctrl-C.
+//! Runs the controller against the cluster in the kubeconfig until SIGTERM or Ctrl-C.
 
 use kube::{Client, CustomResourceExt};
-use luthier::{env::Env, kube::install_crds};
+use luthier::{
+    env::Env,
+    kube::{install_crds, shutdown_signal},
+};
 use luthier_example_controller::{WebApp, operator, plain};
 use std::error::Error;
-use tokio::signal::ctrl_c;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -12,9 +14,9 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     println!("reconciling WebApps; press Ctrl-C to stop");
     if std::env::args().nth(1).as_deref() == Some("plain") {
         install_crds(&env, &client, [WebApp::crd()]).await?;
-        plain::run(client, async { drop(ctrl_c().await) }).await;
+        plain::run(client, async { drop(shutdown_signal().await) }).await;
     } else {
-        operator(env, client).run_until(ctrl_c()).await?;
+        operator(env, client).run_until(shutdown_signal()).await?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use kube::{
         Controller,
         controller::Action,
         finalizer::{self, Event, finalizer},
+        reflector::ObjectRef,
         watcher,
     },
 };
@@ -23,10 +24,16 @@ pub async fn run(client: Client, stop: impl Future<Output = ()> + Send + Sync + 
     let (apps, deployments) = (Api::all(client.clone()), Api::all(client.clone()));
     Controller::<WebApp>::new(apps, watcher::Config::default())
         .owns::<Deployment>(deployments, watcher::Config::default())
+        .watches(listings(&client), watcher::Config::default(), listed_app)
         .graceful_shutdown_on(stop)
         .run(reconcile, error_policy, Arc::new(client))
         .for_each(async |_| ())
         .await;
+}
+
+fn listed_app(listing: ConfigMap) -> Option<ObjectRef<WebApp>> {
+    let (namespace, name) = listing.metadata.name.as_ref()?.split_once('.')?;
+    Some(ObjectRef::new(name).within(namespace))
 }
 
 async fn reconcile(app: Arc<WebApp>, client: Arc<Client>) -> Result<Action, Error> {

@@ -3,7 +3,7 @@
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use kube::{Api, CustomResource, ResourceExt};
 use luthier::core::Next;
-use luthier::kube::{ApiError, Controller, Parts, ReconcileResult, Writer};
+use luthier::kube::{ApiError, Controller, ObjectKey, Parts, ReconcileResult, Writer};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::sync::Arc;
@@ -32,10 +32,18 @@ pub struct WebAppStatus {
 pub fn web_apps(parts: &Parts) -> Controller<WebApp> {
     Controller::new("webapps", parts, &parts.informers.all(), apply)
         .owns(&parts.informers.all::<Deployment>())
+        .watches(&parts.informers.namespaced("kube-public"), listed_app)
         .with_finalizer("example.luthier.dev/listing", unlist)
 }
 
-async fn apply(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
+/// Returns the `WebApp` that a listing is for.
+pub fn listed_app(listing: &ConfigMap) -> Option<ObjectKey> {
+    let (namespace, name) = listing.metadata.name.as_ref()?.split_once('.')?;
+    Some(ObjectKey::new(namespace, name))
+}
+
+/// Applies the Deployment and the listing of `app`, and reports its ready pods.
+pub async fn apply(app: Arc<WebApp>, writer: Writer) -> ReconcileResult {
     let deployment: Deployment = writer.apply_owned(&*app, app.deployment()).await?;
     writer.apply::<ConfigMap>(app.listing()).await?;
     let ready = deployment.status.and_then(|status| status.ready_replicas);

@@ -21,9 +21,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 async fn main() -> kube::Result<()> {
     let client = Client::try_default().await?;
     let sites = Api::<ConfigMap>::default_namespaced(client.clone());
+    let services = Api::<Service>::default_namespaced(client.clone());
+    let deployments = Api::<Deployment>::default_namespaced(client.clone());
     let retry = |_, _: &kube::Error, _| Action::requeue(RETRY_DELAY);
 
     Controller::new(sites, Config::default().labels(LABEL))
+        .owns(services, Config::default())
+        .owns(deployments, Config::default())
+        .shutdown_on_signal()
         .run(reconcile, retry, Arc::new(client))
         .for_each(async |outcome| match outcome {
             Ok((site, _)) => println!("serving {}", site.name),
@@ -34,6 +39,11 @@ async fn main() -> kube::Result<()> {
 }
 
 async fn reconcile(site: Arc<ConfigMap>, client: Arc<Client>) -> kube::Result<Action> {
+    // The garbage collector may already be deleting the children.
+    if site.metadata.deletion_timestamp.is_some() {
+        return Ok(Action::await_change());
+    }
+
     let name = site.name_any();
     let labels = json!({ LABEL: name });
     let metadata = json!({ "name": name, "ownerReferences": [site.owner_ref(&())] });
@@ -64,7 +74,7 @@ async fn reconcile(site: Arc<ConfigMap>, client: Arc<Client>) -> kube::Result<Ac
         "spec": { "selector": labels, "ports": [{ "port": 80 }] },
     });
 
-    let params = PatchParams::apply("site-operator");
+    let params = PatchParams::apply("site-operator").force();
     let services = Api::<Service>::default_namespaced(Client::clone(&client));
     services
         .patch(&name, &params, &Patch::Apply(service))

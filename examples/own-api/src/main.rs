@@ -1,4 +1,4 @@
-//! Serves the API on a loopback port until Ctrl-C, and writes a kubeconfig for it.
+//! Serves the API on a loopback port until SIGTERM or Ctrl-C, and writes a kubeconfig for it.
 
 use luthier::{ControlPlane, env::Env};
 use std::error::Error;
@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         .with_kubeconfig("own-api-data/kubeconfig");
     let api = luthier_example_own_api::start(&env, builder).await?;
     println!("serving; run: export KUBECONFIG=own-api-data/kubeconfig");
-    tokio::signal::ctrl_c().await?;
+    luthier::kube::shutdown_signal().await?;
     api.stop().await;
     Ok(())
 }

@@ -1,4 +1,5 @@
 //! Runs the operator in a pod, and serves its webhooks on port 8443 with the certificate in `/tls`.
+//! It stops on SIGTERM.
 
 use futures::{StreamExt, stream};
 use hyper::{server::conn::http1, service::service_fn};
@@ -6,11 +7,17 @@ use hyper_util::rt::TokioIo;
 use luthier_example_webhooks::{Error, run, webhooks};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::sync::Arc;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    signal::unix::{SignalKind, signal},
+};
 use tokio_rustls::TlsAcceptor;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
+    // The first process of a container ignores a signal for which it has no handler.
+    let mut terminate = signal(SignalKind::terminate())?;
+
     let chain = CertificateDer::pem_file_iter("/tls/tls.crt")?.collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_file("/tls/tls.key")?;
     #[allow(deprecated, reason = "ring has no post-quantum key exchange")]
@@ -28,11 +35,12 @@ async fn main() -> Result<(), Error> {
         }
     });
     let operator = run(kube::Client::try_default().await?);
-    futures::try_join!(operator, async {
-        serving.await;
-        Ok(())
-    })
-    .map(drop)
+    tokio::select! {
+        biased;
+        _ = terminate.recv() => Ok(()),
+        ended = operator => ended,
+        () = serving => Ok(()),
+    }
 }
 
 async fn serve(tls: &TlsAcceptor, socket: TcpStream) -> Result<(), Error> {

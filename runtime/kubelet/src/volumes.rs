@@ -36,6 +36,7 @@ pub(crate) mod record;
 mod responsiveness;
 mod sharing;
 pub(crate) mod simulated;
+mod standalone;
 #[cfg(target_os = "linux")]
 mod sub_path;
 mod tmpfs;
@@ -51,6 +52,7 @@ pub(crate) use devices::block_devices;
 pub use disks::check_volume_disk;
 pub(crate) use mounts::{prepare_device_mounts, prepare_mounts, termination_file};
 pub(crate) use plugin::added_plugin;
+pub use standalone::write_volume;
 pub use unmount::unmount_volumes;
 
 use crate::{

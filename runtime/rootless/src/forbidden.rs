@@ -14,7 +14,7 @@ const UNPRIVILEGED_CLONE: &str = "kernel.unprivileged_userns_clone";
 const APPARMOR_RESTRICTION: &str = "kernel.apparmor_restrict_unprivileged_userns";
 
 /// Returns the error for a step that the kernel has refused with `refusal`.
-pub(crate) fn explain(refusal: &str) -> Error {
+pub fn explain(refusal: &str) -> Error {
     let read = |name: &str| {
         let text = fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/")));
         text.ok()?.trim().parse().ok()

@@ -53,6 +53,8 @@ pub mod terms;
 
 pub use cgroup::{delegated_cgroup, in_user_scope};
 pub use error::{Error, ErrorKind};
+#[doc(hidden)]
+pub use forbidden::explain as explain_refusal;
 pub use gateway::Gateway;
 pub use holder::run_if_asked;
 pub use ids::{IdMap, IdTranslation};

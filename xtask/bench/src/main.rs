@@ -265,8 +265,9 @@ mod tests {
     fn bench_commands_in_the_manual_parse() {
         let mut commands = luthier_lab::manual::invocations("cargo xtask bench");
         // xtask passes these to other programs.
-        let is_standalone =
-            |name: &String| ["fleet", "sched", "store", "wireguard"].contains(&name.as_str());
+        let is_standalone = |name: &String| {
+            ["explore", "fleet", "sched", "store", "wireguard"].contains(&name.as_str())
+        };
         commands.retain(|command| !command.words.first().is_some_and(is_standalone));
         assert!(!commands.is_empty());
         for command in commands {

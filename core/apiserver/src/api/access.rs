@@ -47,9 +47,10 @@ impl Builder {
 #[must_use]
 pub struct Access {
     oidc: Option<Oidc>,
-    proxy: Option<AuthenticatingProxy>,
+    pub(super) proxy: Option<AuthenticatingProxy>,
     pub(super) ignores_nodes: bool,
     pub(super) denies_external_ips: bool,
+    pub(super) checks_owner_references: bool,
     pub(super) disabled_admission: BTreeSet<String>,
     authentication_config: Option<PathBuf>,
     anonymous: Option<bool>,
@@ -122,6 +123,15 @@ impl Access {
         self
     }
 
+    /// Enables the admission plugin `OwnerReferencesPermissionEnforcement`, as OpenShift does. A
+    /// change of an object's owner references then needs the verb `delete` on that object, and
+    /// `blockOwnerDeletion` needs `update` on the owner's subresource `finalizers`.
+    #[doc(alias = "OwnerReferencesPermissionEnforcement")]
+    pub fn with_owner_reference_permissions(mut self) -> Self {
+        self.checks_owner_references = true;
+        self
+    }
+
     /// Disables an admission plugin, as `--disable-admission-plugins` does. The built-in ones have
     /// their names from Kubernetes. An unknown name is an error of [`Builder::build`].
     pub fn without_admission_plugin(mut self, name: impl Into<String>) -> Self {
@@ -134,7 +144,7 @@ impl Access {
             return Ok(None);
         };
         let loaded = match own {
-            Some(own) => Proxies::load(proxy, &own.cluster_pem),
+            Some(own) => Proxies::load(proxy, &own.cluster_pem, own.is_external()),
             None => Err("the cluster's CA is unknown; call `with_front_proxy`".into()),
         };
         loaded

@@ -78,6 +78,7 @@ pub struct Builder {
     pub(super) local_services: LocalServices,
     pub(super) front_proxy: Option<FrontProxy>,
     pub(super) checks_policy_types: bool,
+    pub(super) streams_lists: bool,
     pub(super) seats: usize,
     pub(super) access: Access,
     pub(super) additions: Additions,
@@ -110,6 +111,7 @@ impl Builder {
             local_services: LocalServices::default(),
             front_proxy: None,
             checks_policy_types: false,
+            streams_lists: true,
             seats: fairness::DEFAULT_SEATS,
             access: Access::default(),
             additions: Additions::default(),
@@ -286,8 +288,37 @@ impl Builder {
         mut self,
         cluster: &luthier_pki::CertificateAuthority,
     ) -> luthier_pki::Result<Self> {
-        self.front_proxy = Some(FrontProxy::new(cluster)?);
+        if !self
+            .front_proxy
+            .as_ref()
+            .is_some_and(FrontProxy::is_external)
+        {
+            self.front_proxy = Some(FrontProxy::new(cluster)?);
+        }
         Ok(self)
+    }
+
+    /// Takes the place of [`with_front_proxy`](Self::with_front_proxy) where others issue the
+    /// certificates, as with kube-apiserver's `--client-ca-file` and `--proxy-client-cert-file`.
+    ///
+    /// `client_ca_pem` is the CA of the users. It is published in
+    /// `extension-apiserver-authentication`, and so is an
+    /// [authenticating proxy](Access::with_authenticating_proxy), whose CA should have issued
+    /// `proxy_client`. That certificate is shown to aggregated API servers.
+    pub fn with_external_front_proxy(
+        mut self,
+        client_ca_pem: impl Into<String>,
+        proxy_client: Option<luthier_pki::Credentials>,
+    ) -> Self {
+        self.front_proxy = Some(FrontProxy::external(client_ca_pem.into(), proxy_client));
+        self
+    }
+
+    /// Rejects watches with `sendInitialEvents`, as Kubernetes does without the feature gate
+    /// `WatchList`. Clients then list before they watch.
+    pub fn without_watch_list(mut self) -> Self {
+        self.streams_lists = false;
+        self
     }
 
     /// Sets the webhooks and aggregated APIs that run in this process, and need no socket.

@@ -87,6 +87,7 @@ impl Builder {
 
         let mut extensions = Extensions {
             enabled: take(&mut self.kinds),
+            rejects_watch_lists: !self.streams_lists,
             ..Extensions::default()
         };
         let added = Vec::from_iter(self.additions.resources.iter().map(|own| own.kind.clone()));
@@ -102,8 +103,14 @@ impl Builder {
         );
         let auditor = self.access.install(&env, &mut extensions, &dialer).await?;
         self.install_admission(&mut extensions, &authorizer, &dialer)?;
+        let proxies = self.access.proxies(self.front_proxy.as_ref())?;
+        if let Some(front_proxy) = &mut self.front_proxy
+            && let Some((loaded, proxy)) = proxies.as_ref().zip(self.access.proxy.take())
+        {
+            front_proxy.trust(&loaded.authority_pem, proxy);
+        }
         let mut filters = http::Settings {
-            proxies: self.access.proxies(self.front_proxy.as_ref())?,
+            proxies,
             authenticator: authenticator.clone(),
             auditor: auditor.clone(),
             aggregator: aggregation::install(&mut extensions, dialer, self.front_proxy),
@@ -289,6 +296,7 @@ impl Builder {
             tolerations: self.tolerations,
             optional_accounts: self.optional_accounts,
             denies_external_ips: self.access.denies_external_ips,
+            checks_owner_references: self.access.checks_owner_references,
             hooks: take(&mut self.admission),
             authorizer: authorizer.clone(),
             dialer: dialer.clone(),

@@ -1,6 +1,6 @@
 //! Webhooks and aggregated APIs that run in the server's own process.
 
-use super::{Target, target::Chooser};
+use super::{Target, nodes::NodeStream, target::Chooser};
 use crate::response::{Incoming, erase};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -10,7 +10,7 @@ use kube::client::Body;
 use luthier_env::{error_chain, lock};
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     panic::AssertUnwindSafe,
     sync::{Arc, Mutex},
 };
@@ -19,6 +19,10 @@ use tower::{BoxError, Service, ServiceExt};
 type Handler = Arc<
     dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Incoming>, String>> + Send + Sync,
 >;
+
+/// A connection that is opened when it is awaited.
+pub(super) type Connecting = BoxFuture<'static, io::Result<NodeStream>>;
+type Connector = Arc<dyn Fn(&str, u16) -> Option<Connecting> + Send + Sync>;
 
 /// A table of tower services that take the place of Services and URLs, for webhooks and aggregated
 /// APIs. The server calls them without a socket, TLS or a Service object.
@@ -29,7 +33,10 @@ type Handler = Arc<
 ///
 /// A service that holds a client of its server keeps that server alive until it is removed.
 #[derive(Clone, Default)]
-pub struct LocalServices(Arc<Mutex<BTreeMap<Key, Handler>>>);
+pub struct LocalServices {
+    handlers: Arc<Mutex<BTreeMap<Key, Handler>>>,
+    connector: Arc<Mutex<Option<Connector>>>,
+}
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
@@ -48,7 +55,7 @@ impl LocalServices {
             + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        lock(&self.0).insert(
+        lock(&self.handlers).insert(
             Key::Service(namespace.into(), name.into()),
             handler(service),
         );
@@ -67,12 +74,12 @@ impl LocalServices {
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
         let key = url_key(url).unwrap_or_else(|why| panic!("{why}"));
-        lock(&self.0).insert(key, handler(service));
+        lock(&self.handlers).insert(key, handler(service));
     }
 
     /// Removes the entry of a Service, and returns whether there was one.
     pub fn remove_service(&self, namespace: &str, name: &str) -> bool {
-        lock(&self.0)
+        lock(&self.handlers)
             .remove(&Key::Service(namespace.into(), name.into()))
             .is_some()
     }
@@ -80,7 +87,23 @@ impl LocalServices {
     /// Removes the entry of a URL, and returns whether there was one. Later calls of that URL open
     /// a socket.
     pub fn remove_url(&self, url: &str) -> bool {
-        url_key(url).is_ok_and(|key| lock(&self.0).remove(&key).is_some())
+        url_key(url).is_ok_and(|key| lock(&self.handlers).remove(&key).is_some())
+    }
+
+    /// Lets `connector` take the place of the network for each host and port that has no entry, and
+    /// for which it returns a future. A Service has the host `NAME.NAMESPACE.svc`. The server speaks
+    /// TLS over the connection, and verifies the certificate. For `luthier::testing` only.
+    #[doc(hidden)]
+    pub fn set_connector(
+        &self,
+        connector: impl Fn(&str, u16) -> Option<Connecting> + Send + Sync + 'static,
+    ) {
+        *lock(&self.connector) = Some(Arc::new(connector));
+    }
+
+    pub(super) fn connect(&self, target: &Target) -> Option<Connecting> {
+        let connector = lock(&self.connector).clone()?;
+        connector(&target.host, target.port)
     }
 
     pub(super) fn find(&self, target: &Target) -> Option<Handler> {
@@ -88,7 +111,7 @@ impl LocalServices {
         if target.chooser == Chooser::TenantsServer {
             return None;
         }
-        let all = lock(&self.0);
+        let all = lock(&self.handlers);
         let found = all.iter().rfind(|(key, _)| match key {
             Key::Service(namespace, name) => target
                 .service
@@ -152,6 +175,6 @@ where
 
 impl fmt::Debug for LocalServices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(lock(&self.0).keys()).finish()
+        f.debug_set().entries(lock(&self.handlers).keys()).finish()
     }
 }

@@ -37,6 +37,8 @@ pub struct Context {
     pub(crate) mutating: Vec<Arc<dyn Admission>>,
     /// Those that take part in the second.
     pub(crate) validating: Vec<Arc<dyn Admission>>,
+    /// Whether the feature gate `WatchList` is off.
+    pub(crate) rejects_watch_lists: bool,
     /// Set once the HTTP layer exists.
     pub(crate) connect: OnceLock<Connect>,
     uids: Mutex<Rng>,
@@ -58,6 +60,7 @@ impl Context {
             admission: extensions.admission.clone(),
             mutating: plugins().filter(|plugin| plugin.mutates()).collect(),
             validating: plugins().filter(|plugin| plugin.validates()).collect(),
+            rejects_watch_lists: extensions.rejects_watch_lists,
             connect: OnceLock::new(),
             uids: Mutex::new(env.fresh_rng("apiserver/uid")),
             suffixes: Mutex::new(env.fresh_rng("apiserver/generateName")),

@@ -18,6 +18,8 @@ pub(crate) struct Extensions {
     pub(crate) authorizers: Vec<Arc<dyn Authorizer>>,
     pub(crate) admission: Vec<Arc<dyn Admission>>,
     pub(crate) observers: Vec<Arc<dyn Observer>>,
+    /// Whether the feature gate `WatchList` is off.
+    pub(crate) rejects_watch_lists: bool,
     pub(crate) tasks: Vec<Task>,
 }
 

@@ -17,6 +17,7 @@ mod inherited;
 mod limits;
 mod namespace;
 mod node;
+mod owner_references;
 mod plugin;
 mod pod;
 mod pod_ranges;
@@ -54,6 +55,7 @@ pub(crate) struct Settings {
     /// Whether a pod is accepted although its ServiceAccount does not exist.
     pub(crate) optional_accounts: bool,
     pub(crate) denies_external_ips: bool,
+    pub(crate) checks_owner_references: bool,
     pub(crate) hooks: Vec<AdmissionHook>,
     pub(crate) authorizer: Authorizer,
     pub(crate) dialer: Arc<Dialer>,
@@ -95,6 +97,9 @@ pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
         Arc::new(host_programs::HOST_PROGRAMS),
         Arc::new(inherited::InheritedVolumes),
     ];
+    if settings.checks_owner_references {
+        plugins.push(Arc::new(owner_references::PERMISSIONS));
+    }
     if settings.denies_external_ips {
         plugins.push(Arc::new(external_ips::DENY));
     }

@@ -182,8 +182,11 @@ impl Aggregator {
     /// Returns the address of a backend with this server's client certificate.
     fn target(&self, cx: &Context, backend: &Backend) -> Result<Target, String> {
         let target = backend.target.clone()?;
-        match &self.front_proxy {
-            Some(front_proxy) => Ok(target.with_credentials(front_proxy.credentials(&cx.env)?)),
+        let Some(front_proxy) = &self.front_proxy else {
+            return Ok(target);
+        };
+        match front_proxy.credentials(&cx.env)? {
+            Some(credentials) => Ok(target.with_credentials(credentials)),
             None => Ok(target),
         }
     }

@@ -150,6 +150,18 @@ impl Authenticator {
         self
     }
 
+    /// Sets the audiences of the API, as `--api-audiences` does. A token must have one of them, and
+    /// a new token gets all by default. Call it after [`with_issuer`](Self::with_issuer). An empty
+    /// list changes nothing.
+    #[must_use]
+    pub fn with_audiences(mut self, all: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let audiences = Vec::from_iter(all.into_iter().map(Into::into));
+        if !audiences.is_empty() {
+            self.audiences = audiences;
+        }
+        self
+    }
+
     /// Adds a static bearer token that authenticates as `identity` for as long as the server runs.
     #[must_use]
     pub fn with_token(mut self, token: &str, identity: Identity) -> Self {

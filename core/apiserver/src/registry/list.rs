@@ -69,7 +69,8 @@ impl Call {
 
     /// Parses the options of a list or watch, with the field names that the cache takes.
     pub(super) fn list_options(&self, is_watch: bool) -> Result<ListOptions> {
-        let mut options = ListOptions::read(&self.request.query, is_watch)?;
+        let mut options =
+            ListOptions::read(&self.request.query, is_watch, self.cx.rejects_watch_lists)?;
         let selector = &mut options.selector;
         if self.is_redacted() {
             let labels = self.request.query.some("labelSelector");

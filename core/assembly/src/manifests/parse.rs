@@ -7,7 +7,7 @@ use std::path::Path;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// An object with `apiVersion`, `kind` and `metadata`, and the place where it was read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Manifest {
     /// The file and the document, for messages.
     pub origin: String,

@@ -4,6 +4,9 @@
 
 mod explore;
 mod operator;
+mod pod_files;
+mod pod_network;
+mod webhooks;
 
 use bytes::Bytes;
 use futures::stream;

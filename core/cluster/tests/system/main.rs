@@ -4,3 +4,4 @@ mod containers;
 #[expect(dead_code, reason = "`test_cluster` uses the rest")]
 #[path = "../test_cluster/fixtures.rs"]
 mod fixtures;
+mod sandbox;

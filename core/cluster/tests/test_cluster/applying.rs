@@ -9,7 +9,7 @@ use kube::{CustomResource, CustomResourceExt};
 use luthier::{
     env::Cancel,
     manifests::apply_continuously,
-    testing::{Result, TestCluster},
+    testing::{Manifests, RenderOptions, Result, TestCluster},
 };
 use serde::{Deserialize, Serialize};
 use std::{fs, path::Path, time::Duration};
@@ -138,13 +138,13 @@ fn error_names_the_file_the_document_and_the_cause() {
         assert_fails(c.apply(dir).await, &["bad.yaml", "UTF-8"]);
         #[expect(clippy::disallowed_methods, reason = "the test moves files")]
         fs::rename(dir.join("bad.yaml"), dir.join("kustomization.yaml"))?;
-        assert_fails(c.apply(dir).await, &["kubectl kustomize"]);
+        assert_fails(c.apply(dir).await, &["kustomization.yaml", "UTF-8"]);
         Ok(())
     });
 }
 
 #[test]
-fn kustomization_is_followed_unless_it_changes_objects() {
+fn kustomization_that_only_lists_local_resources_is_followed() {
     TestCluster::builder().api_only().run(1, async |c| {
         let folder = tempfile::tempdir()?;
         let dir = folder.path();
@@ -154,13 +154,14 @@ fn kustomization_is_followed_unless_it_changes_objects() {
         write(dir, "crd/kustomization.yaml", scaffold)?;
         c.apply(dir).await?;
         assert_eq!(value(&c, "a").await?, "listed");
-        for (text, cause) in [
-            ("{ namePrefix: p-, resources: [../crd] }", "\"namePrefix\""),
-            ("resources: [missing]", "no local file"),
-        ] {
-            write(dir, "default/kustomization.yaml", text)?;
-            assert_fails(c.apply(dir).await, &["default/kustomization.yaml", cause]);
-        }
+
+        let options = RenderOptions::new().with_value("replicas", "2");
+        assert_fails(Manifests::render(dir, &options), &["no Chart.yaml"]);
+        write(dir, "default/kustomization.yaml", "resources: [missing]")?;
+        assert_fails(
+            c.apply(dir).await,
+            &["default/kustomization.yaml", "no local file"],
+        );
         Ok(())
     });
 }

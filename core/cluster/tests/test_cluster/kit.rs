@@ -1,15 +1,19 @@
 //! Tests of the operator kit against an API server.
 
+mod children;
 mod dynamic;
 mod finalizers;
 mod informers;
 mod operators;
+mod own_writes;
+mod roles;
+mod webhooks;
 mod writes;
 
 use kube::CustomResource;
 use luthier::{
-    kube::Parts,
-    testing::{Builder, Identity, TestCluster},
+    kube::{Controller, Operator, Parts},
+    testing::{Builder, Identity, Process, Result, TestCluster},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,4 +42,14 @@ fn api_only() -> Builder {
 /// Returns parts whose requests are subject to faults, as the actor `op`.
 fn parts(c: &TestCluster) -> Parts {
     Parts::new(c.env().clone(), c.client_as("op", Identity::admin()))
+}
+
+/// Installs the definition of Sites, and runs a controller in the process `op`.
+async fn start(
+    c: &TestCluster,
+    make: impl Fn(&Parts) -> Controller<Site> + Clone + Send + Sync + 'static,
+) -> Result<Process> {
+    c.install::<Site>().await?;
+    let run = move |env, client| Operator::new(env, client).with_loop(make.clone()).run();
+    Ok(c.process_with_env("op", Identity::admin(), run))
 }

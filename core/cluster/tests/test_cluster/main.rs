@@ -9,6 +9,8 @@ mod fixtures;
 mod hosts;
 mod kit;
 mod nodes;
+mod owner_references;
 mod real_time;
 mod scale;
+mod standard_objects;
 mod waiting;

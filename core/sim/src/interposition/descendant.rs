@@ -5,7 +5,7 @@
 
 use super::real::{self, Routine};
 use crate::ambient::{self, Ambient};
-use libc::{c_int, c_void, pthread_attr_t, pthread_t};
+use libc::{c_int, c_void, pthread_t};
 use std::sync::Arc;
 
 /// The argument of a new thread.
@@ -22,7 +22,7 @@ struct Launch {
 pub(super) unsafe fn create(
     run: Arc<Ambient>,
     handle: *mut pthread_t,
-    attributes: *const pthread_attr_t,
+    attributes: *const c_void,
     routine: Routine,
     argument: *mut c_void,
 ) -> c_int {

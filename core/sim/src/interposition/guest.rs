@@ -1,130 +1,155 @@
-//! The start of a guest: a copy of the test binary that runs one function in place of the tests.
+//! The state of a guest: a process whose clock, threads and sockets belong to a simulation.
 //!
 //! A program's `main` sets a global subscriber, builds its own runtime, reads its arguments and
 //! calls `exit`. Only a process of its own gives it all that anew at each start.
 
-mod control;
+pub(super) mod control;
+pub(super) mod environment;
+pub(super) mod exec;
+pub(super) mod paths;
 pub(super) mod sockets;
 pub(super) mod threads;
+pub(super) mod timers;
 
-use super::protocol::{FILE_PREFIX, Report, START_VARIABLE, Start, anchor};
-use crate::ambient::Ambient;
+use super::protocol::{MOUNTS_VARIABLE, START_VARIABLE, Start};
+use crate::ambient::{self, Ambient};
+use libc::c_int;
 use std::{
-    env,
     fs::File,
-    io::{self, Write},
-    os::{
-        fd::{FromRawFd, IntoRawFd},
-        unix::ffi::OsStrExt,
+    io,
+    os::fd::AsRawFd,
+    process,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
-    panic, process,
-    sync::OnceLock,
-    thread,
+    time::Duration,
 };
 
 /// The exit status of a Rust program that panics.
 pub(super) const PANIC_STATUS: i32 = 101;
-const MAIN_STACK_BYTES: usize = 16 << 20;
-const MAX_STANDARD_SIGNAL: i32 = 31;
+pub(super) const MAX_STANDARD_SIGNAL: i32 = 31;
+/// Scripts choose low descriptors for themselves, and by custom 200.
+const FIRST_OWN_DESCRIPTOR: c_int = 240;
 
-/// A function that calls the `main` at an address, and returns the exit status.
-pub(super) type Caller = unsafe fn(usize) -> i32;
+static GUEST: OnceLock<Guest> = OnceLock::new();
+/// Whether this process is a fork of a guest, and so an ordinary subprocess.
+static IS_FORK: AtomicBool = AtomicBool::new(false);
 
-static AMBIENT: OnceLock<Ambient> = OnceLock::new();
+struct Guest {
+    start: Start,
+    ambient: Ambient,
+    process: u32,
+    /// The value of [`MOUNTS_VARIABLE`].
+    mounts: &'static [u8],
+}
 
 /// Returns the run of this process, if it is a guest.
 pub(super) fn ambient() -> Option<&'static Ambient> {
-    AMBIENT.get()
+    let guest = GUEST.get()?;
+    (!IS_FORK.load(Relaxed)).then_some(&guest.ambient)
 }
 
-/// Runs the program and exits, if a simulation has started this process.
+/// Calls `read` with the run of this thread, or with that of this process if it is a guest.
+pub(super) fn with_run<T>(read: impl Fn(&Ambient) -> T) -> Option<T> {
+    ambient::with_current(&read).or_else(|| ambient().map(read))
+}
+
+/// Returns the virtual time since the start of the simulation.
+pub(super) fn now() -> Duration {
+    ambient().map(Ambient::elapsed).unwrap_or_default()
+}
+
+/// Makes this process a guest, if a simulation has started it. Exits if that fails.
 ///
 /// # Safety
-/// The process must have one thread.
-pub(super) unsafe fn run_if_requested() {
-    let Ok(text) = env::var(START_VARIABLE) else {
-        return;
-    };
-    let start = Start::parse(&text).ok_or_else(|| io::Error::other("it is malformed"));
-    // SAFETY: There is one thread.
-    let error = match start.and_then(|start| unsafe { run(start) }) {
-        Ok(()) => return,
-        Err(error) => error,
-    };
-    eprintln!("cannot start the program that {START_VARIABLE} describes: {error}");
-    process::exit(PANIC_STATUS);
+/// No other thread may use the environment.
+pub(super) unsafe fn start_if_requested() -> Option<&'static Start> {
+    // SAFETY: The environment is this thread's.
+    let text = unsafe { environment::get(START_VARIABLE) }?;
+    let start = str::from_utf8(text).ok().and_then(Start::parse);
+    let start = start.ok_or_else(|| io::Error::other("it is malformed"));
+    // SAFETY: As above.
+    if let Err(error) = start.and_then(|start| unsafe { begin(start) }) {
+        eprintln!("cannot start the program that {START_VARIABLE} describes: {error}");
+        process::exit(PANIC_STATUS);
+    }
+    GUEST.get().map(|guest| &guest.start)
 }
 
-unsafe fn run(start: Start) -> io::Result<()> {
-    // SAFETY: There is one thread. Rust's own start also ignores SIGPIPE.
-    unsafe {
-        env::remove_var(START_VARIABLE);
-        move_variables_to_files()?;
+unsafe fn begin(mut start: Start) -> io::Result<()> {
+    // After an `exec`, the process keeps what the earlier program has set up.
+    if start.control == libc::STDIN_FILENO {
+        start.control = take_descriptor(start.control, File::open("/dev/null")?.as_raw_fd())?;
+        if let Some(library) = &mut start.library {
+            *library = take_descriptor(*library, libc::STDERR_FILENO)?;
+        }
         // A test inherits ignored signals: SIGINT in the background of a script, SIGHUP from nohup.
         for signal in 1..=MAX_STANDARD_SIGNAL {
-            libc::signal(signal, libc::SIG_DFL);
+            if action_of(signal).sa_sigaction == libc::SIG_IGN {
+                // SAFETY: It installs no handler.
+                unsafe { libc::signal(signal, libc::SIG_DFL) };
+            }
         }
-        libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
-    control::open()?;
-    sockets::confine(start.listener)?;
-    let ambient = AMBIENT.get_or_init(|| Ambient::new(start.seed, start.wall_start, None));
+    set_descriptor_flags(&start, libc::FD_CLOEXEC);
+
+    // SAFETY: The environment is this thread's, and the handler makes only a system call.
+    let mounts = unsafe {
+        let mounts = environment::get(MOUNTS_VARIABLE).unwrap_or_default();
+        environment::hide_own(start.library.is_some());
+        libc::pthread_atfork(None, None, Some(leave));
+        mounts
+    };
+    let seed = start.seed;
+    let ambient = Ambient::new(seed, start.wall_start, None);
     ambient.advance_to(start.elapsed);
-    threads::start(start.seed)?;
-    report_panics_of_tasks();
-
-    // SAFETY: The simulation took both addresses from the same binary.
-    let caller =
-        unsafe { std::mem::transmute::<usize, Caller>(anchor().wrapping_add(start.caller)) };
-    let main = anchor().wrapping_add(start.main);
-    // Some hash seeds come from the address of the stack. That of the first thread depends on the
-    // size of the environment.
-    let builder = thread::Builder::new().name("main".to_owned());
-    let main = builder.stack_size(MAIN_STACK_BYTES).spawn(move || {
-        // SAFETY: As above.
-        process::exit(unsafe { caller(main) })
-    })?;
-    drop(main.join());
-    process::exit(PANIC_STATUS)
+    GUEST.get_or_init(|| Guest {
+        start,
+        ambient,
+        process: process::id(),
+        mounts,
+    });
+    sockets::introduce()?;
+    threads::start(seed)
 }
 
-/// Replaces each variable with [`FILE_PREFIX`] by one that names a file in memory.
-unsafe fn move_variables_to_files() -> io::Result<()> {
-    for (name, content) in env::vars_os() {
-        let Some(variable) = name
-            .to_str()
-            .and_then(|name| name.strip_prefix(FILE_PREFIX))
-        else {
-            continue;
-        };
-        let mut file = memory_file()?;
-        file.write_all(content.as_bytes())?;
-        // SAFETY: There is one thread.
-        unsafe {
-            env::set_var(variable, format!("/proc/self/fd/{}", file.into_raw_fd()));
-            env::remove_var(&name);
+/// Moves `fd` out of the program's way, puts `replacement` there, and returns the new number.
+fn take_descriptor(fd: c_int, replacement: c_int) -> io::Result<c_int> {
+    // SAFETY: Both descriptors are open, and the program has not used them yet.
+    unsafe {
+        let moved = libc::fcntl(fd, libc::F_DUPFD, FIRST_OWN_DESCRIPTOR);
+        if moved < 0 || libc::dup2(replacement, fd) < 0 {
+            return Err(io::Error::last_os_error());
         }
-    }
-    Ok(())
-}
-
-pub(super) fn memory_file() -> io::Result<File> {
-    // SAFETY: The name is a C string, and nothing else owns the new descriptor.
-    match unsafe { libc::memfd_create(c"luthier".as_ptr(), libc::MFD_CLOEXEC) } {
-        -1 => Err(io::Error::last_os_error()),
-        fd => Ok(unsafe { File::from_raw_fd(fd) }),
+        Ok(moved)
     }
 }
 
-/// A runtime catches the panic of a task, and the program would go on without that task.
-fn report_panics_of_tasks() {
-    let print = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        print(info);
-        // A runtime with one thread, such as actix's, runs its tasks on that of `main`.
-        let is_main = thread::current().name() == Some("main") && tokio::task::try_id().is_none();
-        if threads::is_scheduled() && !is_main {
-            control::send(&Report::Panic(info.to_string()));
-        }
-    }));
+fn set_descriptor_flags(start: &Start, flags: c_int) {
+    for fd in start.library.into_iter().chain([start.control]) {
+        // SAFETY: The descriptor is the guest's own.
+        unsafe { libc::fcntl(fd, libc::F_SETFD, flags) };
+    }
+}
+
+/// Returns what the process does on `signal`.
+fn action_of(signal: c_int) -> libc::sigaction {
+    // SAFETY: Zeros are a valid action, and the call only writes to it.
+    unsafe {
+        let mut action = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action);
+        action
+    }
+}
+
+/// Runs in the child of a fork.
+unsafe extern "C" fn leave() {
+    threads::leave();
+    if !IS_FORK.swap(true, Relaxed)
+        && let Some(guest) = GUEST.get()
+    {
+        // SAFETY: Nothing uses it again. A copy would hide the guest's end from the simulation.
+        unsafe { libc::close(guest.start.control) };
+    }
 }

@@ -1,88 +1,69 @@
-//! The simulation's side of a guest: its start, its turns and its output.
+//! The description of a program, and the command that starts it as a guest.
 
 use super::{
-    guest::{Caller, memory_file},
-    protocol::{ACCEPTED, FILE_PREFIX, REFUSED, Report, Resume, START_VARIABLE, Start, anchor},
-    socket::{Socket, Sockets},
+    entry::Caller,
+    executable, library,
+    listener::Listener,
+    mounts::Mounts,
+    paced::Paced,
+    protocol::{
+        MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, START_VARIABLE, Start, anchor,
+        preload_value,
+    },
+    sandbox::Sandbox,
+    search::find_program,
+    turns::{Guest, Host},
 };
-use luthier_env::{Env, MonotonicTime};
+use luthier_env::Env;
 use std::{
-    ffi::OsString,
-    fmt::Display,
-    fs::File,
-    future::poll_fn,
-    io::{self, BufRead, BufReader, ErrorKind, Read, Seek, Write},
-    os::{
-        fd::{AsRawFd, OwnedFd},
-        linux::net::SocketAddrExt,
-        unix::{
-            net::{SocketAddr, UnixListener, UnixStream},
-            process::CommandExt,
-        },
+    ffi::{OsStr, OsString},
+    io,
+    os::unix::{
+        ffi::{OsStrExt, OsStringExt},
+        process::CommandExt,
     },
-    process::{Child, Command, ExitCode, ExitStatus, Termination},
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    task::{Context, Poll},
+    path::{self, Path, PathBuf},
+    process::{Command, ExitCode, ExitStatus, Termination},
     time::Duration,
 };
 
-/// The real time between two checks whether a guest that keeps its turn is still wanted.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// Longer lines of output are split.
-const MAX_LINE_BYTES: u64 = 8192;
+/// The variables that are set to 1 for an executable. Python then logs each line at its time, and
+/// finds the same cached bytecode in every run.
+const PYTHON_SWITCHES: [&str; 2] = ["PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE"];
+/// The environment is padded to a multiple of this size.
+const ENVIRONMENT_BLOCK_BYTES: usize = 16 << 10;
 /// The variables of the test that a guest inherits.
 const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "PATH", "RUST_LOG"];
 
-/// A program's `main` function with its arguments and environment, for `process_main`.
+/// A program's `main` function or executable, with its arguments and environment, for `process_main`.
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs before process_main()"]
 pub struct Main {
-    main: usize,
-    caller: usize,
+    code: Code,
+    mode: Mode,
+    directory: Option<PathBuf>,
+    mounts: Mounts,
     args: Vec<OsString>,
     /// The environment. Of two values for one name, the later counts.
     variables: Vec<(OsString, OsString)>,
-    /// Variables that name a file, each with that file's content.
-    files: Vec<(String, String)>,
 }
 
-/// The surroundings of a running [`Main`].
-pub trait Host: Send {
-    /// Takes a connection to `host:port`, or returns false to refuse it.
-    fn connect(&mut self, host: &str, socket: Socket) -> bool;
-
-    /// Takes a line of standard output or standard error.
-    fn log(&mut self, line: &str);
-
-    /// Takes the message of a panic that does not end the program.
-    fn panicked(&mut self, message: &str);
-
-    /// Returns the next signal for the program.
-    fn poll_signal(&mut self, cx: &mut Context<'_>) -> Poll<i32>;
-
-    /// Returns whether to give up a program that never waits.
-    fn is_stopped(&self) -> bool;
+#[derive(Clone, Debug)]
+enum Code {
+    /// The addresses of a function of this binary and of its caller, less [`anchor`].
+    Function {
+        main: usize,
+        caller: usize,
+    },
+    Executable(PathBuf),
 }
 
-/// A running program. Dropping it kills the process.
-struct Guest {
-    process: Child,
-    control: BufReader<UnixStream>,
-    listener: UnixListener,
-    sockets: Arc<Sockets>,
-    connections: u64,
-    output: File,
-    /// Output that does not make a whole line yet.
-    line: Vec<u8>,
-}
-
-/// The end of a guest's turn.
-enum Turn {
-    Idle(Option<Duration>),
-    Ended,
+/// The ways to run a program. Each later one overrides those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Mode {
+    Hooked,
+    HookedInSandbox,
+    RealTimeInSandbox,
 }
 
 impl Main {
@@ -96,12 +77,35 @@ impl Main {
             status.map_or(1, i32::from)
         }
 
-        Self {
+        Self::of(Code::Function {
             main: (main as usize).wrapping_sub(anchor()),
             caller: (call::<T> as Caller as usize).wrapping_sub(anchor()),
+        })
+    }
+
+    /// Creates a program from a binary or a script, which needs neither Luthier nor `interpose!()`.
+    /// A name without a slash is looked up in the test's `PATH`.
+    ///
+    /// In virtual time it preloads a library that replaces functions of glibc, which is
+    /// experimental. [`check_virtual_time`](super::check_virtual_time) reports whether it can.
+    pub fn executable(path: impl Into<PathBuf>) -> Self {
+        let name = path.into();
+        let found = find_program(&name, std::env::var_os("PATH").as_deref());
+        Self::of(Code::Executable(
+            found
+                .and_then(|path| path::absolute(path).ok())
+                .unwrap_or(name),
+        ))
+    }
+
+    fn of(code: Code) -> Self {
+        Self {
+            code,
+            mode: Mode::Hooked,
+            directory: None,
+            mounts: Mounts::default(),
             args: vec![],
             variables: vec![],
-            files: vec![],
         }
     }
 
@@ -117,83 +121,119 @@ impl Main {
         self
     }
 
-    /// Sets `variable` to the path of a file that holds `content`.
-    #[doc(hidden)]
-    pub fn with_file(mut self, variable: &str, content: &str) -> Self {
-        self.files.push((variable.to_owned(), content.to_owned()));
+    /// Sets the working directory. The default is that of the test.
+    pub fn with_current_dir(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.directory = Some(directory.into());
         self
+    }
+
+    /// Runs the program in namespaces of its own. It then cannot change the machine's files, read
+    /// the user's kubeconfig, or see other processes, and all that it starts ends with it.
+    ///
+    /// This needs Linux 5.12, and either root or user namespaces. Otherwise the program's start
+    /// fails with the remedy. It guards against mistakes, not against a hostile program.
+    pub fn with_sandbox(mut self) -> Self {
+        self.mode = self.mode.max(Mode::HookedInSandbox);
+        self
+    }
+
+    /// Runs an executable without hooks in a sandbox, and holds the simulation to real time.
+    #[doc(hidden)]
+    pub fn with_real_time(mut self) -> Self {
+        if self.is_executable() {
+            self.mode = Mode::RealTimeInSandbox;
+        }
+        self
+    }
+
+    /// Sets the program's view of files. Without a mount namespace, the hooks imitate it.
+    #[doc(hidden)]
+    pub fn with_mounts(mut self, mounts: Mounts) -> Self {
+        self.mounts = mounts;
+        self
+    }
+
+    #[doc(hidden)]
+    pub fn is_executable(&self) -> bool {
+        matches!(self.code, Code::Executable(_))
+    }
+
+    #[doc(hidden)]
+    pub fn args(&self) -> &[OsString] {
+        &self.args
+    }
+
+    #[doc(hidden)]
+    pub fn variables(&self) -> &[(OsString, OsString)] {
+        &self.variables
+    }
+
+    #[doc(hidden)]
+    pub fn mounts(&self) -> &Mounts {
+        &self.mounts
+    }
+
+    /// Returns what no mount may hide: the program, its interpreters and its working directory.
+    #[doc(hidden)]
+    pub fn paths(&self) -> Vec<PathBuf> {
+        let mut paths = match &self.code {
+            Code::Function { .. } => Vec::from_iter(std::env::current_exe()),
+            Code::Executable(path) => self
+                .resolve(path)
+                .unwrap_or_else(|cause| vec![path.clone(), cause.path]),
+        };
+        paths.extend(path::absolute(
+            self.directory.as_deref().unwrap_or(Path::new(".")),
+        ));
+        paths
     }
 
     /// Runs the program to its end. It blocks during the program's turns, and dropping the future
     /// kills the process.
     ///
     /// # Errors
-    /// Fails if the binary lacks `interpose!()`, or if the system refuses a process or a socket.
+    /// Fails if the program cannot have the hooks, or if the system refuses a process or a socket.
     #[doc(hidden)]
     pub async fn run(&self, name: &str, env: &Env, host: &mut dyn Host) -> io::Result<ExitStatus> {
-        let mut guest = self.spawn(name, env)?;
-        loop {
-            let turn = guest.await_turn(host);
-            guest.forward_output(host)?;
-            let Turn::Idle(deadline) = turn? else {
-                if !guest.line.is_empty() {
-                    host.log(&String::from_utf8_lossy(&guest.line));
-                }
-                return guest.process.wait();
-            };
-            guest.sockets.wake_ready();
-
-            let mut timer = deadline.map(|time| env.sleep_until(MonotonicTime(time)));
-            let signal = poll_fn(|cx| {
-                let has_changed = guest.sockets.take_change(cx);
-                let is_due = (timer.as_mut()).is_some_and(|t| t.as_mut().poll(cx).is_ready());
-                match host.poll_signal(cx) {
-                    Poll::Pending if has_changed || is_due => Poll::Ready(0),
-                    signal => signal,
-                }
-            })
-            .await;
-            let elapsed = env.now().0;
-            guest.send(Resume { elapsed, signal })?;
+        if self.mode == Mode::RealTimeInSandbox {
+            let program = Paced::spawn(self.command(name)?, self.sandbox(name)?)?;
+            return program.run(env, host).await;
         }
+        self.spawn(name, env)?.run(env, host).await
+    }
+
+    fn sandbox(&self, name: &str) -> io::Result<Sandbox> {
+        let directory = self.directory.as_deref().unwrap_or(Path::new("."));
+        Sandbox::create(name, &self.mounts, directory, &self.paths())
     }
 
     fn spawn(&self, name: &str, env: &Env) -> io::Result<Guest> {
-        if !super::is_interposed() {
-            return Err(io::Error::other("this binary lacks `interpose!();`"));
-        }
-        let (control, guests_control) = UnixStream::pair()?;
-        control.set_read_timeout(Some(PATIENCE))?;
-        let (listener, listener_name) = listen()?;
-        // All copies of the descriptor share one offset, which `forward_output` rewinds.
-        let output = memory_file()?;
-        let elapsed = env.now().0;
-        let start = Start {
-            main: self.main,
-            caller: self.caller,
-            seed: env.rng("guest").next_u64(),
-            wall_start: Duration::from_nanos(env.wall().0).saturating_sub(elapsed),
-            elapsed,
-            listener: listener_name,
+        let mut command = self.command(name)?;
+        let library = match &self.code {
+            Code::Function { .. } if super::is_interposed() => None,
+            Code::Function { .. } => {
+                return Err(io::Error::other("this binary lacks `interpose!();`"));
+            }
+            Code::Executable(path) => {
+                self.resolve(path)?;
+                let others = self.variable(PRELOAD_VARIABLE).map(OsStr::as_bytes);
+                command.env(
+                    PRELOAD_VARIABLE,
+                    OsString::from_vec(preload_value(libc::STDOUT_FILENO, others)),
+                );
+                Some(library::open()?)
+            }
         };
 
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0(name).args(&self.args).env_clear();
-        command.envs(
-            INHERITED
-                .iter()
-                .filter_map(|v| Some((v, std::env::var_os(v)?))),
-        );
-        // A pod has its name there. A report has no use for colours.
-        command.env("HOSTNAME", name).env("NO_COLOR", "1");
-        command.envs(self.variables.iter().cloned());
-        for (variable, content) in &self.files {
-            command.env(format!("{FILE_PREFIX}{variable}"), content);
-        }
-        command.env(START_VARIABLE, start.to_string());
-        command.stdin(OwnedFd::from(guests_control));
-        command.stdout(output.try_clone()?);
-        command.stderr(output.try_clone()?);
+        let sandbox = if self.mode == Mode::Hooked {
+            self.apply_mounts(&mut command)?;
+            None
+        } else {
+            Some(self.sandbox(name)?)
+        };
+        let listener = Listener::open(sandbox.as_ref().map(Sandbox::entrance))?;
+        command.env(START_VARIABLE, self.start(env, &listener).to_string());
+        pad_environment(&mut command);
         // SAFETY: Both are plain system calls.
         unsafe {
             command.pre_exec(|| {
@@ -203,16 +243,102 @@ impl Main {
                 Ok(())
             })
         };
-        Ok(Guest {
-            process: command.spawn()?,
-            control: BufReader::new(control),
-            listener,
-            sockets: Arc::default(),
-            connections: 0,
-            output,
-            line: vec![],
-        })
+        Guest::spawn(name, command, listener, library, sandbox)
     }
+
+    /// Returns the command with the program's arguments, environment and working directory.
+    fn command(&self, name: &str) -> io::Result<Command> {
+        let mut command = Command::new(match &self.code {
+            Code::Function { .. } => Path::new("/proc/self/exe"),
+            Code::Executable(path) => path,
+        });
+        command.args(&self.args).env_clear().process_group(0);
+        // An interpreter finds its installation through its own name.
+        if self.is_executable() {
+            command.envs(PYTHON_SWITCHES.map(|switch| (switch, "1")));
+        } else {
+            command.arg0(name);
+        }
+
+        command.envs(
+            INHERITED
+                .iter()
+                .filter_map(|v| Some((v, std::env::var_os(v)?))),
+        );
+        // A pod has its name there. A report has no use for colours.
+        command.env("HOSTNAME", name).env("NO_COLOR", "1");
+        command.envs(self.variables.iter().cloned());
+
+        if let Some(directory) = &self.directory {
+            if !directory.is_dir() {
+                let message = format!("the working directory {directory:?} is not a folder");
+                return Err(io::Error::new(io::ErrorKind::NotFound, message));
+            }
+            command.current_dir(directory);
+        }
+        Ok(command)
+    }
+
+    fn start(&self, env: &Env, listener: &Listener) -> Start {
+        let (main, caller) = match self.code {
+            Code::Function { main, caller } => (main, caller),
+            Code::Executable(_) => (0, 0),
+        };
+        let elapsed = env.now().0;
+        Start {
+            main,
+            caller,
+            control: libc::STDIN_FILENO,
+            library: self.is_executable().then_some(libc::STDOUT_FILENO),
+            seed: env.rng("guest").next_u64(),
+            wall_start: Duration::from_nanos(env.wall().0).saturating_sub(elapsed),
+            elapsed,
+            listener: listener.name.clone(),
+        }
+    }
+
+    fn apply_mounts(&self, command: &mut Command) -> io::Result<()> {
+        if self.mounts.iter().next().is_none() {
+            return Ok(());
+        }
+        if Mounts::are_supported() {
+            return self.mounts.enter_before_exec(command);
+        }
+
+        let paths = self.mounts.iter().rev().flat_map(<[_; 2]>::from);
+        let paths: Vec<_> = paths
+            .map(|path| path.components().as_path().as_os_str().as_bytes())
+            .collect();
+        command.env(
+            MOUNTS_VARIABLE,
+            OsString::from_vec(paths.join(&MOUNT_SEPARATOR)),
+        );
+        Ok(())
+    }
+
+    fn resolve(&self, path: &Path) -> Result<Vec<PathBuf>, executable::Unsupported> {
+        let inherited = std::env::var_os("PATH");
+        executable::resolve(path, self.variable("PATH").or(inherited.as_deref()))
+    }
+
+    fn variable(&self, name: &str) -> Option<&OsStr> {
+        let (_, value) = self.variables.iter().rfind(|(own, _)| own == name)?;
+        Some(value)
+    }
+}
+
+/// Gives the main thread's stack, which lies below the environment, the same address under every
+/// shell. Some hash seeds come from it.
+fn pad_environment(command: &mut Command) {
+    // The kernel aligns the strings and their pointers separately, to two pointers.
+    if !command.get_envs().len().is_multiple_of(2) {
+        command.env(format!("{START_VARIABLE}_EVEN"), "");
+    }
+    let sizes = command.get_envs().map(|(name, value)| {
+        name.len() + value.map_or(0, OsStr::len) + "=\0".len() + size_of::<usize>()
+    });
+    let missing = ENVIRONMENT_BLOCK_BYTES - sizes.sum::<usize>() % ENVIRONMENT_BLOCK_BYTES;
+    command.env(format!("{START_VARIABLE}_PADDING"), " ".repeat(missing));
 }
 
 /// Returns whether the system lets a guest have the same addresses at each start. hashbrown derives
@@ -222,125 +348,5 @@ pub fn has_fixed_addresses() -> bool {
     unsafe {
         let earlier = libc::personality(libc::ADDR_NO_RANDOMIZE as _);
         earlier >= 0 && libc::personality(earlier as _) >= 0
-    }
-}
-
-/// Opens an abstract socket whose name has the same length in every run.
-fn listen() -> io::Result<(UnixListener, String)> {
-    static LISTENERS: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = LISTENERS.fetch_add(1, Relaxed);
-        let name = format!("luthier-{:08x}-{number:08x}", std::process::id());
-        match UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?) {
-            // A process in another PID namespace has the same ID.
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-            bound => {
-                let listener = bound?;
-                listener.set_nonblocking(true)?;
-                return Ok((listener, name));
-            }
-        }
-    }
-}
-
-impl Guest {
-    /// Serves the guest until all its threads wait.
-    fn await_turn(&mut self, host: &mut dyn Host) -> io::Result<Turn> {
-        while let Some(report) = self.receive(host)? {
-            match report {
-                Report::Idle(deadline) => return Ok(Turn::Idle(deadline)),
-                Report::Panic(message) => host.panicked(&message),
-                Report::Connect(address) => {
-                    self.forward_output(host)?;
-                    let is_accepted = host.connect(&address, self.accept()?);
-                    self.send(if is_accepted { ACCEPTED } else { REFUSED })?;
-                }
-            }
-        }
-        Ok(Turn::Ended)
-    }
-
-    /// Returns the next report, or `None` if the process has ended.
-    fn receive(&mut self, host: &dyn Host) -> io::Result<Option<Report>> {
-        let mut line = vec![];
-        loop {
-            match self.control.read_until(b'\n', &mut line) {
-                Ok(_) if line.pop() == Some(b'\n') => break,
-                Ok(_) => return Ok(None),
-                Err(error) if error.kind() == ErrorKind::ConnectionReset => return Ok(None),
-                Err(error) if error.kind() == ErrorKind::WouldBlock && !host.is_stopped() => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let report = Report::parse(&String::from_utf8_lossy(&line));
-        let malformed =
-            || io::Error::other("the program wrote to a descriptor that is not its own");
-        report.map(Some).ok_or_else(malformed)
-    }
-
-    fn send(&mut self, message: impl Display) -> io::Result<()> {
-        let line = format!("{message}\n");
-        match self.control.get_mut().write_all(line.as_bytes()) {
-            // The next `receive` finds that the process has ended.
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Returns the guest's new connection. Any local process can reach an abstract socket.
-    fn accept(&mut self) -> io::Result<Socket> {
-        loop {
-            let (stream, _) = self.listener.accept()?;
-            if peer_process(&stream) == self.process.id() {
-                self.connections += 1;
-                return self.sockets.add(self.connections, stream);
-            }
-        }
-    }
-
-    fn forward_output(&mut self, host: &mut dyn Host) -> io::Result<()> {
-        if self.output.stream_position()? == 0 {
-            return Ok(());
-        }
-        self.output.rewind()?;
-        let mut output = BufReader::new(&self.output);
-        loop {
-            let room = MAX_LINE_BYTES - self.line.len() as u64;
-            let count = (&mut output).take(room).read_until(b'\n', &mut self.line)?;
-            if self.line.pop_if(|byte| *byte == b'\n').is_none() && (count as u64) < room {
-                break;
-            }
-            host.log(&String::from_utf8_lossy(&self.line));
-            self.line.clear();
-        }
-        self.output.set_len(0)?;
-        self.output.rewind()
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        // Both fail only for a process that is already gone.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-/// Returns the ID of the process that connected `stream`, or 0.
-fn peer_process(stream: &UnixStream) -> u32 {
-    // SAFETY: Zeros are valid credentials, and the length is their size.
-    unsafe {
-        let mut peer: libc::ucred = std::mem::zeroed();
-        let mut length = size_of_val(&peer) as libc::socklen_t;
-        let fd = stream.as_raw_fd();
-        let value = (&raw mut peer).cast();
-        libc::getsockopt(
-            fd,
-            libc::SOL_SOCKET,
-            libc::SO_PEERCRED,
-            value,
-            &raw mut length,
-        );
-        peer.pid as u32
     }
 }

@@ -1,21 +1,27 @@
 //! The C library's own versions of the functions that the hooks replace.
 
-use libc::{
-    addrinfo, c_char, c_int, c_long, c_uint, c_void, clockid_t, cpu_set_t, epoll_event, nfds_t,
-    pid_t, pollfd, pthread_attr_t, pthread_t, size_t, sockaddr, socklen_t, ssize_t, timespec,
+use libc::*;
+use std::{
+    ptr,
+    sync::atomic::{AtomicPtr, Ordering::Relaxed},
 };
-use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};
 
+/// The fourth argument of a socket call that the seccomp filter need not report to the simulation.
+pub(super) const UNREPORTED: u32 = 0x6c75_7468;
+
+/// A C string.
+pub type Text = *const c_char;
 /// The type of C's `main`.
 pub type Main = unsafe extern "C" fn(c_int, *mut *mut c_char, *mut *mut c_char) -> c_int;
 /// The type of a thread's function.
 pub type Routine = unsafe extern "C" fn(*mut c_void) -> *mut c_void;
 
 macro_rules! next {
-    ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
+    ($($(#[$only:meta])? $name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
+        #[allow(dead_code, reason = "some hooks call a more general function")]
         pub(super) unsafe fn $name($($argument: $type),*) -> $result {
             type Function = unsafe extern "C" fn($($type),*) -> $result;
-            static ADDRESS: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
+            static ADDRESS: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
             let address = find(&ADDRESS, concat!(stringify!($name), "\0"));
             // SAFETY: This is the function's type, and the caller keeps its contract.
             unsafe { std::mem::transmute::<*mut c_void, Function>(address)($($argument),*) }
@@ -23,67 +29,64 @@ macro_rules! next {
     )*};
 }
 
-next! {
-    __libc_start_main(
-        main: Main, argc: c_int, argv: *mut *mut c_char, init: usize, fini: usize,
-        loader_fini: usize, stack_end: usize
-    ) -> c_int;
-    exit(status: c_int) -> !;
-    getenv(name: *const c_char) -> *mut c_char;
-    clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int;
-    getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t;
-    syscall(number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long;
-    pthread_create(
-        thread: *mut pthread_t, attributes: *const pthread_attr_t, routine: Routine,
-        argument: *mut c_void
-    ) -> c_int;
-    pthread_join(thread: pthread_t, result: *mut *mut c_void) -> c_int;
-    sched_yield() -> c_int;
-    sched_getaffinity(process: pid_t, size: size_t, set: *mut cpu_set_t) -> c_int;
-    nanosleep(time: *const timespec, left: *mut timespec) -> c_int;
-    clock_nanosleep(
-        clock: clockid_t, flags: c_int, time: *const timespec, left: *mut timespec
-    ) -> c_int;
-    epoll_wait(fd: c_int, events: *mut epoll_event, max: c_int, ms: c_int) -> c_int;
-    poll(files: *mut pollfd, count: nfds_t, ms: c_int) -> c_int;
-    read(fd: c_int, buffer: *mut c_void, length: size_t) -> ssize_t;
-    recv(fd: c_int, buffer: *mut c_void, length: size_t, flags: c_int) -> ssize_t;
-    send(fd: c_int, buffer: *const c_void, length: size_t, flags: c_int) -> ssize_t;
-    accept4(fd: c_int, address: *mut sockaddr, length: *mut socklen_t, flags: c_int) -> c_int;
-    getaddrinfo(
-        host: *const c_char, service: *const c_char, hints: *const addrinfo,
-        found: *mut *mut addrinfo
-    ) -> c_int;
-    socket(family: c_int, kind: c_int, protocol: c_int) -> c_int;
-    bind(fd: c_int, address: *const sockaddr, length: socklen_t) -> c_int;
-    connect(fd: c_int, address: *const sockaddr, length: socklen_t) -> c_int;
-    getsockname(fd: c_int, address: *mut sockaddr, length: *mut socklen_t) -> c_int;
-    getpeername(fd: c_int, address: *mut sockaddr, length: *mut socklen_t) -> c_int;
-    setsockopt(
-        fd: c_int, level: c_int, name: c_int, value: *const c_void, length: socklen_t
-    ) -> c_int;
-}
+crate::with_replaced_functions!(next);
 
 fn find(cache: &AtomicPtr<c_void>, name: &str) -> *mut c_void {
     if cache.load(Relaxed).is_null() {
-        // SAFETY: The name ends in a NUL.
-        let address = unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr().cast()) };
-        if address.is_null() {
-            // The C library is linked statically. A panic would call the hooks again.
-            let message = "interpose!() needs a dynamically linked C library\n";
-            // SAFETY: The pointer and the length are those of one string.
-            unsafe { libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len()) };
-            std::process::abort();
+        let mut address = ptr::null_mut();
+        // SAFETY: The names end in a NUL.
+        unsafe {
+            // Before glibc 2.36, dlsym finds the versions for an obsolete layout (its bug 14932).
+            if name.starts_with("pthread_cond_") {
+                address = dlvsym(RTLD_NEXT, name.as_ptr().cast(), c"GLIBC_2.3.2".as_ptr());
+            }
+            if address.is_null() {
+                address = dlsym(RTLD_NEXT, name.as_ptr().cast());
+            }
+            if address.is_null() {
+                // A panic would call the hooks again.
+                set_errno(ENOSYS);
+                perror(c"interpose!() needs a dynamically linked C library".as_ptr());
+                std::process::abort();
+            }
         }
         cache.store(address, Relaxed);
     }
     cache.load(Relaxed)
 }
 
+/// Makes the socket call `number` past the seccomp filter of a guest.
+pub(super) unsafe fn unreported(number: c_long, fd: c_int, address: usize, length: usize) -> c_int {
+    // SAFETY: The caller keeps the contract of that call, which has three arguments.
+    unsafe {
+        syscall(
+            number,
+            fd as usize,
+            address,
+            length,
+            UNREPORTED as usize,
+            0,
+            0,
+        ) as c_int
+    }
+}
+
+pub(super) fn set_errno(error: c_int) {
+    // SAFETY: The location is this thread's own.
+    unsafe { *__errno_location() = error };
+}
+
+pub(super) fn file(fd: c_int, events: c_short) -> pollfd {
+    pollfd {
+        fd,
+        events,
+        revents: 0,
+    }
+}
+
 /// Sets `errno`, and returns -1.
 pub(super) fn fail<T: From<i8>>(error: c_int) -> T {
-    // SAFETY: The location is this thread's own.
-    unsafe { *libc::__errno_location() = error };
+    set_errno(error);
     T::from(-1)
 }
 

@@ -14,15 +14,16 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     task::{Context, Poll, Waker},
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that a guest has opened.
+/// A connection with a program.
 #[derive(Debug)]
 pub struct Socket {
+    /// In real time it is a TCP socket, which takes the same calls.
     stream: UnixStream,
     /// Unlike the descriptor, it is the same in every run.
     number: u64,
@@ -34,16 +35,18 @@ pub struct Socket {
 pub(super) struct Sockets {
     /// The descriptor and the waiting task, by a socket's number and the awaited event.
     waiting: Mutex<BTreeMap<(u64, c_short), (i32, Waker)>>,
+    added: AtomicU64,
     has_changed: AtomicBool,
+    has_ended: AtomicBool,
     driver: AtomicWaker,
 }
 
 impl Sockets {
-    pub(super) fn add(self: &Arc<Self>, number: u64, stream: UnixStream) -> io::Result<Socket> {
+    pub(super) fn add(self: &Arc<Self>, stream: UnixStream) -> io::Result<Socket> {
         stream.set_nonblocking(true)?;
         Ok(Socket {
             stream,
-            number,
+            number: self.added.fetch_add(1, SeqCst),
             sockets: self.clone(),
         })
     }
@@ -54,14 +57,21 @@ impl Sockets {
         self.has_changed.swap(false, SeqCst)
     }
 
+    /// Returns the events for which tasks wait.
+    pub(super) fn awaited(&self) -> Vec<pollfd> {
+        let waiting = self.waiting();
+        waiting
+            .iter()
+            .map(|(&(_, events), &(fd, _))| real::file(fd, events))
+            .collect()
+    }
+
     /// Wakes the tasks whose sockets the guest has made ready.
     pub(super) fn wake_ready(&self) {
         let mut waiting = self.waiting();
-        let files = waiting.iter().map(|(&(_, events), &(fd, _))| pollfd {
-            fd,
-            events,
-            revents: 0,
-        });
+        let files = waiting
+            .iter()
+            .map(|(&(_, events), &(fd, _))| real::file(fd, events));
         let mut files: Vec<_> = files.collect();
         real::is_any_ready(&mut files);
 
@@ -72,7 +82,17 @@ impl Sockets {
         ready.into_iter().for_each(|(_, (_, task))| task.wake());
     }
 
-    fn note_change(&self) {
+    /// Ends the connections of a program that is gone, and wakes their tasks. A subprocess that is
+    /// being killed may still hold the other ends.
+    pub(super) fn end_all(&self) {
+        let mut waiting = self.waiting();
+        self.has_ended.store(true, SeqCst);
+        let tasks = std::mem::take(&mut *waiting);
+        drop(waiting);
+        tasks.into_values().for_each(|(_, task)| task.wake());
+    }
+
+    pub(super) fn note_change(&self) {
         self.has_changed.store(true, SeqCst);
         self.driver.wake();
     }
@@ -93,6 +113,9 @@ impl Socket {
         let mut waiting = self.sockets.waiting();
         match call(&self.stream) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                if self.sockets.has_ended.load(SeqCst) {
+                    return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+                }
                 let task = (self.stream.as_raw_fd(), cx.waker().clone());
                 waiting.insert((self.number, event), task);
                 Poll::Pending

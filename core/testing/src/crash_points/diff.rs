@@ -1,6 +1,6 @@
-//! A short description of the differences between two end states.
+//! The differences between two end states.
 
-use super::end_state::Objects;
+use super::{end_state::Objects, variation::Place};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -8,58 +8,201 @@ const MAX_LINES: usize = 12;
 /// The number of characters that are shown on each side of the first difference in a value.
 const CONTEXT_CHARS: usize = 60;
 
-/// Returns one line for each object that is missing or added, and for each field that differs.
-pub(super) fn objects(left: &Objects, right: &Objects) -> Vec<String> {
-    let mut lines = vec![];
-    for key in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
-        let [left, right] = [left, right].map(|all| all.get(key).map_or(&[][..], Vec::as_slice));
-        match (left.len(), right.len()) {
-            (1, 0) => lines.push(format!("{key}: exists -> absent")),
-            (0, 1) => lines.push(format!("{key}: absent -> exists")),
-            (before, after) if before != after => {
-                lines.push(format!("{key}: {before} -> {after} objects"));
-            }
-            _ => {
-                let (mut missing, mut added) = (vec![], right.iter().collect::<Vec<_>>());
-                for object in left {
-                    match added.iter().position(|other| *other == object) {
-                        Some(index) => drop(added.remove(index)),
-                        None => missing.push(object),
-                    }
-                }
-                for (left, right) in missing.into_iter().zip(added) {
-                    fields(&format!("{key}: "), Some(left), Some(right), &mut lines);
-                }
-            }
-        }
-    }
-    lines
+/// The name of the scenario's return value, in place of an object's.
+pub(super) const RESULT: &str = "the scenario's result";
+
+#[derive(Clone, Debug)]
+pub(crate) struct Difference {
+    /// The kind and path, such as `Pod default/web`.
+    pub(crate) object: String,
+    /// A JSON pointer, which is empty for the whole object.
+    pub(crate) pointer: String,
+    pub(crate) change: Change,
+    /// The lines that differ, if both values are texts with equally many.
+    pub(super) lines: Option<BTreeSet<usize>>,
+    /// The line for a report.
+    pub(super) text: String,
 }
 
-/// Adds the differences below `path`, which ends in a JSON pointer.
-fn fields(path: &str, left: Option<&Value>, right: Option<&Value>, lines: &mut Vec<String>) {
-    match (left, right) {
-        _ if left == right => {}
+/// The way in which the second state departs from the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    Missing,
+    Extra,
+    Value,
+}
+
+impl Difference {
+    /// Each result is given in its short form, and in one with a line for each value.
+    pub(super) fn of_results(short: [String; 2], long: [String; 2]) -> Self {
+        Self {
+            object: RESULT.to_owned(),
+            pointer: String::new(),
+            change: Change::Value,
+            lines: differing_lines(&long[0], &long[1]),
+            text: format!("{RESULT}: {}", texts(&short[0], &short[1])),
+        }
+    }
+
+    pub(crate) fn is_of_result(&self) -> bool {
+        self.object == RESULT
+    }
+
+    pub(crate) fn kind(&self) -> &str {
+        self.object.split(' ').next().unwrap_or_default()
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.object.rsplit([' ', '/']).next().unwrap_or_default()
+    }
+
+    /// Returns whether one of the two lies within the other.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        self.object == other.object && overlap(&self.pointer, &other.pointer)
+    }
+
+    pub(super) fn place(&self) -> Place {
+        (self.object.clone(), self.pointer.clone())
+    }
+
+    pub(super) fn parent(&self) -> Option<(&str, &str)> {
+        Some((&self.object, self.pointer.rsplit_once('/')?.0))
+    }
+}
+
+impl Change {
+    fn of_counts(before: usize, after: usize) -> Self {
+        if after < before {
+            Self::Missing
+        } else {
+            Self::Extra
+        }
+    }
+}
+
+/// Returns whether two JSON pointers name the same field, or one a field inside the other's.
+pub(crate) fn overlap(one: &str, other: &str) -> bool {
+    one.split('/').zip(other.split('/')).all(|(a, b)| a == b)
+}
+
+/// Returns the pointer of the field `key` of the object at `pointer`.
+pub(crate) fn below(pointer: &str, key: &str) -> String {
+    format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))
+}
+
+/// Returns each object that is missing or added, and each field that differs.
+pub(super) fn objects(left: &Objects, right: &Objects) -> Vec<Difference> {
+    let mut found = vec![];
+    for key in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
+        let [left, right] = [left, right].map(|all| all.get(key).map_or(&[][..], Vec::as_slice));
+        let text = match (left.len(), right.len()) {
+            (1, 0) => format!("{key}: exists -> absent"),
+            (0, 1) => format!("{key}: absent -> exists"),
+            (before, after) if before != after => format!("{key}: {before} -> {after} objects"),
+            _ => {
+                pairs(key, left, right, &mut found);
+                continue;
+            }
+        };
+        found.push(Difference {
+            object: key.clone(),
+            pointer: String::new(),
+            change: Change::of_counts(left.len(), right.len()),
+            lines: None,
+            text,
+        });
+    }
+    found
+}
+
+/// Compares equally many objects that share a key, each with the most similar one.
+fn pairs(key: &str, left: &[Value], right: &[Value], found: &mut Vec<Difference>) {
+    let mut missing = vec![];
+    let mut added = Vec::from_iter(right);
+    for object in left {
+        match added.iter().position(|other| *other == object) {
+            Some(index) => drop(added.remove(index)),
+            None => missing.push(object),
+        }
+    }
+
+    for object in missing {
+        let compared = added.iter().map(|other| {
+            let mut differences = vec![];
+            fields(key, "", Some(object), Some(other), &mut differences);
+            differences
+        });
+        if let Some((index, fewest)) = compared.enumerate().min_by_key(|(_, all)| all.len()) {
+            added.remove(index);
+            found.extend(fewest);
+        }
+    }
+}
+
+/// Adds the differences below `pointer`.
+fn fields(
+    object: &str,
+    pointer: &str,
+    left: Option<&Value>,
+    right: Option<&Value>,
+    found: &mut Vec<Difference>,
+) {
+    let change = match (left, right) {
+        _ if left == right => return,
         (Some(Value::Object(left)), Some(Value::Object(right))) => {
             for key in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
-                let path = format!("{path}/{}", key.replace('~', "~0").replace('/', "~1"));
-                fields(&path, left.get(key), right.get(key), lines);
+                fields(
+                    object,
+                    &below(pointer, key),
+                    left.get(key),
+                    right.get(key),
+                    found,
+                );
             }
+            return;
         }
         (Some(Value::Array(left)), Some(Value::Array(right))) if left.len() == right.len() => {
             for (index, (left, right)) in left.iter().zip(right).enumerate() {
-                fields(&format!("{path}/{index}"), Some(left), Some(right), lines);
+                fields(
+                    object,
+                    &format!("{pointer}/{index}"),
+                    Some(left),
+                    Some(right),
+                    found,
+                );
             }
+            return;
         }
-        _ => {
-            let [left, right] = [left, right].map(|v| v.map_or("absent".into(), Value::to_string));
-            lines.push(format!("{path}: {}", texts(&left, &right)));
+        (Some(Value::Array(left)), Some(Value::Array(right))) => {
+            Change::of_counts(left.len(), right.len())
         }
-    }
+        (None, _) => Change::Extra,
+        (_, None) => Change::Missing,
+        (_, Some(value)) if value == "" || value.is_null() => Change::Missing,
+        _ => Change::Value,
+    };
+
+    let strings = left
+        .and_then(Value::as_str)
+        .zip(right.and_then(Value::as_str));
+    let [left, right] = [left, right].map(|v| v.map_or("absent".into(), Value::to_string));
+    found.push(Difference {
+        object: object.to_owned(),
+        pointer: pointer.to_owned(),
+        change,
+        lines: strings.and_then(|(left, right)| differing_lines(left, right)),
+        text: format!("{object}: {pointer}: {}", texts(&left, &right)),
+    });
+}
+
+fn differing_lines(left: &str, right: &str) -> Option<BTreeSet<usize>> {
+    let pairs = left.lines().zip(right.lines()).enumerate();
+    let differing = pairs.filter(|(_, (a, b))| a != b).map(|(index, _)| index);
+    (left.lines().count() == right.lines().count()).then(|| differing.collect())
 }
 
 /// Shows two texts around their first difference.
-pub(super) fn texts(left: &str, right: &str) -> String {
+fn texts(left: &str, right: &str) -> String {
     let common = left
         .chars()
         .zip(right.chars())
@@ -79,7 +222,8 @@ pub(super) fn texts(left: &str, right: &str) -> String {
 }
 
 /// Indents and joins the first lines.
-pub(crate) fn shorten(mut lines: Vec<String>) -> String {
+pub(crate) fn shorten(differences: &[Difference]) -> String {
+    let mut lines = Vec::from_iter(differences.iter().map(|found| found.text.clone()));
     if lines.len() > MAX_LINES {
         let more = lines.split_off(MAX_LINES).len();
         lines.push(format!("and {more} more"));

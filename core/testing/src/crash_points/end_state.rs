@@ -184,7 +184,8 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
                     _ => normalize(value, generation, masks),
                 };
                 if let Some(items) = value.as_array_mut().filter(|_| UNORDERED.contains(&&*key)) {
-                    items.sort_by_cached_key(Value::to_string);
+                    // A condition keeps its place if its message varies.
+                    items.sort_by_cached_key(|item| (item["type"].to_string(), item.to_string()));
                 }
                 // Two keys may have the same mask.
                 let mut key = masks.apply(&key);
@@ -199,7 +200,7 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
     }
 }
 
-pub(super) fn remove(object: &mut Value, pointer: &str) {
+pub(crate) fn remove(object: &mut Value, pointer: &str) {
     let Some((parent, key)) = pointer.rsplit_once('/') else {
         return;
     };
@@ -250,6 +251,9 @@ mod tests {
     ) -> Vec<String> {
         let [left, right] = [left, right].map(|all| EndState::new(all, &[], ignored).objects);
         diff::objects(&left, &right)
+            .into_iter()
+            .map(|found| found.text)
+            .collect()
     }
 
     #[test]

@@ -16,10 +16,11 @@ const HASH_LABELS: [&str; 3] = [
 /// In these shapes `d` is a digit, `x` a hexadecimal digit, and `T` also a space.
 const UID_SHAPE: &str = "xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx";
 const TIME_SHAPE: &str = "dddd-dd-ddTdd:dd:dd";
+pub(crate) const UNKNOWN_UID: &str = "<unknown uid>";
 
 /// The names, addresses and UIDs that one run has chosen.
 #[derive(Debug)]
-pub(super) struct Masks {
+pub(crate) struct Masks {
     /// Each word with its replacement, the longest first.
     words: Vec<(String, String)>,
     uids: BTreeSet<String>,
@@ -27,7 +28,7 @@ pub(super) struct Masks {
 
 impl Masks {
     /// `generated` holds generated names, whose objects may have been deleted since.
-    pub(super) fn new(objects: &[Value], generated: &[String]) -> Self {
+    pub(crate) fn new(objects: &[Value], generated: &[String]) -> Self {
         let (mut words, mut uids) = (BTreeSet::new(), BTreeSet::new());
         for object in objects {
             uids.extend(object["metadata"]["uid"].as_str().map(str::to_owned));
@@ -44,7 +45,7 @@ impl Masks {
         Self { words, uids }
     }
 
-    pub(super) fn apply(&self, text: &str) -> String {
+    pub(crate) fn apply(&self, text: &str) -> String {
         let mut text = mask_pem(text);
         for (word, mask) in &self.words {
             if text.len() >= word.len() && text.contains(word) {
@@ -58,7 +59,7 @@ impl Masks {
         while let Some(next) = rest.chars().next() {
             let length = if has_shape(rest, UID_SHAPE) {
                 let exists = self.uids.contains(&rest[..UID_SHAPE.len()]);
-                masked.push_str(if exists { "<uid>" } else { "<unknown uid>" });
+                masked.push_str(if exists { "<uid>" } else { UNKNOWN_UID });
                 UID_SHAPE.len()
             } else if has_shape(rest, TIME_SHAPE) {
                 masked.push_str("<time>");

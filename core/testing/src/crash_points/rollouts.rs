@@ -48,8 +48,7 @@ fn forget_messages(deployment: &mut Value) {
         for condition in conditions.iter_mut() {
             remove(condition, "/message");
         }
-        // They were sorted with their messages.
-        conditions.sort_by_cached_key(Value::to_string);
+        conditions.sort_by_cached_key(|condition| condition["type"].to_string());
     }
 }
 

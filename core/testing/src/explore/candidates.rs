@@ -1,7 +1,8 @@
 //! The choice of the disturbances to try, from the record of a run.
 
 use super::{
-    Disturbance,
+    Disturbance, actors,
+    runner::Record,
     step::{Action, NthRequest, Step},
 };
 use crate::{
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of failures in a row that tests whether an operator keeps retrying.
 const OUTAGE_ATTEMPTS: usize = 3;
+/// Reconciles that run at once would make every get look new.
+const MAX_CALL_SITES: usize = 3;
 const STEPS_IN_COMBINATION: usize = 3;
 /// There is one combination for this many steps.
 const STEPS_PER_COMBINATION: usize = 5;
@@ -55,22 +58,32 @@ impl Repeats {
     }
 }
 
-/// Returns every single step for an undisturbed run, with the kinds of disturbance taking turns.
-/// Each kind takes the writes in the order of their [`Risk`].
-pub(super) fn single_steps(points: &[CrashPoint], trace: &Trace, edits: &[Step]) -> Vec<Step> {
+/// Returns the plans of the first round, with the kinds of disturbance taking turns. Each fault takes
+/// the writes in the order of their [`Risk`].
+pub(super) fn first_round(points: &[CrashPoint], undisturbed: &Record) -> Vec<Vec<Step>> {
+    let Record {
+        trace, observed, ..
+    } = undisturbed;
     let repeats = Repeats::new(trace);
     let steps = crash_steps(points, trace, &repeats)
         .into_iter()
         .chain(request_steps(trace, &repeats))
         .chain(event_steps(trace))
-        .chain(edits.iter().cloned());
+        .chain(observed.spec_changes.iter().cloned())
+        .chain(undisturbed.drifts.iter().cloned());
+    let plans = steps
+        .map(|step| vec![step])
+        .chain(actors::plans(trace, &observed.written));
 
     let mut counts = BTreeMap::new();
-    let mut turns: Vec<_> = steps
-        .map(|step| (count(&mut counts, step.disturbance()), step))
-        .collect();
+    let mut turns = Vec::from_iter(plans.map(|plan| {
+        let kind = plan[0].disturbance();
+        // The kinds of other actors are many, and each has few plans.
+        let stride = if kind.is_other_actor() { 2 } else { 1 };
+        (stride * count(&mut counts, kind), plan)
+    }));
     turns.sort_by_key(|(turn, _)| *turn);
-    turns.into_iter().map(|(_, step)| step).collect()
+    turns.into_iter().map(|(_, plan)| plan).collect()
 }
 
 fn crash_steps(points: &[CrashPoint], trace: &Trace, repeats: &Repeats) -> Vec<Step> {
@@ -102,7 +115,8 @@ fn riskiest_first(mut steps: Vec<(Risk, Step)>) -> Vec<Step> {
 }
 
 fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
-    let mut distinct = BTreeSet::new();
+    let mut sites = BTreeMap::new();
+    let mut latest = BTreeMap::new();
     let mut kinds = BTreeSet::new();
     let mut writes = vec![];
     let mut others = vec![];
@@ -112,7 +126,12 @@ fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
         // All calls to one host have the same summary, and none has a version.
         let call = (traced.info.subresource == "proxy").then_some(traced.fingerprint);
         let outcome = (traced.status, &traced.version, call);
-        if !distinct.insert((&traced.actor, &traced.summary, outcome, traced.phase)) {
+        // A get that follows another request than before may come from another place in the code.
+        let before = latest.insert(&traced.actor, &traced.summary);
+        let site = before.filter(|_| traced.info.verb == "get");
+        let key = (&traced.actor, &traced.summary, outcome, traced.phase);
+        let known: &mut BTreeSet<_> = sites.entry(key).or_default();
+        if known.len() == MAX_CALL_SITES || !known.insert(site) {
             continue;
         }
         if !has_effect(traced) {
@@ -150,6 +169,14 @@ fn event_steps(trace: &Trace) -> Vec<Step> {
         };
         steps.extend([Step::new(actor, lag), Step::new(actor, miss)]);
     }
+
+    // No later event makes up for the last one of a resource, which is often a deletion.
+    steps.sort_by_key(|step| match &step.action {
+        Action::Lag { resource, number } | Action::Miss { resource, number } => {
+            (*number).min(counts[&(&step.subject, resource)] + 1 - number)
+        }
+        _ => 0,
+    });
     steps
 }
 
@@ -195,12 +222,12 @@ fn faults(traced: &TracedRequest, request: NthRequest) -> Vec<Step> {
     steps.map(|fault| Step::new(&traced.actor, fault)).collect()
 }
 
-fn has_effect(traced: &TracedRequest) -> bool {
+pub(super) fn has_effect(traced: &TracedRequest) -> bool {
     traced.is_write || traced.is_outside_write
 }
 
 /// Returns the requests that a rule can select, each with its position among those of its kind.
-fn numbered(trace: &Trace) -> impl Iterator<Item = (&TracedRequest, NthRequest)> {
+pub(super) fn numbered(trace: &Trace) -> impl Iterator<Item = (&TracedRequest, NthRequest)> {
     let mut counts = BTreeMap::new();
     // A method such as OPTIONS has no verb.
     let is_selectable = |r: &&TracedRequest| r.info.is_resource && !r.info.verb.is_empty();
@@ -221,7 +248,7 @@ fn kind_of(traced: &TracedRequest) -> RequestKind {
 }
 
 /// Counts one more `key`, and returns its total.
-fn count<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
+pub(super) fn count<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
     let total = counts.entry(key).or_default();
     *total += 1;
     *total

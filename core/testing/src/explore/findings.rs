@@ -1,7 +1,10 @@
 //! The report of a search.
 
-use super::{runner::Record, step::Step};
-use std::fmt;
+use super::{
+    Disturbance, Explorer, Hint, interceptor::Verdict, runner::Record, step::Step,
+    symptom::Symptom, timeline,
+};
+use std::{collections::BTreeSet, fmt};
 
 const LISTED_REPEATS: usize = 5;
 
@@ -13,14 +16,36 @@ pub struct Exploration {
     /// The number of plans that a limit left out.
     pub(super) untried: usize,
     pub(super) findings: Vec<Finding>,
+    accepted: Vec<Finding>,
+    /// The accepted names that no finding has.
+    pub(super) unmet: Vec<String>,
+    pub(super) coverage: Vec<Coverage>,
+    pub(super) untested: Vec<String>,
+    pub(super) varying_fields: Vec<String>,
     pub(super) unused_rights: Vec<String>,
 }
 
-/// One symptom of a bug, with the fewest disturbances that cause it. `Display` and `Debug` both
+/// The runs of a search with one kind of disturbance. A run with several kinds counts for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// The kind.
+    pub disturbance: Disturbance,
+    /// The number of runs that were made.
+    pub runs: usize,
+    /// The number of those in which the disturbance took place, and which could be judged.
+    pub effective: usize,
+    /// The number of further runs that a limit left out.
+    pub left_out: usize,
+}
+
+/// One bug, with the fewest disturbances that cause it. `Display` and `Debug` both
 /// write its report.
 #[derive(Clone)]
 pub struct Finding {
+    name: String,
     steps: Vec<String>,
+    disturbances: Vec<Disturbance>,
     /// The write or object that each step met.
     hits: Vec<Option<String>>,
     message: String,
@@ -30,12 +55,43 @@ pub struct Finding {
     repeats: Vec<String>,
     /// The outcome of a second run of the same steps.
     pub(super) second_run: Option<String>,
+    pub(super) is_confirmed: bool,
+    is_accepted: bool,
+    timeline: String,
+    hints: Vec<String>,
 }
 
 impl Exploration {
-    /// Returns the findings, each with another symptom. One bug may have several.
+    /// Returns the findings, without the accepted ones.
     pub fn findings(&self) -> &[Finding] {
         &self.findings
+    }
+
+    /// Returns the findings that [`Explorer::with_accepted_finding`] names.
+    pub fn accepted(&self) -> &[Finding] {
+        &self.accepted
+    }
+
+    /// Returns the counts of runs for each kind of disturbance that the search was to use.
+    pub fn coverage(&self) -> &[Coverage] {
+        &self.coverage
+    }
+
+    /// Returns a line for each thing that the search could not test, such as a host without a mock,
+    /// a request that never succeeds, or a spec that was not varied.
+    pub fn untested(&self) -> &[String] {
+        &self.untested
+    }
+
+    /// Returns the fields that were left out because undisturbed runs differ in them, as lines
+    /// such as `Secret default/login: /data/password`.
+    pub fn varying_fields(&self) -> &[String] {
+        &self.varying_fields
+    }
+
+    /// Returns the report without the text of the findings.
+    pub fn summary(&self) -> String {
+        fmt::from_fn(|f| self.write(f, &[])).to_string()
     }
 
     /// Returns the rights that were granted to a process and that no run used, as lines such as
@@ -50,18 +106,151 @@ impl Exploration {
         self.runs
     }
 
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(explorer: &Explorer) -> Self {
+        let kinds = Disturbance::ALL.iter().filter(|kind| explorer.uses(**kind));
+        let coverage = kinds.map(|&disturbance| Coverage {
+            disturbance,
+            runs: 0,
+            effective: 0,
+            left_out: 0,
+        });
         Self {
-            seed,
+            seed: explorer.builder.crash_seed(),
             runs: 0,
             untried: 0,
             findings: vec![],
+            accepted: vec![],
+            unmet: explorer.accepted.iter().cloned().collect(),
+            coverage: coverage.collect(),
+            untested: vec![],
+            varying_fields: vec![],
             unused_rights: vec![],
         }
     }
+
+    /// Counts `plan` as left out, until its run is added.
+    pub(super) fn add_plan(&mut self, plan: &[Step]) {
+        self.untried += 1;
+        for kind in self.coverage_of(plan) {
+            kind.left_out += 1;
+        }
+    }
+
+    pub(super) fn add_run(&mut self, plan: &[Step], record: &Record) {
+        self.untried -= 1;
+        self.runs += 1;
+        let is_void = matches!(record.verdict, Some(Verdict::Void(_)));
+        for kind in self.coverage_of(plan) {
+            let mut steps = plan.iter().zip(&record.hits);
+            let has_hit =
+                steps.any(|(step, hit)| step.disturbance() == kind.disturbance && hit.is_some());
+            kind.left_out -= 1;
+            kind.runs += 1;
+            kind.effective += usize::from(has_hit && !is_void);
+        }
+    }
+
+    fn coverage_of(&mut self, plan: &[Step]) -> impl Iterator<Item = &mut Coverage> {
+        let kinds = kinds_of(plan);
+        self.coverage
+            .iter_mut()
+            .filter(move |kind| kinds.contains(&kind.disturbance))
+    }
+
+    pub(super) fn add_finding(&mut self, finding: Finding) {
+        self.unmet.retain(|name| *name != finding.name);
+        if finding.is_accepted {
+            self.accepted.push(finding);
+        } else {
+            self.findings.push(finding);
+        }
+    }
+
+    pub(super) fn add_repeat(&mut self, name: &str, plan: &[Step]) {
+        let mut all = self.findings.iter_mut().chain(&mut self.accepted);
+        if let Some(finding) = all.find(|finding| finding.name == name) {
+            let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
+            finding.repeats.push(format!("{steps:?}"));
+        }
+    }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, findings: &[Finding]) -> fmt::Result {
+        let count = self.findings.len();
+        write!(f, "findings: {count}, disturbed runs: {}", self.runs)?;
+        if self.untried > 0 {
+            write!(f, ", left out by a limit: {}", self.untried)?;
+        }
+        writeln!(f, ", seed: {}", self.seed)?;
+        for (index, finding) in findings.iter().enumerate() {
+            writeln!(f, "\n{}. {finding}", index + 1)?;
+        }
+
+        let accepted = Vec::from_iter(self.accepted.iter().map(|finding| finding.name.clone()));
+        section(f, "\naccepted findings", &accepted)?;
+        section(f, "\naccepted names that no finding has", &self.unmet)?;
+        section(f, "\nruns that took effect", &self.coverage_lines())?;
+        section(f, "\nnot tested", &self.untested)?;
+        section(
+            f,
+            "\nignored, since undisturbed runs differ in them",
+            &self.varying_fields,
+        )?;
+        section(f, "\nrights that no run used", &self.unused_rights)
+    }
+
+    fn coverage_lines(&self) -> Vec<String> {
+        let mut lines = vec![];
+        let mut idle = vec![];
+        for kind in &self.coverage {
+            let line = format!(
+                "{:<17} {:>4} of {}",
+                kind.disturbance, kind.effective, kind.runs
+            );
+            match (kind.runs, kind.left_out) {
+                (0, 0) => idle.push(kind.disturbance.name()),
+                (_, 0) => lines.push(line),
+                (_, left_out) => lines.push(format!("{line}, and {left_out} left out")),
+            }
+        }
+        if !idle.is_empty() {
+            lines.push(format!(
+                "the scenario has no place for: {}",
+                idle.join(", ")
+            ));
+        }
+        lines
+    }
+}
+
+fn kinds_of(plan: &[Step]) -> BTreeSet<Disturbance> {
+    plan.iter().map(Step::disturbance).collect()
 }
 
 impl Finding {
+    /// Returns the name by which it is [accepted](Explorer::with_accepted_finding), such as
+    /// `retry-deployment-missing`. It is made from the family of the disturbance and the place of
+    /// the damage, so it does not depend on the seed. That of a panic has its file and line.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the kinds of its [steps](Self::steps).
+    pub fn disturbances(&self) -> &[Disturbance] {
+        &self.disturbances
+    }
+
+    /// Returns whether [`Explorer::with_accepted_finding`] names it.
+    pub fn is_accepted(&self) -> bool {
+        self.is_accepted
+    }
+
+    /// Returns the writes, failed requests and disturbances of its run, in a column beside those of
+    /// the undisturbed run. `<` and `>` mark the lines that only one of them has. It is empty for a
+    /// finding without steps.
+    pub fn timeline(&self) -> &str {
+        &self.timeline
+    }
+
     /// Returns the disturbances, such as `op: crash after write 8`, for
     /// [`Explorer::replay`](super::Explorer::replay). There is none for a right that even the
     /// undisturbed run lacks.
@@ -74,42 +263,55 @@ impl Finding {
         &self.message
     }
 
-    pub(super) fn new(plan: &[Step], record: &Record, message: String) -> Self {
+    pub(super) fn new(
+        explorer: &Explorer,
+        plan: &[Step],
+        symptom: &Symptom,
+        record: &Record,
+        undisturbed: &Record,
+    ) -> Self {
+        let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
+        let is_accepted = explorer.accepted.contains(&symptom.name);
+        let field = symptom.field.as_ref();
+        let hints = [
+            field.map(|(kind, pointer)| Hint::IgnoreField { kind, pointer }),
+            (!is_accepted).then_some(Hint::Accept(&symptom.name)),
+            (!steps.is_empty()).then_some(Hint::Replay(&steps)),
+        ];
+        let timeline =
+            (!plan.is_empty()).then(|| timeline::render(&undisturbed.trace, &record.trace));
+
         Self {
-            steps: plan.iter().map(ToString::to_string).collect(),
+            name: symptom.name.clone(),
+            hints: hints
+                .into_iter()
+                .flatten()
+                .map(|hint| explorer.hint(hint))
+                .collect(),
+            steps,
+            disturbances: kinds_of(plan).into_iter().collect(),
             hits: record.hits.clone(),
-            message,
+            message: symptom.message.clone(),
             failed_requests: record.failed_requests.clone(),
             log: record.log.clone(),
             repeats: vec![],
             second_run: None,
+            is_confirmed: false,
+            is_accepted,
+            timeline: timeline.unwrap_or_default(),
         }
-    }
-
-    pub(super) fn add_repeat(&mut self, plan: &[Step]) {
-        let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
-        self.repeats.push(format!("{steps:?}"));
     }
 }
 
 impl fmt::Display for Exploration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.findings.len();
-        write!(f, "findings: {count}, disturbed runs: {}", self.runs)?;
-        if self.untried > 0 {
-            write!(f, ", left out by a limit: {}", self.untried)?;
-        }
-        writeln!(f, ", seed: {}", self.seed)?;
-        for (index, finding) in self.findings.iter().enumerate() {
-            writeln!(f, "\n{}. {finding}", index + 1)?;
-        }
-        section(f, "\nrights that no run used", &self.unused_rights)
+        self.write(f, &self.findings)
     }
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.message.trim_end())?;
+        writeln!(f, "{}: {}", self.name, self.message.trim_end())?;
         if !self.steps.is_empty() {
             writeln!(f, "caused by:")?;
         }
@@ -133,9 +335,9 @@ impl fmt::Display for Finding {
             writeln!(f, "{outcome}")?;
         }
         if self.steps.is_empty() {
-            return write!(f, "Every run shows it, without a disturbance.");
+            writeln!(f, "Every run shows it, without a disturbance.")?;
         }
-        write!(f, "To replay it, add `.replay({:?})`.", self.steps)
+        f.write_str(&self.hints.join("\n"))
     }
 }
 

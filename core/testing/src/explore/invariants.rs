@@ -1,6 +1,6 @@
 //! Conditions that must hold after every change of the cluster.
 
-use crate::{FailureKind, Kind, Result, TestCluster};
+use crate::{FailureKind, Kind, Result, TestCluster, faults::Traffic};
 use bytes::Bytes;
 use futures::StreamExt;
 use luthier_store::{Event, EventKind, KeyRange, StoreExt, WatchRequest};
@@ -78,12 +78,20 @@ fn decode<K: Kind>(key: &str, stored: &[u8]) -> K {
     })
 }
 
+fn is_suspended(traffic: &Traffic) -> bool {
+    traffic
+        .interceptor()
+        .is_some_and(|interceptor| interceptor.has_left_scenario())
+}
+
 impl TestCluster {
     /// Checks `invariant` now, and after every later change of any object. The first time that it
     /// returns false, the run fails with `name` and the change. In real time,
     /// [`verify`](Self::verify) reports that.
     ///
     /// It sees every state, however brief. It may keep state of its own, and read mocks.
+    /// A [search](crate::Builder::explore) stops checking it once it has itself deleted or edited
+    /// an object, since the scenario does not expect that.
     ///
     /// ```
     /// use k8s_openapi::api::core::v1::ConfigMap;
@@ -111,14 +119,18 @@ impl TestCluster {
             objects: objects.collect(),
         };
         let subject = format!("the invariant {name:?}");
+        let traffic = self.faults().traffic().clone();
+        if is_suspended(&traffic) {
+            return Ok(());
+        }
         if !invariant(&snapshot) {
             return Err(format!("{subject} does not hold at its start").into());
         }
 
         let request = WatchRequest::new(KeyRange::prefix(REGISTRY)).with_after(revision);
         let mut changes = self.store().watch(request).await?;
-        let traffic = self.faults().traffic().clone();
         traffic.lock().is_verified = false;
+        let name = name.to_owned();
         let check = async move {
             while let Some(batch) = changes.next().await {
                 let events = match batch {
@@ -128,9 +140,15 @@ impl TestCluster {
                         return traffic.report(FailureKind::Error, message);
                     }
                 };
+                if is_suspended(&traffic) {
+                    return;
+                }
                 let changed: Vec<_> = events.iter().map(|e| snapshot.update(e)).collect();
                 if !invariant(&snapshot) {
                     let message = format!("{subject} is broken\nwhen {}", changed.join(", "));
+                    if let Some(interceptor) = traffic.interceptor() {
+                        interceptor.state().broken_invariant.get_or_insert(name);
+                    }
                     return traffic.report(FailureKind::InvariantBroken, message);
                 }
             }

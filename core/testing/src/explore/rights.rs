@@ -1,8 +1,9 @@
 //! The RBAC rights that processes lacked, and those that they never used.
 
+use super::{objects::items, symptom::Symptom};
 use crate::{
     crash_points::Objects,
-    faults::{Trace, TracedRequest},
+    faults::{Trace, TracedRequest, resource_of},
 };
 #[allow(deprecated, reason = "the server's own matching has no other path")]
 use luthier_apiserver::authorization::Rule;
@@ -13,19 +14,36 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) type Resources = BTreeSet<(String, String)>;
 
 /// Describes each right that RBAC refused, such as `"op" may not patch resource "events" ...`.
-pub(super) fn missing(trace: &Trace) -> BTreeSet<String> {
+pub(super) fn missing(trace: &Trace) -> Vec<Symptom> {
     let mut refused = BTreeMap::new();
     for request in &trace.requests {
         let info = &request.info;
         let key = (&request.actor, &info.verb, &info.path);
         if let Some(right) = refused_right(request) {
-            refused.insert(key, format!("{:?} may not {right}", request.actor));
+            let verb = right.split(' ').next().unwrap_or_default();
+            let target = if info.is_resource {
+                resource_of(info)
+            } else {
+                info.path.clone()
+            };
+            let message = format!(
+                "an RBAC right is missing: {:?} may not {right}",
+                request.actor
+            );
+            refused.insert(
+                key,
+                Symptom::new(&["rbac", &request.actor, verb, &target], message),
+            );
         } else if request.is_success() {
             // The scenario may bind the role after it has started the process.
             refused.remove(&key);
         }
     }
-    refused.into_values().collect()
+    let mut names = BTreeSet::new();
+    refused
+        .into_values()
+        .filter(|right| names.insert(right.name.clone()))
+        .collect()
 }
 
 /// Takes the right from the message, since admission answers 403 too, and since an apply that
@@ -181,10 +199,6 @@ fn binds(binding: &Value, user: &str) -> bool {
             _ => false,
         }
     })
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn text(value: &Value) -> &str {

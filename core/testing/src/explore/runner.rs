@@ -1,42 +1,49 @@
-//! One run of the scenario under a plan, and the symptoms that it shows.
+//! One run of the scenario under a plan, and its record.
 
 use super::{
-    Disturbance, Explorer,
-    detour::Detour,
-    rights,
+    Explorer,
+    candidates::count,
+    drifts, gaps,
+    interceptor::{Interceptor, Observations, Verdict},
+    rights, specs,
     step::{Action, Step},
+    symptom::{leading_kind, role},
+    timing::{FIRST_RETRY, PATIENCE, REPAIR_TIME},
 };
 use crate::{
     Failure, FailureKind, Fault, Request, Result, TestCluster,
-    crash_points::{LONG_TAIL, Rollouts, TAIL, Trial, conclude, shorten},
-    faults::Trace,
-    process::{Log, Moment, Outcome, Write},
+    crash_points::{LONG_TAIL, TAIL, Trial, conclude},
+    faults::{Gap, Trace, Traffic},
+    process::{self, Log, Moment, Write},
     requests::latest_distinct,
-    run::{Plan, Transcript, with_replay},
+    run::{Plan, Transcript},
 };
-use futures::future::LocalBoxFuture;
-use luthier_env::lock;
+use futures::{FutureExt, future::LocalBoxFuture};
+use luthier_env::{lock, select};
 use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Debug},
-    sync::{Arc, Mutex, OnceLock},
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-/// The time for which a run that differs is continued. It allows for several retries of an
-/// operator that waits five minutes after each error.
-const PATIENCE: Duration = LONG_TAIL.saturating_mul(2);
+/// A process that has started this often, and once more after the scenario, is in a crash loop.
+const CRASH_LOOP_STARTS: usize = 3;
 const REPORTED_REQUESTS: usize = 5;
+const FOLDED_LOG_LINES: usize = 1000;
 const REPORTED_LOG_LINES: usize = 15;
 
 pub(super) type Scenario =
     Arc<dyn Fn(TestCluster) -> LocalBoxFuture<'static, Result<Returned>> + Send + Sync>;
 
 /// The value that a scenario returns, without its type.
+#[derive(Clone)]
 pub(super) struct Returned {
-    value: Box<dyn Any + Send + Sync>,
+    value: Arc<dyn Any + Send + Sync>,
     text: String,
+    pretty_text: String,
     equals: fn(&dyn Any, &dyn Any) -> bool,
 }
 
@@ -44,7 +51,8 @@ impl Returned {
     pub(super) fn new<T: PartialEq + Debug + Send + Sync + 'static>(value: T) -> Self {
         Self {
             text: format!("{value:?}"),
-            value: Box::new(value),
+            pretty_text: format!("{value:#?}"),
+            value: Arc::new(value),
             equals: |left, right| left.downcast_ref::<T>() == right.downcast_ref::<T>(),
         }
     }
@@ -58,7 +66,11 @@ impl PartialEq for Returned {
 
 impl Debug for Returned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(if f.alternate() {
+            &self.pretty_text
+        } else {
+            &self.text
+        })
     }
 }
 
@@ -71,287 +83,291 @@ pub(super) struct Record {
     pub(super) failed_requests: Vec<String>,
     /// The last lines that the processes logged.
     pub(super) log: Vec<String>,
-    has_failed_main: bool,
+    pub(super) has_failed_main: bool,
+    /// Whether the scenario itself returned an error or panicked.
+    pub(super) has_scenario_failed: bool,
+    /// The subject of the wait that failed the scenario.
+    pub(super) timeout: Option<String>,
+    pub(super) broken_invariant: Option<String>,
+    /// Whether the search has deleted an owner that the scenario still expected.
+    pub(super) lacks_owner: bool,
+    pub(super) verdict: Option<Verdict>,
+    pub(super) gaps: BTreeSet<Gap>,
+    pub(super) duration: Duration,
     pub(super) transcript: Transcript,
     /// The user of each process.
     pub(super) users: BTreeMap<String, String>,
-    /// The resources that were served at the end. Only an undisturbed run has them.
+
+    // Only an undisturbed run has the rest.
+    pub(super) observed: Arc<Observations>,
+    /// The resources that were served at the end.
     pub(super) resources: rights::Resources,
-    /// The possible changes of specs. Only an undisturbed run has them.
-    pub(super) spec_changes: Vec<Step>,
-    /// Whether the API refused the plan's change of a spec, so that the run means nothing.
-    pub(super) is_void: bool,
+    /// The possible changes of children.
+    pub(super) drifts: Vec<Step>,
+    /// A line for each restart or error that was still being repeated at the end.
+    pub(super) loops: Vec<String>,
 }
 
-/// A sign of a bug.
-#[derive(Clone, Debug)]
-pub(super) struct Symptom {
-    pub(super) kind: SymptomKind,
-    /// The part of the message that two runs with the same bug have in common.
-    pub(super) signature: String,
-    pub(super) message: String,
+/// The parameters of one run.
+pub(super) struct Run {
+    pub(super) explorer: Explorer,
+    pub(super) plan: Vec<Step>,
+    pub(super) ending: Ending,
+    pub(super) undisturbed: Arc<Observations>,
+    pub(super) transcript: Transcript,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SymptomKind {
-    MissingRight,
-    Failure,
-    Stall,
-    Difference,
+/// The times after the scenario at which the cluster's state is read.
+pub(super) enum Ending {
+    Prompt,
+    /// [`PATIENCE`] later.
+    Late,
+    /// At both times and once in between, until the function accepts a state.
+    Patient(Arc<dyn Fn(&Trial<Returned>) -> bool + Send + Sync>),
+}
+
+/// The states that were read, and the failure that followed them. A run that has a [`Verdict`]
+/// may have neither.
+pub(super) struct Outcome {
+    pub(super) ends: Vec<Trial<Returned>>,
+    pub(super) failure: Option<Failure>,
+    seed: u64,
 }
 
 /// The parts of a run that are needed even if its thread panics.
 #[derive(Default)]
 struct Probe {
-    detour: Option<Arc<Detour>>,
+    interceptor: Option<Arc<Interceptor>>,
     log: Option<Arc<Log>>,
     faults: Vec<Option<Fault>>,
-    trial: Option<Trial<Returned>>,
-    resources: rights::Resources,
-    spec_changes: Vec<Step>,
+    ends: Vec<Trial<Returned>>,
+    record: Record,
 }
 
-/// The undisturbed run, by which the others are judged.
-pub(super) struct Baseline<'a> {
-    explorer: &'a Explorer,
-    pub(super) trial: Trial<Returned>,
-    pub(super) record: Record,
-    missing_rights: BTreeSet<String>,
-    /// The same run, continued for [`PATIENCE`].
-    later: OnceLock<Result<Trial<Returned>, Failure>>,
+impl Record {
+    pub(super) fn has_taken_effect(&self) -> bool {
+        let is_void = matches!(self.verdict, Some(Verdict::Void(_)));
+        !is_void && !self.hits.is_empty() && self.hits.iter().all(Option::is_some)
+    }
 }
 
-impl<'a> Baseline<'a> {
-    pub(super) fn new(explorer: &'a Explorer) -> Result<Self, Failure> {
-        let (trial, record) = with_replay(|transcript| {
-            let (trial, record) = run(explorer, &[], TAIL, transcript);
-            Ok((trial?, record))
-        })?;
-        let again = |transcript| run(explorer, &[], TAIL, transcript).0;
-        trial.check_repeats(explorer.builder.crash_seed(), again)?;
-        Ok(Self {
-            explorer,
-            trial,
-            missing_rights: rights::missing(&record.trace),
-            record,
-            later: OnceLock::new(),
-        })
-    }
-
-    pub(super) fn symptoms(&self) -> Vec<Symptom> {
-        let rights = self.missing_rights.iter();
-        rights.map(|right| missing_right(right)).collect()
-    }
-
-    /// Runs `plan`, and returns the symptoms that the undisturbed run lacks.
-    pub(super) fn judge(&self, plan: &[Step]) -> (Vec<Symptom>, Record) {
-        let (result, mut record) = self.run(plan, TAIL);
-        if record.is_void {
-            return (vec![], record);
+impl Outcome {
+    pub(super) fn into_end(mut self) -> Result<Trial<Returned>, Failure> {
+        let cut_short = || {
+            Failure::new(
+                self.seed,
+                FailureKind::Untested,
+                "the run was cut short".to_owned(),
+            )
+        };
+        match self.failure {
+            Some(failure) => Err(failure),
+            None => self.ends.pop().ok_or_else(cut_short),
         }
-        let missing = rights::missing(&record.trace);
-        let new = missing.difference(&self.missing_rights);
-        let mut symptoms: Vec<_> = new.map(|right| missing_right(right)).collect();
-        symptoms.extend(match result {
-            Ok(trial) => self.lasting_difference(plan, &trial, &mut record),
-            Err(failure) => Some(failed(&failure, &record)),
-        });
-        (symptoms, record)
+    }
+}
+
+impl Run {
+    pub(super) fn undisturbed(explorer: &Explorer) -> Self {
+        Self {
+            explorer: explorer.clone(),
+            plan: vec![],
+            ending: Ending::Prompt,
+            undisturbed: Arc::default(),
+            transcript: Transcript::default(),
+        }
     }
 
-    /// Compares `trial` with the undisturbed run. If they differ, it continues both, and if the
-    /// disturbed one then fails, replaces `record` by that of the failure.
-    fn lasting_difference(
-        &self,
-        plan: &[Step],
-        trial: &Trial<Returned>,
-        record: &mut Record,
-    ) -> Option<Symptom> {
-        // After another spec, or after one that the operator never saw, the past rightly differs.
-        let is_crash = |step: &Step| step.disturbance() == Disturbance::Crash;
-        let rollouts = if plan.iter().all(is_crash) {
-            Rollouts::Compared
+    pub(super) fn execute(self) -> (Outcome, Record) {
+        let run = Arc::new(self);
+        let builder = &run.explorer.builder;
+        let seed = builder.crash_seed();
+        let own_actions = if leading_kind(&run.plan).is_fault() {
+            Duration::ZERO
         } else {
-            Rollouts::Ignored
+            REPAIR_TIME * 3
         };
-        let lines = self.trial.differences(trial, rollouts);
-        if lines.is_empty() {
-            return None;
-        }
-
-        let later = match self.later.get_or_init(|| self.run(&[], PATIENCE).0) {
-            Ok(later) => later,
-            Err(failure) => return Some(early_difference(lines, failure)),
+        let parameters = Plan {
+            seed,
+            crash: run.plan.iter().find_map(Step::crash_point),
+            extra_time: TAIL * 3 + PATIENCE + LONG_TAIL * run.setbacks() + own_actions,
+            transcript: run.transcript.clone(),
         };
-        match self.run(plan, PATIENCE) {
-            (Ok(trial), _) => {
-                let lines = later.differences(&trial, rollouts);
-                (!lines.is_empty()).then(|| difference(lines))
+
+        let probe = Arc::<Mutex<Probe>>::default();
+        let inside = (run.clone(), probe.clone());
+        let result = builder.execute(parameters, async move |c| {
+            let (run, probe) = inside;
+            if !c.pace().is_real() {
+                return run.drive(&c, &probe).await;
             }
-            (Err(failure), longer) => {
-                *record = longer;
-                Some(failed(&failure, record))
+            // The run could take minutes more.
+            select! {
+                () = run.explorer.stop.cancelled() => Err("the search was stopped".into()),
+                result = run.drive(&c, &probe) => result,
             }
-        }
+        });
+
+        let mut probe = std::mem::take(&mut *lock(&probe));
+        // A disturbed run may take a path on which it does not meet the scenario's own faults.
+        let counts =
+            |failure: &Failure| failure.kind() != FailureKind::Untested || run.plan.is_empty();
+        let outcome = Outcome {
+            ends: std::mem::take(&mut probe.ends),
+            failure: result.err().filter(counts),
+            seed,
+        };
+        (outcome, probe.into_record(&run))
     }
 
-    fn run(&self, plan: &[Step], rest: Duration) -> (Result<Trial<Returned>, Failure>, Record) {
-        run(self.explorer, plan, rest, Transcript::default())
+    /// Each setback may cost a correct operator its longest backoff.
+    fn setbacks(&self) -> u32 {
+        let setbacks: usize = self.plan.iter().map(Step::setbacks).sum();
+        u32::try_from(setbacks).unwrap_or(u32::MAX).max(1)
     }
-}
 
-fn difference(lines: Vec<String>) -> Symptom {
-    Symptom {
-        kind: SymptomKind::Difference,
-        signature: lines.iter().map(|line| place(line)).collect(),
-        message: format!(
-            "the end state differs (undisturbed -> disturbed):\n{}",
-            shorten(lines)
-        ),
-    }
-}
-
-/// Describes a difference that was not followed further, since the undisturbed run then fails.
-fn early_difference(lines: Vec<String>, failure: &Failure) -> Symptom {
-    let mut symptom = difference(lines);
-    symptom.message = format!(
-        "{}\nIt may pass with time. That was not checked, because the undisturbed run fails when \
-         it is continued for {PATIENCE:?}:\n  {}",
-        symptom.message,
-        failure.message().replace('\n', "\n  ")
-    );
-    symptom
-}
-
-fn missing_right(right: &str) -> Symptom {
-    Symptom {
-        kind: SymptomKind::MissingRight,
-        signature: right.to_owned(),
-        message: format!("an RBAC right is missing: {right}"),
-    }
-}
-
-fn failed(failure: &Failure, record: &Record) -> Symptom {
-    let cause = failure.message().lines().next().unwrap_or_default();
-    let signature = match failure.kind() {
-        // A panic starts with its place, where the digits matter.
-        FailureKind::Panic => cause.to_owned(),
-        FailureKind::ProcessEnded if record.has_failed_main => {
-            format!("{cause}\n{}", reason_for_exit(&record.log))
-        }
-        _ => without_digits(cause),
-    };
-    let kind = match failure.kind() {
-        FailureKind::Stall => SymptomKind::Stall,
-        _ => SymptomKind::Failure,
-    };
-    Symptom {
-        kind,
-        signature,
-        message: failure.message().to_owned(),
-    }
-}
-
-/// Returns the location of a program's last panic, or else its last log line without digits.
-fn reason_for_exit(log: &[String]) -> String {
-    let mut places = log
-        .iter()
-        .filter_map(|line| line.split_once("panicked at "));
-    match places.next_back() {
-        Some((_, place)) => place.to_owned(),
-        None => without_digits(log.last().map_or("", String::as_str)),
-    }
-}
-
-/// Returns a line of differences without the values of the field, which vary with the plan.
-fn place(line: &str) -> String {
-    match line.splitn(3, ": ").collect::<Vec<_>>()[..] {
-        [object, pointer, _] if pointer.starts_with('/') => format!("{object} {pointer}\n"),
-        _ => without_digits(line) + "\n",
-    }
-}
-
-fn without_digits(text: &str) -> String {
-    text.replace(|c: char| c.is_ascii_digit(), "")
-}
-
-/// Runs the scenario under `plan`, and reads its state after `rest`.
-fn run(
-    explorer: &Explorer,
-    plan: &[Step],
-    rest: Duration,
-    transcript: Transcript,
-) -> (Result<Trial<Returned>, Failure>, Record) {
-    // Each setback may cost a correct operator its longest backoff.
-    let setbacks: usize = plan.iter().map(Step::setbacks).sum();
-    let setbacks = u32::try_from(setbacks).unwrap_or(u32::MAX).max(1);
-    let parameters = Plan {
-        seed: explorer.builder.crash_seed(),
-        crash: plan.iter().find_map(Step::crash_point),
-        extra_time: TAIL * 2 + rest + LONG_TAIL * setbacks,
-        transcript: transcript.clone(),
-    };
-    let probe = Arc::<Mutex<Probe>>::default();
-    let inside = probe.clone();
-    let steps = plan.to_vec();
-    let settings = explorer.clone();
-
-    let result = explorer.builder.execute(parameters, async move |c| {
-        c.faults().traffic().start_trace();
-        let detour = Detour::install(&c, &steps);
-        lock(&inside).detour = Some(detour.clone());
-        lock(&inside).log = Some(c.shared().log.clone());
-        let faults = steps.iter().map(|step| step.arm(c.faults()));
+    async fn drive(&self, c: &TestCluster, probe: &Mutex<Probe>) -> Result {
+        let interceptor = Interceptor::install(c, &self.plan, self.undisturbed.clone());
+        lock(probe).interceptor = Some(interceptor.clone());
+        lock(probe).log = Some(c.shared().log.clone());
+        let faults = self.plan.iter().map(|step| step.arm(c.faults(), c.pace()));
         let faults = faults.collect::<Result<_>>()?;
-        lock(&inside).faults = faults;
+        lock(probe).faults = faults;
 
-        let patient = c.with_timeout(c.timeout().saturating_mul(setbacks));
-        let returned = (settings.scenario)(patient).await?;
-        let ignored = &settings.builder.run.ignored_fields;
-        let trial = conclude(&c, returned, steps.is_empty(), rest, ignored).await?;
-        lock(&inside).trial = Some(trial);
-        if steps.is_empty() {
-            let changes = detour.spec_changes(&settings.fixed_fields).await?;
-            lock(&inside).spec_changes = changes;
-            let kinds = c.faults().kinds();
-            let resources = kinds
-                .iter()
-                .map(|k| (k.group.to_string(), k.plural.to_string()));
-            lock(&inside).resources = resources.collect();
+        // A scenario that is cut keeps its variables, on which the processes may depend.
+        let patient = c.with_timeout(c.timeout().saturating_mul(self.setbacks()));
+        let mut scenario = AssertUnwindSafe((self.explorer.scenario)(patient)).catch_unwind();
+        let ended = select! {
+            () = interceptor.cut.cancelled() => None,
+            ended = &mut scenario => Some(ended),
+        };
+        if matches!(ended, Some(Err(_) | Ok(Err(_)))) {
+            let record = &mut lock(probe).record;
+            record.has_scenario_failed = true;
+            record.timeout = interceptor.recent_timeout();
+            interceptor.excuse_failure();
+        }
+        let returned = ended
+            .map(|ended| ended.unwrap_or_else(|panic| resume_unwind(panic)))
+            .transpose()?;
+
+        interceptor.run_experiment().await;
+        let Some(returned) = returned else {
+            return Ok(());
+        };
+        select! {
+            () = interceptor.cut.cancelled() => Ok(()),
+            result = self.read_ends(c, &interceptor, returned, probe) => result,
+        }
+    }
+
+    async fn read_ends(
+        &self,
+        c: &TestCluster,
+        interceptor: &Interceptor,
+        returned: Returned,
+        probe: &Mutex<Probe>,
+    ) -> Result {
+        interceptor.finish_detours().await;
+        let scenario_end = c.env().now().0;
+        let last_line = c.shared().log.last(1).pop();
+        let tail = c.pace().shorten(TAIL);
+        let patience = c.pace().shorten(PATIENCE);
+        let rest = if matches!(self.ending, Ending::Late) {
+            tail + patience
+        } else {
+            tail
+        };
+        let mut end = conclude(c, returned.clone(), self.plan.is_empty(), rest).await?;
+
+        let first_retry = c.pace().shorten(FIRST_RETRY).min(patience / 4);
+        let mut pauses = [first_retry, patience - first_retry].into_iter();
+        loop {
+            // Another spec or another owner may call for another password.
+            if !leading_kind(&self.plan).is_fault() {
+                end.replaced.clear();
+            }
+            let goes_on = matches!(&self.ending, Ending::Patient(accepts) if !accepts(&end));
+            lock(probe).ends.push(end);
+            let Some(pause) = pauses.next().filter(|_| goes_on) else {
+                break;
+            };
+            c.sleep(pause).await;
+            end = Trial::read(c, returned.clone()).await?;
+        }
+        lock(probe).record.duration = c.env().now().0;
+
+        if self.plan.is_empty() {
+            lock(probe).record.loops = loops(c, scenario_end, last_line);
+            self.survey(c, interceptor, probe).await?;
         }
         Ok(())
-    });
+    }
 
-    let mut probe = std::mem::take(&mut *lock(&probe));
-    let result = match (result, probe.trial.take()) {
-        (Ok(()), Some(trial)) => Ok(trial),
-        // A disturbed run may take a path on which it does not meet the scenario's own faults.
-        (Err(failure), Some(trial))
-            if failure.kind() == FailureKind::Untested && !plan.is_empty() =>
-        {
-            Ok(trial)
+    /// Records the facts from which the disturbed runs are planned.
+    async fn survey(
+        &self,
+        c: &TestCluster,
+        interceptor: &Interceptor,
+        probe: &Mutex<Probe>,
+    ) -> Result {
+        let mut observed = std::mem::take(&mut interceptor.state().observed);
+        let fixed = &self.explorer.fixed_fields;
+        observed.spec_changes = specs::steps(&c.client(), &observed.written, fixed).await?;
+        let drifts = drifts::steps(interceptor, &observed.written).await?;
+
+        let record = &mut lock(probe).record;
+        let kinds = c.faults().kinds().into_iter();
+        record.resources = kinds
+            .map(|k| (k.group.to_string(), k.plural.to_string()))
+            .collect();
+        record.observed = Arc::new(observed);
+        record.drifts = drifts;
+        Ok(())
+    }
+}
+
+/// Describes what the processes have kept failing at since a time, and since a line of the log.
+fn loops(c: &TestCluster, since: Duration, last_line: Option<String>) -> Vec<String> {
+    let log = c.log();
+    let earlier = log
+        .iter()
+        .rposition(|line| Some(line) == last_line.as_ref());
+    let mut lines = Vec::from_iter(gaps::repeated_error(
+        &log,
+        earlier.map_or(0, |last| last + 1),
+    ));
+
+    let ledgers = c.faults().traffic().lock().processes.clone();
+    for (name, ledger) in ledgers {
+        let ledger = lock(&ledger);
+        if ledger.starts > CRASH_LOOP_STARTS && ledger.started_at > since {
+            lines.push(format!(
+                "{name:?} keeps ending, and has started {} times",
+                ledger.starts
+            ));
         }
-        (Err(failure), _) => Err(failure),
-        (Ok(()), None) => unreachable!("a run that succeeds has stored its end state"),
-    };
-    (result, probe.into_record(plan, transcript))
+    }
+    lines
 }
 
 impl Probe {
-    fn into_record(self, plan: &[Step], transcript: Transcript) -> Record {
-        let Some(detour) = self.detour else {
+    fn into_record(self, run: &Run) -> Record {
+        let Some(interceptor) = self.interceptor else {
             return Record::default();
         };
-        let hit = |(step, fault): (&Step, &Option<Fault>)| match step.action {
-            Action::Crash { moment, number } => crashed_at(&detour, &step.subject, moment, number),
-            Action::Edit(_) => (detour.has_created(&step.subject))
-                .then(|| "then the scenario's own spec".to_owned()),
-            _ => fault.as_ref()?.first_target(),
-        };
-        let hits = plan.iter().zip(&self.faults).map(hit).collect();
-        let is_void = detour.is_rejected();
+        let mut own = std::mem::take(&mut *interceptor.state());
+        let steps = run.plan.iter().zip(&self.faults).enumerate();
+        let hits = steps.map(|(index, (step, fault))| match (&step.action, fault) {
+            (Action::Crash { moment, number }, _) => {
+                crashed_at(&interceptor.traffic, &step.subject, *moment, *number)
+            }
+            (_, Some(fault)) => fault.first_target(),
+            (_, None) => own.hits.remove(&index),
+        });
+        let hits = hits.collect();
 
-        let mut state = detour.traffic().lock();
+        let mut state = interceptor.traffic.lock();
         // That an object is not there yet is the answer to a question, and would hide the rest.
         let is_failure =
             |r: &&Request| r.error.is_some() && (r.verb != "get" || r.status != Some(404));
@@ -363,24 +379,40 @@ impl Probe {
             trace: state.trace.take().unwrap_or_default(),
             hits,
             failed_requests,
-            log: self.log.map_or(vec![], |log| log.last(REPORTED_LOG_LINES)),
+            log: self
+                .log
+                .map_or(vec![], |log| fold_repeats(&log.last(FOLDED_LOG_LINES))),
             has_failed_main: state.has_failed_main,
-            transcript,
+            broken_invariant: own.broken_invariant,
+            lacks_owner: own.absent_owner.is_some(),
+            verdict: own.verdict,
+            gaps: state.gaps.clone(),
+            transcript: run.transcript.clone(),
             users,
-            resources: self.resources,
-            spec_changes: self.spec_changes,
-            is_void,
+            ..self.record
         }
     }
 }
 
+/// Returns the last lines of `log`. Of those that differ only in numbers, it keeps the latest two.
+fn fold_repeats(log: &[String]) -> Vec<String> {
+    let mut counts = BTreeMap::new();
+    let kept = log
+        .iter()
+        .rev()
+        .filter(|line| count(&mut counts, role(line, &[])) <= 2);
+    let mut lines = Vec::from_iter(kept.take(REPORTED_LOG_LINES).cloned());
+    lines.reverse();
+    lines
+}
+
 /// Returns the write at which `process` crashed, if it got that far.
-fn crashed_at(detour: &Detour, process: &str, moment: Moment, wanted: usize) -> Option<String> {
-    let ledger = detour.traffic().lock().processes.get(process)?.clone();
+fn crashed_at(traffic: &Traffic, process: &str, moment: Moment, wanted: usize) -> Option<String> {
+    let ledger = traffic.lock().processes.get(process)?.clone();
     let ledger = lock(&ledger);
     let is_wanted = |write: &&Write| match (moment, write.outcome) {
         (Moment::Before, _) => write.number == wanted,
-        (Moment::After, Outcome::Accepted { number, .. }) => number == wanted,
+        (Moment::After, process::Outcome::Accepted { number, .. }) => number == wanted,
         (Moment::After, _) => false,
     };
     Some(ledger.writes.iter().find(is_wanted)?.summary.clone())

@@ -4,6 +4,7 @@
 //! skipped. So the values here only have to be likely to pass.
 
 use super::step::Edit;
+use crate::crash_points::below;
 use serde_json::{Map, Value, json};
 
 /// A valid name of nearly anything in Kubernetes.
@@ -40,6 +41,10 @@ impl Edits {
     fn vary(&mut self, schema: &Value, value: &Value, pointer: &str) {
         match value {
             Value::Object(fields) => self.vary_object(schema, fields, pointer),
+            // It may stand for an enum or any other type, and the API would accept a wrong value.
+            Value::Null if schema.is_null() => {}
+            Value::String(text)
+                if schema.is_null() && !text.contains(|c: char| c.is_ascii_digit()) => {}
             Value::Array(items) => self.vary_list(&schema["items"], items, pointer),
             _ => {
                 let others = others(schema, value).into_iter();
@@ -49,7 +54,7 @@ impl Edits {
     }
 
     fn vary_object(&mut self, schema: &Value, fields: &Map<String, Value>, pointer: &str) {
-        let below = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+        let below = |key: &str| below(pointer, key);
         for (key, property) in properties(schema) {
             let Some(value) = fields.get(key).filter(|value| !value.is_null()) else {
                 let values = additions(property).into_iter();
@@ -59,6 +64,16 @@ impl Edits {
             self.vary(property, value, &below(key));
             if !required(schema).any(|name| name == key) {
                 self.changes.push(Edit::new(&below(key), None));
+            }
+        }
+
+        // Without a schema, the values themselves show their types.
+        if schema.is_null() || schema["x-kubernetes-preserve-unknown-fields"] == true {
+            for (key, value) in fields
+                .iter()
+                .filter(|(key, _)| schema["properties"][*key].is_null())
+            {
+                self.vary(&Value::Null, value, &below(key));
             }
         }
 
@@ -74,7 +89,9 @@ impl Edits {
     }
 
     fn vary_list(&mut self, item: &Value, items: &[Value], pointer: &str) {
-        (self.changes).push(Edit::new(&format!("{pointer}/-"), Some(sample(item))));
+        if !item.is_null() {
+            (self.changes).push(Edit::new(&format!("{pointer}/-"), Some(sample(item))));
+        }
         if let Some(first) = items.first() {
             let pointer = format!("{pointer}/0");
             self.vary(item, first, &pointer);
@@ -106,7 +123,7 @@ fn others(schema: &Value, value: &Value) -> Vec<Value> {
 }
 
 /// Changes a text so that it keeps its form: `10Gi` gives `11Gi`, and `web:1.9` gives `web:1.10`.
-fn next_text(text: &str) -> String {
+pub(super) fn next_text(text: &str) -> String {
     let end = text
         .rfind(|c: char| c.is_ascii_digit())
         .map_or(0, |i| i + 1);

@@ -2,6 +2,8 @@
 
 use super::{
     Traffic,
+    expiry::Cursor,
+    frames::Framing,
     rule::{Actor, Effect},
     watch::Watch,
 };
@@ -72,6 +74,15 @@ async fn exchange(
         name,
         is_process: origin.is_some(),
     };
+    let cursor = Cursor::of(&actor.name, &call.info, &parts.uri);
+    let interceptor = traffic.interceptor();
+    if let Some((interceptor, origin)) = interceptor.as_ref().zip(origin.as_ref()) {
+        let instance = &origin.instance;
+        interceptor
+            .before_request(&actor.name, instance, &call, &mut parts)
+            .await;
+    }
+
     let writer = origin.as_ref().filter(|_| call.is_write());
     let write = match writer {
         Some(origin) => Some(origin.instance.begin_write(&call).await),
@@ -88,7 +99,7 @@ async fn exchange(
 
     let traced = if actor.is_process {
         traffic
-            .trace(|trace| trace.add_request(&actor.name, &call, &parts, &body))
+            .trace(|trace| trace.add_request(entry.request.time, &actor.name, &call, &parts, &body))
             .flatten()
     } else {
         None
@@ -97,15 +108,17 @@ async fn exchange(
     if !verdict.delay.is_zero() {
         traffic.env.sleep(verdict.delay).await;
     }
+    let rights = &traffic.needed_rights;
+    let old = rights.add_request(&actor.name, &call.info);
     let outcome = match verdict.failure {
         Some(Effect::Fail(code)) => injected(code, &call),
         _ => {
-            forward(
-                &client,
-                http::Request::from_parts(parts, body.into()),
-                &call,
-            )
-            .await
+            let request = http::Request::from_parts(parts, body.into());
+            let response = match interceptor.clone().filter(|_| !actor.is_process) {
+                Some(interceptor) => interceptor.send_for_scenario(client, request).await,
+                None => client.send(request).await.map_err(BoxError::from),
+            };
+            async { receive(response?, &call).await }.await
         }
     };
     let (response, object) = match outcome {
@@ -117,32 +130,51 @@ async fn exchange(
     };
     let status = response.status();
     let message = object["message"].as_str().unwrap_or_default();
+    rights.add_response(&actor.name, &call.info, status, &old, &object);
     if let Some(index) = traced {
         traffic.trace(|trace| trace.add_response(index, &call, status, &object));
+    }
+    if actor.is_process && status.is_success() {
+        traffic.lock().secret_values.record(&object);
+        if let Some(interceptor) = &interceptor {
+            interceptor.after_success(&call, status, &object);
+        }
     }
     if let Some(write) = write {
         write.finish(status, &object).await;
     }
     if verdict.failure == Some(Effect::LoseResponse) {
+        traffic.note(format!("{} loses the response", actor.name));
         let message = "connection reset: the test dropped the response";
         entry.set(None, Some(message.to_owned()));
         return Err(io::Error::new(io::ErrorKind::ConnectionReset, message).into());
     }
     entry.set(Some(status), is_error(status).then(|| message.to_owned()));
-    if !call.is_watch() || status != StatusCode::OK {
+    let Some(cursor) = cursor.filter(|_| status == StatusCode::OK) else {
+        return Ok(response);
+    };
+
+    let framing = Framing::of(response.headers());
+    if !traffic.lock().expiries.admit(&cursor) {
+        let message = "410 Gone in the stream: its resource version has expired";
+        entry.set(Some(status), Some(message.to_owned()));
+        return Ok(response.map(|_| whole(framing.expiry())));
+    }
+    if !call.is_watch() {
         return Ok(response);
     }
     let jitter = origin.and_then(|origin| origin.jitter);
-    Ok(response.map(|chunks| Watch::open(traffic.clone(), actor, call.info, jitter, chunks)))
+    let traffic = traffic.clone();
+    Ok(response
+        .map(|chunks| Watch::open(traffic, actor, call.info, cursor, framing, jitter, chunks)))
 }
 
-/// Sends a request, and also returns the object in the response to a write or to a failure.
-async fn forward(
-    client: &Client,
-    request: http::Request<Body>,
+/// Returns a response, and also its object if it answers a write or reports a failure.
+async fn receive(
+    response: Response<Body>,
     call: &Call,
 ) -> Result<(Response<Chunks>, Value), BoxError> {
-    let (parts, body) = client.send(request).await?.into_parts();
+    let (parts, body) = response.into_parts();
     if !call.is_write() && !is_error(parts.status) {
         let chunks = body.into_data_stream().map_err(BoxError::from).boxed();
         return Ok((Response::from_parts(parts, chunks), Value::Null));

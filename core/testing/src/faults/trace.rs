@@ -2,9 +2,12 @@
 
 use crate::requests::Call;
 use http::{StatusCode, request::Parts};
-use luthier_apiserver::request::Info;
+use luthier_apiserver::request::{Info, Query};
 use serde_json::Value;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    time::Duration,
+};
 
 /// The number of requests, and of events, that a trace keeps.
 const MAX_TRACED: usize = 10_000;
@@ -16,10 +19,13 @@ pub(crate) struct Trace {
     pub(crate) events: Vec<(String, String)>,
     /// The number of writes that the test itself has sent.
     pub(crate) phase: usize,
+    /// The times and texts of what happened besides the processes' requests.
+    pub(crate) notes: Vec<(Duration, String)>,
 }
 
 #[derive(Debug)]
 pub(crate) struct TracedRequest {
+    pub(crate) time: Duration,
     pub(crate) actor: String,
     pub(crate) info: Info,
     pub(crate) summary: String,
@@ -27,6 +33,10 @@ pub(crate) struct TracedRequest {
     pub(crate) fingerprint: u64,
     pub(crate) is_write: bool,
     pub(crate) is_event: bool,
+    /// Whether it is a write that may name the version which its object must have.
+    pub(crate) is_conditional: bool,
+    /// Whether it is a list that any cache may serve, however old.
+    pub(crate) accepts_stale: bool,
     /// Whether it asks a mock or a proxied server for a change.
     pub(crate) is_outside_write: bool,
     pub(crate) phase: usize,
@@ -35,12 +45,15 @@ pub(crate) struct TracedRequest {
     pub(crate) version: String,
     /// The message of an error.
     pub(crate) message: String,
+    /// The first field that the API found invalid.
+    pub(crate) invalid_field: String,
 }
 
 impl Trace {
     /// Adds a request and returns its index, unless the trace is full.
     pub(super) fn add_request(
         &mut self,
+        time: Duration,
         actor: &str,
         call: &Call,
         request: &Parts,
@@ -51,7 +64,16 @@ impl Trace {
             return None;
         }
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let names_version = || String::from_utf8_lossy(body).contains("resourceVersion\"");
+        let is_conditional = match &*call.info.verb {
+            "update" => true,
+            "patch" | "delete" => names_version(),
+            _ => false,
+        };
         self.requests.push(TracedRequest {
+            time,
+            is_conditional,
+            accepts_stale: accepts_stale(&call.info, request),
             actor: actor.to_owned(),
             info: call.info.clone(),
             summary: call.to_string(),
@@ -63,6 +85,7 @@ impl Trace {
             status: None,
             version: String::new(),
             message: String::new(),
+            invalid_field: String::new(),
         });
         Some(index)
     }
@@ -79,9 +102,20 @@ impl Trace {
         request.status = Some(status.as_u16());
         if !status.is_success() {
             request.message = text(&object["message"]);
+            request.invalid_field = text(&object["details"]["causes"][0]["field"]);
         } else if !call.is_event() {
             request.version = text(&object["metadata"]["resourceVersion"]);
         }
+    }
+
+    pub(super) fn add_note(&mut self, time: Duration, text: String) {
+        if self.notes.len() < MAX_TRACED {
+            self.notes.push((time, text));
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.requests.len().max(self.events.len()) == MAX_TRACED
     }
 
     pub(super) fn add_event(&mut self, actor: &str, info: &Info) {
@@ -95,6 +129,12 @@ impl TracedRequest {
     pub(crate) fn is_success(&self) -> bool {
         self.status.is_some_and(|status| status < 300)
     }
+}
+
+/// Returns whether a request is a list with the version 0, which means "any".
+pub(crate) fn accepts_stale(info: &Info, request: &Parts) -> bool {
+    let query = || Query::parse(request.uri.query().unwrap_or_default());
+    info.verb == "list" && query().some("resourceVersion") == Some("0")
 }
 
 /// Returns the resource as a rule names it, such as `sites.example.com/status`.

@@ -2,25 +2,34 @@
 
 use super::{
     Trace,
+    expiry::Expiries,
     rule::{Actor, Effect, Rule},
 };
-use crate::{CrashPoint, FailureKind, Request, process::Ledger};
+use crate::{
+    CrashPoint, FailureKind, Request,
+    crash_points::SecretValues,
+    explore::Interceptor,
+    needed_rights::{NeededRights, Servers},
+    process::Ledger,
+};
 use luthier_apiserver::request::Info;
 use luthier_env::{Env, lock};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 use tokio::sync::Notify;
 
 const MAX_LOGGED_REQUESTS: usize = 10_000;
+const MAX_GAPS: usize = 100;
 
 /// The state that all wrapped clients of a cluster share.
 #[derive(Debug)]
 pub(crate) struct Traffic {
     pub(super) env: Env,
     pub(super) rules_changed: Notify,
+    pub(crate) needed_rights: NeededRights,
     failed: Notify,
     state: Mutex<State>,
 }
@@ -43,6 +52,25 @@ pub(crate) struct State {
     failure: Option<(FailureKind, String)>,
     /// Whether that is the exit status of a process with its own `main`, whose log has the cause.
     pub(crate) has_failed_main: bool,
+    pub(crate) gaps: BTreeSet<Gap>,
+    pub(super) expiries: Expiries,
+    pub(crate) secret_values: SecretValues,
+    /// The kinds and JSON pointers of `with_ignored_field`.
+    pub(crate) ignored_fields: Vec<(String, String)>,
+    pub(crate) interceptor: Weak<Interceptor>,
+}
+
+/// A part of a program that a run could not test.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(
+    not(all(target_os = "linux", target_env = "gnu")),
+    allow(dead_code, reason = "only a program connects to hosts")
+)]
+pub(crate) enum Gap {
+    /// The `name:port` of a host without a mock.
+    RefusedHost(String),
+    /// A sentence for the report.
+    Other(String),
 }
 
 /// The combined effect of all rules on one request.
@@ -61,10 +89,11 @@ pub(super) struct EventVerdict {
 }
 
 impl Traffic {
-    pub(super) fn new(env: Env) -> Self {
+    pub(super) fn new(env: Env, servers: Servers) -> Self {
         Self {
             env,
             rules_changed: Notify::new(),
+            needed_rights: NeededRights::new(servers),
             failed: Notify::new(),
             state: Mutex::default(),
         }
@@ -102,6 +131,24 @@ impl Traffic {
         verdict
     }
 
+    /// Records something that the report of a search names as untested.
+    pub(crate) fn note_untested(&self, gap: Gap) {
+        let gaps = &mut self.lock().gaps;
+        if gaps.len() < MAX_GAPS {
+            gaps.insert(gap);
+        }
+    }
+
+    /// Returns the interceptor, if this is a run of a search.
+    pub(crate) fn interceptor(&self) -> Option<Arc<Interceptor>> {
+        self.lock().interceptor.upgrade()
+    }
+
+    /// Adds a line to the timeline, if the run is traced.
+    pub(crate) fn note(&self, text: String) {
+        self.trace(|trace| trace.add_note(self.env.now().0, text));
+    }
+
     pub(crate) fn start_trace(&self) {
         self.lock().trace = Some(Trace::default());
     }
@@ -122,6 +169,9 @@ impl Traffic {
     pub(super) fn judge_event(&self, actor: &Actor, info: &Info) -> EventVerdict {
         if actor.is_process {
             self.trace(|trace| trace.add_event(&actor.name, info));
+            if let Some(interceptor) = self.interceptor() {
+                interceptor.note_read(info);
+            }
         }
         let mut verdict = EventVerdict::default();
         for rule in &mut self.lock().rules {

@@ -1,17 +1,14 @@
 //! A watch whose events can lag or get lost, and which can expire.
 
 use super::{
-    BoxError, Traffic,
-    exchange::{Chunks, failure_status},
-    rule::Actor,
+    BoxError, Traffic, exchange::Chunks, expiry::Cursor, frames::Framing, rule::Actor,
     traffic::EventVerdict,
 };
-use crate::process::jitter;
+use crate::{process::jitter, requests::path_of};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, future::OptionFuture, stream};
 use luthier_apiserver::request::Info;
 use luthier_env::{MonotonicTime, Rng};
-use serde_json::{Value, json};
 use std::{collections::VecDeque, pin::pin, sync::Arc};
 
 /// Beyond this many lagging events, the server's stream is not read.
@@ -21,12 +18,16 @@ pub(super) struct Watch {
     traffic: Arc<Traffic>,
     actor: Actor,
     info: Info,
+    cursor: Cursor,
+    framing: Framing,
+    /// The latest event of the server, whether or not it was dropped.
+    latest: Bytes,
     jitter: Option<Rng>,
     /// The number of rules when the watch opened.
     older_rules: usize,
     /// The server's stream, until it ends or expires.
     source: Option<Chunks>,
-    /// Bytes that do not make a whole line yet, or that the rules have not seen.
+    /// Bytes that do not make a whole event yet, or that the rules have not seen.
     unread: BytesMut,
     /// Events with the time from which each may be delivered.
     queue: VecDeque<(MonotonicTime, Result<Bytes, BoxError>)>,
@@ -37,6 +38,8 @@ impl Watch {
         traffic: Arc<Traffic>,
         actor: Actor,
         info: Info,
+        cursor: Cursor,
+        framing: Framing,
         jitter: Option<Rng>,
         source: Chunks,
     ) -> Chunks {
@@ -45,6 +48,9 @@ impl Watch {
             traffic,
             actor,
             info,
+            cursor,
+            framing,
+            latest: Bytes::new(),
             jitter,
             older_rules,
             source: Some(source),
@@ -83,7 +89,7 @@ impl Watch {
         }
     }
 
-    /// Queues the whole lines that have arrived, until the watch expires.
+    /// Queues the whole events that have arrived, until the watch expires.
     fn apply_rules(&mut self) {
         while self.source.is_some() {
             if self
@@ -92,43 +98,58 @@ impl Watch {
             {
                 return self.expire(MonotonicTime::default());
             }
-            let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') else {
+            let Some(frame) = self.framing.split(&mut self.unread) else {
                 return;
             };
-            let line = self.unread.split_to(end + 1).freeze();
+            self.latest = frame.clone();
             let jitter = self.jitter.as_mut().map(jitter).unwrap_or_default();
-            let verdict = self.judge(&line);
+            let verdict = self.judge(&frame);
             let now = self.traffic.env.now();
             match verdict.gap {
                 Some(gap) => self.expire(now + gap),
-                None => self.queue.push_back((now + verdict.lag + jitter, Ok(line))),
+                None => self
+                    .queue
+                    .push_back((now + verdict.lag + jitter, Ok(frame))),
             }
         }
     }
 
-    fn judge(&self, line: &[u8]) -> EventVerdict {
+    fn judge(&self, frame: &[u8]) -> EventVerdict {
         if !self.traffic.needs_events() {
             return EventVerdict::default();
         }
-        let event: Value = serde_json::from_slice(line).unwrap_or_default();
-        let metadata = &event["object"]["metadata"];
         // Bookmarks and errors have no name, and only keep their place in the order.
-        let Some(name) = metadata["name"].as_str().filter(|name| !name.is_empty()) else {
+        let metadata = self.framing.metadata(frame).unwrap_or_default();
+        if metadata.name.is_empty() {
             return EventVerdict::default();
-        };
+        }
         let mut info = self.info.clone();
-        info.name = name.to_owned();
-        info.namespace = metadata["namespace"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned();
-        self.traffic.judge_event(&self.actor, &info)
+        info.name = metadata.name;
+        info.namespace = metadata.namespace;
+        let verdict = self.traffic.judge_event(&self.actor, &info);
+
+        let actor = &self.actor.name;
+        let event = || format!("an event of {} {}", info.resource, path_of(&info));
+        if verdict.gap.is_some() {
+            self.traffic.note(format!("{actor} misses {}", event()));
+        } else if !verdict.lag.is_zero() {
+            self.traffic
+                .note(format!("{actor} gets {} {:?} late", event(), verdict.lag));
+        }
+        verdict
     }
 
     fn expire(&mut self, due: MonotonicTime) {
-        let status = failure_status(410, "too old resource version: the test expired it");
-        let event = json!({ "type": "ERROR", "object": status });
-        self.end_with(Ok(format!("{event}\n").into()), due);
+        let latest = self.framing.metadata(&self.latest).unwrap_or_default();
+        if let Some(version) = self
+            .cursor
+            .version
+            .max(latest.resource_version.parse().ok())
+        {
+            let collection = self.cursor.collection.clone();
+            self.traffic.lock().expiries.expire(collection, version);
+        }
+        self.end_with(Ok(self.framing.expiry()), due);
     }
 
     fn end_with(&mut self, last: Result<Bytes, BoxError>, due: MonotonicTime) {

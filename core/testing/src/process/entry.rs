@@ -1,21 +1,27 @@
 //! A program that runs from its own `main`, in a process of the operating system.
 
-use super::{Instance, Process, instance::Supervisor, server};
-use crate::{FailureKind, TestCluster};
+use super::{
+    Instance, Pod, PodOptions, Process, instance::Supervisor, ledger::OnExit, pod::Files,
+    server::Server,
+};
+use crate::{FailureKind, TestCluster, faults::Gap, transport::STOPPED};
 use futures::FutureExt;
 use kube::Client;
 use luthier_apiserver::Identity;
 use luthier_env::lock;
-use luthier_sim::interposition::{Host, Main, Socket, is_interposed};
-use serde_json::json;
+use luthier_sim::interposition::{Dialer, Host, Main, Socket, is_interposed};
 use std::{
     future::pending,
+    io,
+    process::ExitStatus,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
-/// The address of the API in a program's kubeconfig.
-pub(super) const API_HOST: &str = "kubernetes.default.svc:80";
+/// The time in which a program may exit after a task's panic: a pod's default grace period.
+const PANIC_GRACE: Duration = Duration::from_secs(30);
+const MAX_RECORDED_REFUSALS: usize = 20;
 /// SIGSTOP, SIGTSTP, SIGTTIN and SIGTTOU (signal(7)), after which a program would keep its turn.
 const STOP_SIGNALS: [i32; 4] = [19, 20, 21, 22];
 const MAX_SIGNAL: i32 = 31;
@@ -29,27 +35,55 @@ impl TestCluster {
     ///   subscriber, signal handlers and `exit`. A kill ends all of its tasks and threads.
     /// - Its clocks show the cluster's time. The seed determines its random numbers, its hash
     ///   seeds, and the order of its threads, of which one runs at a time.
-    /// - Its TCP connections reach the API and the [mocks](Self::mock_host). All others are
-    ///   refused, and so is UDP. It can listen on any port, but nothing connects to it.
+    /// - As in a pod, it has a service account's files, the in-cluster configuration, and a
+    ///   temporary directory that is empty at each start.
+    /// - Its TCP connections reach the API, the [mocks](Self::mock_host) and the
+    ///   [Services of programs](Process::expose). All others are refused, and so is UDP.
     /// - Its output is in the [`log`](Self::log).
-    /// - A panic of `main` is an exit with an error. One of a task or thread fails the test.
+    /// - A panic of `main` is an exit with an error. One of a task or thread fails the test, unless
+    ///   the program then exits and is [restarted](Process::restart_on_exit).
     ///
     /// # Caveats
-    /// - It shares the machine's files. Without `/var/run/secrets`, `Config::incluster` fails.
-    /// - A thread that waits other than through std, mio or parking_lot stops the clock, as with
-    ///   the locks of C libraries, or with smol. So does a subprocess, until it ends.
+    /// - It shares the machine's other files, and the paths under `/tmp` that the test hands it.
+    ///   Where the system forbids a mount namespace, `TMPDIR` is private and `/tmp` is not.
+    /// - The clock stands still while a subprocess computes.
     ///
     /// # Panics
-    /// Panics if the binary lacks `interpose!`, or if a process, node or master has that name.
+    /// Panics if `main` is a function and the binary lacks `interpose!`, or if a process, node or
+    /// master has that name.
     #[track_caller]
     pub fn process_main(&self, name: &str, identity: Identity, main: Main) -> Process {
+        self.process_pod(name, identity, main, PodOptions::default())
+    }
+
+    /// Starts `main` as [`process_main`](Self::process_main) does, with the files and labels that
+    /// its pod would have. It creates no Pod object. Options that cannot be met fail the run.
+    ///
+    /// # Panics
+    /// As for `process_main`.
+    #[track_caller]
+    pub fn process_pod(
+        &self,
+        name: &str,
+        identity: Identity,
+        main: Main,
+        options: PodOptions,
+    ) -> Process {
         assert!(
-            is_interposed(),
+            main.is_executable() || is_interposed(),
             "process_main needs the line `luthier::testing::interpose!();` in the test binary"
         );
-        let run = move |instance, client| run(main.clone(), instance, client).boxed();
+        let main = if self.pace().is_real() {
+            main.with_real_time()
+        } else {
+            main
+        };
+        let user = identity.name.clone();
+        let run = |instance, client| run(instance, client).boxed();
         let supervisor = Supervisor::new(self, name, identity, Box::new(run));
         lock(&supervisor.ledger).has_own_main = true;
+        self.shared()
+            .add_pod(Pod::new(&supervisor, user, main, options));
         supervisor.start();
         Process(supervisor)
     }
@@ -74,25 +108,23 @@ impl Process {
             "cannot send a signal to {:?}, which runs inside the test: start it with process_main",
             self.name()
         );
-        if ledger.running.is_some() {
-            ledger.signals.push_back(number);
-            ledger.signal_reader.wake();
-        }
+        ledger.send_signal(number);
     }
 }
 
 /// Runs one instance, and returns the message of its error.
-async fn run(main: Main, instance: Arc<Instance>, client: Client) -> Option<String> {
-    let main = main.with_file("KUBECONFIG", &kubeconfig(client.default_namespace()));
+async fn run(instance: Arc<Instance>, client: Client) -> Option<String> {
     let supervisor = &instance.supervisor;
-    let mut host = Surroundings {
-        instance: instance.clone(),
-        client,
-    };
-    match main.run(&supervisor.name, &instance.env, &mut host).await {
-        Ok(status) => (!status.success()).then(|| status.to_string()),
+    match launch(&instance, client).await {
+        Ok(status) => {
+            instance.handshakes.finish().await;
+            let obstacle = format!("it ended before that, with {status}");
+            lock(&supervisor.ledger).obstacle = Some(obstacle);
+            (!status.success()).then(|| status.to_string())
+        }
         // Not the program's fault, so `restart_on_exit` must not hide it.
         Err(error) => {
+            lock(&supervisor.ledger).obstacle = Some("it could not be run".to_owned());
             let name = &supervisor.name;
             let message = format!("cannot run the process {name:?}: {error}");
             instance.report(FailureKind::ProcessEnded, message);
@@ -101,23 +133,28 @@ async fn run(main: Main, instance: Arc<Instance>, client: Client) -> Option<Stri
     }
 }
 
-/// Returns a kubeconfig without credentials, since the connection itself has the identity.
-fn kubeconfig(namespace: &str) -> String {
-    let cluster = json!({
-        "server": format!("http://{API_HOST}"),
-        // No certificate. Without the field, kube requires the machine's roots even for HTTP.
-        "certificate-authority-data": "bm9uZQo=",
-    });
-    let context = json!({ "cluster": "test", "user": "test", "namespace": namespace });
-    let config = json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "test",
-        "clusters": [{ "name": "test", "cluster": cluster }],
-        "contexts": [{ "name": "test", "context": context }],
-        "users": [{ "name": "test", "user": {} }],
-    });
-    config.to_string()
+async fn launch(instance: &Arc<Instance>, api: Client) -> io::Result<ExitStatus> {
+    let name = &instance.supervisor.name;
+    let pod = instance.supervisor.shared.pod(name);
+    let pod = pod.ok_or_else(|| io::Error::other(STOPPED))?;
+    if instance.supervisor.shared.plan.pace.is_real() {
+        super::leases::release(instance).await;
+    }
+    let files = Files::create(&pod, instance).await?;
+
+    let mut host = Surroundings {
+        instance: instance.clone(),
+        pod: pod.clone(),
+        server: Server {
+            instance: instance.clone(),
+            api,
+            handed_paths: files.handed_paths.clone(),
+        },
+    };
+    luthier_env::select! {
+        status = files.main.run(name, &instance.env, &mut host) => status,
+        error = files.maintain(&pod, instance) => Err(error),
+    }
 }
 
 impl Instance {
@@ -125,6 +162,37 @@ impl Instance {
     pub(super) fn note(&self, text: &str) {
         let supervisor = &self.supervisor;
         (supervisor.shared.log).push(&supervisor.name, &format!("[test] {text}"));
+    }
+
+    /// Records the cause of a failed connection in the log, and for the reports of a run and of a
+    /// search.
+    pub(super) fn record_refusal(&self, cause: String, gap: Gap) {
+        self.note(&cause);
+        self.supervisor.traffic.note_untested(gap);
+        let refusals = &mut lock(&self.supervisor.ledger).refusals;
+        if refusals.len() < MAX_RECORDED_REFUSALS {
+            refusals.insert(cause);
+        }
+    }
+
+    /// Fails the test for a task's panic, unless the program soon exits and may be restarted.
+    fn judge_panic(self: &Arc<Self>, message: String) {
+        let ledger = &self.supervisor.ledger;
+        if lock(ledger).on_exit != OnExit::Restart {
+            return self.report(FailureKind::Panic, message);
+        }
+        lock(ledger).panic.get_or_insert(message);
+
+        // The end of the instance ends this task.
+        let instance = self.clone();
+        let verdict = async move {
+            instance.env.sleep(PANIC_GRACE).await;
+            let first = lock(&instance.supervisor.ledger).panic.take();
+            if let Some(message) = first {
+                instance.report(FailureKind::Panic, message);
+            }
+        };
+        self.env.spawn("panic", verdict).detach();
     }
 
     /// Fails the test, unless the cluster has stopped.
@@ -137,12 +205,17 @@ impl Instance {
 
 struct Surroundings {
     instance: Arc<Instance>,
-    client: Client,
+    pod: Arc<Pod>,
+    server: Server,
 }
 
 impl Host for Surroundings {
     fn connect(&mut self, host: &str, socket: Socket) -> bool {
-        server::accept(&self.instance, &self.client, host, socket)
+        self.server.accept(&self.pod, host, socket)
+    }
+
+    fn started(&mut self, dialer: Dialer) {
+        self.pod.set_listeners(&self.instance, dialer);
     }
 
     fn log(&mut self, line: &str) {
@@ -153,7 +226,7 @@ impl Host for Surroundings {
     fn panicked(&mut self, message: &str) {
         let name = &self.instance.supervisor.name;
         let message = format!("a task of the process {name:?} {message}");
-        self.instance.report(FailureKind::Panic, message);
+        self.instance.judge_panic(message);
     }
 
     fn poll_signal(&mut self, cx: &mut Context<'_>) -> Poll<i32> {

@@ -49,6 +49,8 @@ pub(crate) struct Instance {
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) env: Env,
     pub(super) dead: Cancel,
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) handshakes: super::tls::Handshakes,
     epoch: u64,
 }
 
@@ -129,9 +131,12 @@ impl Supervisor {
                 supervisor: self.clone(),
                 env,
                 dead,
+                #[cfg(all(target_os = "linux", target_env = "gnu"))]
+                handshakes: super::tls::Handshakes::default(),
                 epoch: ledger.epoch,
             })
         };
+        self.traffic.note(format!("{} starts", self.name));
         let env = instance.env.clone();
         env.spawn(self.name.clone(), instance.run()).detach();
     }
@@ -148,6 +153,7 @@ impl Supervisor {
                 return None;
             }
             ledger.epoch += 1;
+            ledger.panic = None;
             (ledger.running.take(), ledger.epoch)
         };
         if let Some((env, dead)) = running {
@@ -196,13 +202,21 @@ impl Instance {
         }
     }
 
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.dead.is_cancelled()
+    }
+
     /// Kills this instance, and starts the next one after a delay.
-    fn crash(&self) {
+    pub(crate) fn crash(&self) {
         let supervisor = self.supervisor.clone();
         let Some(epoch) = supervisor.kill_in(Some(self.epoch)) else {
             return;
         };
+        supervisor
+            .traffic
+            .note(format!("{} is down", supervisor.name));
         let delay = supervisor.env.sleep(RESTART_DELAY);
+        lock(&supervisor.ledger).restart_epoch = Some(epoch);
         let restart = async move {
             delay.await;
             supervisor.start_in(epoch);

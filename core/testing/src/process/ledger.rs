@@ -2,12 +2,13 @@
 
 use crate::requests::Call;
 use luthier_env::{Cancel, Env};
-use std::{collections::VecDeque, fmt, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fmt,
+    time::Duration,
+};
 
 const MAX_RECORDED_WRITES: usize = 10_000;
-
-pub(super) const NO_REQUEST: &str = "never sent a request to the test cluster. A program that \
-    makes its own client, as with `Client::try_default`, needs `process_main`";
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
@@ -15,10 +16,18 @@ pub(crate) struct Ledger {
     pub(super) running: Option<(Env, Cancel)>,
     /// Changes at every start and kill, so that a restart that is overtaken does nothing.
     pub(super) epoch: u64,
-    pub(super) starts: usize,
+    pub(crate) starts: usize,
     /// The time of the latest start, on the cluster's monotonic clock.
-    pub(super) started_at: Duration,
+    pub(crate) started_at: Duration,
     pub(super) on_exit: OnExit,
+    /// The epoch in which a restart is due.
+    pub(super) restart_epoch: Option<u64>,
+    /// The latest reason why the program does not run, as a clause.
+    pub(super) obstacle: Option<String>,
+    /// The report of a task's panic in the running instance, which may still exit because of it.
+    pub(super) panic: Option<String>,
+    /// The causes for which its connections have failed.
+    pub(super) refusals: BTreeSet<String>,
     /// Whether any instance has sent a request to the API.
     pub(super) has_sent_request: bool,
     /// Whether it runs in a process of the operating system.
@@ -149,8 +158,36 @@ impl Ledger {
             format!("{moment}({count}) of {process:?} never fired: it made {made} such writes")
         };
         let idle =
-            (!self.has_sent_request).then(|| format!("the process {process:?} {NO_REQUEST}"));
-        idle.into_iter().chain(required.map(describe)).collect()
+            (!self.has_sent_request).then(|| format!("the process {process:?} {}", self.silence()));
+        let own = self.panic.clone().into_iter().chain(idle);
+        own.chain(required.map(describe)).collect()
+    }
+
+    /// Describes a process that has sent no request, with the likely cause.
+    pub(super) fn silence(&self) -> String {
+        let fact = "never sent a request to the test cluster";
+        match &self.obstacle {
+            _ if !self.has_own_main => format!(
+                "{fact}. A program that makes its own client, as with `Client::try_default`, needs \
+                 `process_main`"
+            ),
+            Some(obstacle) => format!("{fact}: {obstacle}"),
+            None => format!("{fact}. Its log may show what it waits for"),
+        }
+    }
+
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) fn is_up_or_restarting(&self) -> bool {
+        self.running.is_some() || self.restart_epoch == Some(self.epoch)
+    }
+
+    /// Queues a signal, unless the process is down.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) fn send_signal(&mut self, number: i32) {
+        if self.running.is_some() {
+            self.signals.push_back(number);
+            self.signal_reader.wake();
+        }
     }
 
     fn total(&self, moment: Moment) -> usize {

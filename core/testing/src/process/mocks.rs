@@ -3,36 +3,45 @@
 //! To the rules, the request log and a search, a call is a request for the subresource
 //! `hosts/proxy` of a group that no API serves. So it needs no second kind of rule.
 
-use super::{Instance, entry::API_HOST};
+use super::{Connection, Instance, pod::KUBECONFIG_HOSTS};
 use crate::{
     Faults, Selection, TestCluster,
     faults::{BoxError, Origin},
     relay::{Answer, erase_body},
+    requests::MOCK_GROUP,
     transport::STOPPED,
 };
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, Response, uri::Authority};
+use http::{Method, Request, Response, uri::Authority};
 use kube::{Client, client::Body};
-use luthier_env::lock;
+use luthier_env::{Cancel, lock};
+use luthier_sim::interposition::Socket;
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    io,
     sync::{Arc, Mutex},
 };
 use tower::{Service, ServiceExt};
 
-const GROUP: &str = "mocks.luthier.test";
+type HttpHandler = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
+type TcpHandler = Arc<dyn Fn(Connection) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
-/// A service in place of a host.
-pub(crate) type Mock = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
+/// A server in place of a host.
+#[derive(Clone)]
+pub(crate) enum Mock {
+    Http(HttpHandler),
+    Tcp(TcpHandler),
+}
 
 impl TestCluster {
     /// Serves the connections that programs of [`process_main`](Self::process_main) make to `host`,
     /// in place of an earlier mock. `host` is a name or address as in their URLs, with a port.
     ///
     /// `service` can be an axum router or a tonic server. It runs in the test, so its state
-    /// outlives a crash. It speaks HTTP/1 and HTTP/2 without TLS, and is called once a request's
-    /// body is complete. If it returns an error, the connection or stream is reset.
+    /// outlives a crash. It speaks HTTP/1 and HTTP/2, over TLS if the program begins a handshake,
+    /// with a certificate of the [run's authority](Self::authority_pem). It is called once a
+    /// request's body is complete. If it returns an error, the connection or stream is reset.
     /// [`Faults::on_host`] makes its calls fail, and [`requests`](Self::requests) lists them as
     /// `hosts/proxy`.
     ///
@@ -47,15 +56,55 @@ impl TestCluster {
             + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        let Some(key) = parse_host(host).filter(|key| key != API_HOST) else {
-            panic!("cannot mock the host {host:?}: expected name:port, other than {API_HOST}");
-        };
         // The mutex spares the service a `Sync` bound.
         let service = Mutex::new(service);
-        let mock: Mock = Arc::new(move |request| {
+        let handler: HttpHandler = Arc::new(move |request| {
             let answer = lock(&service).clone().oneshot(request);
             answer.map(erase::<B, S::Error>).boxed()
         });
+        self.add_mock(host, Mock::Http(handler));
+    }
+
+    /// Serves `host` as [`mock_host`](Self::mock_host) does, for a protocol other than HTTP.
+    /// `handler` is called for each connection, and may write first. Its error goes to the log.
+    ///
+    /// To [`Faults::on_host`] a connection is one call. `fail` closes it before the handler has it,
+    /// and `lose_response` closes it at the handler's first write after a read.
+    ///
+    /// # Panics
+    /// As for `mock_host`.
+    #[track_caller]
+    pub fn mock_tcp<F>(&self, host: &str, handler: impl Fn(Connection) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        let handler: TcpHandler = Arc::new(move |connection| handler(connection).boxed());
+        self.add_mock(host, Mock::Tcp(handler));
+    }
+
+    /// Serves `host` as [`mock_tcp`](Self::mock_tcp) does, for a protocol that begins with a
+    /// [TLS handshake](Connection::accept_tls).
+    ///
+    /// # Panics
+    /// As for `mock_host`.
+    #[track_caller]
+    pub fn mock_tls<F>(&self, host: &str, handler: impl Fn(Connection) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        self.mock_tcp(host, move |connection| {
+            let handler = handler.clone();
+            async move { handler(connection.accept_tls().await?).await }
+        });
+    }
+
+    #[track_caller]
+    fn add_mock(&self, host: &str, mock: Mock) {
+        let Some(key) = parse_host(host).filter(|key| !KUBECONFIG_HOSTS.contains(&&**key)) else {
+            let api = KUBECONFIG_HOSTS.join(" and ");
+            panic!("cannot mock the host {host:?}: expected name:port, other than {api}");
+        };
         self.shared().state().mocks.insert(key, mock);
     }
 }
@@ -73,7 +122,8 @@ impl Faults {
         let Some(name) = parse_host(host) else {
             panic!("cannot inject a fault on_host({host:?}): expected name:port");
         };
-        self.on("*", &format!("hosts.{GROUP}/proxy")).named(name)
+        self.on("*", &format!("hosts.{MOCK_GROUP}/proxy"))
+            .named(name)
     }
 }
 
@@ -83,13 +133,62 @@ pub(super) async fn call(instance: Arc<Instance>, host: String, request: Request
     let summary = format!("{} {host}{}", request.method(), request.uri().path());
     (supervisor.shared).transcribe(&supervisor.name, &summary, request.body());
     let mock = supervisor.shared.state().mocks.get(&host).cloned();
-    let mock = mock.ok_or(STOPPED)?;
+    let Some(Mock::Http(mock)) = mock else {
+        return Err(format!("the mock of {host} is gone").into());
+    };
+    pass_faults(instance, &host, request, mock).await
+}
+
+/// Passes a connection of `instance` through the faults to `handler`.
+pub(super) async fn converse(
+    instance: Arc<Instance>,
+    host: String,
+    handler: TcpHandler,
+    socket: Socket,
+) {
+    let supervisor = instance.supervisor.clone();
+    let shared = &supervisor.shared;
+    shared.transcribe(&supervisor.name, &format!("connect to {host}"), &[]);
+
+    let reached = Cancel::new();
+    let mark = reached.clone();
+    let accept: HttpHandler = Arc::new(move |_| {
+        mark.cancel();
+        async { Ok(Response::default()) }.boxed()
+    });
+    // The conversation may change the host's state.
+    let mut request = Request::default();
+    *request.method_mut() = Method::POST;
+    let is_lost = pass_faults(instance.clone(), &host, request, accept)
+        .await
+        .is_err();
+    if !reached.is_cancelled() {
+        return;
+    }
+
+    // A task of the cluster, since a server finishes its work when its client dies.
+    let conversation = handler(Connection::new(socket, &instance).of_mock(host.clone(), is_lost));
+    let work = async move {
+        if let Err(error) = conversation.await {
+            instance.note(&format!("the mock of {host} ended a connection: {error}"));
+        }
+    };
+    shared.env.spawn("mock", work).detach();
+}
+
+async fn pass_faults(
+    instance: Arc<Instance>,
+    host: &str,
+    request: Request<Bytes>,
+    mock: HttpHandler,
+) -> Answer {
+    let supervisor = instance.supervisor.clone();
     // `explore` identifies a call to a mock host by its URL and body.
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let hash = hasher.hash_one((request.uri(), request.body()));
     let stand_in = Request::builder()
         .method(request.method())
-        .uri(format!("/apis/{GROUP}/v1/hosts/{host}/proxy/{hash}"))
+        .uri(format!("/apis/{MOCK_GROUP}/v1/hosts/{host}/proxy/{hash}"))
         .extension(Origin {
             instance,
             jitter: None,
@@ -124,6 +223,12 @@ pub(super) fn parse_host(host: &str) -> Option<String> {
     let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
     let port = authority.port_u16().filter(|_| !name.is_empty())?;
     Some(format!("{name}:{port}"))
+}
+
+/// Returns the name and the port of `name:port`.
+pub(super) fn split_host(host: &str) -> (&str, u16) {
+    let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
+    (name, port.parse().unwrap_or_default())
 }
 
 fn erase<B, E: Into<BoxError>>(answer: Result<Response<B>, E>) -> Answer

@@ -1,6 +1,6 @@
 //! Assertions that a process has stopped writing.
 
-use super::{Outcome, Process, Write, ledger::NO_REQUEST};
+use super::{Outcome, Process, Write};
 use crate::{Request, Result, TestCluster, report::failure};
 use luthier_env::lock;
 use luthier_macros::compiled_once;
@@ -73,7 +73,7 @@ impl TestCluster {
                 let cause = match self.forbidden_read(process) {
                     _ if !is_running => "it is down or was restarted".to_owned(),
                     _ if !is_up => "it is partitioned, or no master is running".to_owned(),
-                    _ if !has_sent_request => format!("it {NO_REQUEST}"),
+                    _ if !has_sent_request => format!("it {}", lock(ledger).silence()),
                     Some(request) => format!("it cannot see its objects:\n  {request}"),
                     None => return Ok(()),
                 };

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
 /// The reason why a run failed. `Display` and `Debug` both write the whole report: the seed, the
-/// cause, the last events, the last failed requests and the end of the log.
+/// cause, the last events, the last failed requests and the end of the log. With `{:#}`, the
+/// report leaves out how to replay the run in Rust.
 #[derive(Clone)]
 pub struct Failure(Box<Details>);
 
@@ -15,6 +16,7 @@ struct Details {
     kind: FailureKind,
     message: String,
     elapsed: Option<Duration>,
+    is_real_time: bool,
     crash_point: Option<CrashPoint>,
     sections: Vec<(&'static str, Vec<String>)>,
     /// The outcome of a second run.
@@ -80,6 +82,7 @@ impl Failure {
             kind,
             message,
             elapsed: None,
+            is_real_time: false,
             crash_point: None,
             sections: vec![],
             replay: None,
@@ -98,6 +101,11 @@ impl Failure {
 
     pub(super) fn at(mut self, elapsed: Duration) -> Self {
         self.0.elapsed = Some(elapsed);
+        self
+    }
+
+    pub(super) fn in_real_time(mut self, is_real_time: bool) -> Self {
+        self.0.is_real_time = is_real_time;
         self
     }
 
@@ -137,7 +145,12 @@ impl fmt::Display for Failure {
         let seed = self.0.seed;
         write!(f, "the run with seed {seed} failed")?;
         if let Some(elapsed) = self.0.elapsed {
-            write!(f, " after {elapsed:?} of virtual time")?;
+            let time = if self.0.is_real_time {
+                "real"
+            } else {
+                "virtual"
+            };
+            write!(f, " after {elapsed:?} of {time} time")?;
         }
         if let Some(point) = &self.0.crash_point {
             write!(f, ", with a crash {point}")?;
@@ -146,6 +159,9 @@ impl fmt::Display for Failure {
         for (title, lines) in &self.0.sections {
             writeln!(f, "\n{title}:")?;
             lines.iter().try_for_each(|line| writeln!(f, "  {line}"))?;
+        }
+        if f.alternate() {
+            return Ok(());
         }
         write!(f, "\nTo replay it, use `run({seed}, ..)`")?;
         match &self.0.crash_point {
@@ -166,7 +182,7 @@ impl fmt::Display for Failure {
 
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        write!(f, "{self}")
     }
 }
 

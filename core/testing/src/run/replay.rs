@@ -156,7 +156,8 @@ fn sources(run: &Recorded) -> Vec<&'static str> {
 
     let candidates = [
         (
-            !is_interposed(),
+            // Without the macro, a program is an executable, which preloads the hooks.
+            !is_interposed() && (run.has_inner_process || !run.has_own_main),
             "the system clock, random numbers and the order of hash maps, since this binary \
              lacks `interpose!()`",
         ),

@@ -5,6 +5,7 @@ use luthier::apiserver::{Access, AuditLog, AuthenticatingProxy, Oidc, ReviewWebh
 use std::{path::PathBuf, time::Duration};
 
 pub(crate) const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
+pub(crate) const OWNER_REFERENCES: &str = "OwnerReferencesPermissionEnforcement";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Authentication, authorization and audit")]
@@ -56,7 +57,7 @@ pub(crate) struct AccessArgs {
     anonymous_auth: Option<bool>,
     /// Accept the users that a proxy with a certificate of this CA names in headers
     #[arg(long, value_name = "FILE")]
-    pub(crate) requestheader_client_ca_file: Option<PathBuf>,
+    requestheader_client_ca_file: Option<PathBuf>,
     /// The common names that the proxy's certificate may have. The default is any
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(requires = "requestheader_client_ca_file")]
@@ -141,10 +142,7 @@ pub(crate) struct AccessArgs {
 impl AccessArgs {
     /// Returns the settings, with the `plugins` of `--enable-admission-plugins`.
     pub(crate) fn to_access(&self, plugins: &[String]) -> Access {
-        let mut access = Access::default();
-        if plugins.iter().any(|name| name == DENY_EXTERNAL_IPS) {
-            access = access.without_service_external_ips();
-        }
+        let mut access = with_plugins(plugins);
         if let Some(enabled) = self.anonymous_auth {
             access = access.with_anonymous_auth(enabled);
         }
@@ -214,6 +212,18 @@ impl AccessArgs {
         }
         Some(oidc)
     }
+}
+
+/// Returns the default settings, with the `plugins` of `--enable-admission-plugins`.
+pub(crate) fn with_plugins(plugins: &[String]) -> Access {
+    let mut access = Access::default();
+    if plugins.iter().any(|name| name == DENY_EXTERNAL_IPS) {
+        access = access.without_service_external_ips();
+    }
+    if plugins.iter().any(|name| name == OWNER_REFERENCES) {
+        access = access.with_owner_reference_permissions();
+    }
+    access
 }
 
 fn claim(text: &str) -> Result<(String, String), &'static str> {

@@ -3,7 +3,7 @@
 use super::{access::AccessArgs, duration};
 use clap::{ArgAction, Args, ValueEnum};
 use ipnet::IpNet;
-use std::{net::IpAddr, num::NonZeroUsize, path::PathBuf, time::Duration};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
 pub(crate) struct Envtest {
@@ -65,35 +65,57 @@ pub(crate) struct KubeApiserver {
     /// Private key that signs and verifies service account tokens [default: a new key]
     #[arg(long, value_name = "FILE")]
     pub(crate) service_account_signing_key_file: Option<PathBuf>,
-    /// Ignored: only tokens of the signing key are accepted
-    #[arg(long, value_name = "FILE")]
-    service_account_key_file: Option<PathBuf>,
-    /// Admission plugins to add to the default ones, comma-separated: NodeRestriction and
-    /// DenyServiceExternalIPs
+    /// Audiences of which a token must have one, comma-separated [default: the issuer]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) api_audiences: Vec<String>,
+    /// Client certificate for aggregated API servers
+    #[arg(long, value_name = "FILE", requires = "proxy_client_key_file")]
+    pub(crate) proxy_client_cert_file: Option<PathBuf>,
+    /// Private key for --proxy-client-cert-file
+    #[arg(long, value_name = "FILE", requires = "proxy_client_cert_file")]
+    pub(crate) proxy_client_key_file: Option<PathBuf>,
+    /// Admission plugins to add to the default ones, comma-separated: NodeRestriction,
+    /// DenyServiceExternalIPs and OwnerReferencesPermissionEnforcement
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) enable_admission_plugins: Vec<String>,
     /// Default admission plugins to leave out, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) disable_admission_plugins: Vec<String>,
-    /// Feature gates, comma-separated. Each must have its default of Kubernetes 1.36, except
-    /// GenericWorkload
+    /// The only admission plugins to run, comma-separated
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["enable_admission_plugins", "disable_admission_plugins"])]
+    pub(crate) admission_control: Option<Vec<String>>,
+    /// Time for which pods tolerate a node that is not ready, by default
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    pub(crate) default_not_ready_toleration_seconds: i64,
+    /// Time for which pods tolerate an unreachable node, by default
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    pub(crate) default_unreachable_toleration_seconds: i64,
+    /// Feature gates, comma-separated. Those that change the API must have their defaults of
+    /// Kubernetes 1.36, except GenericWorkload and WatchList
     #[arg(long, value_name = "NAME=BOOL", value_delimiter = ',', value_parser = switch)]
     pub(crate) feature_gates: Vec<(String, bool)>,
     /// API versions, comma-separated. None that is served can be disabled, and none can be added
     #[arg(long, value_name = "API=BOOL", value_delimiter = ',', value_parser = switch)]
     pub(crate) runtime_config: Vec<(String, bool)>,
-    /// Must be true: privileged containers are always accepted
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
-    allow_privileged: Option<String>,
+    /// With none, the Service kubernetes gets no endpoint
+    #[arg(long, value_enum, value_name = "TYPE", default_value_t = EndpointReconciler::Lease)]
+    pub(crate) endpoint_reconciler_type: EndpointReconciler,
     /// Ranges of cluster IPs, one for each IP family, comma-separated
     #[arg(long, value_name = "CIDRS", value_delimiter = ',', default_value = "10.0.0.0/24", action = ArgAction::Set)]
     pub(crate) service_cluster_ip_range: Vec<IpNet>,
     /// Range of node ports
     #[arg(long, value_name = "FROM-TO", default_value = "30000-32767")]
     pub(crate) service_node_port_range: String,
-    /// Number of seats that the priority levels share
+    /// Number of seats that the priority levels share, or 0 for no limit
     #[arg(long, value_name = "N")]
-    pub(crate) max_requests_inflight: Option<NonZeroUsize>,
+    pub(crate) max_requests_inflight: Option<u32>,
+    /// Number of further seats
+    #[arg(long, value_name = "N")]
+    pub(crate) max_mutating_requests_inflight: Option<u32>,
+    /// With false, no request waits for a seat unless their number is given [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) enable_priority_and_fairness: Option<bool>,
     /// URLs of etcd, comma-separated
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
     pub(crate) etcd_servers: Vec<String>,
@@ -109,34 +131,18 @@ pub(crate) struct KubeApiserver {
     /// Interval between compactions of etcd, or 0 for none
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub(crate) etcd_compaction_interval: Duration,
-    #[command(flatten)]
-    ignored: Ignored,
+    /// Prefix of the keys in etcd. Servers with different prefixes share no objects
+    #[arg(long, value_name = "PATH", default_value = "/registry")]
+    pub(crate) etcd_prefix: String,
     #[command(flatten)]
     pub(crate) access: AccessArgs,
 }
 
-// Flags of kube-apiserver that restrict nothing, or that have only the value which holds here.
-#[derive(Args, Debug)]
-struct Ignored {
-    // envtest passes another port only if `--help` lists the flag.
-    #[arg(long, hide = true, value_parser = ["0"])]
-    insecure_port: Option<String>,
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
-    enable_bootstrap_token_auth: Option<String>,
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    enable_aggregator_routing: Option<bool>,
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    profiling: Option<bool>,
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    watch_cache: Option<bool>,
-    #[arg(long, hide = true, value_parser = ["etcd3"])]
-    storage_backend: Option<String>,
-    #[arg(long, hide = true)]
-    kubelet_preferred_address_types: Option<String>,
-    #[arg(short, long, hide = true)]
-    v: Option<u8>,
-    #[arg(long, hide = true)]
-    vmodule: Option<String>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum EndpointReconciler {
+    #[value(alias = "master-count")]
+    Lease,
+    None,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -153,9 +159,17 @@ pub(crate) enum AuthorizationMode {
 fn switch(text: &str) -> Result<(String, bool), &'static str> {
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let is_on = match value.trim() {
-        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => true,
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => false,
-        _ => return Err("expected NAME=true or NAME=false"),
+        "" => true,
+        value => go_bool(value).ok_or("expected NAME=true or NAME=false")?,
     };
     Ok((name.trim().to_owned(), is_on))
+}
+
+/// Parses a boolean as Go's `strconv.ParseBool` does.
+pub(crate) fn go_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
 }

@@ -7,6 +7,7 @@ use luthier::store::Limits;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
+#[command(args_override_self = true)]
 pub(crate) struct Etcd {
     #[command(flatten)]
     pub(crate) data: DataDir,
@@ -51,13 +52,25 @@ pub(crate) struct Etcd {
     /// Interval between progress notifications on idle watches that request them
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration, alias = "experimental-watch-progress-notify-interval")]
     pub(crate) watch_progress_notify_interval: Duration,
-    // Accepted for test harnesses. Writes are synced all the same.
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    unsafe_no_fsync: Option<bool>,
+    /// Compact the history that is older than this; 0 leaves compaction to clients and to
+    /// --max-history-bytes
+    #[arg(long, value_name = "AMOUNT", default_value = "0")]
+    pub(crate) auto_compaction_retention: String,
+    /// Unit of --auto-compaction-retention
+    #[arg(long, value_enum, value_name = "MODE", default_value_t = CompactionMode::Periodic)]
+    pub(crate) auto_compaction_mode: CompactionMode,
     #[command(flatten)]
     pub(crate) quota: Quota,
     #[command(flatten)]
     pub(crate) peers: EtcdPeers,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum CompactionMode {
+    /// A duration, or a number of hours
+    Periodic,
+    /// A number of revisions
+    Revision,
 }
 
 #[derive(Args, Debug)]

@@ -1,6 +1,6 @@
 //! Flags of `luthier test-server`.
 
-use super::duration;
+use super::{admission, duration};
 use clap::Args;
 use std::{path::PathBuf, time::Duration};
 
@@ -21,8 +21,7 @@ pub(crate) struct TestServer {
     /// HTTPS port on 127.0.0.1; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     pub(crate) port: u16,
-    /// File or folder of manifests, such as CRDs, to apply before the kubeconfig is printed;
-    /// repeatable
+    /// File, folder, kustomization or chart to apply before the kubeconfig is printed; repeatable
     #[arg(short = 'f', long, value_name = "PATH")]
     pub(crate) apply: Vec<PathBuf>,
     /// Script the containers of matching images, as in `db:*,ready-after=5s,exit=1`. The steps are
@@ -30,6 +29,11 @@ pub(crate) struct TestServer {
     /// repeatable
     #[arg(long, value_name = "PATTERN,STEPS", value_parser = image_script)]
     pub(crate) image: Vec<ImageScript>,
+    /// Admission plugins to add to the default ones, comma-separated: DenyServiceExternalIPs and
+    /// OwnerReferencesPermissionEnforcement
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(value_parser = admission::available_name)]
+    pub(crate) enable_admission_plugins: Vec<String>,
     /// Also write the kubeconfig to this file, with mode 0600, before it is printed
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
@@ -51,7 +55,7 @@ pub(crate) enum Step {
     Log(String),
 }
 
-fn image_script(text: &str) -> Result<ImageScript, String> {
+pub(crate) fn image_script(text: &str) -> Result<ImageScript, String> {
     let parts = text
         .split_once(',')
         .filter(|(pattern, _)| !pattern.is_empty());

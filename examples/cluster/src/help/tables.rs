@@ -32,7 +32,7 @@ pub(super) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Run a cluster for tests",
-        &["test-server", "envtest", "kube-apiserver"],
+        &["explore", "test-server", "envtest", "kube-apiserver"],
     ),
 ];
 
@@ -68,6 +68,18 @@ pub(super) const FLAG_GROUPS: &[FlagGroup] = &[
             "nodes",
         ],
         further: &["metrics-bind-address"],
+    },
+    FlagGroup {
+        heading: "Scenario",
+        usual: &["install", "test", "deployment", "env"],
+        further: &[],
+    },
+    FlagGroup {
+        heading: "Search",
+        usual: &[
+            "budget", "max-runs", "jobs", "seed", "ignore", "accept", "replay", "junit",
+        ],
+        further: &[],
     },
     FlagGroup {
         heading: "API server",
@@ -240,6 +252,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("envtest", "Make the folder for a suite of controller-runtime", "luthier envtest bin/luthier"),
     ("envtest", "Add controllers and two simulated nodes", "luthier envtest bin/luthier --nodes 2"),
     ("kube-apiserver", "Serve the API to the holders of certificates", "luthier kube-apiserver --etcd-servers http://etcd:2379 --cert-dir pki --client-ca-file pki/ca.crt"),
+    ("explore", "Search an operator for bugs", "luthier explore tests/scenario -- target/debug/operator"),
+    ("explore", "Install its manifests first, and report to CI", "luthier explore tests/e2e -f config/default --budget 5m --junit report.xml -- bin/manager"),
     ("test-server", "Run three simulated nodes with your CRDs", "luthier test-server --nodes 3 --apply crds -o kubeconfig"),
     ("controllers", "Run all controllers against a cluster", "luthier controllers --kubeconfig admin.yaml"),
     ("scheduler", "Schedule the pods of a cluster", "luthier scheduler --kubeconfig admin.yaml"),

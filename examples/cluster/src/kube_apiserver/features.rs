@@ -6,25 +6,48 @@ use crate::Outcome;
 use luthier::apiserver::{ApiServer, extend::Kind};
 use std::collections::BTreeMap;
 
-const ENABLED_GATES: &str = include_str!("enabled_gates.txt");
-const POD_GROUPS_GATE: &str = "GenericWorkload";
+const GATES: &str = include_str!("gates.txt");
 
-/// Returns whether the gates enable PodGroups. Rejects any other change of a default.
-pub(super) fn has_pod_groups(gates: &[(String, bool)]) -> Outcome<bool> {
-    let mut gates = last_values(gates);
-    let has_pod_groups = gates.remove(POD_GROUPS_GATE).unwrap_or(false);
-    for (name, is_on) in gates {
-        let gate = name.strip_prefix("kube:").unwrap_or(name);
-        // Some beta gates are on and some are off, so either value changes a default.
-        if gate == "AllBeta" || is_on != ENABLED_GATES.lines().any(|line| line == gate) {
-            return Err(format!(
-                "--feature-gates: {name}={is_on} is not available: Luthier has the default gates \
-                 of Kubernetes 1.36"
-            )
-            .into());
+/// The feature gates that Luthier honours.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Gates {
+    pub(super) has_pod_groups: bool,
+    pub(super) has_watch_list: bool,
+}
+
+/// Returns the honoured gates. Rejects any other that would change the API.
+pub(super) fn gates(given: &[(String, bool)]) -> Outcome<Gates> {
+    let given = Vec::from_iter(
+        given
+            .iter()
+            .map(|(name, is_on)| (name.trim_start_matches("kube:").to_owned(), *is_on)),
+    );
+    let given = last_values(&given);
+    for (name, is_on) in &given {
+        if let Some(why) = refusal(name, *is_on) {
+            return Err(format!("--feature-gates: {name}={is_on} is not available: {why}").into());
         }
     }
-    Ok(has_pod_groups)
+    Ok(Gates {
+        has_pod_groups: given.get("GenericWorkload") == Some(&true),
+        has_watch_list: given.get("WatchList") != Some(&false),
+    })
+}
+
+fn refusal(gate: &str, is_on: bool) -> Option<&'static str> {
+    const ONLY_DEFAULT: &str = "Luthier has only the default behaviour of Kubernetes 1.36";
+    // Some beta gates are on and some are off, so either value changes a default.
+    if gate == "AllBeta" {
+        return Some(ONLY_DEFAULT);
+    }
+    let mut entries = GATES
+        .lines()
+        .map(|line| line.split_once(' ').unwrap_or((line, "")));
+    match entries.find(|(name, _)| *name == gate) {
+        None => is_on.then_some("Kubernetes 1.36 has no such gate"),
+        Some((_, "")) => None,
+        Some((_, only)) => (only.parse() != Ok(is_on)).then_some(ONLY_DEFAULT),
+    }
 }
 
 /// Rejects entries that disable a kind which `api` serves, and warns of those that enable nothing.

@@ -8,10 +8,9 @@ use luthier::{
     async_trait,
     env::{Env, MonotonicTime},
     store::{Op, Result, Store, StoreWrapper, Txn, TxnResponse},
-    store_etcd::EtcdStore,
 };
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -24,13 +23,13 @@ const SERIES_GAP: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) struct DelayedPodRemoval {
     env: Env,
-    inner: EtcdStore,
+    inner: Arc<dyn Store>,
     /// The time until which a removal continues the current series.
     series_end: Mutex<MonotonicTime>,
 }
 
 impl DelayedPodRemoval {
-    pub(super) fn new(env: Env, inner: EtcdStore) -> Self {
+    pub(super) fn new(env: Env, inner: Arc<dyn Store>) -> Self {
         Self {
             env,
             inner,
@@ -48,7 +47,7 @@ impl DelayedPodRemoval {
 #[async_trait]
 impl StoreWrapper for DelayedPodRemoval {
     fn inner(&self) -> &dyn Store {
-        &self.inner
+        &*self.inner
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResponse> {

@@ -5,7 +5,10 @@
 
 use crate::{
     Context, Outcome,
-    args::envtest::{AuthorizationMode as Mode, KubeApiserver},
+    args::{
+        admission,
+        envtest::{AuthorizationMode as Mode, KubeApiserver},
+    },
 };
 use luthier::{
     apiserver::{
@@ -26,8 +29,9 @@ pub(super) fn authenticator(args: &KubeApiserver) -> Outcome<Authenticator> {
         }
         None => TokenKey::generate()?,
     };
-    let mut authenticator =
-        Authenticator::new(Arc::new(key)).with_issuer(&args.service_account_issuer);
+    let mut authenticator = Authenticator::new(Arc::new(key))
+        .with_issuer(&args.service_account_issuer)
+        .with_audiences(args.api_audiences.iter().filter(|name| !name.is_empty()));
 
     let Some(path) = &args.token_auth_file else {
         return Ok(authenticator);
@@ -76,9 +80,6 @@ fn static_token(line: &str) -> Option<(&str, Identity)> {
 /// Returns the settings of the authorizers, of external authenticators and of the audit log.
 pub(super) fn access(args: &KubeApiserver) -> Outcome<Access> {
     let modes = &args.authorization_mode;
-    if args.access.requestheader_client_ca_file.is_some() {
-        return Err("--requestheader-client-ca-file is available only in `luthier server`".into());
-    }
     if !allows_all(args) && !modes.contains(&Mode::Rbac) {
         return Err("--authorization-mode: expected RBAC or AlwaysAllow among the modes".into());
     }
@@ -93,7 +94,7 @@ pub(super) fn access(args: &KubeApiserver) -> Outcome<Access> {
         return Err(why).context("--authorization-mode");
     }
 
-    let mut access = args.access.to_access(&args.enable_admission_plugins);
+    let mut access = args.access.to_access(admission::enabled(args));
     if allows_all(args) {
         // Otherwise a request without credentials could do everything.
         access = access.with_anonymous_auth(false);

@@ -13,6 +13,8 @@ fn luthier_commands_in_the_manual_name_existing_subcommands_and_flags() {
     let mut helps = BTreeMap::new();
     for command in commands {
         let words = command.words.iter().map(String::as_str);
+        // The words after `--` are another program's.
+        let words = words.take_while(|word| *word != "--");
         let is_name = |word: &&str| {
             !word.starts_with('-') && word.chars().all(|c| matches!(c, 'a'..='z' | '|' | '-'))
         };

@@ -45,11 +45,18 @@ fn mistyped_signing_directory_is_refused_and_not_created() {
 fn unusable_manifest_port_or_script_fails_the_start_and_is_named() {
     let dir = Workdir::new();
     dir.file("broken/tune.yaml", "kind: [");
+    dir.file("overlay/kustomization.yaml", "namePrefix: a-");
+    dir.file("chart/Chart.yaml", "name: a");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = format!("--port {}", taken.local_addr().unwrap().port());
     for (flags, expected) in [
         ("--api-only -f broken", "broken/tune.yaml"),
         ("--api-only -f absent", "absent"),
+        (
+            "--api-only -f overlay",
+            "kubectl is not on PATH, and the field \"namePrefix\" needs it",
+        ),
+        ("--api-only -f chart", "helm is not on PATH"),
         (&port, "in use"),
         ("--image db,sleep", "unknown step `sleep`"),
         ("--api-only --nodes 2", "cannot be used with"),
@@ -84,6 +91,7 @@ fn api_server_flag_that_cannot_be_enforced_fails_the_start_and_is_named() {
             "SidecarContainers=false",
         ),
         ("--feature-gates=AllAlpha=true", "AllAlpha=true"),
+        ("--feature-gates=Typo=true", "no such gate"),
         ("--token-auth-file=absent.csv", "absent.csv"),
         ("", "absent/apiserver.crt"),
     ] {

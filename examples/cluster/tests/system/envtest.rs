@@ -1,5 +1,7 @@
 //! Operators in other languages: the binary as envtest's programs, and a program as a process.
 
+mod flags;
+
 use crate::sandbox::Sandbox;
 use k8s_openapi::api::core::v1::ConfigMap;
 use luthier::{
@@ -28,7 +30,7 @@ const ENVTEST: &str = r#"
     healthy() { until curl --noproxy '*' -fsk -o /dev/null "$2"; do kill -0 "$1" || return; sleep 0.1; done; }
     start_etcd() {
         "$KUBEBUILDER_ASSETS/etcd" --advertise-client-urls="http://$IP:2379" --data-dir=etcd \
-            --listen-client-urls="http://$IP:2379" --listen-peer-urls="http://$IP:2380" >&2 &
+            --listen-client-urls="http://$IP:2379" --listen-peer-urls="http://$IP:2380" "$@" >&2 &
         etcd=$!
         healthy $etcd "http://$IP:2379/health"
     }

@@ -62,3 +62,32 @@ fn search_with_a_node_finds_nothing_in_either_controller() {
         }
     }
 }
+
+/// The steps of `scenario/`. `cargo xtask bench explore` measures this test, and reads its report.
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn search_of_the_built_program_finds_nothing() {
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use luthier::testing::Main;
+
+    let explorer = TestCluster::builder().explore(async |c| {
+        c.install::<WebApp>().await?;
+        c.apply("operator.yaml").await?;
+        let program = Main::executable(env!("CARGO_BIN_EXE_luthier-example-controller"));
+        let account = c.service_account("web-apps", "web-apps");
+        c.process_main("operator", account, program)
+            .restart_on_exit();
+
+        c.apply("scenario/00-create.yaml").await?;
+        let is_serving = |app: &WebApp| app.status.as_ref().is_some_and(|it| it.serving == 2);
+        c.until("shop", is_serving).await?;
+
+        c.api::<WebApp>()
+            .delete("shop", &Default::default())
+            .await?;
+        c.until_gone::<WebApp>("shop").await?;
+        c.until_gone::<ConfigMap>("kube-public/default.shop").await
+    });
+    let max_runs = luthier_lab::few_or_all(1, 2000);
+    println!("{}", explorer.with_max_runs(max_runs).run());
+}

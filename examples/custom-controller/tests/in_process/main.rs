@@ -1,5 +1,6 @@
 //! Tests of both controllers on a `TestCluster`, in virtual time.
 
+mod corpus;
 mod explore;
 mod faults;
 

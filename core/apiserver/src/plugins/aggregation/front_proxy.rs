@@ -6,6 +6,7 @@
 use crate::{
     builtin::maintained::{Path, Step, maintain},
     extend::Context,
+    plugins::authentication::proxy::AuthenticatingProxy,
     storage::{Scope, key_of},
 };
 use luthier_env::{Env, error_chain, lock};
@@ -17,66 +18,99 @@ const COMMON_NAME: &str = "front-proxy-client";
 const MAPS: Path = ("", "v1", "configmaps");
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "extension-apiserver-authentication";
-/// The keys that hold JSON lists, and the item that each must have.
-const LISTS: [(&str, &str); 5] = [
-    ("requestheader-allowed-names", COMMON_NAME),
-    ("requestheader-extra-headers-prefix", "X-Remote-Extra-"),
-    ("requestheader-group-headers", "X-Remote-Group"),
-    ("requestheader-uid-headers", "X-Remote-Uid"),
-    ("requestheader-username-headers", "X-Remote-User"),
-];
 
-/// The issuer of this server's client certificate.
+/// This server's client certificate, and the certificates and headers that others are to trust.
 #[derive(Debug)]
 pub(crate) struct FrontProxy {
-    authority: CertificateAuthority,
+    client: Client,
     pub(crate) cluster_pem: String,
+    /// The CA of the proxies, as PEM, with their names and headers.
+    trusted: Option<(String, AuthenticatingProxy)>,
     issued: Mutex<Option<(Credentials, Validity)>>,
+}
+
+/// The source of the client certificate.
+#[derive(Debug)]
+enum Client {
+    IssuedBy(Box<CertificateAuthority>),
+    External(Option<Credentials>),
 }
 
 impl FrontProxy {
     pub(crate) fn new(cluster: &CertificateAuthority) -> luthier_pki::Result<Self> {
+        let authority = cluster.for_front_proxy()?;
+        let proxy = AuthenticatingProxy::new("")
+            .with_allowed_names([COMMON_NAME])
+            .with_extra_prefixes(["X-Remote-Extra-"])
+            .with_group_headers(["X-Remote-Group"])
+            .with_uid_headers(["X-Remote-Uid"]);
         Ok(Self {
-            authority: cluster.for_front_proxy()?,
+            trusted: Some((authority.certificate_pem().to_owned(), proxy)),
+            client: Client::IssuedBy(Box::new(authority)),
             cluster_pem: cluster.certificate_pem().to_owned(),
             issued: Mutex::default(),
         })
     }
 
-    /// Returns the certificate, which is issued at first use and renewed when it is due.
-    pub(super) fn credentials(&self, env: &Env) -> Result<Credentials, String> {
+    /// Creates the front proxy of a server that has the key of no CA.
+    pub(crate) fn external(cluster_pem: String, client: Option<Credentials>) -> Self {
+        Self {
+            client: Client::External(client),
+            cluster_pem,
+            trusted: None,
+            issued: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn is_external(&self) -> bool {
+        matches!(self.client, Client::External(_))
+    }
+
+    /// Publishes the settings of an authenticating proxy, unless this server has its own CA for
+    /// proxies.
+    pub(crate) fn trust(&mut self, authority_pem: &str, proxy: AuthenticatingProxy) {
+        self.trusted
+            .get_or_insert((authority_pem.to_owned(), proxy));
+    }
+
+    /// Returns the certificate. An own one is issued at first use and renewed when it is due.
+    pub(super) fn credentials(&self, env: &Env) -> Result<Option<Credentials>, String> {
+        let authority = match &self.client {
+            Client::IssuedBy(authority) => authority,
+            Client::External(credentials) => return Ok(credentials.clone()),
+        };
+
         let mut issued = lock(&self.issued);
         if let Some((credentials, _)) = issued
             .as_ref()
             .filter(|(_, validity)| !validity.is_due(env.wall()))
         {
-            return Ok(credentials.clone());
+            return Ok(Some(credentials.clone()));
         }
         let failed = |error: luthier_pki::Error| error_chain(&error);
-        let new = self
-            .authority
+        let new = authority
             .issue(env, &CertificateTemplate::client(COMMON_NAME))
             .map_err(failed)?;
         *issued = Some((new.clone(), new.validity().map_err(failed)?));
-        Ok(new)
+        Ok(Some(new))
     }
 
     /// Starts to maintain the ConfigMap.
     pub(super) async fn publish(&self, cx: &Arc<Context>) {
-        let bundles = [
-            ("client-ca-file", self.cluster_pem.clone()),
-            (
-                "requestheader-client-ca-file",
-                self.authority.certificate_pem().to_owned(),
-            ),
-        ];
+        let mut bundles = vec![("client-ca-file", self.cluster_pem.clone())];
+        let mut lists = Vec::new();
+        if let Some((pem, proxy)) = self.trusted.clone() {
+            bundles.push(("requestheader-client-ca-file", pem));
+            lists.extend(proxy.into_flags());
+        }
+
         if cx.catalog.get(MAPS.0, MAPS.1, MAPS.2).is_some() {
             let watched = vec![("/configmaps", Scope::Object(key_of(NAMESPACE, NAME).into()))];
             maintain(
                 cx,
                 NAME,
                 watched,
-                Box::new(move |cx, _| Vec::from_iter(plan(cx, &bundles))),
+                Box::new(move |cx, _| Vec::from_iter(plan(cx, &bundles, &lists))),
             )
             .await;
         }
@@ -84,7 +118,7 @@ impl FrontProxy {
 }
 
 /// Adds what the ConfigMap lacks. As in Kubernetes, the entries of other servers stay.
-fn plan(cx: &Context, bundles: &[(&str, String)]) -> Option<Step> {
+fn plan(cx: &Context, bundles: &[(&str, String)], lists: &[(&str, Vec<String>)]) -> Option<Step> {
     let stored = cx.view().get("", MAPS.2, NAMESPACE, NAME).cloned();
     let mut map = stored
         .as_ref()
@@ -97,11 +131,15 @@ fn plan(cx: &Context, bundles: &[(&str, String)]) -> Option<Step> {
             map.set(data, key, &format!("{}\n{bundle}", pem.trim()));
         }
     }
-    for (key, item) in LISTS {
-        let mut list: Vec<String> =
-            serde_json::from_str(&map.text(data, &[key])).unwrap_or_default();
-        if !list.iter().any(|other| other == item) {
-            list.push(item.to_owned());
+    for (key, items) in lists {
+        let found: Option<Vec<String>> = serde_json::from_str(&map.text(data, &[key])).ok();
+        let mut list = found.clone().unwrap_or_default();
+        for item in items {
+            if !list.contains(item) {
+                list.push(item.clone());
+            }
+        }
+        if found.as_ref() != Some(&list) {
             map.set(data, key, &serde_json::Value::from(list).to_string());
         }
     }

@@ -73,6 +73,17 @@ impl AuthenticatingProxy {
         self.extras = all.into_iter().map(Into::into).collect();
         self
     }
+
+    /// Returns the lists under the names of kube-apiserver's flags.
+    pub(crate) fn into_flags(self) -> [(&'static str, Vec<String>); 5] {
+        [
+            ("requestheader-allowed-names", self.names),
+            ("requestheader-extra-headers-prefix", self.extras),
+            ("requestheader-group-headers", self.groups),
+            ("requestheader-uid-headers", self.uids),
+            ("requestheader-username-headers", self.users),
+        ]
+    }
 }
 
 /// The loaded settings of an [`AuthenticatingProxy`].
@@ -95,7 +106,13 @@ pub(crate) enum Holder {
 }
 
 impl Proxies {
-    pub(crate) fn load(settings: &AuthenticatingProxy, cluster_pem: &str) -> Result<Self, String> {
+    /// Reads the proxy's CA. It may be that of the users only if the allowed names tell the two
+    /// apart, and if it `is_external`, so that no signer of the cluster can issue such a name.
+    pub(crate) fn load(
+        settings: &AuthenticatingProxy,
+        cluster_pem: &str,
+        is_external: bool,
+    ) -> Result<Self, String> {
         let mut settings = settings.clone();
         if settings.users.is_empty() {
             return Err("it needs at least one header for the user's name".into());
@@ -114,7 +131,8 @@ impl Proxies {
         let authority_pem = file::read_named(&settings.ca_file)?;
         let of_proxies = read_bundle(authority_pem.as_bytes())?;
         let of_users = read_bundle(cluster_pem.as_bytes())?;
-        if of_proxies.shares_key_with(&of_users) {
+        let may_share = is_external && !settings.names.is_empty();
+        if of_proxies.shares_key_with(&of_users) && !may_share {
             return Err("it holds the cluster's CA; a proxy needs a CA of its own".into());
         }
         Ok(Self {

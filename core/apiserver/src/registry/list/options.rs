@@ -24,7 +24,7 @@ pub(crate) struct ListOptions {
 }
 
 impl ListOptions {
-    pub(super) fn read(query: &Query, watch: bool) -> Result<Self> {
+    pub(super) fn read(query: &Query, watch: bool, rejects_watch_lists: bool) -> Result<Self> {
         let text = |name| query.some(name).unwrap_or("");
         let selector = Selector::parse(text("labelSelector"), text("fieldSelector"))?;
         let limit = query.get("limit").map(integer).transpose()?.unwrap_or(0);
@@ -38,11 +38,16 @@ impl ListOptions {
             // A watch without a revision starts with the existing objects.
             (initial, matching) = (Some(true), "NotOlderThan");
         }
-        let errors = if watch {
+        let mut errors = if watch {
             check_watch(matching, next, initial)
         } else {
             check_list(matching, asked, next, initial)
         };
+        if watch && rejects_watch_lists && query.get("sendInitialEvents").is_some() {
+            let why = "sendInitialEvents is forbidden for watch unless the WatchList feature gate \
+                       is enabled";
+            errors.push(FieldError::forbidden("sendInitialEvents", why));
+        }
         if !errors.is_empty() {
             return Err(Status::invalid("meta.k8s.io", "ListOptions", "", errors));
         }

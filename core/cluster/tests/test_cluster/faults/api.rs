@@ -123,6 +123,74 @@ fn expired_watch_makes_the_controller_list_again_once() {
 }
 
 #[test]
+fn expired_version_is_refused_until_the_client_lists_again() {
+    api_only().run(1, async |c| {
+        let maps = Api::<ConfigMap>::default_namespaced(c.client_as("ann", Identity::admin()));
+        let list = async || {
+            maps.list(&Default::default())
+                .await
+                .unwrap()
+                .metadata
+                .resource_version
+        };
+        let is_refused = async |version: &str| {
+            let mut events = maps
+                .watch(&Default::default(), version)
+                .await
+                .unwrap()
+                .boxed();
+            matches!(events.next().await, Some(Ok(WatchEvent::Error(status))) if status.code == 410)
+        };
+
+        let old = list().await.unwrap();
+        c.faults()
+            .on("watch", "configmaps")
+            .by("ann")
+            .miss_events(secs(1))
+            .times(1);
+        c.apply_object(&config_map("a", 1)).await?;
+        assert!(is_refused(&old).await && is_refused(&old).await);
+
+        let new = list().await.unwrap();
+        c.apply_object(&config_map("b", 1)).await?;
+        assert!(!is_refused(&new).await && is_refused(&old).await);
+        Ok(())
+    });
+}
+
+#[test]
+fn protobuf_watch_delivers_whole_events_and_expires_in_protobuf() {
+    api_only().run(1, async |c| {
+        c.faults()
+            .on("watch", "configmaps")
+            .by("ann")
+            .named("b")
+            .miss_events(secs(1));
+        let request = http::Request::get("/api/v1/namespaces/default/configmaps?watch=true")
+            .header(
+                "accept",
+                "application/vnd.kubernetes.protobuf, application/json",
+            )
+            .body(vec![].into())?;
+        let response = c.client_as("ann", Identity::admin()).send(request).await?;
+        for name in ["a", "b"] {
+            c.apply_object(&config_map(name, "two\nlines")).await?;
+        }
+
+        let body = response.into_body().collect_bytes().await?;
+        let mut rest = &body[..];
+        for expected in ["two\nlines", "Expired"] {
+            let (length, after) = rest.split_first_chunk().unwrap();
+            let frame;
+            (frame, rest) = after.split_at(u32::from_be_bytes(*length) as usize);
+            assert!(String::from_utf8_lossy(frame).contains(expected));
+        }
+        assert!(rest.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
 fn unknown_verbs_and_resources_are_refused() {
     api_only().run(1, async |c| {
         for (verb, resource, cause) in [

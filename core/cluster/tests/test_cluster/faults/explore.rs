@@ -1,13 +1,15 @@
 //! The search for bugs, on an operator in which twenty can be planted.
 
+mod actors;
 mod operator;
+mod verdicts;
 
 use super::{api_only, assert_failure};
 use crate::fixtures::config_map;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, Patch};
 use luthier::testing::{
-    Disturbance, Exploration, Explorer, FailureKind, Identity, Result, TestCluster, secs,
+    Disturbance, Exploration, Explorer, FailureKind, Finding, Identity, Result, TestCluster, secs,
 };
 use luthier_lab::few_or_all;
 use operator::{Bug, Cloud, Site, locked};
@@ -90,6 +92,10 @@ async fn scenario(c: TestCluster, bug: Bug) -> Result<Cloud> {
 fn explorer(bug: Bug) -> Explorer {
     let builder = api_only().with_ignored_field("Secret", "/data/password");
     builder.explore(async move |c| scenario(c, bug).await)
+}
+
+fn names(exploration: &Exploration) -> Vec<&str> {
+    exploration.findings().iter().map(Finding::name).collect()
 }
 
 #[track_caller]

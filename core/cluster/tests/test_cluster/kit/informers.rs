@@ -1,12 +1,15 @@
 //! Selectors, indexes, predicates and the mapping of changes to keys.
 
-use super::{Site, SiteStatus, api_only, parts, site};
+use super::{Site, SiteStatus, api_only, parts, site, start};
 use crate::fixtures::{config_map, has};
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::{ResourceExt, core::PartialObjectMeta};
 use luthier::{
     core::{Next, panic_message},
-    kube::{Controller, Informers, ObjectKey, ObjectsExt, Operator, Writer, generation_changed},
+    kube::{
+        Controller, Informers, ObjectKey, ObjectsExt, Operator, Trigger, Writer, generation_changed,
+    },
     testing::{Identity, secs},
 };
 use serde_json::json;
@@ -70,6 +73,82 @@ fn cache_with_namespace_selectors_and_index_needs_only_a_role_and_outlives_its_f
 }
 
 #[test]
+fn cache_of_two_namespaces_needs_only_roles_and_relists_each_by_itself() {
+    api_only().run(1, async |c| {
+        c.apply_yaml(ROLE).await?;
+        let map = "{ apiVersion: v1, kind: ConfigMap, metadata: { name: a, labels: { a: b } } }";
+        for namespace in ["default", "kube-public", "kube-system"] {
+            c.apply_yaml_in(namespace, map).await?;
+        }
+        let client = c.client_as("op", c.service_account("default", "op"));
+        let informers = Informers::new(c.env().clone(), client);
+        let maps = informers.of::<ConfigMap>().labels("a");
+        let maps = maps.namespaces(["default", "kube-public"]).start();
+        assert!(c.env().timeout(secs(5), maps.ready()).await.is_err());
+        assert!(matches!(&informers.unsynced()[..], [only] if only.contains("kube-public")));
+
+        c.apply_yaml(&ROLE.replace("default }\n", "kube-public }\n"))
+            .await?;
+        maps.ready().await;
+        let key = |namespace| ObjectKey::new(namespace, "a");
+        assert_eq!(maps.keys(), [key("default"), key("kube-public")]);
+
+        let watches = c.faults().on("watch", "configmaps").by("op");
+        watches.miss_events(secs(1)).times(1);
+        c.api::<ConfigMap>()
+            .delete("a", &Default::default())
+            .await?;
+        c.sleep(secs(30)).await;
+        assert_eq!(maps.keys(), [key("kube-public")]);
+        Ok(())
+    });
+}
+
+#[test]
+fn trigger_and_stream_wake_the_objects_that_they_name() {
+    api_only().run(1, async |c| {
+        let trigger = Trigger::new();
+        let calls = Arc::new(Mutex::new(vec![]));
+        let key = |name: &str| ObjectKey::new("default", name);
+        let (log, subscribed) = (calls.clone(), trigger.clone());
+        let op = start(&c, move |parts| {
+            let log = log.clone();
+            let record = move |site: Arc<Site>, _| {
+                log.lock().unwrap().push(site.name_any());
+                async { Ok(Next::Done) }
+            };
+            let env = parts.env.clone();
+            let late = move || env.sleep(secs(30)).map(move |()| key("a")).into_stream();
+            Controller::new("sites", parts, &parts.informers.all(), record)
+                .with_trigger(&subscribed)
+                .watches_stream(late)
+        })
+        .await?;
+        let reconciled = async || {
+            c.sleep(secs(3)).await;
+            std::mem::take(&mut *calls.lock().unwrap())
+        };
+        op.kill();
+        c.apply_object(&site("a", "")).await?;
+        c.apply_object(&site("b", "")).await?;
+        op.restart();
+        assert_eq!(reconciled().await, ["a", "b"]);
+
+        for name in ["b", "b", "unknown"] {
+            trigger.reconcile(key(name));
+        }
+        assert_eq!(reconciled().await, ["b"]);
+        trigger.reconcile_all();
+        assert_eq!(reconciled().await, ["a", "b"]);
+        (0..=10_000).for_each(|n| trigger.reconcile(key(&n.to_string())));
+        assert_eq!(reconciled().await, ["a", "b"]);
+        c.sleep(secs(30)).await;
+        assert_eq!(reconciled().await, ["a"]);
+        Ok(())
+    });
+}
+
+#[test]
 fn two_rust_types_of_one_kind_have_a_cache_each() {
     api_only().run(1, async |c| {
         c.apply_object(&config_map("a", 1)).await?;
@@ -91,7 +170,7 @@ async fn mistakes_in_indexes_and_namespaces_are_reported_by_name() -> luthier::t
     let of = || informers.of::<ConfigMap>();
     assert!(panic_of(|| of().start().by_index("typo", "")).contains(r#"no index "typo""#));
     assert!(panic_of(|| of().index("owner", |_| None)).contains(r#"has an index "owner""#));
-    assert!(panic_of(|| of().namespace("a").namespace("b")).contains(r#"both "a" and "b""#));
+    assert!(panic_of(|| of().namespaces([""; 0])).contains("namespaces is empty"));
     assert!(panic_of(|| of().namespace("")).contains("not the name of a namespace"));
 
     assert!(informers.all::<ConfigMap>().by_index("typo", "").is_empty());

@@ -1,31 +1,11 @@
 //! The guest's end of the connection to the simulation.
 
 use crate::interposition::{protocol::Report, real};
-use std::{
-    fs::File,
-    io,
-    os::fd::{AsFd, AsRawFd, OwnedFd},
-    sync::OnceLock,
-};
 
 /// The longest answer has two numbers.
 const MAX_ANSWER_BYTES: usize = 64;
 
-static CONTROL: OnceLock<OwnedFd> = OnceLock::new();
-
-/// Takes the connection from standard input, and leaves that empty.
-pub(super) fn open() -> io::Result<()> {
-    let control = io::stdin().as_fd().try_clone_to_owned()?;
-    CONTROL.get_or_init(|| control);
-    let empty = File::open("/dev/null")?;
-    // SAFETY: Both descriptors are open.
-    if unsafe { libc::dup2(empty.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
-}
-
-pub(super) fn send(report: &Report) {
+pub(in crate::interposition) fn send(report: &Report) {
     let line = format!("{report}\n");
     let mut rest = line.as_bytes();
     while !rest.is_empty() {
@@ -51,11 +31,18 @@ pub(super) fn ask(report: &Report) -> String {
 /// Returns the number of bytes that `call` has moved. Ends the process if the simulation is gone.
 fn transfer(mut call: impl FnMut(i32) -> isize) -> usize {
     loop {
-        match call(CONTROL.get().map_or(-1, AsRawFd::as_raw_fd)) {
+        match call(super::GUEST.get().map_or(-1, |guest| guest.start.control)) {
             count @ 1.. => return count as usize,
             -1 if real::errno() == libc::EINTR => {}
-            // SAFETY: It has no preconditions.
-            _ => unsafe { libc::_exit(1) },
+            _ => {
+                // SAFETY: The message is a C string.
+                unsafe {
+                    libc::perror(
+                        c"the program has closed its connection to the virtual clock".as_ptr(),
+                    );
+                    libc::_exit(1)
+                }
+            }
         }
     }
 }

@@ -6,18 +6,19 @@
 
 use super::control;
 use crate::interposition::{
+    address::{ephemeral_port, unix_address},
     protocol::{ACCEPTED, Report},
     real::{self, fail},
 };
-use libc::{addrinfo, c_char, c_int, sockaddr, sockaddr_in, sockaddr_in6, sockaddr_un, socklen_t};
+use libc::{addrinfo, c_char, c_int, c_long, sockaddr_un, socklen_t};
 use std::{
     ffi::{CStr, CString},
     io,
-    mem::{offset_of, zeroed},
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    ptr,
+    mem::zeroed,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::fd::{AsRawFd, FromRawFd, OwnedFd},
     sync::{
-        Mutex, OnceLock, PoisonError,
+        Mutex, PoisonError,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
 };
@@ -25,62 +26,27 @@ use std::{
 /// Names resolve to consecutive addresses of the range for benchmarks (RFC 2544).
 const FIRST_ADDRESS: u32 = Ipv4Addr::new(198, 18, 0, 1).to_bits();
 const MAX_NAMES: usize = 100_000;
-const FIRST_EPHEMERAL_PORT: u32 = 32_768;
-const EPHEMERAL_PORTS: u32 = 28_000;
 /// The roles of the address in a socket's name.
 const LOCAL: &str = "at";
 const PEER: &str = "to";
 
-/// The name of the simulation's listener.
-static LISTENER: OnceLock<String> = OnceLock::new();
+/// The port and the name of each socket that the program has bound.
+static BOUND: Mutex<Vec<(u16, String)>> = Mutex::new(Vec::new());
 static NAMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static NAMED_SOCKETS: AtomicU32 = AtomicU32::new(0);
 
-/// Leads connections to `listener`. The kernel refuses all other network sockets, also to code that
-/// bypasses the hooks and to subprocesses (seccomp(2)).
-pub(super) fn confine(listener: String) -> io::Result<()> {
-    LISTENER.get_or_init(|| listener);
-    let instruction = |code: u32, k: u32, jt: u8, jf: u8| libc::sock_filter {
-        code: code as u16,
-        jt,
-        jf,
-        k,
+/// Connects once, from which the simulation learns the ID of this process in its own namespace.
+pub(super) fn introduce() -> io::Result<()> {
+    let socket = match open(libc::SOCK_STREAM) {
+        -1 => return Err(io::Error::last_os_error()),
+        // SAFETY: Nothing else owns the new descriptor.
+        fd => unsafe { OwnedFd::from_raw_fd(fd) },
     };
-    let load = |at: usize| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at as u32, 0, 0);
-    let skip = |k, if_equal, or| instruction(libc::BPF_JMP | libc::BPF_JEQ, k, if_equal, or);
-    let verdict = |action| instruction(libc::BPF_RET, action, 0, 0);
-    let low_half = if cfg!(target_endian = "big") { 4 } else { 0 };
-    let mut filter = [
-        load(offset_of!(libc::seccomp_data, nr)),
-        skip(libc::SYS_socket as u32, 0, 4),
-        load(offset_of!(libc::seccomp_data, args) + low_half),
-        skip(libc::AF_UNIX as u32, 2, 0),
-        skip(libc::AF_NETLINK as u32, 1, 0),
-        verdict(libc::SECCOMP_RET_ERRNO | libc::EACCES as u32),
-        verdict(libc::SECCOMP_RET_ALLOW),
-    ];
-    let program = libc::sock_fprog {
-        len: filter.len() as u16,
-        filter: filter.as_mut_ptr(),
-    };
-    let mode = libc::SECCOMP_MODE_FILTER as usize;
-    // SAFETY: The program outlives the call, which copies it.
-    let is_confined = unsafe {
-        libc::prctl(
-            libc::PR_SET_NO_NEW_PRIVS,
-            1_usize,
-            0_usize,
-            0_usize,
-            0_usize,
-        ) == 0
-            && libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) == 0
-    };
-    if is_confined {
-        return Ok(());
+    if connect_to_name(socket.as_raw_fd(), listener()) < 0 {
+        return Err(io::Error::last_os_error());
     }
-    let cause = io::Error::last_os_error();
-    let message = format!("cannot install the seccomp filter that forbids sockets: {cause}");
-    Err(io::Error::new(cause.kind(), message))
+    control::ask(&Report::Started);
+    Ok(())
 }
 
 /// Resolves every name. Whether its host exists is decided at the connection.
@@ -93,16 +59,23 @@ pub(in crate::interposition) unsafe fn resolve(
     hints: *const addrinfo,
     found: *mut *mut addrinfo,
 ) -> c_int {
-    let address = host.to_str().ok().and_then(address_of);
-    let Some(text) = address.and_then(|address| CString::new(address.to_string()).ok()) else {
+    let Some(text) = numeric_host(host) else {
         return libc::EAI_NONAME;
     };
     // SAFETY: The caller's pointers are valid. The C library builds the list, since it frees it.
     unsafe {
         let mut hints = hints.as_ref().copied().unwrap_or_else(|| zeroed());
+        if hints.ai_flags & libc::AI_NUMERICHOST != 0 {
+            return real::getaddrinfo(host.as_ptr(), service, &raw const hints, found);
+        }
         hints.ai_flags = (hints.ai_flags | libc::AI_NUMERICHOST) & !libc::AI_ADDRCONFIG;
         real::getaddrinfo(text.as_ptr(), service, &raw const hints, found)
     }
+}
+
+/// Returns the address of `host` as text.
+pub(in crate::interposition) fn numeric_host(host: &CStr) -> Option<CString> {
+    CString::new(address_of(host.to_str().ok()?)?.to_string()).ok()
 }
 
 fn address_of(host: &str) -> Option<IpAddr> {
@@ -123,7 +96,9 @@ fn address_of(host: &str) -> Option<IpAddr> {
 }
 
 /// Returns `host:port`, with the name that the program has resolved.
-fn host_of(address: SocketAddr) -> String {
+fn host_of(mut address: SocketAddr) -> String {
+    // Java opens only sockets of IPv6.
+    address.set_ip(address.ip().to_canonical());
     let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     let name = match address.ip() {
         IpAddr::V4(ip) => names.get(ip.to_bits().wrapping_sub(FIRST_ADDRESS) as usize),
@@ -143,16 +118,34 @@ pub(in crate::interposition) fn open(kind: c_int) -> c_int {
     unsafe { real::socket(libc::AF_UNIX, kind, 0) }
 }
 
-pub(in crate::interposition) fn bind(fd: c_int, address: SocketAddr) -> c_int {
-    set_name(fd, LOCAL, address)
+pub(in crate::interposition) fn bind(fd: c_int, mut address: SocketAddr) -> c_int {
+    if address.port() == 0 {
+        address.set_port(ephemeral_port(NAMED_SOCKETS.load(Relaxed)));
+    }
+    let Some(name) = set_name(fd, LOCAL, address) else {
+        return -1;
+    };
+
+    // As in a pod, nothing from outside reaches a listener on the loopback interface.
+    if !is_loopback(address) {
+        control::send(&Report::Bound(address.port(), name.clone()));
+    }
+    BOUND
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .push((address.port(), name));
+    0
 }
 
 pub(in crate::interposition) fn connect(fd: c_int, address: SocketAddr) -> c_int {
     // This fails for a socket that the program has bound, which then keeps its name.
     set_name(fd, PEER, address);
-    let (name, length) = unix_address(listener());
-    // SAFETY: The length is that of the address.
-    if unsafe { real::connect(fd, (&raw const name).cast(), length) } < 0 {
+    if (is_loopback(address) || address.ip().is_unspecified()) && connect_to_own(fd, address.port())
+    {
+        return 0;
+    }
+
+    if connect_to_name(fd, listener()) < 0 {
         return -1;
     }
     if control::ask(&Report::Connect(host_of(address))) != ACCEPTED {
@@ -161,111 +154,91 @@ pub(in crate::interposition) fn connect(fd: c_int, address: SocketAddr) -> c_int
     0
 }
 
+fn is_loopback(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback() || host_of(address).starts_with("localhost:")
+}
+
+fn connect_to_own(fd: c_int, port: u16) -> bool {
+    let bound = BOUND.lock().unwrap_or_else(PoisonError::into_inner);
+    bound
+        .iter()
+        .any(|(own, name)| *own == port && connect_to_name(fd, name) == 0)
+}
+
+fn connect_to_name(fd: c_int, name: &str) -> c_int {
+    let (name, length) = unix_address(name);
+    // SAFETY: The length is that of the address.
+    unsafe {
+        real::unreported(
+            libc::SYS_connect,
+            fd,
+            &raw const name as usize,
+            length as usize,
+        )
+    }
+}
+
 /// Returns the local address of a TCP socket, and that of its peer if it has one.
 pub(in crate::interposition) fn ends(fd: c_int) -> Option<(SocketAddr, Option<SocketAddr>)> {
+    let own = name_of(fd, libc::SYS_getsockname)?;
+    let (number, role, mut address) = parse_name(&own)?;
+    let loopback: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+        SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+    };
+    if role == PEER {
+        return Some(((loopback, ephemeral_port(number)).into(), Some(address)));
+    }
+
+    // An accepted socket has the name of its listener.
+    let Some(peer) = name_of(fd, libc::SYS_getpeername) else {
+        return Some((address, None));
+    };
+    if address.ip().is_unspecified() {
+        address.set_ip(loopback);
+    }
+    let number = parse_name(&peer).map_or(fd as u32, |(number, ..)| number);
+    Some((address, Some((loopback, ephemeral_port(number)).into())))
+}
+
+/// Returns the name that the system call `call` reports for one end of a socket.
+fn name_of(fd: c_int, call: c_long) -> Option<String> {
     // SAFETY: Zeros are a valid address, and the length is its size.
     let name = unsafe {
         let mut name: sockaddr_un = zeroed();
         let mut length = size_of_val(&name) as socklen_t;
-        real::getsockname(fd, (&raw mut name).cast(), &raw mut length);
+        if real::unreported(call, fd, &raw mut name as usize, &raw mut length as usize) < 0 {
+            return None;
+        }
         name.sun_path.map(|byte| byte.to_ne_bytes()[0])
     };
-    let name = str::from_utf8(&name).ok()?.trim_matches('\0');
-    let mut words = name.strip_prefix(listener())?.split_whitespace();
-    let number: u32 = words.next()?.parse().ok()?;
-    let role = words.next()?;
-    let mut address: SocketAddr = words.next()?.parse().ok()?;
-
-    let ephemeral = (FIRST_EPHEMERAL_PORT + number % EPHEMERAL_PORTS) as u16;
-    if role == PEER {
-        return Some(((Ipv4Addr::LOCALHOST, ephemeral).into(), Some(address)));
-    }
-    if address.port() == 0 {
-        address.set_port(ephemeral);
-    }
-    Some((address, None))
+    Some(str::from_utf8(&name).ok()?.trim_matches('\0').to_owned())
 }
 
-fn set_name(fd: c_int, role: &str, address: SocketAddr) -> c_int {
-    let number = NAMED_SOCKETS.fetch_add(1, Relaxed);
-    let (name, length) = unix_address(&format!("{} {number} {role} {address}", listener()));
-    // SAFETY: The length is that of the address.
-    unsafe { real::bind(fd, (&raw const name).cast(), length) }
+fn parse_name(name: &str) -> Option<(u32, &str, SocketAddr)> {
+    let mut words = name.strip_prefix(listener())?.strip_prefix(' ')?.split(' ');
+    Some((
+        words.next()?.parse().ok()?,
+        words.next()?,
+        words.next()?.parse().ok()?,
+    ))
+}
+
+fn set_name(fd: c_int, role: &str, address: SocketAddr) -> Option<String> {
+    loop {
+        let number = NAMED_SOCKETS.fetch_add(1, Relaxed);
+        let text = format!("{} {number} {role} {address}", listener());
+        let (name, length) = unix_address(&text);
+        // SAFETY: The length is that of the address.
+        match unsafe { real::bind(fd, (&raw const name).cast(), length) } {
+            0 => return Some(text),
+            // A socket from before an `exec` has that number.
+            _ if real::errno() == libc::EADDRINUSE => {}
+            _ => return None,
+        }
+    }
 }
 
 fn listener() -> &'static str {
-    LISTENER.get().map_or("", String::as_str)
-}
-
-fn unix_address(name: &str) -> (sockaddr_un, socklen_t) {
-    // SAFETY: Zeros are a valid address.
-    let mut address: sockaddr_un = unsafe { zeroed() };
-    address.sun_family = libc::AF_UNIX as _;
-    let mut length = offset_of!(sockaddr_un, sun_path) + 1;
-    for (place, byte) in address.sun_path[1..].iter_mut().zip(name.bytes()) {
-        *place = c_char::from_ne_bytes([byte]);
-        length += 1;
-    }
-    (address, length as socklen_t)
-}
-
-/// Reads an IP address with its port. Returns `None` for any other family.
-///
-/// # Safety
-/// `address` must point to `length` bytes.
-pub(in crate::interposition) unsafe fn decode(
-    address: *const sockaddr,
-    length: socklen_t,
-) -> Option<SocketAddr> {
-    let length = length as usize;
-    if length < size_of::<sockaddr_in>() {
-        return None;
-    }
-    // SAFETY: Each read is within the length.
-    unsafe {
-        let v4 = address.cast::<sockaddr_in>().read_unaligned();
-        match c_int::from(v4.sin_family) {
-            libc::AF_INET => Some((v4.sin_addr.s_addr.to_ne_bytes(), v4.sin_port.to_be()).into()),
-            libc::AF_INET6 if length >= size_of::<sockaddr_in6>() => {
-                let v6 = address.cast::<sockaddr_in6>().read_unaligned();
-                Some((v6.sin6_addr.s6_addr, v6.sin6_port.to_be()).into())
-            }
-            _ => None,
-        }
-    }
-}
-
-/// Writes an address as getsockname(2) does.
-///
-/// # Safety
-/// `out` must point to as many bytes as `length` holds.
-pub(in crate::interposition) unsafe fn encode(
-    address: SocketAddr,
-    out: *mut sockaddr,
-    length: *mut socklen_t,
-) -> c_int {
-    // SAFETY: Zeros are valid addresses, and the copy is within both lengths.
-    unsafe {
-        let write = |source: *const u8, size: usize| {
-            ptr::copy_nonoverlapping(source, out.cast(), size.min(*length as usize));
-            *length = size as socklen_t;
-        };
-        match address.ip() {
-            IpAddr::V4(ip) => {
-                let mut v4: sockaddr_in = zeroed();
-                v4.sin_family = libc::AF_INET as _;
-                v4.sin_port = address.port().to_be();
-                v4.sin_addr.s_addr = ip.to_bits().to_be();
-                write((&raw const v4).cast(), size_of_val(&v4));
-            }
-            IpAddr::V6(ip) => {
-                let mut v6: sockaddr_in6 = zeroed();
-                v6.sin6_family = libc::AF_INET6 as _;
-                v6.sin6_port = address.port().to_be();
-                v6.sin6_addr.s6_addr = ip.octets();
-                write((&raw const v6).cast(), size_of_val(&v6));
-            }
-        }
-    }
-    0
+    super::GUEST.get().map_or("", |guest| &guest.start.listener)
 }

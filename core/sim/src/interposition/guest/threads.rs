@@ -3,23 +3,24 @@
 //! One thread runs at a time, until it waits. Then the seed chooses the next among those that are
 //! ready. If none is, the turn goes to the simulation, which alone advances the clock.
 
-use super::{ambient, control};
+mod gate;
+
+use super::{action_of, ambient, control, now, timers};
 use crate::{
-    ambient::Ambient,
+    ambient::Stream,
     interposition::{
         protocol::{Report, Resume},
         real::{self, Routine},
     },
 };
-use libc::{c_int, c_void, pollfd, pthread_attr_t, pthread_t};
-use luthier_env::Rng;
+use gate::Gate;
+use libc::{c_int, c_void, pthread_t};
 use std::{
     cell::Cell,
-    collections::BTreeMap,
-    io, ptr,
+    io, mem, process, ptr,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicI32, AtomicU32, Ordering::SeqCst},
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -27,28 +28,59 @@ use std::{
 /// A thread keeps its turn through this many rounds of destructors of thread-specific data, since
 /// they may take locks. POSIX guarantees four.
 const DESTRUCTOR_ROUNDS: usize = 4;
-/// The real time between two looks at a subprocess.
-const SUBPROCESS_POLL_MS: c_int = 1;
+/// A thread whose files are always ready offers its turn after this many waits. It may be polling
+/// for the work of another, as the event loop of Node.js does for its garbage collector.
+const WAITS_PER_SLICE: u32 = 256;
+const MAX_FREE_POLLS: u32 = 32;
 
-/// Only the thread that has the turn locks it.
 static SCHEDULER: OnceLock<Mutex<Scheduler>> = OnceLock::new();
-/// The kernel's ID of a thread that has given up its last turn and may still exist, or 0.
-static DEPARTING: AtomicI32 = AtomicI32::new(0);
+static HAS_UNSCHEDULED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// The number of this thread, while it has the turn and runs the program's code.
-    static CURRENT: Cell<Option<u64>> = const { Cell::new(None) };
+    static ROLE: Cell<Role> = const { Cell::new(Role::Unscheduled) };
+    /// The number of waits in this turn that were over at once.
+    static WAITS: Cell<u32> = const { Cell::new(0) };
+    /// The number of waits in a row whose timeout was zero.
+    static POLLS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// The end of a wait.
+#[derive(Clone, Copy, PartialEq)]
+pub(in crate::interposition) enum Outcome {
+    Over,
+    TimedOut,
+    /// A signal handler has run, which `restarts` calls if it has `SA_RESTART`.
+    Interrupted {
+        restarts: bool,
+    },
+}
+
+/// The calling thread's place in the queue at an address. No wake after its creation is lost.
+pub(in crate::interposition) struct Waiter(());
+
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    /// The thread waits for its turn, or takes no part in turns.
+    Unscheduled,
+    /// The thread with this number has the turn, and runs the program's code.
+    Running(u64),
+    /// The thread holds the scheduler, which an allocator or a signal handler must not enter again.
+    Scheduling,
 }
 
 struct Scheduler {
-    threads: BTreeMap<u64, Thread>,
+    /// The oldest comes first.
+    threads: Vec<Thread>,
     next_number: u64,
-    rng: Rng,
+    rng: Stream,
     /// The key whose destructor ends a thread's last turn.
     end_key: libc::pthread_key_t,
+    /// A signal that the oldest thread has got the turn to take.
+    signal: Option<c_int>,
 }
 
 struct Thread {
+    number: u64,
     handle: pthread_t,
     gate: Arc<Gate>,
     wait: Wait,
@@ -57,16 +89,12 @@ struct Thread {
 
 enum Wait {
     Nothing,
-    Deadline,
-    /// A wake of the futex at this address.
+    /// A wake at this address.
     Wake(usize),
-    Files(Vec<pollfd>),
+    /// A condition on the stack of the waiting thread.
+    Until(&'static (dyn Fn() -> bool + Sync)),
     End(pthread_t),
 }
-
-/// The place where a thread waits for its turn.
-#[derive(Default)]
-struct Gate(AtomicU32);
 
 /// The argument of a new thread.
 struct Launch {
@@ -84,58 +112,105 @@ pub(super) fn start(seed: u64) -> io::Result<()> {
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error));
     }
+
     // SAFETY: It has no preconditions.
-    let first = Thread::new(unsafe { libc::pthread_self() }, Arc::default());
-    SCHEDULER.get_or_init(|| {
-        Mutex::new(Scheduler {
-            threads: BTreeMap::from([(0, first)]),
-            next_number: 1,
-            rng: Rng::new(seed).fork("threads"),
-            end_key,
-        })
-    });
-    CURRENT.set(Some(0));
+    let first = Thread::new(0, unsafe { libc::pthread_self() }, Arc::default());
+    let scheduler = Scheduler {
+        threads: vec![first],
+        next_number: 1,
+        rng: Stream::new(!seed),
+        end_key,
+        signal: None,
+    };
+    SCHEDULER.get_or_init(|| Mutex::new(scheduler));
+    set_destructor_round(1);
+    ROLE.set(Role::Running(0));
     Ok(())
+}
+
+/// Ends the turns of the calling thread, which is the only one of a fork.
+pub(super) fn leave() {
+    ROLE.set(Role::Unscheduled);
 }
 
 /// Returns whether the calling thread must wait through this module.
 pub(in crate::interposition) fn is_scheduled() -> bool {
-    CURRENT.get().is_some()
+    matches!(ROLE.get(), Role::Running(_))
 }
 
-pub(in crate::interposition) fn sleep(duration: Duration) {
-    block(Wait::Deadline, Some(duration));
+/// Records that a thread runs beside the turns, as one from a shared library's constructor does.
+pub(in crate::interposition) fn note_unscheduled() {
+    HAS_UNSCHEDULED.store(true, Relaxed);
 }
 
-/// Returns false if the timeout came first.
-pub(in crate::interposition) fn wait_for_wake(address: usize, timeout: Option<Duration>) -> bool {
-    block(Wait::Wake(address), timeout)
+pub(in crate::interposition) fn has_unscheduled() -> bool {
+    HAS_UNSCHEDULED.load(Relaxed)
 }
 
-/// Wakes up to `count` threads that wait at `address`, and returns their number.
-pub(in crate::interposition) fn wake(address: usize, count: usize) -> usize {
-    let mut scheduler = scheduler();
-    let waiting = (scheduler.threads.values_mut())
-        .filter(|thread| matches!(thread.wait, Wait::Wake(own) if own == address));
-    let mut woken = 0;
-    for thread in waiting.take(count) {
-        thread.wait = Wait::Nothing;
-        woken += 1;
-    }
-    woken
-}
-
-/// Returns false if the timeout came first.
-pub(in crate::interposition) fn wait_for_files(
-    files: &[pollfd],
+/// Waits until `condition` holds. Other threads call it, so it must not depend on its caller.
+pub(in crate::interposition) fn wait_until(
+    condition: &dyn Fn() -> bool,
     timeout: Option<Duration>,
-) -> bool {
-    let mut files = files.to_vec();
-    real::is_any_ready(&mut files) || block(Wait::Files(files), timeout)
+) -> Outcome {
+    let is_slice_over = WAITS.replace(WAITS.get() + 1) >= WAITS_PER_SLICE;
+    if !is_slice_over && condition() {
+        return Outcome::Over;
+    }
+    // SAFETY: It is called under the scheduler's lock, and `block` removes it before it returns.
+    let condition = unsafe {
+        mem::transmute::<&dyn Fn() -> bool, &'static (dyn Fn() -> bool + Sync)>(condition)
+    };
+    set_wait(Wait::Until(condition));
+    block(timeout)
 }
 
-pub(in crate::interposition) fn wait_for_end(thread: pthread_t) {
-    block(Wait::End(thread), None);
+/// Returns false if the timeout came first.
+pub(in crate::interposition) fn wait_for_end(handle: pthread_t, timeout: Option<Duration>) -> bool {
+    if with_scheduler(|scheduler| {
+        scheduler
+            .threads
+            .iter()
+            .any(|thread| thread.handle == handle)
+    }) {
+        set_wait(Wait::End(handle));
+    }
+    block(timeout) == Outcome::Over
+}
+
+/// Wakes up to `count` threads that wait at `address`, and returns their number. Any thread of any
+/// process may call it.
+pub(in crate::interposition) fn wake(address: usize, count: usize) -> usize {
+    if ambient().is_none() || SCHEDULER.get().is_none() || ROLE.get() == Role::Scheduling {
+        return 0;
+    }
+    with_scheduler(|scheduler| {
+        let mut woken = 0;
+        for thread in &mut scheduler.threads {
+            if woken < count && matches!(thread.wait, Wait::Wake(own) if own == address) {
+                thread.wait = Wait::Nothing;
+                woken += 1;
+            }
+        }
+        woken
+    })
+}
+
+impl Waiter {
+    pub(in crate::interposition) fn at(address: usize) -> Self {
+        set_wait(Wait::Wake(address));
+        Self(())
+    }
+
+    /// Returns false if the timeout came first.
+    pub(in crate::interposition) fn wait(self, timeout: Option<Duration>) -> bool {
+        block(timeout) == Outcome::Over
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        set_wait(Wait::Nothing);
+    }
 }
 
 /// Creates a thread that first waits for its turn.
@@ -144,12 +219,15 @@ pub(in crate::interposition) fn wait_for_end(thread: pthread_t) {
 /// As for pthread_create(3).
 pub(in crate::interposition) unsafe fn create(
     handle: *mut pthread_t,
-    attributes: *const pthread_attr_t,
+    attributes: *const c_void,
     routine: Routine,
     argument: *mut c_void,
 ) -> c_int {
     let gate = Arc::<Gate>::default();
-    let number = scheduler().next_number;
+    let number = with_scheduler(|scheduler| {
+        scheduler.next_number += 1;
+        scheduler.next_number - 1
+    });
     let launch = Box::into_raw(Box::new(Launch {
         number,
         gate: gate.clone(),
@@ -163,151 +241,215 @@ pub(in crate::interposition) unsafe fn create(
             drop(Box::from_raw(launch));
             return error;
         }
-        let mut scheduler = scheduler();
-        scheduler.next_number += 1;
-        scheduler.threads.insert(number, Thread::new(*handle, gate));
+        with_scheduler(|scheduler| scheduler.threads.push(Thread::new(number, *handle, gate)));
     }
     0
 }
 
 unsafe extern "C" fn begin(launch: *mut c_void) -> *mut c_void {
-    // SAFETY: `create` gave this thread the box, with a routine that takes that argument.
-    unsafe {
-        let launch = Box::from_raw(launch.cast::<Launch>());
+    // `pthread_exit` unwinds through this frame, which must own nothing by then.
+    let (routine, argument) = {
+        // SAFETY: `create` gave this thread the box.
+        let launch = unsafe { Box::from_raw(launch.cast::<Launch>()) };
         launch.gate.pass();
-        libc::pthread_setspecific(scheduler().end_key, ptr::without_provenance(1));
-        CURRENT.set(Some(launch.number));
-        (launch.routine)(launch.argument)
-    }
+        set_destructor_round(1);
+        ROLE.set(Role::Running(launch.number));
+        (launch.routine, launch.argument)
+    };
+    // SAFETY: The routine takes that argument.
+    unsafe { routine(argument) }
 }
 
 unsafe extern "C" fn end(round: *mut c_void) {
-    if round.addr() < DESTRUCTOR_ROUNDS {
-        let next = ptr::without_provenance(round.addr() + 1);
-        // SAFETY: The key exists, and its values are never dereferenced.
-        unsafe { libc::pthread_setspecific(scheduler().end_key, next) };
-        return;
-    }
-    let Some(ended) = CURRENT
-        .take()
-        .and_then(|own| scheduler().threads.remove(&own))
-    else {
+    let Role::Running(own) = ROLE.get() else {
         return;
     };
-    for thread in scheduler().threads.values_mut() {
-        if matches!(thread.wait, Wait::End(awaited) if awaited == ended.handle) {
-            thread.wait = Wait::Nothing;
-        }
+    if round.addr() < DESTRUCTOR_ROUNDS {
+        return set_destructor_round(round.addr() + 1);
     }
-    let next = next_turn();
-    // SAFETY: It has no preconditions.
-    DEPARTING.store(unsafe { libc::gettid() }, SeqCst);
-    next.open();
+
+    ROLE.set(Role::Unscheduled);
+    let is_last = with_scheduler(|scheduler| {
+        let handle = scheduler.thread(own).handle;
+        scheduler.threads.retain(|thread| thread.number != own);
+        for thread in &mut scheduler.threads {
+            if matches!(thread.wait, Wait::End(awaited) if awaited == handle) {
+                thread.wait = Wait::Nothing;
+            }
+        }
+        scheduler.threads.is_empty()
+    });
+    if !is_last {
+        next_turn().open_on_departure();
+    }
 }
 
-/// Gives up the turn until `wait` is over, or else returns false after `timeout`.
-fn block(wait: Wait, timeout: Option<Duration>) -> bool {
-    let Some(own) = CURRENT.take() else {
-        return false;
+fn set_destructor_round(round: usize) {
+    let key = with_scheduler(|scheduler| scheduler.end_key);
+    // SAFETY: The key exists, and its values are never dereferenced.
+    unsafe { libc::pthread_setspecific(key, ptr::without_provenance(round)) };
+}
+
+fn set_wait(wait: Wait) {
+    if let Role::Running(own) = ROLE.get() {
+        with_scheduler(|scheduler| scheduler.thread(own).wait = wait);
+    }
+}
+
+/// Gives up the turn until the thread's wait is over. A signal interrupts only [`Wait::Until`].
+fn block(timeout: Option<Duration>) -> Outcome {
+    let Role::Running(own) = ROLE.get() else {
+        return Outcome::TimedOut;
     };
-    let gate = {
-        let mut scheduler = scheduler();
-        let has_ended = matches!(wait, Wait::End(awaited)
-            if scheduler.threads.values().all(|thread| thread.handle != awaited));
+    let errno = real::errno();
+    WAITS.set(0);
+    count_poll(timeout);
+    ROLE.set(Role::Unscheduled);
+    let gate = with_scheduler(|scheduler| {
         let thread = scheduler.thread(own);
-        thread.wait = if has_ended { Wait::Nothing } else { wait };
         thread.deadline = timeout.and_then(|timeout| now().checked_add(timeout));
         thread.gate.clone()
-    };
+    });
 
-    let next = next_turn();
-    if !Arc::ptr_eq(&next, &gate) {
-        next.open();
-        gate.pass();
+    let outcome = loop {
+        let next = next_turn();
+        if !Arc::ptr_eq(&next, &gate) {
+            next.open();
+            gate.pass();
+        }
+        let interruption = with_scheduler(|scheduler| scheduler.signal.take()).and_then(deliver);
+        if let Some(outcome) =
+            with_scheduler(|scheduler| scheduler.thread(own).finish_wait(interruption))
+        {
+            break outcome;
+        }
+    };
+    ROLE.set(Role::Running(own));
+    real::set_errno(errno);
+    outcome
+}
+
+/// Moves the clock of an executable that polls until it is past a deadline, and not only at it, as
+/// Python's multiprocessing does. A function of a test keeps exact times, which it may assert.
+fn count_poll(timeout: Option<Duration>) {
+    POLLS.set(if timeout == Some(Duration::ZERO) {
+        POLLS.get() + 1
+    } else {
+        0
+    });
+    if POLLS.get() == MAX_FREE_POLLS {
+        POLLS.set(0);
+        if let Some(guest) = super::GUEST
+            .get()
+            .filter(|guest| guest.start.library.is_some())
+        {
+            guest.ambient.spin();
+        }
+    }
+}
+
+/// Sends `signal` to this process. Unless the main thread blocks it, the kernel runs the handler
+/// there, and so within this call.
+fn deliver(signal: c_int) -> Option<Outcome> {
+    let action = action_of(signal);
+    // SAFETY: Zeros are a valid set, and the pointers are to it.
+    let is_blocked = unsafe {
+        let mut blocked = mem::zeroed();
+        libc::pthread_sigmask(libc::SIG_BLOCK, ptr::null(), &raw mut blocked);
+        libc::kill(process::id() as libc::pid_t, signal);
+        libc::sigismember(&raw const blocked, signal) == 1
+    };
+    if is_blocked {
+        // Another thread may be in the handler.
+        control::ask(&Report::Settle);
+        return None;
     }
 
-    let is_over = {
-        let mut scheduler = scheduler();
-        let thread = scheduler.thread(own);
-        let is_over = thread.is_wait_over();
-        // After a timeout, it must not use up a wake that is meant for another thread.
-        thread.wait = Wait::Nothing;
-        is_over
-    };
-    CURRENT.set(Some(own));
-    is_over
+    let is_handled = ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction);
+    let restarts = action.sa_flags & libc::SA_RESTART != 0;
+    is_handled.then_some(Outcome::Interrupted { restarts })
 }
 
 /// Returns the gate of the thread that runs next, after as many turns of the simulation as it takes.
 fn next_turn() -> Arc<Gate> {
+    // No thread runs meanwhile, so none can start a subprocess.
+    let has_company = has_unscheduled() || has_children();
     loop {
-        // Before the choice, which then sees all that an ended subprocess has left.
-        let has_subprocess = has_running_subprocess();
-        if let Some(gate) = scheduler().choose() {
+        // The choice then does not depend on how far the others have got.
+        if has_company {
+            control::ask(&Report::Settle);
+        }
+        if timers::expire() {
+            return with_scheduler(|scheduler| scheduler.choose_for_signal(libc::SIGALRM));
+        }
+        if let Some(gate) = with_scheduler(Scheduler::choose) {
             return gate;
         }
-        if has_subprocess {
-            // SAFETY: There are no files.
-            unsafe { real::poll(ptr::null_mut(), 0, SUBPROCESS_POLL_MS) };
-            continue;
-        }
 
-        let deadline = scheduler()
-            .threads
-            .values()
-            .filter_map(|t| t.deadline)
-            .min();
+        let deadline = with_scheduler(|scheduler| {
+            let of_threads = scheduler
+                .threads
+                .iter()
+                .filter_map(|thread| thread.deadline);
+            of_threads.chain(timers::next_deadline()).min()
+        });
         let resume = Resume::parse(&control::ask(&Report::Idle(deadline)));
-        let resume = resume.expect("the simulation is the same binary");
+        let resume = resume.expect("the simulation is built from the same source");
         ambient().inspect(|run| run.advance_to(resume.elapsed));
         if resume.signal != 0 {
-            // SAFETY: The handler runs here, while no other thread does.
-            unsafe { libc::raise(resume.signal) };
+            return with_scheduler(|scheduler| scheduler.choose_for_signal(resume.signal));
         }
     }
 }
 
-/// A subprocess knows nothing of virtual time, so the clock stands still while one runs.
-fn has_running_subprocess() -> bool {
+fn has_children() -> bool {
     let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-    // SAFETY: Zeros are a valid `siginfo_t`, in which waitid(2) sets the ID of an ended child.
-    unsafe {
-        let mut info: libc::siginfo_t = std::mem::zeroed();
-        libc::waitid(libc::P_ALL, 0, &raw mut info, options) == 0 && info.si_pid() == 0
-    }
+    // SAFETY: Zeros are a valid `siginfo_t`.
+    unsafe { real::waitid(libc::P_ALL, 0, &mut mem::zeroed(), options) == 0 }
 }
 
-fn scheduler() -> MutexGuard<'static, Scheduler> {
+fn with_scheduler<T>(work: impl FnOnce(&mut Scheduler) -> T) -> T {
     let scheduler = SCHEDULER.get().expect("only a guest has scheduled threads");
-    scheduler.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn now() -> Duration {
-    ambient().map(Ambient::elapsed).unwrap_or_default()
+    let role = ROLE.replace(Role::Scheduling);
+    let result = work(&mut scheduler.lock().unwrap_or_else(PoisonError::into_inner));
+    ROLE.set(role);
+    result
 }
 
 impl Scheduler {
     fn thread(&mut self, number: u64) -> &mut Thread {
-        let thread = self.threads.get_mut(&number);
+        let thread = self
+            .threads
+            .iter_mut()
+            .find(|thread| thread.number == number);
         thread.expect("a thread is listed until its last turn")
     }
 
+    /// Draws only if it has a choice, since the number of calls varies while a subprocess runs.
     fn choose(&mut self) -> Option<Arc<Gate>> {
-        let now = now();
-        let mut ready = vec![];
-        for thread in self.threads.values_mut() {
-            if thread.deadline.is_some_and(|deadline| deadline <= now) || thread.is_wait_over() {
-                ready.push(&thread.gate);
+        let mut chosen = None;
+        let mut ready = 0;
+        for thread in &self.threads {
+            if thread.is_due() || thread.is_wait_over() {
+                ready += 1;
+                if ready == 1 || self.rng.next_u64().is_multiple_of(ready) {
+                    chosen = Some(&thread.gate);
+                }
             }
         }
-        let index = self.rng.below(ready.len() as u64) as usize;
-        ready.get(index).copied().cloned()
+        chosen.cloned()
+    }
+
+    fn choose_for_signal(&mut self, signal: c_int) -> Arc<Gate> {
+        self.signal = Some(signal);
+        self.threads[0].gate.clone()
     }
 }
 
 impl Thread {
-    fn new(handle: pthread_t, gate: Arc<Gate>) -> Self {
+    fn new(number: u64, handle: pthread_t, gate: Arc<Gate>) -> Self {
         Self {
+            number,
             handle,
             gate,
             wait: Wait::Nothing,
@@ -315,41 +457,29 @@ impl Thread {
         }
     }
 
-    fn is_wait_over(&mut self) -> bool {
-        match &mut self.wait {
+    fn is_due(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= now())
+    }
+
+    fn is_wait_over(&self) -> bool {
+        match self.wait {
             Wait::Nothing => true,
-            Wait::Files(files) => real::is_any_ready(files),
-            Wait::Deadline | Wait::Wake(_) | Wait::End(_) => false,
-        }
-    }
-}
-
-impl Gate {
-    fn open(&self) {
-        self.0.store(1, SeqCst);
-        self.futex(libc::FUTEX_WAKE, 1);
-    }
-
-    fn pass(&self) {
-        while self.0.swap(0, SeqCst) == 0 {
-            self.futex(libc::FUTEX_WAIT, 0);
-        }
-        // A thread frees its stack and its heap after its last turn, which moves later allocations.
-        let departing = DEPARTING.swap(0, SeqCst);
-        // SAFETY: Signal 0 only checks that the thread exists.
-        unsafe {
-            let process = libc::getpid() as usize;
-            let thread = departing as usize;
-            while thread != 0 && real::syscall(libc::SYS_tgkill, process, thread, 0, 0, 0, 0) == 0 {
-                real::sched_yield();
-            }
+            Wait::Until(condition) => condition(),
+            Wait::Wake(_) | Wait::End(_) => false,
         }
     }
 
-    fn futex(&self, operation: c_int, value: usize) {
-        let word = self.0.as_ptr() as usize;
-        let operation = (operation | libc::FUTEX_PRIVATE_FLAG) as usize;
-        // SAFETY: The word outlives the call.
-        unsafe { real::syscall(libc::SYS_futex, word, operation, value, 0, 0, 0) };
+    /// Returns `None` if the thread has to wait on.
+    fn finish_wait(&mut self, interruption: Option<Outcome>) -> Option<Outcome> {
+        let outcome = if self.is_wait_over() {
+            Outcome::Over
+        } else if self.is_due() {
+            Outcome::TimedOut
+        } else {
+            interruption.filter(|_| matches!(self.wait, Wait::Until(_)))?
+        };
+        // After a timeout, it must not use up a wake that is meant for another thread.
+        self.wait = Wait::Nothing;
+        Some(outcome)
     }
 }

@@ -1,0 +1,106 @@
+//! One cache that is filled by a watch for each of several namespaces.
+
+use crate::{ObjectKey, sink::Sink};
+use futures::future::BoxFuture;
+use kube::core::{ObjectMeta, TypeMeta};
+use luthier_core::{Cache, MemoryCache};
+use luthier_env::lock;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
+
+/// Returns a sink for each namespace. `whole` is as far as the slowest of them.
+pub(crate) fn split(whole: Arc<dyn Sink>, namespaces: Vec<String>) -> Vec<Arc<dyn Sink>> {
+    if namespaces.len() == 1 {
+        return vec![whole];
+    }
+
+    let versions = Arc::new(Mutex::new(vec![None; namespaces.len()]));
+    let shard = |(index, namespace)| -> Arc<dyn Sink> {
+        Arc::new(Shard {
+            whole: whole.clone(),
+            namespace,
+            index,
+            versions: versions.clone(),
+            progress: MemoryCache::new(),
+        })
+    };
+    namespaces.into_iter().enumerate().map(shard).collect()
+}
+
+#[derive(Debug)]
+struct Shard {
+    whole: Arc<dyn Sink>,
+    namespace: String,
+    index: usize,
+    /// The version of each shard that has synced.
+    versions: Arc<Mutex<Vec<Option<u64>>>>,
+    /// An empty cache, which holds the callers that wait for a version of this shard.
+    progress: MemoryCache<ObjectKey, ()>,
+}
+
+impl Shard {
+    /// Changes this shard's version, and returns the lowest of all once all have synced.
+    fn update(&self, change: impl FnOnce(u64) -> u64) -> Option<u64> {
+        let mut versions = lock(&self.versions);
+        versions[self.index] = Some(change(versions[self.index].unwrap_or(0)));
+        versions.iter().copied().min().flatten()
+    }
+}
+
+impl Sink for Shard {
+    fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)> {
+        self.whole.put(json, types)
+    }
+
+    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
+        self.whole.metadata(key)
+    }
+
+    fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {
+        self.whole.keys_in(namespace)
+    }
+
+    fn remove(&self, key: &ObjectKey) {
+        self.whole.remove(key);
+    }
+
+    fn complete(&self, keys: &BTreeSet<ObjectKey>) {
+        for key in self.whole.keys_in(&self.namespace) {
+            if !keys.contains(&key) {
+                self.whole.remove(&key);
+            }
+        }
+        self.set_synced();
+    }
+
+    fn set_synced(&self) {
+        self.progress.set_synced();
+        if self.update(|version| version).is_some() {
+            self.whole.set_synced();
+        }
+    }
+
+    fn is_synced(&self) -> bool {
+        self.progress.is_synced()
+    }
+
+    fn advance(&self, version: u64) {
+        self.progress.advance(version);
+        if let Some(lowest) = self.update(|old| old.max(version)) {
+            self.whole.advance(lowest);
+        }
+    }
+
+    fn rewind(&self, version: u64) {
+        self.progress.rewind(version);
+        if let Some(lowest) = self.update(|_| version) {
+            self.whole.rewind(lowest);
+        }
+    }
+
+    fn reached(&self, version: u64) -> BoxFuture<'static, ()> {
+        self.progress.observed(version)
+    }
+}

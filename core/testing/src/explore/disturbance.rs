@@ -1,0 +1,128 @@
+//! The kinds of disturbance, and their names.
+
+use crate::{Error, report::failure};
+use std::{fmt, str::FromStr};
+
+/// A way in which an [`Explorer`](super::Explorer) disturbs a run.
+///
+/// An *owner* is an object that the scenario creates and a process reconciles. A *child* is one
+/// that a process creates with an owner reference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Disturbance {
+    /// A process is killed just before or just after a write, and restarts.
+    Crash,
+    /// A request gets the status 500, once or three times in a row.
+    FailedRequest,
+    /// A write takes effect, and its response is lost.
+    LostResponse,
+    /// One watch event arrives 10 s late, or every event of one resource 3 s late.
+    StaleCache,
+    /// A watch delivers nothing for 20 s, and then expires.
+    MissedEvent,
+    /// A custom object starts with another spec, and is then changed to that of the scenario.
+    SpecChange,
+    /// An object gets a new version just before a write that names the old one.
+    Conflict,
+    /// Another actor deletes a child.
+    DeletedChild,
+    /// Another actor changes a field of a child.
+    EditedChild,
+    /// Another controller adds its finalizer, and removes it 10 s after a deletion has begun.
+    ForeignFinalizer,
+    /// Another actor adds a label and an annotation to an owner or a child.
+    ForeignFields,
+    /// An owner is deleted in the middle of a reconcile.
+    DeletedOwner,
+    /// An owner is deleted, and created again under its name.
+    RecreatedOwner,
+    /// A process restarts, and its list with `resourceVersion=0` shows an earlier state.
+    StaleRestart,
+}
+
+impl Disturbance {
+    /// Every kind.
+    pub const ALL: &[Self] = &[
+        Self::Crash,
+        Self::FailedRequest,
+        Self::LostResponse,
+        Self::StaleCache,
+        Self::MissedEvent,
+        Self::SpecChange,
+        Self::Conflict,
+        Self::DeletedChild,
+        Self::EditedChild,
+        Self::ForeignFinalizer,
+        Self::ForeignFields,
+        Self::DeletedOwner,
+        Self::RecreatedOwner,
+        Self::StaleRestart,
+    ];
+
+    /// Returns the name that reports use and `FromStr` reads, such as `failed-request`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Crash => "crash",
+            Self::FailedRequest => "failed-request",
+            Self::LostResponse => "lost-response",
+            Self::StaleCache => "stale-cache",
+            Self::MissedEvent => "missed-event",
+            Self::SpecChange => "spec-change",
+            Self::Conflict => "conflict",
+            Self::DeletedChild => "deleted-child",
+            Self::EditedChild => "edited-child",
+            Self::ForeignFinalizer => "foreign-finalizer",
+            Self::ForeignFields => "foreign-fields",
+            Self::DeletedOwner => "deleted-owner",
+            Self::RecreatedOwner => "recreated-owner",
+            Self::StaleRestart => "stale-restart",
+        }
+    }
+
+    /// Returns the first word of a finding's name. The kinds that share it expose the same bugs.
+    pub(super) fn family(self) -> &'static str {
+        match self {
+            Self::Crash | Self::FailedRequest | Self::LostResponse | Self::Conflict => "retry",
+            Self::StaleCache | Self::MissedEvent | Self::StaleRestart => "stale",
+            Self::SpecChange => "spec",
+            Self::DeletedChild | Self::EditedChild => "drift",
+            Self::ForeignFinalizer | Self::ForeignFields => "foreign",
+            Self::DeletedOwner => "deletion",
+            Self::RecreatedOwner => "recreation",
+        }
+    }
+
+    pub(super) fn is_other_actor(self) -> bool {
+        self >= Self::Conflict
+    }
+
+    /// Returns whether it only delays the operator, and leaves the content of all objects alone.
+    /// Such kinds can be combined.
+    pub(super) fn is_fault(self) -> bool {
+        use Disturbance::{Conflict, Crash, FailedRequest, LostResponse, MissedEvent, StaleCache};
+        matches!(
+            self,
+            Crash | FailedRequest | LostResponse | StaleCache | MissedEvent | Conflict
+        )
+    }
+}
+
+impl fmt::Display for Disturbance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+impl FromStr for Disturbance {
+    type Err = Error;
+
+    fn from_str(name: &str) -> Result<Self, Error> {
+        let kinds = || Self::ALL.iter().copied();
+        kinds().find(|kind| kind.name() == name).ok_or_else(|| {
+            let names = Vec::from_iter(kinds().map(Self::name)).join(", ");
+            failure(format!(
+                "unknown disturbance {name:?}: expected one of {names}"
+            ))
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! The work on one plan: its run, and the further runs that shrink and confirm what is new in it.
+
+use super::{
+    Explorer, Finding,
+    judge::{Baseline, Judged},
+    runner::Record,
+    step::Step,
+    symptom::Symptom,
+};
+use luthier_env::lock;
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, OnceLock},
+    time::{Duration, Instant},
+};
+
+/// In real time, a symptom must show again in one of this many runs.
+const REAL_TIME_REPEATS: usize = 2;
+
+/// The part of a search that its threads share.
+pub(super) struct Examiner<'a> {
+    explorer: &'a Explorer,
+    baseline: &'a Baseline<'a>,
+    start: Instant,
+    /// The names of the symptoms that a finding explains already.
+    pub(super) explained: Mutex<BTreeSet<String>>,
+    /// The first stall. Its thread may spin for ever, so no further run is risked.
+    pub(super) stall: OnceLock<Finding>,
+}
+
+pub(super) struct Examined {
+    pub(super) record: Record,
+    /// The name of each symptom, and its finding unless it was explained already.
+    pub(super) symptoms: Vec<(String, Option<Finding>)>,
+}
+
+impl<'a> Examiner<'a> {
+    pub(super) fn new(explorer: &'a Explorer, baseline: &'a Baseline<'a>, start: Instant) -> Self {
+        Self {
+            explorer,
+            baseline,
+            start,
+            explained: Mutex::default(),
+            stall: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    /// Returns `None` if the search has to end.
+    pub(super) fn examine(&self, plan: &[Step]) -> Option<Examined> {
+        if self.elapsed() >= self.explorer.time_budget {
+            return None;
+        }
+        let Judged { symptoms, record } = self.judge(plan)?;
+        let symptoms = symptoms.into_iter().filter(|symptom| !symptom.is_stall());
+        let symptoms = symptoms.map(|symptom| {
+            let is_new = !lock(&self.explained).contains(&symptom.name);
+            let finding = is_new.then(|| self.investigate(plan, &symptom, &record));
+            (symptom.name, finding)
+        });
+        Some(Examined {
+            symptoms: symptoms.collect(),
+            record,
+        })
+    }
+
+    pub(super) fn finding(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> Finding {
+        Finding::new(self.explorer, plan, symptom, record, &self.baseline.record)
+    }
+
+    fn judge(&self, plan: &[Step]) -> Option<Judged> {
+        if self.stall.get().is_some() || self.explorer.stop.is_cancelled() {
+            return None;
+        }
+        let judged = self.baseline.judge(plan);
+        if let Some(stall) = judged.symptoms.iter().find(|symptom| symptom.is_stall()) {
+            self.stall
+                .get_or_init(|| self.finding(plan, stall, &judged.record));
+        }
+        // The signal that has stopped the search may also have ended the program.
+        (!self.explorer.stop.is_cancelled()).then_some(judged)
+    }
+
+    /// Reduces `plan` to the simplest one that still shows the bug, and runs that again.
+    fn investigate(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> Finding {
+        for plan in simpler(plan) {
+            if let Some(judged) = self.judge(&plan)
+                && let Some(found) = judged.symptoms.iter().find(|other| other.is_like(symptom))
+            {
+                return self.investigate(&plan, found, &judged.record);
+            }
+        }
+
+        let mut finding = self.finding(plan, symptom, record);
+        if lock(&self.explained).contains(&symptom.name) {
+            return finding;
+        }
+        let repeats = if self.explorer.builder.run.pace.is_real() {
+            REAL_TIME_REPEATS
+        } else {
+            1
+        };
+        for again in (0..repeats).map_while(|_| self.judge(plan)) {
+            finding.is_confirmed = again
+                .symptoms
+                .iter()
+                .any(|other| other.name == symptom.name);
+            if finding.is_confirmed {
+                finding.second_run = Some("A second run showed it too.".to_owned());
+                break;
+            }
+            let explanation = record
+                .transcript
+                .explain(&again.record.transcript.course(None));
+            finding.second_run = Some(format!("A second run did not show it.\n{explanation}"));
+        }
+        finding
+    }
+}
+
+/// Returns `plan` without each of its steps in turn, and then with each one made milder.
+fn simpler(plan: &[Step]) -> Vec<Vec<Step>> {
+    let with = |index: usize, step: &[Step]| [&plan[..index], step, &plan[index + 1..]].concat();
+    let mut plans: Vec<_> = (0..plan.len()).map(|index| with(index, &[])).collect();
+    for (index, step) in plan.iter().enumerate() {
+        plans.extend(step.milder().into_iter().map(|step| with(index, &[step])));
+    }
+    plans.retain(|plan| !plan.is_empty());
+    plans
+}

@@ -1,0 +1,390 @@
+//! The undisturbed run, and the judgement of each disturbed one by it.
+
+use super::{
+    Disturbance, Explorer, Hint, gaps,
+    interceptor::Verdict,
+    objects::{is_terminating, owner_uids},
+    pool, rights,
+    runner::{Ending, Outcome, Record, Returned, Run},
+    step::{Action, Start, Step},
+    symptom::{Namer, Symptom, leading_kind},
+};
+use crate::{
+    Failure, FailureKind,
+    crash_points::{Change, Difference, LEARNING_RUNS, Rollouts, Trial, UNKNOWN_UID, Variation},
+    run::with_replay,
+};
+use luthier_env::lock;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::{Arc, Mutex, OnceLock},
+};
+
+type End = Arc<Trial<Returned>>;
+
+pub(super) struct Baseline<'a> {
+    explorer: &'a Explorer,
+    pub(super) trial: End,
+    pub(super) record: Record,
+    namer: Namer,
+    missing_rights: BTreeSet<String>,
+    /// The variation between two runs of one seed.
+    inherent: Arc<Variation>,
+    /// That and the variation between seeds, which costs runs and is learned when first needed.
+    learned: OnceLock<Arc<Variation>>,
+    /// The end of the same run, continued for as long as one that differs.
+    later: OnceLock<Result<End, Failure>>,
+    /// The ends of the runs with which an early deletion is compared, by their step.
+    references: Mutex<BTreeMap<String, Arc<OnceLock<Option<End>>>>>,
+}
+
+/// A disturbed run, with the symptoms that the undisturbed one lacks.
+pub(super) struct Judged {
+    pub(super) symptoms: Vec<Symptom>,
+    pub(super) record: Record,
+}
+
+impl<'a> Baseline<'a> {
+    pub(super) fn new(explorer: &'a Explorer) -> Result<Self, Failure> {
+        let run = |transcript| {
+            Run {
+                transcript,
+                ..Run::undisturbed(explorer)
+            }
+            .execute()
+        };
+        let (trial, record) = with_replay(|transcript| {
+            let (outcome, record) = run(transcript);
+            let trial = outcome
+                .into_end()
+                .map_err(|failure| gaps::explain(failure, explorer, &record))?;
+            Ok((trial, record))
+        })?;
+
+        let again = trial.repeat(|transcript| run(transcript).0.into_end())?;
+        let mut inherent = Variation::default();
+        inherent.learn(&trial, &again);
+        if let Some(first) = trial
+            .differences(&again, Rollouts::Ignored, &inherent)
+            .first()
+        {
+            let remedy = if first.is_of_result() {
+                "Create mocks inside the scenario, so that each run starts afresh.".to_owned()
+            } else {
+                explorer.hint(Hint::IgnoreField {
+                    kind: first.kind(),
+                    pointer: &first.pointer,
+                })
+            };
+            trial.check_equal(&again, &inherent, explorer.builder.crash_seed(), &remedy)?;
+        }
+
+        Ok(Self {
+            explorer,
+            trial: Arc::new(trial),
+            namer: Namer::new(&record.observed.written),
+            missing_rights: rights::missing(&record.trace)
+                .into_iter()
+                .map(|right| right.name)
+                .collect(),
+            record,
+            inherent: Arc::new(inherent),
+            learned: OnceLock::new(),
+            later: OnceLock::new(),
+            references: Mutex::default(),
+        })
+    }
+
+    /// Returns what has been learned so far.
+    pub(super) fn variation(&self) -> &Arc<Variation> {
+        self.learned.get().unwrap_or(&self.inherent)
+    }
+
+    /// Returns the end of the continued run, which the first call makes.
+    pub(super) fn later(&self) -> &Result<End, Failure> {
+        self.later
+            .get_or_init(|| self.run(&[], Ending::Late).0.into_end().map(Arc::new))
+    }
+
+    pub(super) fn judge(&self, plan: &[Step]) -> Judged {
+        let deletion = plan.iter().find_map(Step::references);
+        let ending = match deletion {
+            Some(_) => Ending::Prompt,
+            None => self.until_equal(plan),
+        };
+        let (outcome, mut record) = self.run(plan, ending);
+        let symptom = match (&record.verdict, deletion) {
+            (Some(Verdict::Void(_)), _) => {
+                return Judged {
+                    symptoms: vec![],
+                    record,
+                };
+            }
+            (Some(Verdict::Bug(symptom)), _) => Some(symptom.clone()),
+            (Some(_), _) => None,
+            (None, Some(references)) => {
+                self.judge_deletion(plan, &references, outcome, &mut record)
+            }
+            (None, None) => self.judge_end(plan, outcome, &record),
+        };
+
+        let mut symptoms = rights::missing(&record.trace);
+        symptoms.retain(|right| !self.missing_rights.contains(&right.name));
+        // A refused request explains whatever else has gone wrong.
+        match (symptoms.first_mut(), symptom) {
+            (Some(right), Some(other)) if !other.is_stall() => {
+                right.message = format!("{}\nIn that run, {}", right.message, other.message);
+            }
+            (_, symptom) => symptoms.extend(symptom),
+        }
+        Judged { symptoms, record }
+    }
+
+    /// Returns the ending that continues a run for as long as it differs.
+    fn until_equal(&self, plan: &[Step]) -> Ending {
+        let expected = self.trial.clone();
+        let variation = self.variation().clone();
+        let comparison = self.comparison(plan);
+        Ending::Patient(Arc::new(move |end| {
+            let found = comparison.differences(&expected, end, &variation);
+            // The scenario has returned, so time does not change its result.
+            found.iter().all(Difference::is_of_result)
+        }))
+    }
+
+    fn judge_end(&self, plan: &[Step], outcome: Outcome, record: &Record) -> Option<Symptom> {
+        let differences = outcome
+            .ends
+            .iter()
+            .map(|end| self.differences(plan, &self.trial, end));
+        let mut differences = Vec::from_iter(differences);
+        if differences.iter().any(Vec::is_empty) {
+            return self.unserved_successor(plan, &outcome.ends[0]);
+        }
+        let failed = outcome
+            .failure
+            .map(|failure| self.namer.failure(plan, &failure, record));
+        let Some(found) = differences
+            .pop()
+            .filter(|_| !failed.as_ref().is_some_and(Symptom::is_stall))
+        else {
+            return failed;
+        };
+        if found.iter().all(Difference::is_of_result) {
+            return self.namer.difference(plan, &found);
+        }
+
+        match self.later() {
+            Ok(later) => failed.or_else(|| {
+                self.namer
+                    .difference(plan, &self.differences(plan, later, outcome.ends.last()?))
+            }),
+            Err(failure) => {
+                let mut symptom = self.namer.difference(plan, &found)?;
+                symptom.message = format!(
+                    "{}\nIt may pass with time. That was not checked, because the undisturbed run \
+                     fails when it is continued:\n  {}",
+                    symptom.message,
+                    failure.message().replace('\n', "\n  ")
+                );
+                Some(symptom)
+            }
+        }
+    }
+
+    /// Checks that an owner which was created again has left its trace in the scenario's result.
+    fn unserved_successor(&self, plan: &[Step], end: &Trial<Returned>) -> Option<Symptom> {
+        let step = plan
+            .iter()
+            .find(|step| step.disturbance() == Disturbance::RecreatedOwner)?;
+        let in_result = |other: &End| {
+            self.differences(&[], other, end)
+                .into_iter()
+                .find(Difference::is_of_result)
+        };
+        let difference = in_result(&self.trial)?;
+        let never = self.reference(&Step::new(&step.subject, Action::Start(Start::Never)))?;
+        in_result(&never)
+            .is_none()
+            .then(|| self.namer.difference(plan, &[difference]))?
+    }
+
+    /// Compares a deletion in mid-reconcile with a run in which the owner never exists, and with
+    /// one in which it is deleted at rest. Where those two differ, an owner leaves a trace by
+    /// design, and half of a reconcile may leave any part of it.
+    fn judge_deletion(
+        &self,
+        plan: &[Step],
+        [never, at_rest]: &[Step; 2],
+        outcome: Outcome,
+        record: &mut Record,
+    ) -> Option<Symptom> {
+        let end = outcome.into_end();
+        if let Err(failure) = &end
+            && failure.kind() == FailureKind::Stall
+        {
+            return Some(self.namer.failure(plan, failure, record));
+        }
+        if record.hits.first().is_none_or(Option::is_none) {
+            return None;
+        }
+        let never = self.reference(never);
+        if let (Some(never), Ok(end)) = (&never, &end)
+            && self.differences(plan, never, end).is_empty()
+        {
+            return None;
+        }
+
+        let needs_owner = record.has_scenario_failed && (record.lacks_owner || never.is_none());
+        let Some(at_rest) = (!needs_owner).then(|| self.reference(at_rest)).flatten() else {
+            let reason = "the scenario fails if the owner is deleted early, even at rest";
+            record.verdict = Some(Verdict::Void(reason.to_owned()));
+            return None;
+        };
+        let end = match end {
+            Ok(end) => end,
+            Err(failure) => return Some(self.namer.failure(plan, &failure, record)),
+        };
+
+        let mut found = self.differences(plan, &at_rest, &end);
+        if let Some(never) = &never {
+            let by_design = self.differences(plan, &at_rest, never);
+            found.retain(|difference| !by_design.iter().any(|other| other.overlaps(difference)));
+        } else {
+            found.retain(|found| found.change == Change::Extra && found.pointer.is_empty());
+        }
+        if !found.iter().all(Difference::is_of_result)
+            && let Ok(later) = self.run(plan, Ending::Late).0.into_end()
+        {
+            let lasting = self.differences(plan, &at_rest, &later);
+            found.retain(|difference| lasting.iter().any(|other| other.overlaps(difference)));
+        }
+        self.namer.difference(plan, &found)
+    }
+
+    fn reference(&self, step: &Step) -> Option<End> {
+        let cell = lock(&self.references)
+            .entry(step.to_string())
+            .or_default()
+            .clone();
+        let end = cell.get_or_init(|| {
+            let (mut outcome, _) = self.run(std::slice::from_ref(step), Ending::Prompt);
+            outcome.ends.pop().map(Arc::new)
+        });
+        end.clone()
+    }
+
+    /// Compares two ends. If randomness could explain a difference, it first learns about that.
+    fn differences(&self, plan: &[Step], expected: &End, end: &Trial<Returned>) -> Vec<Difference> {
+        let comparison = self.comparison(plan);
+        let found = comparison.differences(expected, end, &self.inherent);
+        let has = |change| found.iter().any(|difference| difference.change == change);
+        if has(Change::Value) || has(Change::Missing) && has(Change::Extra) {
+            return comparison.differences(
+                expected,
+                end,
+                self.learned.get_or_init(|| self.learn()),
+            );
+        }
+        found
+    }
+
+    fn learn(&self) -> Arc<Variation> {
+        let mut variation = Variation::clone(&self.inherent);
+        let run = |index: usize| {
+            let mut explorer = self.explorer.clone();
+            explorer.builder = explorer.builder.with_other_entropy(index as u32 + 1);
+            Some(Run::undisturbed(&explorer).execute().0)
+        };
+        // A scenario may depend on its seed. A run that fails for that reason has no end.
+        pool::in_order(
+            LEARNING_RUNS as usize,
+            self.explorer.threads,
+            run,
+            |_, outcome| {
+                for end in &outcome.ends {
+                    variation.learn(&self.trial, end);
+                }
+                ControlFlow::Continue(())
+            },
+        );
+        Arc::new(variation)
+    }
+
+    fn comparison(&self, plan: &[Step]) -> Comparison {
+        // After another spec, or after one that the operator never saw, the past rightly differs.
+        let has_same_past = !self.explorer.builder.run.pace.is_real()
+            && plan
+                .iter()
+                .all(|step| step.disturbance() == Disturbance::Crash);
+        Comparison {
+            kind: leading_kind(plan),
+            has_other_actor: plan.iter().any(|step| step.disturbance().is_other_actor()),
+            rollouts: if has_same_past {
+                Rollouts::Compared
+            } else {
+                Rollouts::Ignored
+            },
+        }
+    }
+
+    fn run(&self, plan: &[Step], ending: Ending) -> (Outcome, Record) {
+        let undisturbed = self.record.observed.clone();
+        Run {
+            plan: plan.to_vec(),
+            ending,
+            undisturbed,
+            ..Run::undisturbed(self.explorer)
+        }
+        .execute()
+    }
+}
+
+/// The rule for the differences that count after one plan.
+#[derive(Clone, Copy)]
+struct Comparison {
+    kind: Disturbance,
+    has_other_actor: bool,
+    rollouts: Rollouts,
+}
+
+impl Comparison {
+    fn differences(
+        self,
+        expected: &Trial<Returned>,
+        end: &Trial<Returned>,
+        variation: &Variation,
+    ) -> Vec<Difference> {
+        let all = expected.differences(end, self.rollouts, variation);
+        let is_loss = |difference: &Difference| {
+            let is_renamed = all
+                .iter()
+                .any(|other| other.change == Change::Extra && other.kind() == difference.kind());
+            difference.change == Change::Missing && !is_renamed
+        };
+        let counts = |difference: &&Difference| match self.kind {
+            // The operator may copy or hash labels, and may count or keep what a first owner had.
+            Disturbance::ForeignFields | Disturbance::RecreatedOwner => is_loss(difference),
+            _ => true,
+        };
+        // Another actor shifts the moment at which an owner's children stop being reconciled.
+        let is_kept = |difference: &&Difference| {
+            !self.has_other_actor
+                || ![expected, end]
+                    .iter()
+                    .any(|run| is_garbage(run, &difference.object))
+        };
+        all.iter().filter(counts).filter(is_kept).cloned().collect()
+    }
+}
+
+/// Returns whether the objects under `key` are only there for want of a garbage collector.
+fn is_garbage(end: &Trial<Returned>, key: &str) -> bool {
+    end.objects().get(key).is_some_and(|alike| {
+        alike.iter().all(|object| {
+            !is_terminating(object)
+                && BTreeSet::from_iter(owner_uids(object)) == BTreeSet::from([UNKNOWN_UID])
+        })
+    })
+}

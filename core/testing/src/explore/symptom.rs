@@ -1,0 +1,234 @@
+//! The signs of a bug, and the names under which those of many runs become one finding.
+//!
+//! A name depends on the family of the disturbance and on the place of the damage. It never depends
+//! on values, times, the position of a step or the order of the search.
+
+use super::{Disturbance, objects::Written, runner::Record, step::Step};
+use crate::{
+    Failure, FailureKind,
+    crash_points::{Change, Difference, shorten},
+};
+use luthier_env::Rng;
+
+/// The words of a longer text are followed by its hash.
+const MAX_NAME_WORDS: usize = 5;
+
+#[derive(Clone, Debug)]
+pub(super) struct Symptom {
+    pub(super) kind: SymptomKind,
+    pub(super) name: String,
+    pub(super) message: String,
+    /// The kind and pointer of a value that differs, which the user may want to ignore.
+    pub(super) field: Option<(String, String)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SymptomKind {
+    Stall,
+    Difference,
+    Other,
+}
+
+/// The facts of the undisturbed run that names depend on.
+pub(super) struct Namer {
+    /// The names of the owners, which a bug has no preference among.
+    owners: Vec<String>,
+    /// The kinds that processes create, in the order of their first creation.
+    child_kinds: Vec<String>,
+    owner_kinds: Vec<String>,
+}
+
+impl Symptom {
+    pub(super) fn new(name: &[&str], message: String) -> Self {
+        let words = Vec::from_iter(name.iter().flat_map(|part| words(part)));
+        Self {
+            kind: SymptomKind::Other,
+            name: words.join("-").to_lowercase(),
+            message,
+            field: None,
+        }
+    }
+
+    pub(super) fn is_stall(&self) -> bool {
+        self.kind == SymptomKind::Stall
+    }
+
+    /// Returns whether the two can stand for the same bug. With fewer disturbances, a bug may do
+    /// less damage. Any other change may be a second bug, which must not hide the first.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        let damage = |symptom: &Self| {
+            symptom
+                .name
+                .split_once('-')
+                .map(|(_, rest)| rest.to_owned())
+        };
+        damage(self) == damage(other) || [self.kind, other.kind] == [SymptomKind::Difference; 2]
+    }
+}
+
+impl Namer {
+    pub(super) fn new(written: &Written) -> Self {
+        let owners = written.owners();
+        let mut children = Vec::from_iter(written.of_processes());
+        children.sort_by_key(|child| child.created_at);
+        Self {
+            owners: owners.iter().map(|owner| owner.name().to_owned()).collect(),
+            child_kinds: children
+                .iter()
+                .map(|child| child.kind().to_owned())
+                .collect(),
+            owner_kinds: owners.iter().map(|owner| owner.kind().to_owned()).collect(),
+        }
+    }
+
+    pub(super) fn difference(&self, plan: &[Step], found: &[Difference]) -> Option<Symptom> {
+        // The operator's own objects are nearer to the cause than what the cluster derives from
+        // them. Wherever a reconcile is cut short, the object that it creates last is among the lost.
+        let chief = found.iter().rev().max_by_key(|difference| {
+            let kind = difference.kind();
+            let position = self.child_kinds.iter().position(|child| child == kind);
+            let is_owner = self.owner_kinds.iter().any(|owner| owner == kind);
+            (position, difference.is_of_result(), is_owner)
+        })?;
+
+        let kind = leading_kind(plan);
+        // One mistake in the handling of updates shows in whichever field was changed.
+        let role = if kind.is_fault() {
+            role(chief.name(), &self.owners)
+        } else {
+            String::new()
+        };
+        let mut fields = chief.pointer.split('/').skip(1);
+        let damage = match (fields.find(|field| *field != "metadata"), chief.change) {
+            (Some(_), _) if kind == Disturbance::SpecChange => "outdated",
+            (Some(field), _) => field,
+            (None, Change::Missing) => "missing",
+            (None, _) => "extra",
+        };
+        let name: &[&str] = if chief.is_of_result() {
+            &[family(plan), "result"]
+        } else {
+            &[family(plan), chief.kind(), &role, damage]
+        };
+
+        let reference = match kind {
+            Disturbance::DeletedOwner => "owner deleted at rest -> in mid-reconcile",
+            _ => "undisturbed -> disturbed",
+        };
+        let message = format!("the end state differs ({reference}):\n{}", shorten(found));
+        Some(Symptom {
+            kind: SymptomKind::Difference,
+            field: (!chief.pointer.is_empty())
+                .then(|| (chief.kind().to_owned(), chief.pointer.clone())),
+            ..Symptom::new(name, message)
+        })
+    }
+
+    pub(super) fn failure(&self, plan: &[Step], failure: &Failure, record: &Record) -> Symptom {
+        let family = family(plan);
+        let cause = failure.message().lines().next().unwrap_or_default();
+        let general = |text| role(text, &self.owners);
+        let name = match (failure.kind(), &record.timeout) {
+            // A panic starts with its place, where the digits matter.
+            (FailureKind::Panic, _) if record.has_scenario_failed => {
+                format!("{family} assertion {}", place(cause))
+            }
+            (FailureKind::Panic, _) => format!("panic {}", place(cause)),
+            (FailureKind::ProcessEnded, _) if record.has_failed_main => {
+                reason_for_exit(&record.log)
+            }
+            (FailureKind::ProcessEnded, _) => format!("exit {}", hash(&general(cause))),
+            (FailureKind::InvariantBroken, _) => {
+                format!(
+                    "{family} invariant {}",
+                    abridge(
+                        record.broken_invariant.as_deref().unwrap_or(cause),
+                        MAX_NAME_WORDS
+                    )
+                )
+            }
+            (FailureKind::Stall, _) => format!("{family} stall"),
+            (FailureKind::TimeLimit, _) => format!("{family} time limit"),
+            (_, Some(wait)) => {
+                format!("{family} timeout {}", awaited(&without(wait, &self.owners)))
+            }
+            (_, None) => format!("{family} error {}", hash(&general(cause))),
+        };
+
+        let mut symptom = Symptom::new(&[&name], failure.message().to_owned());
+        if failure.kind() == FailureKind::Stall {
+            symptom.kind = SymptomKind::Stall;
+        }
+        symptom
+    }
+}
+
+fn family(plan: &[Step]) -> &'static str {
+    // If the bug did not need the missed events, the plan would have been shrunk.
+    if plan.iter().any(Step::is_unseen_recreation) {
+        return Disturbance::MissedEvent.family();
+    }
+    leading_kind(plan).family()
+}
+
+/// Returns the kind that decides how a plan is judged and named.
+pub(super) fn leading_kind(plan: &[Step]) -> Disturbance {
+    let kinds = plan.iter().map(Step::disturbance);
+    kinds
+        .max_by_key(|kind| (!kind.is_fault(), kind.family()))
+        .unwrap_or(Disturbance::Crash)
+}
+
+/// Returns the words that a text has for every owner and replica: `config` for `shop-config-2`.
+pub(super) fn role(text: &str, owners: &[String]) -> String {
+    let text = without(text, owners);
+    let fixed = words(&text).filter(|word| !word.contains(|c: char| c.is_ascii_digit()));
+    Vec::from_iter(fixed).join(" ")
+}
+
+/// Returns the words of `text` without those of `names`.
+fn without(text: &str, names: &[String]) -> String {
+    let is_name = |word: &&str| names.iter().any(|name| words(name).any(|own| own == *word));
+    Vec::from_iter(words(text).filter(|word| !is_name(word))).join(" ")
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+}
+
+/// Names a wait by the first kind that it mentions, and by a hash of the whole.
+fn awaited(wait: &str) -> String {
+    let kind = words(wait).find(|word| word.starts_with(char::is_uppercase));
+    format!("{} {}", kind.unwrap_or_default(), hash(wait))
+}
+
+fn abridge(text: &str, max_words: usize) -> String {
+    let words = Vec::from_iter(words(text));
+    if words.len() <= max_words {
+        return text.to_owned();
+    }
+    format!("{} {}", words[..max_words].join(" "), hash(text))
+}
+
+/// Returns a hash that, unlike that of `std`, stays the same with another compiler.
+fn hash(text: &str) -> String {
+    format!("{:04x}", Rng::new(0).fork(text).next_u64() as u16)
+}
+
+/// Returns the file and line at the end of a panic's first line, without folder and column.
+fn place(line: &str) -> String {
+    let location = line.rsplit([' ', '/']).next().unwrap_or_default();
+    Vec::from_iter(location.split(':').take(2)).join(" ")
+}
+
+/// Names the location of a program's last panic, or else its last log line.
+fn reason_for_exit(log: &[String]) -> String {
+    match log.iter().rfind(|line| line.contains("panicked at ")) {
+        Some(line) => format!("panic {}", place(line)),
+        None => format!(
+            "exit {}",
+            hash(&role(log.last().map_or("", String::as_str), &[]))
+        ),
+    }
+}

@@ -1,0 +1,93 @@
+//! The settings of a program that its pod's manifest would have.
+
+#[cfg(feature = "nodes")]
+use k8s_openapi::api::core::v1::{Volume, VolumeMount};
+use std::{collections::BTreeMap, path::PathBuf};
+
+/// The files, labels and named ports of a program of
+/// [`process_pod`](crate::TestCluster::process_pod). The default has none.
+///
+/// Each path must be absolute, and need not exist on the machine. Of two settings for one path, the
+/// later counts.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct PodOptions {
+    pub(super) mounts: BTreeMap<PathBuf, Content>,
+    pub(super) labels: BTreeMap<String, String>,
+    #[cfg(feature = "nodes")]
+    pub(super) annotations: BTreeMap<String, String>,
+    pub(super) ports: BTreeMap<String, u16>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Content {
+    File(Vec<u8>),
+    EmptyDir,
+    #[cfg(feature = "nodes")]
+    Volume(Box<Volume>, VolumeMount),
+}
+
+impl PodOptions {
+    /// Adds a file, which has this content again at each start.
+    pub fn with_file(mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>) -> Self {
+        self.mounts
+            .insert(path.into(), Content::File(content.into()));
+        self
+    }
+
+    /// Adds a directory that is empty at first, and keeps its files when the program restarts.
+    pub fn with_empty_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.mounts.insert(path.into(), Content::EmptyDir);
+        self
+    }
+
+    /// Mounts a volume of a pod's manifest. It needs the feature `testing`.
+    ///
+    /// A Secret, ConfigMap, downward API or projected volume has the files that a kubelet would
+    /// write. The program does not start while a required object is missing, and gets changes within
+    /// two seconds, except under a `subPath`. An `emptyDir`, a claim and an ephemeral volume are
+    /// [empty directories](Self::with_empty_dir). Any other type fails the run.
+    ///
+    /// # Caveats
+    /// The program can write to its copy of the files, even with `readOnly`.
+    #[cfg(feature = "nodes")]
+    pub fn with_volume(mut self, volume: &Volume, mount: &VolumeMount) -> Self {
+        let content = Content::Volume(Box::new(volume.clone()), mount.clone());
+        // A kubelet also takes a relative path as one from the root.
+        self.mounts
+            .insert(PathBuf::from("/").join(&mount.mount_path), content);
+        self
+    }
+
+    /// Adds labels. A Service whose selector matches them leads to the program's listener at its
+    /// `targetPort`, if it is in the namespace of the program's account.
+    pub fn with_labels(
+        mut self,
+        labels: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    ) -> Self {
+        self.labels.extend(
+            labels
+                .into_iter()
+                .map(|(key, value)| (key.into(), value.into())),
+        );
+        self
+    }
+
+    /// Adds annotations for a downward API [volume](Self::with_volume).
+    #[cfg(feature = "nodes")]
+    pub fn with_annotations(
+        mut self,
+        annotations: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    ) -> Self {
+        let pairs = annotations.into_iter();
+        self.annotations
+            .extend(pairs.map(|(key, value)| (key.into(), value.into())));
+        self
+    }
+
+    /// Names a port, for a Service whose `targetPort` is a name.
+    pub fn with_port(mut self, name: impl Into<String>, number: u16) -> Self {
+        self.ports.insert(name.into(), number);
+        self
+    }
+}

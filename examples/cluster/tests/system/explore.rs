@@ -1,0 +1,176 @@
+//! `luthier explore` on built programs. Its sandbox needs namespaces.
+
+use crate::sandbox::built_program;
+use luthier_lab::{Daemon, few_or_all, manual::block, require};
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
+use tempfile::TempDir;
+
+const SCENARIO: &str = "examples/custom-controller/scenario";
+const CORRECT: &str = "target/debug/luthier-example-controller";
+const CARELESS: &str = "target/debug/examples/careless";
+
+/// A folder in which the examples and the programs have the paths that the manual uses.
+struct Checkout(TempDir);
+
+impl Checkout {
+    fn new() -> Self {
+        built_program("examples/careless");
+        let programs = built_program("luthier-example-controller").with_file_name("");
+        let examples = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("");
+        let dir = TempDir::new().unwrap();
+        fs::create_dir(dir.path().join("target")).unwrap();
+        symlink(programs, dir.path().join("target/debug")).unwrap();
+        symlink(examples, dir.path().join("examples")).unwrap();
+        Self(dir)
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-c",
+            &format!("PATH=$PWD/target/debug:$PATH; exec 2>&1 {line}"),
+        ]);
+        shell.current_dir(self.0.path());
+        shell
+    }
+
+    /// Runs a line that must exit with `code`, and returns its output.
+    #[track_caller]
+    fn run(&self, code: i32, line: &str) -> String {
+        let output = self.command(line).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert_eq!(output.status.code(), Some(code), "{line}\n{text}");
+        text
+    }
+
+    fn file(&self, name: &str, text: &str) {
+        let path = self.0.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.path().join(name)).unwrap()
+    }
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "expected {part:?} in:\n{text}");
+}
+
+/// Checks the lines of an excerpt, without its times and counts, which move with any change.
+#[track_caller]
+fn assert_has_excerpt(output: &str, excerpt: &str) {
+    let words = |text: &str| text.replace(|it: char| it.is_ascii_digit() || it == ' ', "");
+    for line in excerpt.lines().filter(|line| line.trim() != "...") {
+        assert!(
+            words(output).contains(&words(line)),
+            "expected {line:?} in:\n{output}"
+        );
+    }
+}
+
+#[test]
+fn manual_shows_the_files_of_the_example_scenario() {
+    let checkout = Checkout::new();
+    for file in block("explore-scenario").text.split("# ").skip(1) {
+        let (name, text) = file.split_once('\n').unwrap();
+        assert_eq!(
+            checkout.read(&format!("{SCENARIO}/{name}")).trim(),
+            text.trim()
+        );
+    }
+}
+
+#[test]
+fn bug_of_the_manual_is_found_reported_as_junit_and_replayed_by_the_printed_command() {
+    let checkout = Checkout::new();
+    let limits = "--disturbances lost-response --max-findings 1";
+    let search = block("explore-search").text;
+    let output = checkout.run(
+        1,
+        &search.replace(" -- ", &format!(" {limits} --junit out/junit.xml -- ")),
+    );
+    assert_has_excerpt(&output, &block("explore-head").text);
+    assert_has_excerpt(&output, &block("explore-finding").text);
+    assert_has(&checkout.read("out/junit.xml"), "<failure message=");
+
+    let mut lines = output.lines().map(str::trim);
+    let replay = lines
+        .find(|line| line.starts_with("luthier explore "))
+        .unwrap();
+    assert_has(&checkout.run(1, replay), "it still has the finalizers");
+    checkout.run(0, &replay.replace(CARELESS, CORRECT));
+}
+
+#[test]
+fn correct_operator_passes_with_the_settings_of_the_manual() {
+    let checkout = Checkout::new();
+    checkout.run(0, "cp -r examples/custom-controller copy");
+    let settings = checkout.read("copy/scenario/luthier.yaml") + &block("explore-hosts").text;
+    checkout.file("copy/scenario/luthier.yaml", &settings);
+
+    let runs = few_or_all(1, 2000);
+    let output = checkout.run(
+        0,
+        &format!("luthier explore copy/scenario --max-runs {runs} -- {CORRECT}"),
+    );
+    assert_has(&output, "findings: 0");
+}
+
+#[test]
+fn program_gets_the_inputs_of_its_deployment_canned_replies_and_calls_of_its_webhook() {
+    require::program("python3");
+    let probe = "examples/cluster/tests/system/explore/probe";
+    let line = format!("luthier explore {probe} -e GIVEN=flag --max-runs 0 -- {probe}.py");
+
+    let output = Checkout::new().run(0, &line);
+
+    assert_has(&output, "account:  ops/probe");
+    assert_has(&output, "cloud.test:443: GET /v2");
+}
+
+#[test]
+fn scenario_that_fails_undisturbed_exits_with_2_and_names_line_field_and_timeout() {
+    let checkout = Checkout::new();
+    checkout.file(
+        "wrong/00-assert.yaml",
+        "{ apiVersion: kuttl.dev/v1beta1, kind: TestAssert, timeout: 3 }\n---\n\
+         { apiVersion: v1, kind: Namespace, metadata: { name: default }, status: { phase: Gone } }",
+    );
+
+    let output = checkout.run(2, &format!("luthier explore wrong --nodes 0 -- {CORRECT}"));
+
+    assert_has(&output, "an administrator");
+    assert_has(&output, "timed out after 3s");
+    assert_has(
+        &output,
+        r#"00-assert.yaml:3: Namespace default: /status/phase is "Active""#,
+    );
+}
+
+#[test]
+fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
+    let line =
+        format!("luthier explore {SCENARIO} --nodes 0 -- sh -c 'echo $((6 * 7)) flags; exit 1'");
+
+    let output = Checkout::new().run(2, &line);
+
+    assert_has(&output, "the program keeps ending");
+    assert_has(&output, "42 flags");
+}
+
+#[test]
+fn interrupted_search_fails_and_writes_its_report() {
+    let checkout = Checkout::new();
+    let command = checkout.command(&format!(
+        "luthier explore {SCENARIO} --junit junit.xml -- {CORRECT}"
+    ));
+    let mut search = Daemon::start(command, &checkout.0.path().join("log"), "mode:").unwrap();
+
+    search.signal("INT");
+
+    assert!(!search.wait());
+    assert_has(&checkout.read("junit.xml"), "<error message=\"Interrupted");
+}
