@@ -21,13 +21,13 @@ use luthier_env::{Env, MonotonicTime};
 use std::{
     fmt::Display,
     future::poll_fn,
-    io::{self, BufRead, BufReader, ErrorKind, Write},
+    io::{self, BufRead, BufReader, ErrorKind, PipeWriter, Write},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::net::UnixStream,
+        unix::{net::UnixStream, process::CommandExt},
     },
     path::Path,
-    process::{Command, ExitStatus},
+    process::{Command, ExitStatus, Stdio},
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -70,6 +70,7 @@ type Signals<'a> = dyn FnMut(&mut Context<'_>) -> Poll<i32> + Send + 'a;
 pub(super) struct Guest {
     child: Process,
     _sandbox: Option<Sandbox>,
+    _group_killer: Option<(Process, PipeWriter)>,
     /// The process that has the hooks: the child, or a descendant if the child only supervises it.
     process: u32,
     control: BufReader<UnixStream>,
@@ -118,7 +119,8 @@ impl Guest {
         command.stdin(OwnedFd::from(guests_control));
         command.stdout(library.map_or_else(|| output.writer(), Ok)?);
         command.stderr(output.writer()?);
-        let notifier = Notifier::install(&mut command, !is_preloaded)?;
+        let allows_unix = !is_preloaded && sandbox.is_none();
+        let notifier = Notifier::install(&mut command, allows_unix)?;
         let program = command.get_program().display().to_string();
         let child = match &sandbox {
             Some(sandbox) => sandbox.spawn(command),
@@ -130,6 +132,12 @@ impl Guest {
                 format!("cannot start {program} with its mounts and its seccomp filter: {error}"),
             )
         })?;
+
+        // Without a shell, only a kill of the test leaves subprocesses behind.
+        let group_killer = match &sandbox {
+            Some(_) => None,
+            None => start_group_killer(child.id()).ok(),
+        };
 
         let sockets = Arc::<Sockets>::default();
         Ok(Self {
@@ -143,6 +151,7 @@ impl Guest {
                 sandbox.as_ref().map(Sandbox::entrance).cloned(),
             ),
             _sandbox: sandbox,
+            _group_killer: group_killer,
             sockets,
             output,
             panics: is_preloaded.then(PanicReader::default),
@@ -406,6 +415,20 @@ impl Drop for Guest {
         }
         self.sockets.end_all();
     }
+}
+
+/// Starts a shell in the process group `group` that kills it if this process ends without dropping
+/// the result. Ctrl-C does not reach that group, and the kernel ends only the guest itself.
+fn start_group_killer(group: u32) -> io::Result<(Process, PipeWriter)> {
+    let (input, lifeline) = io::pipe()?;
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", "trap '' HUP INT TERM; read line; kill -s KILL 0"]);
+    shell
+        .stdin(input)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let shell = shell.process_group(group.cast_signed()).spawn()?;
+    Ok((Process::from(shell), lifeline))
 }
 
 /// Fails if the guest's next program would not use the hooks. The guest itself finds out about a

@@ -3,9 +3,10 @@
 use super::*;
 use crate::{FailureKind, Simulation};
 use std::{
+    fs::File,
     io::{ErrorKind, Read, Write},
     net::{Shutdown, TcpListener, TcpStream, UdpSocket},
-    os::unix::process::CommandExt,
+    os::unix::process::{CommandExt, ExitStatusExt},
 };
 
 #[test]
@@ -81,6 +82,30 @@ fn subprocess_that_waits_for_its_parent_does_not_hold_the_clock() {
         assert_eq!(worker.wait().unwrap().code(), Some(DONE));
     });
     execute(1, program);
+}
+
+#[test]
+fn subprocess_ends_when_the_test_is_killed() {
+    // The lock belongs to the open file, which the subprocess shares as its input.
+    let mut sleeper = part("sleeper", || thread::sleep(Duration::MAX));
+    let program = program(|| {
+        let file = File::open(env::var("LOCK").unwrap()).unwrap();
+        file.lock().unwrap();
+        let mut sleeper = sleeper.stdin(file).spawn().unwrap();
+        let test = std::os::unix::process::parent_id().cast_signed();
+        // SAFETY: It has no preconditions.
+        unsafe { libc::kill(test, libc::SIGKILL) };
+        sleeper.wait().unwrap();
+    });
+    let mut test = part("test", || {
+        execute(1, program.with_env("LOCK", env::var("LOCK").unwrap()));
+    });
+
+    let lock = tempfile::NamedTempFile::new().unwrap();
+    let status = test.env("LOCK", lock.path()).status().unwrap();
+    assert_eq!(status.signal(), Some(libc::SIGKILL));
+    // It returns once the subprocess has ended.
+    lock.as_file().lock().unwrap();
 }
 
 #[test]
