@@ -185,15 +185,20 @@ fn exit_inside_a_run_prints_the_seed_and_is_never_a_success() {
 #[test]
 fn program_has_its_own_arguments_environment_and_exit_status() {
     let program = Main::new(|| {
+        let file = std::fs::read_to_string(std::env::var("FILE").unwrap()).unwrap();
         let arguments = Vec::from_iter(std::env::args());
-        println!("{arguments:?} {:?}", std::env::var("A"));
+        println!("{arguments:?} {:?} {file}", std::env::var("A"));
         eprint!("no newline");
         std::process::ExitCode::from(3)
     });
     let program = program.with_args(["--flag"]).with_env("A", "b");
+    let program = program.with_file("FILE", "content");
     let (status, host) = execute(1, program);
     assert_eq!(status.code(), Some(3));
-    assert_eq!(host.lines, [r#"["p", "--flag"] Ok("b")"#, "no newline"]);
+    assert_eq!(
+        host.lines,
+        [r#"["p", "--flag"] Ok("b") content"#, "no newline"]
+    );
 }
 
 #[test]

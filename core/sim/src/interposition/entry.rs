@@ -2,13 +2,17 @@
 
 use super::{
     guest::{self, PANIC_STATUS, control, threads, with_run},
-    protocol::{Report, Start, anchor},
+    output::memory_file,
+    protocol::{FILE_PREFIX, Report, Start, anchor},
     real::Main,
 };
 use crate::ambient::{Ambient, IS_INTERPOSED};
 use libc::{c_char, c_int};
 use std::{
+    env,
     hash::{BuildHasher, RandomState},
+    io::{self, Write},
+    os::{fd::IntoRawFd, unix::ffi::OsStrExt},
     panic, process,
     sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     thread,
@@ -33,11 +37,36 @@ unsafe extern "C" fn start(argc: c_int, argv: *mut *mut c_char, envp: *mut *mut 
     seed_ahash();
     // SAFETY: The program has not begun, and the arguments are those for its `main`.
     unsafe {
+        if let Err(error) = move_variables_to_files() {
+            eprintln!("cannot create the files of the program: {error}");
+            process::exit(PANIC_STATUS);
+        }
         if let Some(start) = guest::start_if_requested() {
             run_function(start);
         }
         MAIN.get().map_or(1, |main| main(argc, argv, envp))
     }
+}
+
+/// Replaces each variable with [`FILE_PREFIX`] by one that names a file in memory.
+///
+/// # Safety
+/// No other thread may use the environment.
+unsafe fn move_variables_to_files() -> io::Result<()> {
+    for (name, content) in env::vars_os() {
+        let variable = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(FILE_PREFIX));
+        let Some(variable) = variable else {
+            continue;
+        };
+        let mut file = memory_file()?;
+        file.write_all(content.as_bytes())?;
+        let path = format!("/proc/self/fd/{}", file.into_raw_fd());
+        // SAFETY: See above.
+        unsafe { env::set_var(variable, path) };
+    }
+    Ok(())
 }
 
 /// # Safety

@@ -6,7 +6,7 @@ pub(super) use plan::c_path;
 
 use plan::{NEW_ROOT, OLD_ROOT, Step};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::{CStr, CString},
     io::{self, ErrorKind},
     os::unix::process::CommandExt,
@@ -21,7 +21,11 @@ const NAMESPACE_VARIABLE: &str = "LUTHIER_MOUNT_NAMESPACE";
 
 /// Files and directories that a program sees at other paths. All else stays where it is.
 #[derive(Clone, Debug, Default)]
-pub struct Mounts(BTreeMap<PathBuf, PathBuf>);
+pub struct Mounts {
+    /// Real paths, by the path at which they are seen.
+    table: BTreeMap<PathBuf, PathBuf>,
+    read_only: BTreeSet<PathBuf>,
+}
 
 impl Mounts {
     /// Returns whether this process may give its children a mount namespace.
@@ -35,12 +39,25 @@ impl Mounts {
 
     /// Shows the file or directory `real` at the absolute path `seen`, which need not exist.
     pub fn add(&mut self, seen: impl Into<PathBuf>, real: impl Into<PathBuf>) {
-        self.0.insert(seen.into(), real.into());
+        let seen: PathBuf = seen.into();
+        self.read_only.remove(&seen);
+        self.table.insert(seen, real.into());
+    }
+
+    /// Adds a mount through which the program cannot write. Those below it are not affected.
+    pub fn add_read_only(&mut self, seen: impl Into<PathBuf>, real: impl Into<PathBuf>) {
+        let seen: PathBuf = seen.into();
+        self.table.insert(seen.clone(), real.into());
+        self.read_only.insert(seen);
+    }
+
+    pub(super) fn is_read_only(&self, seen: &Path) -> bool {
+        self.read_only.contains(seen)
     }
 
     /// Returns each path that the program sees with its real path, a parent before its children.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Path, &Path)> {
-        self.0.iter().map(|(seen, real)| (&**seen, &**real))
+        self.table.iter().map(|(seen, real)| (&**seen, &**real))
     }
 
     /// Makes `command` start with these mounts, after the `pre_exec` functions that it has so far.
@@ -59,8 +76,10 @@ impl Mounts {
     pub(super) fn entry(&self, directory: &Path) -> io::Result<Entry> {
         // SAFETY: Neither has preconditions.
         let (user, group) = unsafe { (libc::geteuid(), libc::getegid()) };
+        let read_only = self.read_only.iter().map(|seen| c_path(seen));
         Ok(Entry {
-            steps: plan::steps(&self.0)?,
+            steps: plan::steps(&self.table)?,
+            read_only: read_only.collect::<io::Result<_>>()?,
             directory: c_path(&directory.canonicalize().unwrap_or_else(|_| "/".into()))?,
             user_map: format!("{user} {user} 1"),
             group_map: format!("{group} {group} 1"),
@@ -80,6 +99,7 @@ fn try_namespace() -> io::Result<bool> {
 /// Everything that a child needs between fork and exec.
 pub(super) struct Entry {
     steps: Vec<Step>,
+    read_only: Vec<CString>,
     directory: CString,
     user_map: String,
     group_map: String,
@@ -103,6 +123,10 @@ impl Entry {
         pivot_root(c".")?;
         // SAFETY: The path is a C string.
         check(unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) })?;
+        for path in &self.read_only {
+            remount_read_only(path)?;
+        }
+
         // A mount may cover the directory.
         change_directory(&self.directory).or_else(|_| change_directory(c"/"))
     }
@@ -139,6 +163,19 @@ fn perform(step: &Step) -> io::Result<()> {
             _ => Err(error),
         }),
     }
+}
+
+fn remount_read_only(path: &CStr) -> io::Result<()> {
+    // SAFETY: Zeros are a valid structure, and the path is a C string.
+    let current = unsafe {
+        let mut status: libc::statvfs = std::mem::zeroed();
+        check(libc::statvfs(path.as_ptr(), &raw mut status))?;
+        status.f_flag
+    };
+    // A user namespace may not clear these flags, which have the same values in both calls.
+    let locked = current & (libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC);
+    let flags = libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | locked;
+    mount(c"none", path, flags)
 }
 
 pub(super) fn mount_empty(path: &CStr) -> io::Result<()> {

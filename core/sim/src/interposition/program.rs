@@ -7,8 +7,8 @@ use super::{
     mounts::Mounts,
     paced::Paced,
     protocol::{
-        MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, START_VARIABLE, Start, anchor,
-        preload_value,
+        FILE_PREFIX, MOUNT_SEPARATOR, MOUNTS_VARIABLE, PRELOAD_VARIABLE, READ_ONLY, START_VARIABLE,
+        Start, anchor, preload_value,
     },
     sandbox::Sandbox,
     search::find_program,
@@ -121,6 +121,12 @@ impl Main {
         self
     }
 
+    /// Sets `variable` to the path of a file that holds `content`. It is refused for an executable.
+    #[doc(hidden)]
+    pub fn with_file(self, variable: &str, content: &str) -> Self {
+        self.with_env(format!("{FILE_PREFIX}{variable}"), content)
+    }
+
     /// Sets the working directory. The default is that of the test.
     pub fn with_current_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
@@ -156,6 +162,11 @@ impl Main {
     #[doc(hidden)]
     pub fn is_executable(&self) -> bool {
         matches!(self.code, Code::Executable(_))
+    }
+
+    #[doc(hidden)]
+    pub fn has_sandbox(&self) -> bool {
+        self.mode != Mode::Hooked
     }
 
     #[doc(hidden)]
@@ -248,6 +259,13 @@ impl Main {
 
     /// Returns the command with the program's arguments, environment and working directory.
     fn command(&self, name: &str) -> io::Result<Command> {
+        let mut names = self.variables.iter().map(|(name, _)| name.as_bytes());
+        if self.is_executable() && names.any(|name| name.starts_with(FILE_PREFIX.as_bytes())) {
+            return Err(io::Error::other(
+                "Main::with_file needs a function: give an executable its files with PodOptions",
+            ));
+        }
+
         let mut command = Command::new(match &self.code {
             Code::Function { .. } => Path::new("/proc/self/exe"),
             Code::Executable(path) => path,
@@ -305,13 +323,17 @@ impl Main {
             return self.mounts.enter_before_exec(command);
         }
 
-        let paths = self.mounts.iter().rev().flat_map(<[_; 2]>::from);
-        let paths: Vec<_> = paths
-            .map(|path| path.components().as_path().as_os_str().as_bytes())
-            .collect();
+        let mut fields: Vec<&[u8]> = vec![];
+        for (seen, real) in self.mounts.iter().rev() {
+            for path in [seen, real] {
+                fields.push(path.components().as_path().as_os_str().as_bytes());
+            }
+            let is_read_only = self.mounts.is_read_only(seen);
+            fields.push(if is_read_only { READ_ONLY } else { &[] });
+        }
         command.env(
             MOUNTS_VARIABLE,
-            OsString::from_vec(paths.join(&MOUNT_SEPARATOR)),
+            OsString::from_vec(fields.join(&MOUNT_SEPARATOR)),
         );
         Ok(())
     }

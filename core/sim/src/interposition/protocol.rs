@@ -8,9 +8,13 @@ use std::{fmt, time::Duration};
 /// The variable that makes a process a guest. It holds a [`Start`]. The guest hides all variables
 /// whose names begin with it.
 pub(super) const START_VARIABLE: &str = "LUTHIER_GUEST";
-/// The mounts that the hooks imitate: for each the path seen and the real one, the longest first.
+/// The prefix of a variable whose value a guest moves to a file in memory.
+pub(super) const FILE_PREFIX: &str = "LUTHIER_GUEST_FILE_";
+/// The mounts that the hooks imitate, the longest first: for each the path seen, the real one, and
+/// [`READ_ONLY`] or nothing.
 pub(super) const MOUNTS_VARIABLE: &str = "LUTHIER_GUEST_MOUNTS";
 pub(super) const MOUNT_SEPARATOR: u8 = 0x1f;
+pub(super) const READ_ONLY: &[u8] = b"ro";
 pub(super) const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
 /// The answers to [`Report::Connect`].
 pub(super) const ACCEPTED: &str = "accepted";

@@ -1,39 +1,67 @@
 //! Calls with a path, which stand in for the mounts of a guest that cannot have a namespace.
 
 use crate::interposition::{
-    guest::paths::with_real_path,
+    guest::paths::{is_read_only, with_real_path},
     real::{self, Text},
 };
 use libc::{c_int, c_uint, c_void, size_t, ssize_t};
+use std::{ffi::CStr, ptr};
 
-/// Defines hooks that replace the argument after the arrow, and change nothing else.
+/// Defines hooks that replace the argument after the arrow. A call that meets the condition is a
+/// write, which returns the last value for a path in a read-only mount.
 macro_rules! redirect {
-    ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty => $path:ident;)*) => {$(
+    ($(
+        $name:ident($($argument:ident: $type:ty),*) -> $result:ty
+            => $path:ident $(, $writes:expr => $failure:expr)?;
+    )*) => {$(
         pub unsafe fn $name($($argument: $type),*) -> $result {
+            $(if is_read_only($path) && $writes {
+                real::set_errno(libc::EROFS);
+                return $failure;
+            })?
             with_real_path($path, &|$path| real::$name($($argument),*))
         }
     )*};
 }
 
 redirect! {
-    open(path: Text, flags: c_int, mode: c_uint) -> c_int => path;
-    open64(path: Text, flags: c_int, mode: c_uint) -> c_int => path;
-    openat(at: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int => path;
-    openat64(at: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int => path;
-    fopen(path: Text, mode: Text) -> *mut c_void => path;
-    fopen64(path: Text, mode: Text) -> *mut c_void => path;
+    open(path: Text, flags: c_int, mode: c_uint) -> c_int => path, is_write(flags) => -1;
+    open64(path: Text, flags: c_int, mode: c_uint) -> c_int => path, is_write(flags) => -1;
+    openat(at: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int
+        => path, is_write(flags) => -1;
+    openat64(at: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int
+        => path, is_write(flags) => -1;
+    fopen(path: Text, mode: Text) -> *mut c_void => path, is_write_mode(mode) => ptr::null_mut();
+    fopen64(path: Text, mode: Text) -> *mut c_void => path, is_write_mode(mode) => ptr::null_mut();
     opendir(path: Text) -> *mut c_void => path;
-    access(path: Text, mode: c_int) -> c_int => path;
-    faccessat(at: c_int, path: Text, mode: c_int, flags: c_int) -> c_int => path;
+    access(path: Text, mode: c_int) -> c_int => path, mode & libc::W_OK != 0 => -1;
+    faccessat(at: c_int, path: Text, mode: c_int, flags: c_int) -> c_int
+        => path, mode & libc::W_OK != 0 => -1;
     readlink(path: Text, buffer: *mut c_void, length: size_t) -> ssize_t => path;
-    mkdir(path: Text, mode: c_uint) -> c_int => path;
-    chmod(path: Text, mode: c_uint) -> c_int => path;
+    mkdir(path: Text, mode: c_uint) -> c_int => path, !exists(path) => -1;
+    chmod(path: Text, mode: c_uint) -> c_int => path, true => -1;
     chdir(path: Text) -> c_int => path;
-    rmdir(path: Text) -> c_int => path;
-    unlink(path: Text) -> c_int => path;
+    rmdir(path: Text) -> c_int => path, true => -1;
+    unlink(path: Text) -> c_int => path, true => -1;
+}
+
+fn is_write(flags: c_int) -> bool {
+    flags & (libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC) != 0
+}
+
+unsafe fn is_write_mode(mode: Text) -> bool {
+    let mode = CStr::from_ptr(mode).to_bytes();
+    !mode.starts_with(b"r") || mode.contains(&b'+')
+}
+
+unsafe fn exists(path: Text) -> bool {
+    access(path, 0) == 0
 }
 
 pub unsafe fn rename(from: Text, to: Text) -> c_int {
+    if is_read_only(from) || is_read_only(to) {
+        return real::fail(libc::EROFS);
+    }
     with_real_path(from, &|from| {
         with_real_path(to, &|to| real::rename(from, to))
     })

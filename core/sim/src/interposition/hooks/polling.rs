@@ -14,7 +14,8 @@ use crate::interposition::{
 use libc::{c_int, c_ulong, c_void, nfds_t, pollfd, sigset_t, size_t, timespec, timeval};
 use std::{mem::zeroed, ptr, time::Duration};
 
-pub unsafe fn epoll_wait(fd: c_int, events: *mut c_void, max: c_int, ms: c_int) -> c_int {
+pub unsafe fn epoll_wait<T>(fd: c_int, events: *mut T, max: c_int, ms: c_int) -> c_int {
+    let events = events.cast::<c_void>();
     pass_unless_scheduled!(epoll_wait(fd, events, max, ms));
     epoll_pwait(fd, events, max, ms, ptr::null())
 }

@@ -67,12 +67,13 @@ fn wake(word: *const u32, count: usize) -> Option<c_long> {
     is_complete.then_some(woken as c_long)
 }
 
-pub unsafe fn pthread_create(
+pub unsafe fn pthread_create<T>(
     thread: *mut pthread_t,
-    attributes: *const c_void,
+    attributes: *const T,
     routine: Routine,
     argument: *mut c_void,
 ) -> c_int {
+    let attributes = attributes.cast::<c_void>();
     if threads::is_scheduled() {
         return threads::create(thread, attributes, routine, argument);
     }
@@ -109,9 +110,9 @@ pub unsafe fn sched_yield() -> c_int {
 }
 
 /// A guest has one processor, so that it starts the same threads on every machine.
-pub unsafe fn sched_getaffinity(process: pid_t, size: size_t, set: *mut c_void) -> c_int {
+pub unsafe fn sched_getaffinity<T>(process: pid_t, size: size_t, set: *mut T) -> c_int {
     if guest::ambient().is_none() || size < size_of::<libc::c_ulong>() {
-        return real::sched_getaffinity(process, size, set);
+        return real::sched_getaffinity(process, size, set.cast());
     }
     ptr::write_bytes(set.cast::<u8>(), 0, size);
     set.cast::<libc::c_ulong>().write(1);

@@ -65,7 +65,8 @@ impl Files {
         for (seen, real) in mounts.iter() {
             // A mount that leaves a path as it is shows files of the user.
             let is_of_run = seen.canonicalize().ok() != Some(real.canonicalize()?);
-            files.mounts.push((c_path(seen)?, is_of_run));
+            let is_writable = is_of_run && !mounts.is_read_only(seen);
+            files.mounts.push((c_path(seen)?, is_writable));
         }
 
         let hidden = kubeconfigs().into_iter().chain(["/var/tmp".into()]);
