@@ -33,7 +33,8 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
     signing.map(admin::signing_authority).transpose()?;
     let client = args.component.connection.client(&env, &args.api)?;
     // As kube-controller-manager does without --root-ca-file.
-    options.root_ca = admin::authority_pem(&args.api.read()?).ok();
+    let authority = admin::authority_pem(&args.api.read()?).ok();
+    options.root_ca = authority.map(|pem| luthier::apiserver::only_certificates(&pem));
     let role = admin::standalone_controllers(&client, options, signing).await?;
     let lease = ObjectKey::new("kube-system", role.name());
     run(env, role, Some(lease), client, &args.component).await

@@ -94,7 +94,7 @@ async fn start(
         return Ok((builder.start().await?.api().clone(), None));
     };
     // The flags decide on the certificates and the endpoint that are published.
-    let root_ca = serving.chain_pem.clone();
+    let root_ca = apiserver::only_certificates(&serving.chain_pem);
     let builder = TestCluster::builder()
         .without_standard_objects()
         .with_controllers(move |options| options.with_root_ca(&root_ca))

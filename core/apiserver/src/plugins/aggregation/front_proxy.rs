@@ -5,6 +5,7 @@
 
 use crate::{
     builtin::maintained::{Path, Step, maintain},
+    dial::only_certificates,
     extend::Context,
     plugins::authentication::proxy::AuthenticatingProxy,
     storage::{Scope, key_of},
@@ -97,10 +98,10 @@ impl FrontProxy {
 
     /// Starts to maintain the ConfigMap.
     pub(super) async fn publish(&self, cx: &Arc<Context>) {
-        let mut bundles = vec![("client-ca-file", self.cluster_pem.clone())];
+        let mut bundles = vec![("client-ca-file", only_certificates(&self.cluster_pem))];
         let mut lists = Vec::new();
         if let Some((pem, proxy)) = self.trusted.clone() {
-            bundles.push(("requestheader-client-ca-file", pem));
+            bundles.push(("requestheader-client-ca-file", only_certificates(&pem)));
             lists.extend(proxy.into_flags());
         }
 
