@@ -3,10 +3,10 @@
 use super::{api_only, assert_failure};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client, Config};
-use luthier::sim::interposition::Mounts;
+use luthier::sim::interposition::{Mounts, check_sandbox};
 use luthier::testing::{FailureKind, Identity, Main, PodOptions, Result, TestCluster, secs};
 use serde_json::{Value, from_value, json};
-use std::{env, fs, future::pending, process::Command};
+use std::{env, fs, future::pending, io::ErrorKind, process::Command};
 
 /// Creates the ConfigMap `name`, and stays up.
 pub(super) async fn publish(name: &str) -> Result {
@@ -148,12 +148,68 @@ fn volume_delays_the_start_and_follows_its_secret_except_under_a_sub_path() {
 }
 
 #[test]
+fn read_only_mount_rejects_writes_and_one_below_it_takes_them() {
+    #[tokio::main]
+    async fn main() -> Result {
+        fs::write("/data/inner/a", "written")?;
+        assert_eq!(fs::read_to_string("/data/a")?, "written");
+        for result in [
+            fs::write("/data/a", "changed"),
+            fs::remove_file("/data/a"),
+            fs::create_dir("/data/new"),
+            fs::write("/settings/new", ""),
+            fs::write("/var/run/secrets/kubernetes.io/serviceaccount/token", ""),
+        ] {
+            let kind = result.map_err(|error| error.kind());
+            assert_eq!(kind, Err(ErrorKind::ReadOnlyFilesystem));
+        }
+        publish("done").await
+    }
+    api_only().run(1, async |c| {
+        let data = json!({ "name": "d", "emptyDir": {} });
+        let settings = json!({ "name": "s", "configMap": { "name": "s", "optional": true } });
+        let outer = json!({ "name": "d", "mountPath": "/data", "readOnly": true });
+        let inner = json!({ "name": "d", "mountPath": "/data/inner" });
+        let plain = json!({ "name": "s", "mountPath": "/settings" });
+        let options = with_volume(PodOptions::default(), data.clone(), outer)?;
+        let options = with_volume(options, data, inner)?;
+        let options = with_volume(options, settings, plain)?;
+        c.process_pod("op", Identity::admin(), Main::new(main), options);
+        published(&c, "done").await
+    });
+}
+
+#[test]
+fn function_in_a_sandbox_cannot_change_a_handed_file_or_is_refused() {
+    #[tokio::main]
+    async fn main() -> Result {
+        let maps = Api::<ConfigMap>::default_namespaced(Client::try_default().await?);
+        let data = maps.get("job").await?.data.ok_or("no data")?;
+        assert_eq!(fs::read_to_string(&data["path"])?, "");
+        assert!(fs::write(&data["path"], "changed").is_err());
+        publish("done").await
+    }
+    let result = api_only().try_run(1, async |c| {
+        let file = tempfile::NamedTempFile::new_in("/tmp")?;
+        let job = json!({ "metadata": { "name": "job" }, "data": { "path": file.path() } });
+        c.apply_object(&from_value::<ConfigMap>(job)?).await?;
+        c.process_main("op", Identity::admin(), Main::new(main).with_sandbox());
+        published(&c, "done").await
+    });
+    match check_sandbox() {
+        Ok(()) => result.unwrap(),
+        Err(_) => assert_failure(result, FailureKind::ProcessEnded, &["sandbox"]),
+    }
+}
+
+#[test]
 fn files_are_presented_without_a_mount_namespace_too() {
     let tests = [
         "in_cluster_",
         "restart_loses_",
         "paths_that_",
         "volume_delays_",
+        "read_only_",
     ];
     let output = Command::new(env::current_exe().unwrap())
         .args(tests.map(|name| format!("pod_files::{name}")))
@@ -161,7 +217,7 @@ fn files_are_presented_without_a_mount_namespace_too() {
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("ok. 4 passed"), "{text}");
+    assert!(text.contains("ok. 5 passed"), "{text}");
 }
 
 #[test]

@@ -80,6 +80,7 @@ impl Files {
         let mut mounts = write_standard_files(pod, root, authority)?;
         let mut temporary = root.join("tmp");
         fs::create_dir(&temporary)?;
+        let mut is_tmp_read_only = false;
 
         #[cfg(feature = "nodes")]
         let mut volumes = Volumes::default();
@@ -98,6 +99,9 @@ impl Files {
             };
             if seen == Path::new(TMP) {
                 temporary = real;
+                is_tmp_read_only = content.is_read_only();
+            } else if content.is_read_only() {
+                mounts.add_read_only(seen, real);
             } else {
                 mounts.add(seen, real);
             }
@@ -105,15 +109,23 @@ impl Files {
 
         let mut own = root.to_owned();
         let mut handed_paths = None;
-        if Mounts::are_supported() {
+        if pod.main.has_sandbox() || Mounts::are_supported() {
             own = OWN_DIRECTORY.into();
             mounts.add(&own, root);
             if tmp::must_be_shared(pod) {
                 temporary = own.join("tmp");
             } else {
                 handed_paths = tmp::make_private(&pod.main, &temporary, &own, &mut mounts);
+                if is_tmp_read_only {
+                    mounts.add_read_only(TMP, &temporary);
+                }
                 temporary = TMP.into();
             }
+        } else if is_tmp_read_only {
+            return Err(io::Error::other(
+                "cannot mount a read-only volume at /tmp without a mount namespace: allow user \
+                 namespaces, or mount it elsewhere",
+            ));
         }
         create_mount_points(&mounts, lasting)?;
 
@@ -147,10 +159,8 @@ impl Pod {
             return Ok(folder.0.path());
         }
         let mut folder = Folder::create(&std::env::temp_dir())?;
-        if self.main.is_executable() {
-            // Without a shell, only a kill of the test leaves the directory behind.
-            folder.1 = Janitor::start(folder.0.path()).ok();
-        }
+        // Without a shell, only a kill of the test leaves the directory behind.
+        folder.1 = Janitor::start(folder.0.path()).ok();
         Ok(self.folder.get_or_init(|| folder).0.path())
     }
 }
@@ -185,7 +195,7 @@ fn write_standard_files(pod: &Pod, root: &Path, authority: &str) -> io::Result<M
     fs::write(account.join("ca.crt"), authority)?;
     fs::write(account.join("namespace"), &pod.namespace)?;
     fs::write(account.join("token"), pod.token(None))?;
-    mounts.add(ACCOUNT_DIRECTORY, account);
+    mounts.add_read_only(ACCOUNT_DIRECTORY, account);
 
     let bundle = write(
         create_directory(root.join("roots"))?.join("ca.crt"),

@@ -27,6 +27,26 @@ pub(super) enum Content {
     Volume(Box<Volume>, VolumeMount),
 }
 
+impl Content {
+    /// A kubelet mounts the volumes that it fills read-only, whatever the mount asks for. Source:
+    /// `GetAttributes` of the plugins in `pkg/volume`.
+    pub(super) fn is_read_only(&self) -> bool {
+        match self {
+            Self::File(_) | Self::EmptyDir => false,
+            #[cfg(feature = "nodes")]
+            Self::Volume(volume, mount) => {
+                let claim = volume.persistent_volume_claim.as_ref();
+                mount.read_only == Some(true)
+                    || claim.is_some_and(|claim| claim.read_only == Some(true))
+                    || volume.secret.is_some()
+                    || volume.config_map.is_some()
+                    || volume.downward_api.is_some()
+                    || volume.projected.is_some()
+            }
+        }
+    }
+}
+
 impl PodOptions {
     /// Adds a file, which has this content again at each start.
     pub fn with_file(mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>) -> Self {
@@ -48,8 +68,7 @@ impl PodOptions {
     /// two seconds, except under a `subPath`. An `emptyDir`, a claim and an ephemeral volume are
     /// [empty directories](Self::with_empty_dir). Any other type fails the run.
     ///
-    /// # Caveats
-    /// The program can write to its copy of the files, even with `readOnly`.
+    /// As on a node, the first four types are always read-only, and the others with `readOnly`.
     #[cfg(feature = "nodes")]
     pub fn with_volume(mut self, volume: &Volume, mount: &VolumeMount) -> Self {
         let content = Content::Volume(Box::new(volume.clone()), mount.clone());

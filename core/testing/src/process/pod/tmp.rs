@@ -87,7 +87,11 @@ pub(super) fn make_private(
         return None;
     }
     let shared = own.join("shared-tmp");
-    mounts.add(&shared, TMP);
+    if main.has_sandbox() {
+        mounts.add_read_only(&shared, TMP);
+    } else {
+        mounts.add(&shared, TMP);
+    }
     Some(HandedPaths {
         private: private.to_owned(),
         shared,
