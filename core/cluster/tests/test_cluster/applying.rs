@@ -138,9 +138,19 @@ fn error_names_the_file_the_document_and_the_cause() {
         assert_fails(c.apply(dir).await, &["bad.yaml", "UTF-8"]);
         #[expect(clippy::disallowed_methods, reason = "the test moves files")]
         fs::rename(dir.join("bad.yaml"), dir.join("kustomization.yaml"))?;
-        assert_fails(c.apply(dir).await, &["kustomization.yaml", "UTF-8"]);
+        assert_fails(c.apply(dir).await, &["UTF-8", "kubectl kustomize"]);
         Ok(())
     });
+}
+
+#[test]
+fn file_with_objects_is_no_chart_whatever_its_name() -> Result {
+    let folder = tempfile::tempdir()?;
+    write(folder.path(), "Chart.yaml", map("a", "b"))?;
+    for path in [folder.path(), &folder.path().join("Chart.yaml")] {
+        assert_eq!(Manifests::read(path)?.objects().count(), 1);
+    }
+    Ok(())
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The files, kustomizations and charts that a path stands for.
 
-use luthier_assembly::kit::has_manifest_extension;
+use luthier_assembly::kit::{has_manifest_extension, parse};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +51,7 @@ fn collect(path: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, Str
     if let Some(kustomization) = parts.iter().find(|part| is_kustomization(part)) {
         return collect(kustomization, seen);
     }
-    if parts.iter().any(|part| part.ends_with(CHART_FILE)) {
+    if parts.iter().any(|part| is_chart_file(part)) {
         return Ok(vec![Source::Chart(path.to_owned())]);
     }
     let mut sources = vec![];
@@ -62,13 +62,19 @@ fn collect(path: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, Str
 }
 
 fn source_of_file(file: &Path) -> Source {
-    if file.is_file() && file.ends_with(CHART_FILE) {
+    if is_chart_file(file) {
         Source::Chart(file.with_file_name("."))
     } else if file.is_file() && file.extension().is_some_and(|extension| extension == "tgz") {
         Source::Chart(file.to_owned())
     } else {
         Source::File(file.to_owned())
     }
+}
+
+/// A file of that name may also hold objects, as in a folder with a file for each kind.
+fn is_chart_file(path: &Path) -> bool {
+    let has_objects = || read_text(path).is_ok_and(|text| parse("", &text).is_ok());
+    path.ends_with(CHART_FILE) && path.is_file() && !has_objects()
 }
 
 fn is_kustomization(path: &Path) -> bool {
@@ -80,8 +86,10 @@ fn is_kustomization(path: &Path) -> bool {
 /// Any other is a source itself.
 fn follow(kustomization: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, String> {
     let origin = kustomization.display();
-    let fields: BTreeMap<String, Value> = serde_saphyr::from_str(&read_text(kustomization)?)
-        .map_err(|error| format!("{origin}: {error}"))?;
+    let remedy = "expected a file that `kubectl kustomize` accepts";
+    let text = read_text(kustomization).map_err(|cause| format!("{cause}; {remedy}"))?;
+    let fields: BTreeMap<String, Value> =
+        serde_saphyr::from_str(&text).map_err(|error| format!("{origin}: {error}; {remedy}"))?;
     let left_to_kubectl = |reason| {
         let file = kustomization.to_owned();
         Ok(vec![Source::Kustomization { file, reason }])
