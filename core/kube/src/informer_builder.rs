@@ -66,23 +66,31 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
         }
     }
 
-    /// Watches only this namespace, and those of other calls. A Role there is enough to read the
-    /// objects.
+    /// Watches one namespace only. A Role there is enough to read the objects. For several, use
+    /// [`namespaces`](Self::namespaces).
     ///
     /// # Panics
-    /// Panics if `namespace` is not a valid name.
+    /// Panics if `namespace` is not a valid name, or another namespace is already set.
     #[track_caller]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self
     where
         K::Scope: MayBeNamespaced,
     {
         let namespace = namespace.into();
+        self.add_namespace(&namespace);
+        if let Some(other) = self.namespaces.iter().find(|other| **other != namespace) {
+            panic!("namespace() cannot watch both {other:?} and {namespace:?}; call namespaces()");
+        }
+        self
+    }
+
+    #[track_caller]
+    fn add_namespace(&mut self, namespace: &str) {
         assert!(
-            is_label(&namespace),
+            is_label(namespace),
             "{namespace:?} is not the name of a namespace; to watch all, do not call namespace()"
         );
-        self.namespaces.insert(namespace);
-        self
+        self.namespaces.insert(namespace.to_owned());
     }
 
     /// Watches only these namespaces, each with a watch of its own, in one cache.
@@ -100,7 +108,7 @@ impl<K: CachedResource + KnownKind> InformerBuilder<K> {
         K::Scope: MayBeNamespaced,
     {
         for namespace in namespaces {
-            self = self.namespace(namespace.as_ref());
+            self.add_namespace(namespace.as_ref());
         }
         assert!(
             !self.namespaces.is_empty(),

@@ -170,6 +170,7 @@ async fn mistakes_in_indexes_and_namespaces_are_reported_by_name() -> luthier::t
     let of = || informers.of::<ConfigMap>();
     assert!(panic_of(|| of().start().by_index("typo", "")).contains(r#"no index "typo""#));
     assert!(panic_of(|| of().index("owner", |_| None)).contains(r#"has an index "owner""#));
+    assert!(panic_of(|| of().namespace("a").namespace("b")).contains(r#"both "a" and "b""#));
     assert!(panic_of(|| of().namespaces([""; 0])).contains("namespaces is empty"));
     assert!(panic_of(|| of().namespace("")).contains("not the name of a namespace"));
 
