@@ -32,7 +32,7 @@ impl Location {
         let location = Self {
             group: group.to_owned(),
             plural: (*rest.first()?).to_owned(),
-            key: ObjectKey::new(namespace, segment(1)),
+            key: ObjectKey::new(namespace, unescape(segment(1))),
         };
         Some((location, segment(2)))
     }
@@ -55,4 +55,21 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.plural, self.key)
     }
+}
+
+/// Decodes the percent escapes of a name. That of a role may have spaces, and need not be ASCII.
+fn unescape(segment: &str) -> String {
+    let mut pieces = segment.split('%');
+    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces {
+        let digits = piece.get(..2).unwrap_or_default();
+        if let Ok(byte) = u8::from_str_radix(digits, 16) {
+            bytes.push(byte);
+            bytes.extend(piece[2..].bytes());
+        } else {
+            bytes.push(b'%');
+            bytes.extend(piece.bytes());
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
 }

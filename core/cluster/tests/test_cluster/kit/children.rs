@@ -2,7 +2,7 @@
 
 use super::{Site, SiteStatus, api_only, parts, site, start};
 use crate::fixtures::{assert_fails, at};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::{core::v1::Secret, rbac::v1::Role};
 use kube::{ResourceExt, api::Patch};
 use luthier::{
     core::Next,
@@ -171,6 +171,28 @@ fn child_is_not_pruned_for_an_outdated_spec() {
         c.apply_object(&site("a", "")).await?;
         c.sleep(secs(3)).await;
         assert_eq!(children_for(&c, "x").await?, ["x"]);
+        assert!(c.requests().iter().all(|request| request.verb != "delete"));
+        Ok(())
+    });
+}
+
+#[test]
+fn applied_child_whose_name_is_escaped_in_a_path_is_not_pruned() {
+    async fn grant(site: Arc<Site>, writer: Writer) -> ReconcileResult {
+        let role = named(&site.spec.secret);
+        writer.apply_owned::<Role>(&*site, role).await?;
+        Ok(Next::Done)
+    }
+    fn sites(parts: &Parts) -> Controller<Site> {
+        Controller::new("sites", parts, &parts.informers.all(), grant)
+            .prunes(&parts.informers.all::<Role>())
+    }
+
+    api_only().run(1, async |c| {
+        start(&c, sites).await?;
+        c.apply_object(&site("a", "café staff")).await?;
+        c.sleep(secs(3)).await;
+        c.api::<Role>().get("café staff").await?;
         assert!(c.requests().iter().all(|request| request.verb != "delete"));
         Ok(())
     });
