@@ -28,7 +28,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -73,6 +73,9 @@ struct Reconcile {
     status_version: Arc<AtomicU64>,
     kept_uids: Mutex<BTreeSet<Option<String>>>,
     keeps_all: AtomicBool,
+    /// The number of applies that have begun, and whose request has not ended. No request names the
+    /// object of one that failed earlier, for example in discovery, so it may be any child.
+    unfinished_applies: AtomicUsize,
 }
 
 impl fmt::Debug for Writer {
@@ -156,6 +159,7 @@ impl Writer {
     where
         K: KnownKind + DeserializeOwned + 'static,
     {
+        self.begin_apply();
         let object = serde_json::to_value(object).map_err(Error::SerdeError)?;
         let served = self.served::<K>(&object).await?;
         self.send(&served, manifest(object, &served.resource)?, None)
@@ -182,6 +186,7 @@ impl Writer {
     where
         K: KnownKind + DeserializeOwned + 'static,
     {
+        self.begin_apply();
         let child = serde_json::to_value(child).map_err(Error::SerdeError)?;
         let served = self.served::<K>(&child).await?;
         let mut child = manifest(child, &served.resource)?;
@@ -262,6 +267,7 @@ impl Writer {
             status_version,
             kept_uids: Mutex::default(),
             keeps_all: AtomicBool::new(false),
+            unfinished_applies: AtomicUsize::new(0),
         };
         Self {
             client: recording(self.client.clone(), Some(writes)),
@@ -282,8 +288,21 @@ impl Writer {
             // A function that is asked to stop may return before it has applied everything.
             self.cancel.is_cancelled()
                 || reconcile.keeps_all.load(Relaxed)
+                || reconcile.unfinished_applies.load(Relaxed) > 0
                 || lock(&reconcile.kept_uids).contains(&child.uid)
         })
+    }
+
+    fn begin_apply(&self) {
+        if let Some(reconcile) = &self.reconcile {
+            reconcile.unfinished_applies.fetch_add(1, Relaxed);
+        }
+    }
+
+    fn finish_apply(&self) {
+        if let Some(reconcile) = &self.reconcile {
+            reconcile.unfinished_applies.fetch_sub(1, Relaxed);
+        }
     }
 
     /// Returns the location of `object`.
@@ -358,6 +377,7 @@ impl Writer {
             Some(owner) => self.ownership.apply(&target, manager, owner, object).await,
             None => target.apply(manager, &object).await,
         };
+        self.finish_apply();
         if stored.as_ref().is_err_and(ApiError::is_not_found) {
             self.discovery.forget(resource);
         }

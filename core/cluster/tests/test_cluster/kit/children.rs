@@ -97,6 +97,10 @@ async fn follow(site: Arc<Site>, writer: Writer, secrets: Objects<Secret>) -> Re
             "pause" => writer.keep_all(),
             "keep-x" => writer.keep(&*secrets.get(&ObjectKey::new("default", "x")).ok_or("no x")?),
             "try-x" => drop(writer.apply_owned::<Secret>(&*site, named("x")).await),
+            "botch-x" => {
+                let child = json!({ "kind": "Other", "metadata": { "name": "x" } });
+                drop(writer.apply_owned::<Secret>(&*site, child).await);
+            }
             "create-x" => {
                 let api = kube::Api::<Secret>::default_namespaced(writer.client());
                 let child = from_value(named("x"))?;
@@ -132,6 +136,7 @@ fn child_is_pruned_only_after_a_success_that_neither_wrote_nor_kept_it() {
         }
         assert_eq!(children_for(&c, "keep-x").await?, ["x"]);
         assert_eq!(children_for(&c, "create-x").await?, ["x"]);
+        assert_eq!(children_for(&c, "botch-x").await?, ["x"]);
         c.faults().on("patch", "secrets").fail(500);
         assert_eq!(children_for(&c, "try-x").await?, ["x"]);
         assert_eq!(children_for(&c, "").await?, [""; 0]);
