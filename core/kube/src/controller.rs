@@ -16,13 +16,13 @@ use futures::{Stream, StreamExt, future::BoxFuture};
 use kube::Resource;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
 use luthier_env::lock;
-use prune::{Children, Foreign, Pruning};
+use prune::{Children, Foreign, Pruning, is_latest};
 use std::{
     collections::BTreeMap,
     fmt,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -95,6 +95,8 @@ struct Record {
     /// that is not from the informers of the controller's parts.
     status_version: Arc<AtomicU64>,
     foreign_children: Foreign,
+    /// Whether the last pruning left children, because the owner or a child had changed.
+    is_pruning_deferred: AtomicBool,
 }
 
 impl<K> fmt::Debug for Controller<K> {
@@ -142,12 +144,15 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     ///
     /// # Guarantees
     /// A child is deleted only if the API confirms that a controller of this name, and no other,
-    /// applied it for this very owner, and that the function saw the owner's current generation.
-    /// That holds for children from before a restart too.
+    /// applied it for this very owner, and that the function saw the owner's current spec, labels
+    /// and annotations. That holds for children from before a restart too. A child whose apply
+    /// failed is kept, even if the function ignores the error.
     ///
     /// # Assumptions
     /// A call that returns `Ok`, also with [`Next::After`], has applied every child that it wants,
     /// or has called [`Writer::keep`] or [`Writer::keep_all`]. The client may `delete` the kind.
+    /// Only that call applies the object's children under the controller's name, and it does so
+    /// through the [`Writer`], [`Writer::client`] or [`Parts::client`].
     pub fn prunes<C: KnownKind + Send + Sync + 'static>(mut self, children: &Objects<C>) -> Self {
         self.pruned.push(Box::new(children.clone()));
         self.owns(children)
@@ -225,6 +230,7 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
                 writes: Arc::new(OwnWrites::new(self.watches.clone())),
                 status_version: Arc::default(),
                 foreign_children: Foreign::default(),
+                is_pruning_deferred: AtomicBool::new(false),
             })
         });
         record.clone()
@@ -260,19 +266,27 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             return (self.apply)(object, writer).await;
         }
 
+        // Without this read, a function that changes the owner in each call would never prune.
+        let target = writer.target(&*object).await?;
+        let is_deferred = record.is_pruning_deferred.load(Relaxed);
+        let was_owner_latest = is_deferred && is_latest(&target, object.meta()).await;
+
         record.writes.collect_wanted();
         let applied = (self.apply)(object.clone(), writer.clone()).await;
         let wanted = record.writes.take_wanted();
         let next = applied?;
         let pruning = Pruning {
             writer: &writer,
-            target: writer.target(&*object).await?,
+            target,
             owner: object.meta(),
+            was_owner_latest,
             wanted,
             writes: &record.writes,
             foreign: &record.foreign_children,
         };
-        if pruning.run(&self.pruned).await? {
+        let is_complete = pruning.run(&self.pruned).await?;
+        record.is_pruning_deferred.store(!is_complete, Relaxed);
+        if is_complete {
             return Ok(next);
         }
         Ok(Next::After(match next {

@@ -52,6 +52,8 @@ pub(super) struct Pruning<'a> {
     pub(super) target: Target<'a>,
     /// The owner as the reconcile received it.
     pub(super) owner: &'a ObjectMeta,
+    /// Whether the API confirmed the version of `owner` just before the reconcile.
+    pub(super) was_owner_latest: bool,
     pub(super) wanted: BTreeSet<Location>,
     pub(super) writes: &'a OwnWrites,
     pub(super) foreign: &'a Foreign,
@@ -103,7 +105,8 @@ impl Pruning<'_> {
         result
     }
 
-    /// Returns whether the reconcile saw the owner's present spec. A newer one may want the child.
+    /// Returns whether the reconcile saw the owner's present spec, labels and annotations. Newer
+    /// ones may want the child.
     async fn is_owner_current(&self) -> Result<bool, Error> {
         let Some(live) = self.target.find().await? else {
             return Ok(false);
@@ -111,14 +114,26 @@ impl Pruning<'_> {
         if live.uid != self.owner.uid || live.deletion_timestamp.is_some() {
             return Ok(false);
         }
-        if live.generation.is_some() && self.owner.generation.is_some() {
-            return Ok(live.generation == self.owner.generation);
+        let has_same_inputs = live.generation.is_some()
+            && live.generation == self.owner.generation
+            && live.labels == self.owner.labels
+            && live.annotations == self.owner.annotations;
+        if has_same_inputs || live.resource_version == self.owner.resource_version {
+            return Ok(true);
         }
 
+        // The reconcile's own write hides any change that the cache lacked before it.
         let written = self.writes.version_of(&self.target.location());
-        Ok(live.resource_version == self.owner.resource_version
-            || live.resource_version == written.map(|version| version.to_string()))
+        let written = written.map(|version| version.to_string());
+        Ok(self.was_owner_latest && live.resource_version == written)
     }
+}
+
+/// Returns whether the API confirms that the object at `target` is still as `known`.
+pub(super) async fn is_latest(target: &Target<'_>, known: &ObjectMeta) -> bool {
+    // A lasting error is reported by the read that precedes a deletion.
+    let live = target.find().await;
+    matches!(live, Ok(Some(live)) if live.resource_version == known.resource_version)
 }
 
 /// Returns whether `manager`, and no other, has applied the reference to the controller `uid`.

@@ -6,7 +6,10 @@ use k8s_openapi::api::{core::v1::Secret, rbac::v1::Role};
 use kube::{ResourceExt, api::Patch};
 use luthier::{
     core::Next,
-    kube::{ApiError, Controller, ObjectKey, Objects, Parts, ReconcileResult, Writer, owned_by},
+    kube::{
+        ApiError, Controller, ObjectKey, Objects, ObjectsExt, Parts, ReconcileResult, Writer,
+        annotations_changed, owned_by,
+    },
     testing::{Result, TestCluster, secs},
 };
 use serde_json::{Value, from_value, json};
@@ -199,6 +202,47 @@ fn applied_child_whose_name_is_escaped_in_a_path_is_not_pruned() {
         c.sleep(secs(3)).await;
         c.api::<Role>().get("café staff").await?;
         assert!(c.requests().iter().all(|request| request.verb != "delete"));
+        Ok(())
+    });
+}
+
+#[test]
+fn child_is_not_pruned_for_outdated_annotations_although_each_call_changes_the_owner() {
+    async fn count(site: Arc<Site>, writer: Writer) -> ReconcileResult {
+        for name in site.annotations().keys() {
+            writer.apply_owned::<Secret>(&*site, named(name)).await?;
+        }
+        let count = site.status.as_ref().map_or(0, |status| status.count) + 1;
+        writer.apply_status(&*site, SiteStatus { count }).await?;
+        Ok(Next::Done)
+    }
+    fn sites(parts: &Parts) -> Controller<Site> {
+        let sites = parts.informers.all::<Site>().when(annotations_changed);
+        Controller::new("sites", parts, &sites, count).prunes(&parts.informers.all::<Secret>())
+    }
+
+    api_only().run(1, async |c| {
+        let plain = site("a", "");
+        let mut annotated = plain.clone();
+        annotated.annotations_mut().insert("x".into(), "1".into());
+        start(&c, sites).await?;
+        c.apply_object(&annotated).await?;
+        c.sleep(secs(3)).await;
+
+        c.faults().on("watch", "sites").by("op").lag_watch(secs(2));
+        c.apply_object(&plain).await?;
+        c.sleep(secs(1)).await;
+        c.apply_object(&annotated).await?;
+        c.sleep(secs(10)).await;
+        assert!(c.requests().iter().all(|request| request.verb != "delete"));
+
+        // The next call sees an outdated label, so the one after it must prune.
+        let mut labelled = plain.clone();
+        labelled.labels_mut().insert("a".into(), "b".into());
+        c.apply_object(&plain).await?;
+        c.sleep(secs(1)).await;
+        c.apply_object(&labelled).await?;
+        c.until_gone::<Secret>("x").await?;
         Ok(())
     });
 }
