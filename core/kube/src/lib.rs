@@ -71,6 +71,7 @@
 //! | one attempt to take a Lease | two thirds of its term | a failure |
 //! | conflicts while changing a finalizer or applying a child | 5 | the reconcile fails |
 //! | a controller's wait for its own writes | 5 s | the object is requeued |
+//! | the list that confirms such a write | 30 s | the reconcile fails |
 //! | undelivered keys of a [`Trigger`] | 10,000 | all objects are reconciled |
 //! | connections to the webhooks | 512, idle for 120 s | further ones wait |
 //! | one request to a webhook | 7 MiB | 413 |

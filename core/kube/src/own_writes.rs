@@ -11,6 +11,7 @@ pub(crate) use recording::{recorded, recording};
 use crate::{
     ApiError, ObjectKey,
     location::Location,
+    reflector::with_timeout,
     watch::{Watch, Watches},
 };
 use kube::Error;
@@ -24,6 +25,8 @@ use std::{
 
 /// The time for which one object may hold a worker while it waits for the caches.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which the list that shows a write's effect fails the reconcile.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The writes for one key of a controller that a cache may still lack.
 pub(crate) struct OwnWrites {
@@ -79,7 +82,8 @@ impl OwnWrites {
 
                 // A server that was restored from a backup may never reach the version.
                 let is_overdue = lock(&self.overdue).is_some();
-                let goal = Goal::of(&watch, &location.key, pending, is_overdue).await?;
+                let goal = Goal::of(&watch, &location.key, pending, is_overdue);
+                let goal = with_timeout(env, LIST_TIMEOUT, goal).await?;
                 let reached = env.timeout(deadline - env.now(), goal.reached(&watch));
                 if reached.await.is_err() {
                     self.report_overdue(env, &watch, &location);

@@ -110,6 +110,17 @@ fn write_that_a_cache_never_shows_delays_nothing() {
 }
 
 #[test]
+fn list_that_gets_no_response_does_not_stall_the_object() {
+    api_only().run(1, async |c| {
+        let lists = c.faults().on("list", "secrets").by("op");
+        lists.delay(secs(3600)).times(1);
+        let sizes = sizes(&c, |cache| cache.labels("other"), secs(40)).await?;
+        assert_eq!(sizes, [0; 9]);
+        Ok(())
+    });
+}
+
+#[test]
 fn function_is_not_called_on_a_cache_that_is_behind_for_longer_than_one_wait() {
     api_only().run(1, async |c| {
         let watches = c.faults().on("watch", "secrets");
