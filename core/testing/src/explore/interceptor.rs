@@ -84,6 +84,9 @@ pub(super) struct State {
     detours: Vec<Cancel>,
     /// The scenario's objects that were created since the latest write of a process.
     unanswered: Vec<String>,
+    /// The objects that the scenario is writing, and whether a process has read each meanwhile. A
+    /// watch event can overtake the response from which a new object is recorded.
+    in_flight: BTreeMap<String, bool>,
     /// The scenario's latest wait that has timed out.
     timeout: Option<(MonotonicTime, String)>,
     stale_list: Option<stale::StaleList>,
@@ -251,11 +254,17 @@ impl Interceptor {
 
     /// Records that a process has received one object, or all of a list.
     pub(crate) fn note_read(&self, read: &Info) {
-        let objects = &mut self.state().observed.written.objects;
-        if let Some(object) = objects.get_mut(&Target::of(read).subject()) {
+        let state = &mut *self.state();
+        let subject = Target::of(read).subject();
+        let prefix = format!("{} {}", resource_of(read), read.namespace);
+        for (written, is_read) in &mut state.in_flight {
+            *is_read |= *written == subject || read.name.is_empty() && written.starts_with(&prefix);
+        }
+
+        let objects = &mut state.observed.written.objects;
+        if let Some(object) = objects.get_mut(&subject) {
             object.is_read = true;
         } else if read.name.is_empty() {
-            let prefix = format!("{} {}", resource_of(read), read.namespace);
             let listed = objects.range_mut(prefix.clone()..);
             for (_, object) in listed.take_while(|(subject, _)| subject.starts_with(&prefix)) {
                 object.is_read |=
@@ -317,13 +326,20 @@ impl Interceptor {
 
     /// Sends a request of the scenario as it is, and records what it has written.
     async fn send_recorded(&self, client: &Client, outgoing: &Outgoing) -> Result<Response<Bytes>> {
-        let response = admin::collect(client, outgoing.request()).await?;
+        if !outgoing.call.is_write() {
+            return admin::collect(client, outgoing.request()).await;
+        }
+        let info = &outgoing.call.info;
+        let subject = Target::of(info).subject();
+        self.state().in_flight.insert(subject.clone(), false);
+        let response = admin::collect(client, outgoing.request()).await;
+        let is_read = self.state().in_flight.remove(&subject) == Some(true);
+        let response = response?;
         let status = response.status();
-        if !outgoing.call.is_write() || !status.is_success() {
+        if !status.is_success() {
             return Ok(response);
         }
 
-        let info = &outgoing.call.info;
         let kinds = self.cluster()?.faults().kinds();
         let is_custom = kinds
             .iter()
@@ -342,9 +358,12 @@ impl Interceptor {
                 .observed
                 .written
                 .record_scenario(&write, &outgoing.object());
+            if let Some(object) = state.observed.written.objects.get_mut(&subject) {
+                object.is_read |= is_read;
+            }
             if is_custom && status == StatusCode::CREATED {
                 state.observed.written.custom.insert(resource_of(info));
-                state.unanswered.push(Target::of(info).subject());
+                state.unanswered.push(subject);
             }
         }
         Ok(response)

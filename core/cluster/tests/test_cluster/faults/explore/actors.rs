@@ -412,3 +412,17 @@ fn claim_that_is_deleted_after_a_stale_list_is_found() {
         .unwrap();
     assert_eq!(names(&report), ["stale-persistentvolumeclaim-deleted"]);
 }
+
+#[test]
+fn spec_is_varied_although_its_only_watch_event_overtakes_the_response_to_the_scenario() {
+    for seed in 0..few_or_all(2, 10) {
+        let explorer = api_only().with_crash_seed(seed).explore(async |c| {
+            c.install::<Page>().await?;
+            c.process("op", Identity::admin(), keep_claim);
+            c.sleep(secs(1)).await;
+            c.apply_object(&page("closed")).await.map(drop)
+        });
+        let report = explorer.with_disturbances([Disturbance::SpecChange]).run();
+        assert_eq!(report.coverage()[0].effective, 1, "{report}");
+    }
+}
