@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Result,
     explore::{
-        objects::{Object, Target, owner_uids, uid_of},
+        objects::{Object, Target, items, owner_uids, uid_of},
         step::{Action, Mark, Start},
         symptom::role,
         timing::{MAX_BUSY_TIME, POLL_INTERVAL, READ_TIME, RECREATION_GAP},
@@ -27,6 +27,11 @@ use serde_json::{Value, json};
 use std::{future::pending, sync::Arc};
 
 const APPLY: &str = "application/apply-patch+yaml";
+/// The finalizers that admission adds, and that only a controller of the cluster removes.
+const PROTECTIONS: [&str; 2] = [
+    "kubernetes.io/pv-protection",
+    "kubernetes.io/pvc-protection",
+];
 
 impl Interceptor {
     /// Waits until each object on a detour is as the scenario believes it to be.
@@ -216,7 +221,9 @@ impl Interceptor {
         self.hit(index, "");
         // From a stale cache, the operator may have made more children for the first owner.
         self.await_reaction(&target).await?;
-        self.collect_garbage(&uid).await?;
+        if self.collect_garbage(&uid).await? {
+            self.rest().await?;
+        }
         let second = self.achievements(&target).await?;
         self.state().has_served_successor = second == first;
         Ok(response)
@@ -243,14 +250,18 @@ impl Interceptor {
     }
 
     /// Deletes the dependents of a deleted object, since a cluster may have no garbage collector.
-    async fn collect_garbage(&self, uid: &str) -> Result {
+    /// Returns whether there were any.
+    async fn collect_garbage(&self, uid: &str) -> Result<bool> {
         let known = self.state().observed.written.objects.clone();
+        let mut has_collected = false;
         let mut owners = vec![uid.to_owned()];
         while let Some(owner) = owners.pop() {
             for object in known.values() {
                 let stored = self.stored(&object.target).await?.unwrap_or_default();
                 if owner_uids(&stored).eq([&*owner]) {
                     self.delete(&object.target).await?;
+                    self.end_protection(&object.target).await?;
+                    has_collected = true;
                     owners.push(uid_of(&stored).to_owned());
                 } else if let Some(index) = position_of_owner(&stored, &owner) {
                     let path = format!("/metadata/ownerReferences/{index}");
@@ -259,9 +270,31 @@ impl Interceptor {
                         { "op": "remove", "path": path },
                     ]);
                     self.patch(&object.target, &patch).await?;
+                    has_collected = true;
                 }
             }
         }
+        Ok(has_collected)
+    }
+
+    /// Lets a deleted claim or volume go, if the cluster has no controller that would.
+    async fn end_protection(&self, target: &Target) -> Result {
+        if !self.cluster()?.shared().plan.api_only {
+            return Ok(());
+        }
+        let held = self.stored(target).await?.unwrap_or_default();
+        let finalizers = &held["metadata"]["finalizers"];
+        let is_protection = |name: &Value| PROTECTIONS.contains(&name.as_str().unwrap_or_default());
+        let Some(index) = items(finalizers).position(is_protection) else {
+            return Ok(());
+        };
+
+        let path = format!("/metadata/finalizers/{index}");
+        let patch = json!([
+            { "op": "test", "path": path, "value": finalizers[index] },
+            { "op": "remove", "path": path },
+        ]);
+        self.patch(target, &patch).await?;
         Ok(())
     }
 

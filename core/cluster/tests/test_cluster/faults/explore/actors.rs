@@ -369,6 +369,14 @@ fn random_password_is_ignored_unless_a_fault_replaces_it() {
     assert_reports(&replaced, &["retry-secret-data", "replaced by a new value"]);
 }
 
+fn data_claim() -> Result<PersistentVolumeClaim> {
+    let resources = json!({ "requests": { "storage": "1Gi" } });
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
+    Ok(from_value(
+        json!({ "metadata": { "name": "data" }, "spec": spec }),
+    )?)
+}
+
 /// Keeps a claim while the page is open, and trusts a list that may be stale.
 async fn keep_claim(client: Client) -> Result {
     let claims = Api::<PersistentVolumeClaim>::default_namespaced(client.clone());
@@ -382,12 +390,7 @@ async fn keep_claim(client: Client) -> Result {
         };
         let exists = claims.get_opt("data").await?.is_some();
         if page.spec.text == "open" && !exists {
-            let resources = json!({ "requests": { "storage": "1Gi" } });
-            let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
-            let claim = json!({ "metadata": { "name": "data" }, "spec": spec });
-            claims
-                .create(&Default::default(), &from_value(claim)?)
-                .await?;
+            claims.create(&Default::default(), &data_claim()?).await?;
         } else if page.spec.text != "open" && exists {
             claims.delete("data", &Default::default()).await?;
         }
@@ -425,4 +428,53 @@ fn spec_is_varied_although_its_only_watch_event_overtakes_the_response_to_the_sc
         let report = explorer.with_disturbances([Disturbance::SpecChange]).run();
         assert_eq!(report.coverage()[0].effective, 1, "{report}");
     }
+}
+
+/// Looks every two seconds whether the cached page has a claim, and reports one that is usable.
+async fn keep_owned_claim(env: Env, client: Client) -> Result {
+    let claims = Api::<PersistentVolumeClaim>::default_namespaced(client.clone());
+    let pages = Api::<Page>::default_namespaced(client);
+    let mut events = watcher(pages.clone(), Default::default()).boxed();
+    let mut cached = None;
+    loop {
+        match env.timeout(secs(2), events.next()).await {
+            Ok(Some(Ok(watcher::Event::Apply(page) | watcher::Event::InitApply(page)))) => {
+                cached = Some(page);
+            }
+            Ok(Some(Ok(watcher::Event::Delete(_)))) => cached = None,
+            _ => {}
+        }
+        let Some(page) = &cached else {
+            continue;
+        };
+
+        let Some(claim) = claims.get_opt("data").await? else {
+            let mut claim = data_claim()?;
+            claim
+                .owner_references_mut()
+                .extend(page.controller_owner_ref(&()));
+            claims.create(&Default::default(), &claim).await?;
+            continue;
+        };
+        if claim.metadata.deletion_timestamp.is_none() && page.status.is_none() {
+            let status = Patch::Merge(json!({ "status": page.spec }));
+            pages
+                .patch_status("shop", &Default::default(), &status)
+                .await?;
+        }
+    }
+}
+
+#[test]
+fn second_owner_gets_its_own_claim_in_a_cluster_without_controllers() {
+    let explorer = api_only().explore(async |c| {
+        c.install::<Page>().await?;
+        c.process_with_env("op", Identity::admin(), keep_owned_claim);
+        c.apply_object(&page("open")).await?;
+        c.until("shop", |page: &Page| page.status.is_some()).await?;
+        c.api::<PersistentVolumeClaim>().get("data").await?;
+        Ok(())
+    });
+    let step = "pages.example.com default/shop: delete and create again unseen";
+    explorer.replay([step]).run();
 }
