@@ -16,7 +16,7 @@ use super::{
     objects::{Accepted, Target, Written},
     step::{Action, Intrusion, NthRequest, Step},
     symptom::Symptom,
-    timing::POLL_INTERVAL,
+    timing::{DELETION_DELAY, POLL_INTERVAL},
 };
 use crate::{
     Result, TestCluster,
@@ -50,6 +50,8 @@ pub(crate) struct Interceptor {
     pub(super) traffic: Arc<Traffic>,
     plan: Vec<Step>,
     undisturbed: Arc<Observations>,
+    /// The phases whose write is put off by [`DELETION_DELAY`].
+    delayed_phases: Vec<usize>,
     /// Cancelled when the rest of the scenario is not needed.
     pub(super) cut: Cancel,
     state: Mutex<State>,
@@ -128,6 +130,7 @@ impl Interceptor {
         cluster: &TestCluster,
         plan: &[Step],
         undisturbed: Arc<Observations>,
+        delayed_phases: Vec<usize>,
     ) -> Arc<Self> {
         let this = Arc::new(Self {
             client: cluster.client(),
@@ -137,6 +140,7 @@ impl Interceptor {
             traffic: cluster.faults().traffic().clone(),
             plan: plan.to_vec(),
             undisturbed,
+            delayed_phases,
             cut: Cancel::new(),
             state: Mutex::default(),
         });
@@ -315,6 +319,9 @@ impl Interceptor {
     /// Counts a write of the scenario. Never returns if the plan ends the scenario here.
     async fn begin_phase(&self, write: &Call) {
         let next = self.state().phase + 1;
+        if self.delayed_phases.contains(&next) {
+            self.sleep(DELETION_DELAY).await;
+        }
         if self.plan.iter().any(|step| step.cut() == Some(next)) {
             self.cut.cancel();
             pending::<()>().await;

@@ -35,6 +35,8 @@ pub(super) struct Baseline<'a> {
     learned: OnceLock<Arc<Variation>>,
     /// The end of the same run, continued for as long as one that differs.
     later: OnceLock<Result<End, Failure>>,
+    /// The end of the same run, if it deletes each owner late.
+    unhurried: OnceLock<Option<End>>,
     /// The ends of the runs with which an early deletion is compared, by their step.
     references: Mutex<BTreeMap<String, Arc<OnceLock<Option<End>>>>>,
 }
@@ -92,6 +94,7 @@ impl<'a> Baseline<'a> {
             inherent: Arc::new(inherent),
             learned: OnceLock::new(),
             later: OnceLock::new(),
+            unhurried: OnceLock::new(),
             references: Mutex::default(),
         })
     }
@@ -174,6 +177,9 @@ impl<'a> Baseline<'a> {
         if found.iter().all(Difference::is_of_result) {
             return self.namer.difference(plan, &found);
         }
+        if failed.is_none() && self.is_caused_by_haste(plan, &found, outcome.ends.last()?) {
+            return None;
+        }
 
         match self.later() {
             Ok(later) => failed.or_else(|| {
@@ -191,6 +197,45 @@ impl<'a> Baseline<'a> {
                 Some(symptom)
             }
         }
+    }
+
+    /// Returns whether only garbage differs, and only because the scenario deleted an owner that
+    /// the operator had not finished with. A garbage collector would have removed those objects.
+    fn is_caused_by_haste(
+        &self,
+        plan: &[Step],
+        found: &[Difference],
+        end: &Trial<Returned>,
+    ) -> bool {
+        let is_of_garbage = |difference: &Difference| {
+            is_garbage(&self.trial, &difference.object) || is_garbage(end, &difference.object)
+        };
+        if !found.iter().all(is_of_garbage) {
+            return false;
+        }
+        let Some(expected) = self.unhurried.get_or_init(|| self.run_unhurried(&[])) else {
+            return false;
+        };
+        self.run_unhurried(plan)
+            .is_some_and(|end| self.differences(plan, expected, &end).is_empty())
+    }
+
+    /// Puts off the scenario's deletions of owners. Returns `None` if it has none, or fails.
+    fn run_unhurried(&self, plan: &[Step]) -> Option<End> {
+        let owners = self.record.observed.written.owners();
+        let writes = owners.iter().flat_map(|owner| &owner.scenario_writes);
+        let deletions = writes.filter(|write| write.is_deletion);
+        let delayed_phases = Vec::from_iter(deletions.map(|write| write.phase));
+        if delayed_phases.is_empty() {
+            return None;
+        }
+        let run = Run {
+            plan: plan.to_vec(),
+            undisturbed: self.record.observed.clone(),
+            delayed_phases,
+            ..Run::undisturbed(self.explorer)
+        };
+        run.execute().0.into_end().ok().map(Arc::new)
     }
 
     /// Checks that an owner which was created again has left its trace in the scenario's result.

@@ -8,7 +8,7 @@ use super::{
     rights, specs,
     step::{Action, Step},
     symptom::{leading_kind, role},
-    timing::{FIRST_RETRY, PATIENCE, REPAIR_TIME},
+    timing::{DELETION_DELAY, FIRST_RETRY, PATIENCE, REPAIR_TIME},
 };
 use crate::{
     Failure, FailureKind, Fault, Request, Result, TestCluster,
@@ -114,6 +114,8 @@ pub(super) struct Run {
     pub(super) plan: Vec<Step>,
     pub(super) ending: Ending,
     pub(super) undisturbed: Arc<Observations>,
+    /// The numbers of the scenario's writes that are put off by [`DELETION_DELAY`].
+    pub(super) delayed_phases: Vec<usize>,
     pub(super) transcript: Transcript,
 }
 
@@ -174,6 +176,7 @@ impl Run {
             plan: vec![],
             ending: Ending::Prompt,
             undisturbed: Arc::default(),
+            delayed_phases: vec![],
             transcript: Transcript::default(),
         }
     }
@@ -187,10 +190,11 @@ impl Run {
         } else {
             REPAIR_TIME * 3
         };
+        let delays = DELETION_DELAY * run.delayed_phases.len() as u32;
         let parameters = Plan {
             seed,
             crash: run.plan.iter().find_map(Step::crash_point),
-            extra_time: TAIL * 3 + PATIENCE + LONG_TAIL * run.setbacks() + own_actions,
+            extra_time: TAIL * 3 + PATIENCE + LONG_TAIL * run.setbacks() + own_actions + delays,
             transcript: run.transcript.clone(),
         };
 
@@ -227,7 +231,8 @@ impl Run {
     }
 
     async fn drive(&self, c: &TestCluster, probe: &Mutex<Probe>) -> Result {
-        let interceptor = Interceptor::install(c, &self.plan, self.undisturbed.clone());
+        let delayed = self.delayed_phases.clone();
+        let interceptor = Interceptor::install(c, &self.plan, self.undisturbed.clone(), delayed);
         lock(probe).interceptor = Some(interceptor.clone());
         lock(probe).log = Some(c.shared().log.clone());
         let faults = self.plan.iter().map(|step| step.arm(c.faults(), c.pace()));

@@ -8,6 +8,8 @@ use std::time::Duration;
 pub(super) const PATIENCE: Duration = LONG_TAIL.saturating_mul(2);
 /// The first part of that time, after which most correct operators have caught up.
 pub(super) const FIRST_RETRY: Duration = secs(300);
+/// The time for which the deletion of an owner is put off, so that its children are complete.
+pub(super) const DELETION_DELAY: Duration = PATIENCE;
 /// The time in which a child must be repaired. It allows for an hourly resync.
 pub(super) const REPAIR_TIME: Duration = secs(3660);
 /// The longest period of an operator that polls.

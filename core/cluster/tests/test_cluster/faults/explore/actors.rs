@@ -478,3 +478,42 @@ fn second_owner_gets_its_own_claim_in_a_cluster_without_controllers() {
     let step = "pages.example.com default/shop: delete and create again unseen";
     explorer.replay([step]).run();
 }
+
+/// Copies the text of the page to a child, in up to `attempts` that are a minute apart.
+async fn copy_text(env: Env, client: Client, attempts: usize) -> Result {
+    let pages = Api::<Page>::default_namespaced(client.clone());
+    let maps = Api::<ConfigMap>::default_namespaced(client);
+    for _ in 0..attempts {
+        let Some(page) = pages.get_opt("shop").await? else {
+            break;
+        };
+        let owners = [page.controller_owner_ref(&())];
+        let metadata = json!({ "name": "shop", "ownerReferences": owners });
+        let map: ConfigMap = from_value(json!({ "metadata": metadata, "data": page.spec }))?;
+        if maps.create(&Default::default(), &map).await.is_ok() {
+            break;
+        }
+        env.sleep(secs(60)).await;
+    }
+    std::future::pending().await
+}
+
+#[test]
+fn child_of_a_deleted_owner_may_differ_only_if_the_operator_would_have_caught_up() {
+    let replay = |attempts: usize| {
+        let explorer = api_only().explore(async move |c| {
+            c.install::<Page>().await?;
+            c.apply_object(&page("open")).await?;
+            c.process_with_env("op", Identity::admin(), move |env, client| {
+                copy_text(env, client, attempts)
+            });
+            c.sleep(secs(1)).await;
+            c.api::<Page>().delete("shop", &Default::default()).await?;
+            Ok(())
+        });
+        let explorer = explorer.replay(["op: fail create configmaps #1"]);
+        explorer.try_run().unwrap()
+    };
+    assert_eq!(names(&replay(2)), [""; 0]);
+    assert_eq!(names(&replay(1)), ["retry-configmap-missing"]);
+}
