@@ -24,6 +24,8 @@ pub(super) struct Examiner<'a> {
     start: Instant,
     /// The names of the symptoms that a finding explains already.
     pub(super) explained: Mutex<BTreeSet<String>>,
+    /// The plans that have shown no symptom, which shrinking need not run again.
+    harmless: Mutex<Vec<Vec<Step>>>,
     /// The first stall. Its thread may spin for ever, so no further run is risked.
     pub(super) stall: OnceLock<Finding>,
 }
@@ -41,6 +43,7 @@ impl<'a> Examiner<'a> {
             baseline,
             start,
             explained: Mutex::default(),
+            harmless: Mutex::default(),
             stall: OnceLock::new(),
         }
     }
@@ -80,13 +83,18 @@ impl<'a> Examiner<'a> {
             self.stall
                 .get_or_init(|| self.finding(plan, stall, &judged.record));
         }
+        if judged.symptoms.is_empty() {
+            lock(&self.harmless).push(plan.to_vec());
+        }
         // The signal that has stopped the search may also have ended the program.
         (!self.explorer.stop.is_cancelled()).then_some(judged)
     }
 
     /// Reduces `plan` to the simplest one that still shows the bug, and runs that again.
     fn investigate(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> Finding {
-        for plan in simpler(plan) {
+        let mut plans = simpler(plan);
+        plans.retain(|plan| !lock(&self.harmless).contains(plan));
+        for plan in plans {
             if let Some(judged) = self.judge(&plan)
                 && let Some(found) = judged.symptoms.iter().find(|other| other.is_like(symptom))
             {

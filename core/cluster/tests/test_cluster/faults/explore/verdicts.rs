@@ -164,3 +164,28 @@ fn ignored_field_lets_a_poll_settle_but_not_a_hot_loop() {
     });
     assert_failure(hot, FailureKind::Error, &["did not settle"]);
 }
+
+#[test]
+fn shrinking_does_not_repeat_a_run_that_was_harmless() {
+    let (sender, runs) = mpsc::channel();
+    let explorer = api_only().explore(async move |c| {
+        sender.send(c.is_disturbed())?;
+        c.process("op", Identity::admin(), |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            let map = config_map("a", 1);
+            if maps.create(&Default::default(), &map).await.is_err() {
+                drop(maps.create(&Default::default(), &map).await);
+            }
+            pending::<()>().await;
+        });
+        Ok(())
+    });
+    let explorer = explorer.with_disturbances([Disturbance::FailedRequest]);
+    let report = explorer.with_threads(1).try_run().unwrap();
+    assert_eq!(report.findings().len(), 1, "{report}");
+    // One failure, three, and then two: once to shrink and once to confirm.
+    assert_eq!(
+        runs.try_iter().filter(|is_disturbed| *is_disturbed).count(),
+        4
+    );
+}
