@@ -5,7 +5,7 @@ use super::context::{App, Context, apply, child, delete, is_terminating, resourc
 use super::scenario::Subject;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{ResourceExt, runtime::controller::Action};
-use luthier::testing::Result;
+use luthier::testing::{Result, secs};
 use serde_json::json;
 use std::sync::Arc;
 
@@ -66,7 +66,8 @@ async fn reconcile(app: Arc<App>, cx: Arc<Context>) -> Result<Action> {
     };
     if is_outdated || running["image"] != IMAGE {
         delete(&pods, &pod).await?;
-        return Ok(Action::await_change());
+        // A watcher that lists again does not report the deletions that it has missed.
+        return Ok(Action::requeue(secs(10)));
     }
 
     let console = console(&cx, &pod.name_any()).await?;
