@@ -88,9 +88,14 @@ fn envtest_folder_serves_users_and_survives_restarts_with_and_without_nodes() {
 
         stop $api; stop $etcd
         luthier envtest bin/luthier --nodes 1
-        start_etcd; start_api
+        cat apiserver.crt apiserver.key >both.pem
+        start_etcd; start_api --tls-cert-file=both.pem --tls-private-key-file=both.pem
         is pod/lone "$(client --token "$token" get pods -o name)"
         as admin wait pod/lone --for=condition=Ready --timeout=2m
+
+        # The serving certificate is published without the key in its file.
+        as admin wait configmap/kube-root-ca.crt --for=create --timeout=2m
+        is "$(cat apiserver.crt)" "$(as admin get configmap/kube-root-ca.crt -o 'jsonpath={.data.ca\.crt}')"
 
         stop $api; start_api
         as admin create deployment web --image=a

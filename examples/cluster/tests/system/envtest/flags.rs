@@ -72,6 +72,7 @@ fn flags_of_public_suites_start_the_programs_and_take_effect() {
         export KUBEBUILDER_ASSETS=$(luthier envtest assets)
         authority proxy-ca
         issue proxy proxy-ca /CN=aggregator extendedKeyUsage=clientAuth
+        for name in client-ca proxy-ca; do cat $name.key $name.crt >$name.pem; done
         start_etcd --election-timeout 5000 --heartbeat-interval=500 --auto-compaction-retention=1
         start_api --max-mutating-requests-inflight=400 --delete-collection-workers=10 \
             --audit-log-format=json --endpoint-reconciler-type=none --etcd-prefix=/one \
@@ -79,8 +80,8 @@ fn flags_of_public_suites_start_the_programs_and_take_effect() {
             --enable-admission-plugins=OwnerReferencesPermissionEnforcement \
             --api-audiences=first,second --default-not-ready-toleration-seconds=7 \
             --proxy-client-cert-file=proxy.crt --proxy-client-key-file=proxy.key \
-            --requestheader-client-ca-file=proxy-ca.crt --requestheader-allowed-names=aggregator \
-            --requestheader-group-headers=X-Remote-Group
+            --requestheader-client-ca-file=proxy-ca.pem --requestheader-allowed-names=aggregator \
+            --requestheader-group-headers=X-Remote-Group --client-ca-file=client-ca.pem
         status() { curl --noproxy '*' -sk -o body -w '%{http_code}' "https://$IP:6443/api/v1/$1" "${@:2}"; }
         status_as() { status "${@:2}" --cert "$1.crt" --key "$1.key"; }
 
@@ -92,7 +93,7 @@ fn flags_of_public_suites_start_the_programs_and_take_effect() {
         is 403 "$(status pods --oauth2-bearer "$(as admin create token op --audience second)")"
         is 401 "$(status pods --oauth2-bearer "$(as admin create token op --audience third)")"
 
-        # Only the proxy names users, and aggregated servers can learn to trust it.
+        # Only the proxy names users, and aggregated servers can learn to trust it, but get no key.
         add_user alice /CN=aggregator
         headers=(-H 'X-Remote-User: bob' -H 'X-Remote-Group: system:masters')
         is 200 "$(status_as proxy pods "${headers[@]}")"
@@ -100,6 +101,8 @@ fn flags_of_public_suites_start_the_programs_and_take_effect() {
         is "[\"aggregator\"]$(cat proxy-ca.crt)" "$(as admin get -n kube-system \
             configmap/extension-apiserver-authentication \
             -o 'jsonpath={.data.requestheader-allowed-names}{.data.requestheader-client-ca-file}')"
+        is "$(cat client-ca.crt)" "$(as admin get -n kube-system \
+            configmap/extension-apiserver-authentication -o 'jsonpath={.data.client-ca-file}')"
 
         stop $api; start_api --enable-priority-and-fairness=false
         is 404 "$(status_as admin namespaces/default/pods/a)"
