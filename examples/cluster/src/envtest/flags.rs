@@ -95,8 +95,9 @@ pub(super) fn sort(table: &'static str, words: &[OsString]) -> Outcome<Sorted> {
             }
         };
         let name = flag.name;
+        let is_unset = !is_set(name) || value.is_some_and(OsStr::is_empty);
         match &flag.treatment {
-            Treatment::Honoured { .. } if flag.value_type == Type::File && !is_set(name) => {}
+            Treatment::Honoured { .. } if flag.value_type == Type::File && is_unset => {}
             Treatment::Honoured { needs } => match needs.iter().find(|other| !is_set(other)) {
                 Some(other) => {
                     ignored.insert(format!("--{name} has no effect without --{other}"));

@@ -53,6 +53,16 @@ fn only_honoured_and_unknown_flags_reach_clap_in_every_form_of_go() {
         (API_SERVER, "--allow-privileged=0 --allow-privileged", ""),
         (API_SERVER, "--service-account-max-token-expiration=0s", ""),
         (API_SERVER, "--token-auth-file= --tls-cipher-suites=", ""),
+        (
+            API_SERVER,
+            "--client-ca-file= --client-ca-file=a",
+            "--client-ca-file=a",
+        ),
+        (
+            API_SERVER,
+            "--runtime-config=v1=false --runtime-config=",
+            "--runtime-config=v1=false --runtime-config=",
+        ),
         (API_SERVER, "--audit-log-path - --audit-log-maxage=1", ""),
         (ETCD, "-name a -snapshot-count 5 -d x", "--name=a -d x"),
         (ETCD, "--quota-backend-bytes -1", "--quota-backend-bytes=-1"),
