@@ -191,6 +191,12 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Returns whether the field is null because nothing follows its key, or only a `~`.
+    pub(super) fn is_blank(&self) -> bool {
+        let spelling = self.document.source.spellings.get(&self.pointer);
+        self.value.is_null() && !spelling.is_some_and(|it| it.eq_ignore_ascii_case("null"))
+    }
+
     /// Returns a scalar as it was written.
     pub(super) fn text(&self) -> Option<String> {
         match self.value {

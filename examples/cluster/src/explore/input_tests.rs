@@ -78,6 +78,17 @@ fn files_form_steps_by_their_numbers_and_take_their_roles_from_their_names() {
 }
 
 #[test]
+fn written_null_removes_a_whole_section_and_a_blank_key_does_not() {
+    let text = format!("{}binaryData:\ndata: null\n", map("a"));
+
+    let scenario = read(&[("00-a.yaml", &*text)], "-- op").unwrap().remove(0);
+
+    let object = &scenario.steps[0].apply[0].value;
+    assert_eq!(object.get("data"), Some(&serde_json::Value::Null));
+    assert_eq!(object.get("binaryData"), None);
+}
+
+#[test]
 fn all_problems_are_reported_at_once_with_file_and_line() {
     let step = format!(
         "\u{feff}# a comment\n---\n---\n{}---\n{STEP}commands:\n- script: ls\n",
@@ -125,7 +136,7 @@ fn all_problems_are_reported_at_once_with_file_and_line() {
 
 #[test]
 fn scenarios_of_a_suite_inherit_its_settings_and_share_one_rendering() {
-    let suite = "kind: TestSuite\ntestDirs: [e2e]\ncrdDir: crds\ntimeout: 7\nstartKIND: true";
+    let suite = "kind: TestSuite\ntestDirs: [e2e]\ncrdDir: crds\ntimeout: 7\ndelete: success";
     let files = [
         ("kuttl-test.yaml", suite),
         ("crds/a.yaml", &map("installed")),

@@ -19,7 +19,7 @@ impl Object {
         }
         // A scaffolded sample has an empty `spec:`, which a merge patch would take for a removal.
         let mut fields = field.entries();
-        fields.retain(|(_, field)| !field.value.is_null());
+        fields.retain(|(_, field)| !field.is_blank());
 
         let metadata = field.get("metadata");
         let mut texts = metadata.entries();

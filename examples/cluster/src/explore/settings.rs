@@ -41,10 +41,11 @@ const SUITE_FIELDS: [&str; 7] = [
     "ignoreFiles",
 ];
 /// Fields of a TestSuite about kuttl's own cluster, logs and reports, which change no verdict.
-const HARMLESS_SUITE_FIELDS: [&str; 15] = [
+const HARMLESS_SUITE_FIELDS: [&str; 16] = [
     "artifactsDir",
     "attachControlPlaneOutput",
     "controlPlaneArgs",
+    "delete",
     "kindConfig",
     "kindContainers",
     "kindContext",
