@@ -33,11 +33,12 @@ use luthier::{
 use program::{Mode, Program};
 use report::Reporter;
 use scenario::Scenario;
-use std::{fs, process::ExitCode, sync::Arc, time::Duration};
+use std::{fs, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(20);
 /// The virtual time that a run may take for each step, besides that step's own timeout.
 const TIME_LIMIT_PER_STEP: Duration = Duration::from_secs(3600);
+const INTERRUPTED_EARLY: &str = "Interrupted before the search began.";
 
 /// The exit codes. Of several scenarios, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,8 +92,11 @@ impl Command {
         let mut suites = vec![];
         let mut verdicts = vec![];
         for (index, scenario) in scenarios.into_iter().enumerate() {
+            // A report that left these scenarios out would look complete.
             if self.stop.is_cancelled() {
-                break;
+                verdicts.push(Verdict::Interrupted);
+                suites.push(unsearched(&scenario.folder, INTERRUPTED_EARLY));
+                continue;
             }
             let left = self
                 .flags
@@ -149,10 +153,9 @@ impl Command {
 
         let (verdict, ending) = match &result {
             Ok(exploration) => self.judge(exploration),
-            Err(_) if self.stop.is_cancelled() => (
-                Verdict::Interrupted,
-                "Interrupted before the search began.".to_owned(),
-            ),
+            Err(_) if self.stop.is_cancelled() => {
+                (Verdict::Interrupted, INTERRUPTED_EARLY.to_owned())
+            }
             Err(failure) => (
                 Verdict::NotSearched,
                 format!("Nothing was searched: {failure:#}"),
@@ -277,11 +280,7 @@ impl Command {
     }
 
     fn write_error_report(&self, why: &str) -> Outcome {
-        self.write_report(&[Suite {
-            name: self.flags.scenario.display().to_string(),
-            cases: vec![("scenario".to_owned(), Status::Error(why.to_owned()))],
-            ..Suite::default()
-        }])
+        self.write_report(&[unsearched(&self.flags.scenario, why)])
     }
 
     fn write_report(&self, suites: &[Suite]) -> Outcome {
@@ -291,6 +290,15 @@ impl Command {
         let created = file.parent().map_or(Ok(()), fs::create_dir_all);
         let written = created.and_then(|()| fs::write(file, junit::render(suites)));
         written.context(format!("--junit {}", file.display()))
+    }
+}
+
+/// Returns the report of a scenario that was not searched.
+fn unsearched(folder: &Path, why: &str) -> Suite {
+    Suite {
+        name: folder.display().to_string(),
+        cases: vec![("scenario".to_owned(), Status::Error(why.to_owned()))],
+        ..Suite::default()
     }
 }
 

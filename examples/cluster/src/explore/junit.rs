@@ -90,6 +90,7 @@ fn escaped(text: &str) -> String {
             '<' => xml += "&lt;",
             '>' => xml += "&gt;",
             '"' => xml += "&quot;",
+            '\r' => xml += "&#13;",
             '\t' | '\n' | ' '..='\u{fffd}' | '\u{10000}'.. => xml.push(character),
             _ => xml.push(char::REPLACEMENT_CHARACTER),
         }
@@ -111,7 +112,7 @@ mod tests {
                 ("one".to_owned(), Status::Passed),
                 (
                     "two".to_owned(),
-                    Status::Failed("<\"x\">\n\x1b[0m".to_owned()),
+                    Status::Failed("<\"x\">\n\x1b[0m\r".to_owned()),
                 ),
             ],
             output: String::new(),
@@ -123,6 +124,6 @@ mod tests {
             xml.contains(r#"<failure message="&lt;&quot;x&quot;&gt;">"#),
             "{xml}"
         );
-        assert!(xml.contains("\n\u{fffd}[0m</failure>"), "{xml}");
+        assert!(xml.contains("\n\u{fffd}[0m&#13;</failure>"), "{xml}");
     }
 }

@@ -162,15 +162,19 @@ fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
 }
 
 #[test]
-fn interrupted_search_fails_and_writes_its_report() {
+fn interrupted_search_fails_and_reports_every_scenario() {
     let checkout = Checkout::new();
+    checkout.run(0, "cp -r examples/custom-controller copy");
+    checkout.run(0, "cp -r copy/scenario copy/second");
     let command = checkout.command(&format!(
-        "luthier explore {SCENARIO} --junit junit.xml -- {CORRECT}"
+        "luthier explore copy --junit junit.xml -- {CORRECT}"
     ));
     let mut search = Daemon::start(command, &checkout.0.path().join("log"), "mode:").unwrap();
 
     search.signal("INT");
 
     assert!(!search.wait());
-    assert_has(&checkout.read("junit.xml"), "<error message=\"Interrupted");
+    let report = checkout.read("junit.xml");
+    let errors = report.matches("<error message=\"Interrupted");
+    assert_eq!(errors.count(), 2, "{report}");
 }
