@@ -314,8 +314,8 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     /// Stored fields that `T` does not know are kept at any depth, so an older program does not
     /// erase those of a newer one. They go only with the field or list item that holds them. An item
     /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else by its
-    /// place, if no item was added, removed or moved; else if it keeps at least half of its strings
-    /// and numbers, and no other item has those.
+    /// place, if no item was added, removed, moved or changed in all of several values; else if it
+    /// keeps at least half of its strings and numbers, and no other item has those.
     ///
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if it is unclear which item unknown
@@ -323,8 +323,8 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
     /// items in separate updates.
     ///
     /// # Caveats
-    /// The mirror sees two values and not the edit between them, so a new item that passes this test
-    /// is the old one. To replace an item without a key by another, remove it first.
+    /// An edit of one field keeps the others, in a list item as in a struct, also if that field is
+    /// the only one that `T` knows. To begin anew without the unknown fields, remove the item first.
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
         let put = self.replace(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))

@@ -18,8 +18,7 @@ const FILE: &str = "identity.json";
 const IN_USE: &str = "another process uses it";
 const PLACE_FILE: &str = "luthier-place.json";
 const POSITION_FILE: &str = "luthier-position";
-/// The version of the folder's files and, on a server, of the values in its store.
-const VERSION: u32 = 1;
+const FIRST_VERSION: u32 = 1;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -63,6 +62,7 @@ pub struct Folder {
     lock: Arc<DiskLock>,
     /// The canonical path, unless the folder was opened as a [`Disk`].
     directory: Option<PathBuf>,
+    version: u32,
 }
 
 impl Folder {
@@ -105,6 +105,7 @@ impl Folder {
             disk: Arc::new(disk),
             lock: Arc::new(lock),
             directory: Some(directory),
+            version: FIRST_VERSION,
         })
     }
 
@@ -118,7 +119,20 @@ impl Folder {
             disk,
             lock: Arc::new(lock),
             directory: None,
+            version: FIRST_VERSION,
         })
+    }
+
+    /// Sets the version of what your program keeps in the folder and, on a server, in its store.
+    /// The default is 1, which is also the least.
+    ///
+    /// An identity of this or an earlier version is read, and a later one is refused. A
+    /// [`Member`](crate::Member) records the version before it opens its store, so raising it keeps
+    /// earlier programs from starting on values that they would misread.
+    #[must_use]
+    pub fn with_version(mut self, version: u32) -> Self {
+        self.version = version.max(FIRST_VERSION);
+        self
     }
 
     /// Records the folder's [`Place`] in `luthier-place.json`. Call it when an agent starts: a
@@ -156,30 +170,16 @@ impl Folder {
     /// Returns the saved identity, if any. One that does not decode is
     /// [`Damaged`](ErrorKind::Damaged).
     pub fn load<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        let json = match read(&*self.disk, FILE) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(|cause| self.error("read", cause))?,
-        };
-        let damaged = |e| Error::new(ErrorKind::Damaged, "read", self.path(FILE), e);
-        let Envelope::<Value> {
-            magic,
-            version,
-            content,
-        } = serde_json::from_slice(&json).map_err(damaged)?;
-
-        let own = self.magic();
-        if magic != own || version != VERSION {
-            let why = format!("it has the format {magic} {version}, not {own} {VERSION}");
-            return Err(self.error("read", io::Error::other(why)));
-        }
-        serde_json::from_value(content).map(Some).map_err(damaged)
+        let decode = |saved: Envelope<Value>| serde_json::from_value(saved.content);
+        let content = self.load_envelope()?.map(decode).transpose();
+        content.map_err(|cause| self.damaged(cause))
     }
 
     /// Replaces the identity atomically and durably.
     pub async fn save(&self, content: &impl Serialize) -> Result<()> {
         let envelope = Envelope {
             magic: self.magic(),
-            version: VERSION,
+            version: self.version,
             content,
         };
         let json = serde_json::to_vec(&envelope).map_err(|e| self.error("write", e.into()))?;
@@ -188,6 +188,14 @@ impl Folder {
         let written = self.env.blocking(move || write(&*disk, FILE, &json)).await;
         let written = written.unwrap_or_else(|panic| Err(io::Error::other(panic)));
         written.map_err(|cause| self.error("write", cause))
+    }
+
+    /// Gives a saved identity this folder's version, and changes nothing else.
+    pub(crate) async fn raise_version(&self) -> Result<()> {
+        match self.load_envelope()? {
+            Some(saved) if saved.version < self.version => self.save(&saved.content).await,
+            _ => Ok(()),
+        }
     }
 
     /// Returns a witness that starts at the saved position, and saves while the folder is open.
@@ -215,6 +223,28 @@ impl Folder {
             )),
             _ => Ok(()),
         }
+    }
+
+    fn load_envelope(&self) -> Result<Option<Envelope<Value>>> {
+        let json = match read(&*self.disk, FILE) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(|cause| self.error("read", cause))?,
+        };
+        let saved: Envelope<Value> = serde_json::from_slice(&json).map_err(|e| self.damaged(e))?;
+
+        let own = self.magic();
+        if saved.magic != own || !(FIRST_VERSION..=self.version).contains(&saved.version) {
+            let why = format!(
+                "it has the format {} {}, not {own} {}",
+                saved.magic, saved.version, self.version
+            );
+            return Err(self.error("read", io::Error::other(why)));
+        }
+        Ok(Some(saved))
+    }
+
+    fn damaged(&self, cause: serde_json::Error) -> Error {
+        Error::new(ErrorKind::Damaged, "read", self.path(FILE), cause)
     }
 
     fn magic(&self) -> String {

@@ -160,7 +160,7 @@ async fn restart(
     print(fleet, "all agents are live and have settled")
 }
 
-/// Prints the server's own view, by which its stall can be told from one of the client's watch.
+/// Prints the server's own view, which distinguishes its stall from one of the client's watch.
 async fn print_state(fleet: &Fleet, newest: usize) {
     let work = fleet.client().get(&work_name(newest)).await;
     let state = work.map(|found| found.map(|work| work.state));

@@ -20,6 +20,10 @@ use tokio::{
 
 const BACKLOG_CONNECTIONS: u32 = 4096;
 
+/// A server of version 1 counts the room of work with a policy as free, so it must not start on a
+/// store that may have some.
+const SERVER_FOLDER_VERSION: u32 = 2;
+
 /// The place where a server, an agent or a client runs: an [`Env`], a directory and sockets.
 ///
 /// A program that takes its `Machine` as an argument also runs in the simulator, on those of
@@ -63,6 +67,10 @@ impl Machine {
             None => Folder::open(&self.env, self.disk(name)?, name, "fleet"),
         };
         folder.map_err(Error::membership)
+    }
+
+    pub(super) fn server_folder(&self) -> Result<Folder> {
+        Ok(self.folder("server")?.with_version(SERVER_FOLDER_VERSION))
     }
 }
 

@@ -28,8 +28,7 @@ use std::time::Duration;
 ///   and has a [`last_exit`](super::Work::last_exit).
 /// - The policy, its counts and its times are stored with the work, so they hold under any leader.
 /// - Work with a policy is refused while a server of a release without policies is a member. Once
-///   there is such work, no such server can join. A member that is rolled back to that release
-///   cannot read the work, and leaves it unchanged.
+///   there is such work, no such server can join. None starts on the directory of a current one.
 ///
 /// # Assumptions
 /// The servers' wall clocks agree. A time is off by as much as they differ.

@@ -144,7 +144,7 @@ impl Server {
     /// - [`Denied`](ErrorKind::Denied) if the folder `server` belongs to another fleet.
     /// - [`Failed`](ErrorKind::Failed) if the directory is in use or cannot be written.
     pub async fn restore(machine: &Machine, backup: Backup) -> Result<()> {
-        let folder = machine.folder("server")?;
+        let folder = machine.server_folder()?;
         backup
             .restore(&folder, machine.disk("store")?)
             .await
@@ -160,7 +160,7 @@ impl Server {
     /// - [`NotFound`](ErrorKind::NotFound) if it has no Raft store.
     /// - [`Failed`](ErrorKind::Failed) if the directory is in use, damaged or cannot be written.
     pub async fn recover(machine: &Machine) -> Result<()> {
-        let folder = machine.folder("server")?;
+        let folder = machine.server_folder()?;
         Member::recover(&folder, machine.disk("store")?)
             .await
             .map_err(Error::membership)
@@ -171,7 +171,7 @@ impl Server {
     /// # Errors
     /// As [`restore`](Self::restore), apart from `Exists`.
     pub async fn restore_keys(machine: &Machine, backup: Backup) -> Result<()> {
-        let folder = machine.folder("server")?;
+        let folder = machine.server_folder()?;
         backup
             .restore_keys(&folder)
             .await
@@ -317,7 +317,13 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             return Err(Error::new(ErrorKind::Invalid, "use", "the quota", why));
         }
 
-        let folder = self.machine.folder("server")?;
+        let folder = self.machine.server_folder()?;
+        #[cfg(test)]
+        let folder = if self.membership.poses_as_earlier {
+            folder.with_version(1)
+        } else {
+            folder
+        };
         let sockets = ports.listen(&self.machine).await?;
         let address = ports.advertised.to_string();
         let (backend, own_store) =

@@ -6,7 +6,10 @@
 
 use super::unordered;
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// The fields that identify an item, if all items have one and no two share its value.
 const KEYS: [&str; 4] = ["uid", "id", "name", "key"];
@@ -47,31 +50,31 @@ pub(super) fn decoded(
     let mut pairing = Pairing::new(stored, before);
     let mut places = pairing.old.iter().zip(&pairing.new).enumerate();
     let has_only_written_fields = places.clone().all(|(_, (old, new))| covers(new, old));
+    let links = LazyCell::new(|| pairing.links(&pairing.groups(leaves)));
     let is_in_place = |(at, (old, new))| {
-        covers(old, new) || is_encoding(at, at).unwrap_or_else(|| agree(old, new))
+        covers(old, new)
+            || is_encoding(at, at).unwrap_or_else(|| agree(old, new) && links.contains(&(at, at)))
     };
     let is_in_order =
         stored.len() == before.len() && (has_only_written_fields || places.all(is_in_place));
+    drop(links);
 
-    if !is_in_order {
-        for group in pairing.groups(whole).values() {
-            pairing.pair_in_order(group);
-        }
-        for new in pairing.rest().new {
-            let open = || pairing.open.iter().copied();
-            let found = open()
-                .filter(|old| agree(&pairing.old[*old], &pairing.new[new]))
-                .find(|old| is_encoding(*old, new) != Some(false))
-                .or_else(|| open().find(|old| is_encoding(*old, new) == Some(true)));
-            if let Some(old) = found {
-                pairing.pair(old, new);
-            }
+    if is_in_order {
+        pairing.pair_in_order(&pairing.rest());
+        return pairing;
+    }
+    for group in pairing.groups(whole).values() {
+        pairing.pair_in_order(group);
+    }
+    for new in pairing.rest().new {
+        if let Some(old) = pairing.find_source(new, &is_encoding) {
+            pairing.pair(old, new);
         }
     }
 
     let rest = pairing.rest();
-    if rest.old.len() == rest.new.len() {
-        pairing.pair_in_order(&rest);
+    if let (&[old], &[new]) = (&rest.old[..], &rest.new[..]) {
+        pairing.pair(old, new);
     }
     pairing.doubtful = pairing.rest().old;
     pairing
@@ -117,6 +120,38 @@ impl Pairing {
             old: old.iter().map(parse).collect(),
             new: new.iter().map(parse).collect(),
             open: (0..old.len()).collect(),
+        }
+    }
+
+    /// Returns the undecided stored item that is encoded as `new`. Without an answer from the type,
+    /// that is the only one which agrees with it.
+    fn find_source(
+        &self,
+        new: usize,
+        is_encoding: impl Fn(usize, usize) -> Option<bool>,
+    ) -> Option<usize> {
+        let open = self.open.iter().copied();
+        let (agreeing, others): (Vec<_>, Vec<_>) =
+            open.partition(|old| agree(&self.old[*old], &self.new[new]));
+
+        let mut unanswered = vec![];
+        for old in agreeing {
+            match is_encoding(old, new) {
+                Some(true) => return Some(old),
+                Some(false) => {}
+                None => unanswered.push(old),
+            }
+        }
+        match unanswered.first() {
+            Some(&first) => {
+                let are_equal = unanswered
+                    .iter()
+                    .all(|old| self.old[*old] == self.old[first]);
+                are_equal.then_some(first)
+            }
+            None => others
+                .into_iter()
+                .find(|old| is_encoding(*old, new) == Some(true)),
         }
     }
 
@@ -205,12 +240,18 @@ impl Pairing {
         }
     }
 
-    /// Returns whether the lists have one length, and no item or distinct value has moved.
+    /// Returns whether the lists have one length, no item or distinct value has moved, and no item
+    /// has lost all of several values.
     fn keeps_places(&self) -> bool {
         let links = self.links(&self.groups(leaves));
+        let is_replaced = |(old, new)| {
+            let values = leaves(old);
+            values.len() > 1 && values.is_disjoint(&leaves(new))
+        };
         self.old.len() == self.new.len()
             && self.moved().is_empty()
             && links.iter().all(|(old, new)| old == new)
+            && !self.old.iter().zip(&self.new).any(is_replaced)
     }
 
     /// Returns the undecided old and new items that share a value which no others have.

@@ -96,7 +96,11 @@ impl<'a> Merger<'a> {
         if let [Some(stored), Some(before), Some(after)] = texts.map(items_of)
             && (stored.len() == before.len() || before != after)
         {
-            return self.items(path, &stored, &before, &after);
+            match self.items(path, &stored, &before, &after) {
+                // An unchanged list needs no pairing. It only goes without the type's defaults.
+                Err(MergeError::AmbiguousItems(_)) if before == after => {}
+                merged => return merged,
+            }
         }
         if before == after {
             return Ok(stored.to_owned());

@@ -138,6 +138,8 @@ async fn update_is_refused_if_the_owner_of_an_unknown_field_is_unclear() {
         ("{n:1,x:1},{n:2,x:2}", "{n:9}"),
         ("{n:1,x:1},{n:1,x:2}", "{n:1}"),
         ("{m:1,n:1,x:1},{m:2,n:2,x:2}", "{m:1,n:2},{m:2,n:1}"),
+        // Replaced.
+        ("{m:1,n:1,x:1}", "{m:8,n:9}"),
         // Renamed or replaced.
         ("{name:1,x:1}", "{name:2}"),
         // Changed and moved, or removed.
@@ -185,4 +187,25 @@ fn item_that_changes_beyond_recognition_is_ambiguous_unless_places_are_trusted()
         assert!(error.contains("which items of $.sub"), "{error}");
         assert!(merge(true).unwrap().contains("\"x\":1"));
     }
+}
+
+#[test]
+fn set_items_that_cannot_be_probed_keep_their_own_fields_or_are_refused() {
+    let unknown_meaning = |_: &str| None;
+    let merge = |texts: [&str; 3]| {
+        let [stored, before, after] = texts.map(quoted);
+        let merged = super::merge(&stored, &before, &after, &unknown_meaning, true);
+        // The texts have no strings but the names.
+        merged.map(|text| text.replace('"', ""))
+    };
+
+    // The aliases hide which stored item is which.
+    let aliased = "[{former:2,x:2},{former:1,x:1}]";
+    let sorted = "[{n:1},{n:2}]";
+    assert_eq!(merge([aliased, sorted, sorted]).unwrap(), aliased);
+    merge([aliased, sorted, "[{n:2}]"]).unwrap_err();
+
+    let plain = "[{n:2,x:2},{n:1,x:1}]";
+    let merged = merge([plain, "[{m:0,n:1},{m:0,n:2}]", "[{m:0,n:2}]"]);
+    assert_eq!(merged.unwrap(), "[{m:0,n:2,x:2}]");
 }

@@ -215,6 +215,8 @@ impl PreparedMember {
             options,
             ..
         } = &self.settings;
+        // From here on, the store may receive values of this version from other servers.
+        folder.raise_version().await?;
         let store = RaftStore::open_member(&folder.env, disk.clone(), *options, network);
         let store = if self.accepts(Loss::Keys) && self.owner.as_ref() != Some(&self.signer.cluster)
         {

@@ -3,7 +3,8 @@
 //! Such a server records each exit as final, drops the fields of an entry that it does not know, and
 //! orders stops without storing that. As with `ServersMeetMinimumVersion` and `checkFailedServers` in
 //! Nomad, each member declares its version, and one that is down counts until it is removed.
-//! No gate stops a rollback, so work that has passed this one gets a format that such a server refuses.
+//! A member declares it only after its folder has a version on which such a server does not start.
+//! Work that has passed the gate also gets a format that such a server refuses.
 
 use super::{api::Api, backend::Servers};
 use crate::fleet::{
@@ -12,7 +13,7 @@ use crate::fleet::{
 };
 
 /// Returns a server's name among Raft's members. The earlier release leaves that empty. Both publish
-/// theirs at each start, so a rollback shows too.
+/// theirs at each start.
 pub(super) fn member_name(address: &str) -> String {
     format!("v2/{address}")
 }

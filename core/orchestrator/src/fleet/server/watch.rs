@@ -221,7 +221,7 @@ async fn next_changes(
 fn page_bytes(topic: Topic) -> usize {
     match topic {
         Topic::Work | Topic::Names => WORK_PAGE_BYTES,
-        // An item is made of other keys too, so an event says nothing about its size.
+        // An item is made of other keys too, so the size of an event does not bound it.
         Topic::Agents => 0,
     }
 }

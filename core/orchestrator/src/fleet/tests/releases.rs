@@ -84,11 +84,21 @@ fn policies_and_updates_are_refused_while_an_earlier_server_is_a_member() {
         p.sleep(5).await;
         p.client.create("w", &restarting()).await.unwrap();
         p.update("plain", |_| {}).await;
+    });
+}
 
-        let rolled_back = joining(&p, OTHER).posing_as_earlier();
-        let _rolled_back = rolled_back.start().await.unwrap();
-        p.sleep(5).await;
-        assert_fails(p.client.create("x", &restarting()).await, Invalid, OTHER);
+#[test]
+fn earlier_server_refuses_the_folder_of_an_upgraded_one() {
+    pool(async |p| {
+        let _third = joining(&p, "10.0.0.3:7000").start().await.unwrap();
+        let earlier = || joining(&p, OTHER).posing_as_earlier();
+        earlier().start().await.unwrap().stop().await;
+        joining(&p, OTHER).start().await.unwrap().stop().await;
+        p.run("w", |it| *it = restarting()).await;
+
+        let refusal = "luthier-fleet 2, not luthier-fleet 1";
+        assert_fails(earlier().start().await, ErrorKind::Failed, refusal);
+        let _upgraded = joining(&p, OTHER).start().await.unwrap();
     });
 }
 

@@ -31,7 +31,7 @@ impl<W: Spec> Runs<W> {
         }
     }
 
-    /// A stop discards an exit that nobody has seen. So a run is stopped only once the driver has
+    /// A stop discards an exit that is not yet reported. So a run is stopped only once the driver has
     /// listed it as not exited, or a server no longer waits for its exit.
     async fn end_overdue(&self, due: Vec<String>) {
         let unwanted = join_all(due.iter().map(|id| self.is_exit_unwanted(id))).await;
