@@ -17,6 +17,7 @@ use std::{
     fs, io,
     os::unix::ffi::{OsStrExt, OsStringExt},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// The subdirectory of the data directory for snapshots, unless the schedule names another.
@@ -143,15 +144,23 @@ pub(crate) struct Snapshotter {
 
 impl Snapshotter {
     pub(crate) async fn run(self) {
-        let ledger = Ledger::load(&self.data, &self.dir);
+        let ledger = Arc::new(Ledger::load(&self.data, &self.dir));
         let save = |now| self.save(&ledger, now);
         self.schedule.run(&self.env, save).await;
     }
 
-    async fn save(&self, ledger: &Ledger, now: WallTime) -> Result<(), Error> {
+    async fn save(&self, ledger: &Arc<Ledger>, now: WallTime) -> Result<(), Error> {
         create_private_dir(&self.dir).map_err(|e| explain(&self.dir, &e))?;
         let name = self.series.name(now);
-        ledger.add(&self.dir, &name);
+        let listing = {
+            let ledger = ledger.clone();
+            let dir = self.dir.clone();
+            let name = name.clone();
+            self.env.blocking(move || ledger.add(&dir, &name))
+        };
+        if let Err(panic) = listing.await {
+            warn!("{name} will not be pruned: {panic}");
+        }
         let saved = snapshot_file::save(&self.env, &self.data, &self.dir.join(&name)).await;
         saved.map_err(|e| e.with_op("save"))?;
 
