@@ -1,4 +1,5 @@
 //! Tests of both controllers on a `TestCluster`, in virtual time.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod corpus;
 mod explore;

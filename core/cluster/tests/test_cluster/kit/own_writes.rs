@@ -23,15 +23,18 @@ const LABELLED: [usize; 9] = [0, 1, 2, 1, 1, 1, 0, 0, 0];
 async fn write(step: usize, secrets: Api<Secret>) -> Result {
     let create = async |metadata| {
         let secret = from_value(json!({ "metadata": metadata }))?;
-        Ok(drop(secrets.create(&Default::default(), &secret).await?))
+        secrets.create(&Default::default(), &secret).await?;
+        Ok(())
     };
     let patch = async |name, metadata| {
         let patch = Patch::Merge(json!({ "metadata": metadata }));
-        Ok(drop(
-            secrets.patch(name, &Default::default(), &patch).await?,
-        ))
+        secrets.patch(name, &Default::default(), &patch).await?;
+        Ok(())
     };
-    let delete = async |name| Ok(drop(secrets.delete(name, &Default::default()).await?));
+    let delete = async |name| {
+        secrets.delete(name, &Default::default()).await?;
+        Ok(())
+    };
     match step {
         0 => create(json!({ "name": "one", "labels": { "a": "" } })).await,
         1 => create(json!({ "generateName": "two-", "labels": { "a": "" } })).await,
