@@ -2,7 +2,7 @@
 //!
 //! Each was fixed in a public operator, and is restated here in our own code. A model chose them
 //! before it read the search, knowing only that other writers would be among the disturbances.
-//! "Sieve" marks those in `docs/bugs.md` of sieve-project/sieve, and "Acto" those in `bugs.md` of
+//! "Sieve" marks those in the list of bugs of sieve-project/sieve, and "Acto" those in the list of
 //! xlab-uiuc/acto. Never replace a bug because the search misses it.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
