@@ -1,5 +1,8 @@
 use crate::{message::PeerMessage, metadata::Peer};
-use std::{fmt::Debug, sync::Arc};
+use std::{
+    fmt::{self, Debug},
+    sync::Arc,
+};
 use tokio::sync::mpsc;
 
 /// The network that delivers [`PeerMessage`]s between the members of a cluster.
@@ -95,6 +98,16 @@ pub struct Network {
     pub name: String,
     /// This member's client URLs in the member list.
     pub client_urls: Vec<String>,
+    join_check: Option<JoinCheck>,
+}
+
+#[derive(Clone)]
+struct JoinCheck(Arc<dyn Fn(&Peer) -> bool + Send + Sync>);
+
+impl Debug for JoinCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JoinCheck")
+    }
 }
 
 impl Network {
@@ -108,6 +121,7 @@ impl Network {
             bootstrap: false,
             name: String::new(),
             client_urls: vec![],
+            join_check: None,
         }
     }
 
@@ -152,6 +166,23 @@ impl Network {
     pub fn with_client_urls(mut self, urls: impl IntoIterator<Item = String>) -> Self {
         self.client_urls = urls.into_iter().collect();
         self
+    }
+
+    /// Lets this member add a peer that asks to join only if `admits` returns `true`, as for a
+    /// version that the cluster no longer supports. Give all members the same check.
+    ///
+    /// A rejected peer gets no response, and asks again each second. `admits` must not block, and
+    /// should log its reason. [`add_member`](luthier_store::Membership::add_member) is not checked.
+    pub fn with_join_check(
+        mut self,
+        admits: impl Fn(&Peer) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.join_check = Some(JoinCheck(Arc::new(admits)));
+        self
+    }
+
+    pub(crate) fn admits(&self, peer: &Peer) -> bool {
+        self.join_check.as_ref().is_none_or(|check| check.0(peer))
     }
 
     /// Returns `known`, the cluster's description of this member, updated with these settings.

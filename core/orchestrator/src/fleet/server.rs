@@ -359,6 +359,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             })
             .start();
         let census = Census::start(env, &work);
+        self.membership.join_gate.follow(&census);
         let agents = Agents {
             store: store.clone(),
             roster: backend.roster.clone().with_store(store.clone()),

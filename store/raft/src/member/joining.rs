@@ -93,6 +93,9 @@ impl Member {
         if metadata.removed.contains(&peer.id) {
             reply.removed = Some(self.node.term()); // before its first snapshot
         } else if cluster != 0 && !metadata.has(peer.id) {
+            if self.network.as_ref().is_some_and(|own| !own.admits(&peer)) {
+                return;
+            }
             // An existing member with the same address has lost its data.
             let same = |p: &&Peer| metadata.has(p.id) && p.address == peer.address;
             match metadata.peers.iter().find(same).map(|old| old.id) {

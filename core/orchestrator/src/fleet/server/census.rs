@@ -10,10 +10,13 @@ use crate::{
         work::{Spec, State},
     },
 };
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use luthier_core::{Cache, Delta, MemoryCache};
 use luthier_env::{CancelOnDrop, Env, lock};
-use std::sync::{Arc, Mutex};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering},
+};
 
 const WORK_STATES: [&str; 6] = [
     "pending",
@@ -40,6 +43,8 @@ pub(super) struct Holder {
 struct Counts {
     /// The number of works in each of the [`WORK_STATES`].
     states: Mutex<[usize; WORK_STATES.len()]>,
+    /// The number of works that earlier servers cannot read.
+    guarded: AtomicUsize,
     holders: MemoryCache<String, Holder>,
 }
 
@@ -75,6 +80,12 @@ impl Census {
         lock(&self.counts.states).iter().sum()
     }
 
+    /// Returns whether there is work that earlier servers cannot read, or `None` until that is known.
+    pub(super) fn has_guarded(&self) -> Option<bool> {
+        self.ready().now_or_never()?;
+        Some(self.counts.guarded.load(Ordering::Relaxed) > 0)
+    }
+
     pub(super) fn works_by_state(&self) -> impl Iterator<Item = (&'static str, usize)> + use<> {
         WORK_STATES.into_iter().zip(*lock(&self.counts.states))
     }
@@ -99,6 +110,12 @@ impl Counts {
                 *count += usize::from(new.is_some_and(|it| work_state(it) == state));
                 *count -= usize::from(old.is_some_and(|it| work_state(it) == state));
             }
+        }
+        if new.is_some_and(|it| it.is_guarded()) {
+            self.guarded.fetch_add(1, Ordering::Relaxed);
+        }
+        if old.is_some_and(|it| it.is_guarded()) {
+            self.guarded.fetch_sub(1, Ordering::Relaxed);
         }
 
         let mut left = old.map_or(vec![], |old| old.status.agents());

@@ -5,7 +5,7 @@ use super::{
     plugged::{Upkeep, check_features},
     ports::{Ports, cannot_listen},
     records::SERVERS,
-    releases::member_name,
+    releases::{JoinGate, member_name},
 };
 use crate::Mirror;
 use crate::fleet::{
@@ -43,6 +43,7 @@ pub(super) struct Membership {
     pub(super) backups: Option<Backups>,
     pub(super) accepted: Vec<Loss>,
     pub(super) quota: Option<u64>,
+    pub(super) join_gate: Arc<JoinGate>,
     #[cfg(test)]
     pub(super) poses_as_earlier: bool,
 }
@@ -90,10 +91,12 @@ impl Membership {
         let own = peer_address(ports.bound);
         let peers = machine.platform.peers(own, tls.clone()).await;
         let peers = peers.map_err(|e| cannot_listen(own, e))?;
+        let gate = self.join_gate.clone();
         let network = Network::new(peers.clone(), ports.advertised.clone().peer().to_string())
             .with_name(member_name(&ports.advertised.to_string()))
             .with_client_urls(ports.published())
-            .with_join(seeds);
+            .with_join(seeds)
+            .with_join_check(move |peer| gate.admits(peer));
         #[cfg(test)]
         let network = if self.poses_as_earlier {
             network.with_name("")

@@ -6,16 +6,52 @@
 //! A member declares it only after its folder has a version on which such a server does not start.
 //! Work that has passed the gate also gets a format that such a server refuses.
 
-use super::{api::Api, backend::Servers};
+use super::{api::Api, backend::Servers, census::Census};
 use crate::fleet::{
     error::{Error, ErrorKind, Result},
     work::Spec,
 };
+use luthier_env::lock;
+use luthier_store_raft::Peer;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 /// Returns a server's name among Raft's members. The earlier release leaves that empty. Both publish
 /// theirs at each start.
 pub(super) fn member_name(address: &str) -> String {
     format!("v2/{address}")
+}
+
+/// The check of joins in Raft. An earlier server that has kept its keys asks only there.
+#[derive(Default)]
+pub(super) struct JoinGate {
+    census: OnceLock<Weak<Census>>,
+    /// The address that was last logged, since a peer asks each second.
+    rejected: Mutex<String>,
+}
+
+impl JoinGate {
+    /// Admits earlier servers from now on, while `census` has no work that they would damage.
+    pub(super) fn follow(&self, census: &Arc<Census>) {
+        self.census.get_or_init(|| Arc::downgrade(census));
+    }
+
+    pub(super) fn admits(&self, peer: &Peer) -> bool {
+        if !peer.name.is_empty() {
+            return true;
+        }
+        let census = self.census.get().and_then(Weak::upgrade);
+        let has_guarded = census.and_then(|census| census.has_guarded());
+
+        let mut rejected = lock(&self.rejected);
+        if has_guarded == Some(true) && *rejected != peer.address {
+            rejected.clone_from(&peer.address);
+            tracing::warn!(
+                address = peer.address,
+                "a server cannot join, because its release cannot keep this fleet's work; upgrade it"
+            );
+        }
+        has_guarded == Some(false)
+    }
 }
 
 impl Servers {

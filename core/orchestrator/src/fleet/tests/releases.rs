@@ -2,7 +2,7 @@
 
 use super::{pool::*, *};
 use ErrorKind::Invalid;
-use luthier_store::StoreExt;
+use luthier_store::{Store, StoreExt};
 use serde::de::IgnoredAny;
 
 const OTHER: &str = "10.0.0.2:7000";
@@ -111,6 +111,38 @@ fn earlier_server_cannot_join_a_fleet_with_policies() {
         assert_fails(earlier.start().await, Invalid, "the work w has a policy");
         let _current = joining(&p, OTHER).start().await.unwrap();
         p.client.create("x", &restarting()).await.unwrap();
+    });
+}
+
+#[test]
+fn earlier_server_that_has_kept_its_keys_joins_only_once_no_work_has_a_policy() {
+    pool(async |p| {
+        let _third = joining(&p, "10.0.0.3:7000").start().await.unwrap();
+        let earlier = joining(&p, OTHER)
+            .posing_as_earlier()
+            .start()
+            .await
+            .unwrap();
+        let member = earlier.store().member();
+        earlier.stop().await;
+        let members = p.server.store().membership().unwrap();
+        members.remove_member(member).await.unwrap();
+        p.run("w", |it| *it = restarting()).await;
+
+        let machine = p.machines.boot(OTHER);
+        let disk = machine.disk("store").unwrap();
+        for file in disk.list().unwrap() {
+            disk.remove(&file).unwrap();
+        }
+        let again = Server::builder::<Sandbox>(&machine, OTHER)
+            .with_join(FIRST, &p.server.token(Role::Server))
+            .posing_as_earlier();
+        let mut starting = Box::pin(again.start());
+        assert!(p.sim.env.timeout(MINUTE, &mut starting).await.is_err());
+        assert_eq!(p.server.store().members().await.unwrap().len(), 2);
+
+        p.client.delete("w").await.unwrap();
+        starting.await.unwrap();
     });
 }
 
