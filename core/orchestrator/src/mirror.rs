@@ -368,7 +368,7 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
         // A value may decode and not encode, as with a variant that is skipped.
         let before = encode_text(&seen.name, &seen.value).unwrap_or_else(|_| "{}".to_owned());
 
-        // Released programs edit items in place, and cannot handle a refusal of that.
+        // Released programs edit a field of an item in place, and cannot handle a refusal of that.
         let trusts_places = true;
         json::merge(&stored, &before, after, &meaning, trusts_places).map_err(|cause| {
             let error = Error::new(ErrorKind::Invalid, "update");

@@ -6,10 +6,7 @@
 
 use super::unordered;
 use serde_json::Value;
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The fields that identify an item, if all items have one and no two share its value.
 const KEYS: [&str; 4] = ["uid", "id", "name", "key"];
@@ -41,40 +38,47 @@ type Holders = BTreeMap<String, Group>;
 /// Pairs stored items with their encodings. A set reorders its items, and drops repeated ones.
 ///
 /// Defaults, aliases and skipped fields can make an item agree with another's encoding.
-/// `is_encoding` asks the type about two positions, which is slow and may have no answer.
+/// `is_encoding` asks the type about two positions, which is slow and may have no answer. Only
+/// then does it matter whether the list `is_set`, in which places prove nothing.
 pub(super) fn decoded(
     stored: &[&str],
     before: &[&str],
     is_encoding: impl Fn(usize, usize) -> Option<bool>,
+    is_set: impl Fn() -> bool,
 ) -> Pairing {
     let mut pairing = Pairing::new(stored, before);
     let mut places = pairing.old.iter().zip(&pairing.new).enumerate();
     let has_only_written_fields = places.clone().all(|(_, (old, new))| covers(new, old));
-    let links = LazyCell::new(|| pairing.links(&pairing.groups(leaves)));
     let is_in_place = |(at, (old, new))| {
-        covers(old, new)
-            || is_encoding(at, at).unwrap_or_else(|| agree(old, new) && links.contains(&(at, at)))
+        covers(old, new) || is_encoding(at, at).unwrap_or_else(|| !is_set() && agree(old, new))
     };
-    let is_in_order =
-        stored.len() == before.len() && (has_only_written_fields || places.all(is_in_place));
-    drop(links);
-
-    if is_in_order {
+    if stored.len() == before.len() && (has_only_written_fields || places.all(is_in_place)) {
         pairing.pair_in_order(&pairing.rest());
         return pairing;
     }
+
     for group in pairing.groups(whole).values() {
         pairing.pair_in_order(group);
     }
+    // A value that only one item has saves the search among all.
+    for (old, new) in pairing.links(&pairing.groups(leaves)) {
+        if pairing.open.contains(&old)
+            && pairing.origins[new].is_none()
+            && agree(&pairing.old[old], &pairing.new[new])
+            && is_encoding(old, new) != Some(false)
+        {
+            pairing.pair(old, new);
+        }
+    }
     for new in pairing.rest().new {
-        if let Some(old) = pairing.find_source(new, &is_encoding) {
+        if let Some(old) = pairing.find_source(new, &is_encoding, &is_set) {
             pairing.pair(old, new);
         }
     }
 
     let rest = pairing.rest();
-    if let (&[old], &[new]) = (&rest.old[..], &rest.new[..]) {
-        pairing.pair(old, new);
+    if rest.old.len() == rest.new.len() && (rest.old.len() <= 1 || !is_set()) {
+        pairing.pair_in_order(&rest);
     }
     pairing.doubtful = pairing.rest().old;
     pairing
@@ -124,35 +128,26 @@ impl Pairing {
     }
 
     /// Returns the undecided stored item that is encoded as `new`. Without an answer from the type,
-    /// that is the only one which agrees with it.
+    /// that is the first which agrees with it, and in a set the only one.
     fn find_source(
         &self,
         new: usize,
         is_encoding: impl Fn(usize, usize) -> Option<bool>,
+        is_set: impl Fn() -> bool,
     ) -> Option<usize> {
-        let open = self.open.iter().copied();
-        let (agreeing, others): (Vec<_>, Vec<_>) =
-            open.partition(|old| agree(&self.old[*old], &self.new[new]));
+        let open = || self.open.iter().copied();
+        let mut candidates = open()
+            .filter(|old| agree(&self.old[*old], &self.new[new]))
+            .map(|old| (old, is_encoding(old, new)))
+            .filter(|(_, answer)| *answer != Some(false));
+        let Some((first, answer)) = candidates.next() else {
+            return open().find(|old| is_encoding(*old, new) == Some(true));
+        };
 
-        let mut unanswered = vec![];
-        for old in agreeing {
-            match is_encoding(old, new) {
-                Some(true) => return Some(old),
-                Some(false) => {}
-                None => unanswered.push(old),
-            }
-        }
-        match unanswered.first() {
-            Some(&first) => {
-                let are_equal = unanswered
-                    .iter()
-                    .all(|old| self.old[*old] == self.old[first]);
-                are_equal.then_some(first)
-            }
-            None => others
-                .into_iter()
-                .find(|old| is_encoding(*old, new) == Some(true)),
-        }
+        let is_certain = answer.is_some()
+            || !is_set()
+            || candidates.all(|(other, _)| self.old[other] == self.old[first]);
+        is_certain.then_some(first)
     }
 
     /// Pairs the items and returns `true`, if they were only added or only removed in one way.

@@ -201,7 +201,8 @@ impl<'a> Merger<'a> {
     ) -> Result<String, MergeError> {
         let is_encoding =
             |old: usize, new: usize| self.probe.is_written_as(stored[old], before[new]);
-        let decoded = items::decoded(stored, before, is_encoding);
+        let is_set = || self.probe.is_set(path, stored);
+        let decoded = items::decoded(stored, before, is_encoding, is_set);
         let changed = items::changed(before, after, self.trusts_places);
         let source = |old: usize| decoded.origins[old].map(|at| stored[at]);
 

@@ -5,7 +5,10 @@
 
 use super::{Fields, fields_of, items_of, object};
 use serde_json::Value;
-use std::cell::{Cell, OnceCell};
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    collections::BTreeMap,
+};
 
 /// The bytes that all probes of one write may decode. Further fields count as unknown.
 const MAX_DECODED_BYTES: usize = 64 << 20;
@@ -23,6 +26,8 @@ pub(super) struct Probe<'a> {
     original: OnceCell<Option<Value>>,
     decoded_bytes: Cell<usize>,
     pairing_bytes: Cell<usize>,
+    /// Whether the lists at each path are sets.
+    sets: RefCell<BTreeMap<String, bool>>,
 }
 
 impl<'a> Probe<'a> {
@@ -33,6 +38,7 @@ impl<'a> Probe<'a> {
             original: OnceCell::new(),
             decoded_bytes: Cell::new(0),
             pairing_bytes: Cell::new(0),
+            sets: RefCell::default(),
         }
     }
 
@@ -96,6 +102,23 @@ impl<'a> Probe<'a> {
         Some((self.meaning)(&self.replaced(part, known))? == *original)
     }
 
+    /// Returns whether the type drops a repeated item of the list at `path`, which has `items`.
+    pub(super) fn is_set(&self, path: &str, items: &[&str]) -> bool {
+        let Some(first) = items.first() else {
+            return false;
+        };
+        if let Some(known) = self.sets.borrow().get(path) {
+            return *known;
+        }
+
+        // Sizes are compared, because a default that reads a clock changes the values.
+        let size_of = |text: &str| (self.meaning)(text).as_ref().map(size);
+        let repeated = size_of(&self.replaced(first, &format!("{first},{first}")));
+        let is_set = repeated.is_some() && repeated == size_of(self.stored);
+        self.sets.borrow_mut().insert(path.to_owned(), is_set);
+        is_set
+    }
+
     fn can_tell(&self) -> bool {
         self.decoded_bytes.get() < MAX_DECODED_BYTES && self.original().is_some()
     }
@@ -131,4 +154,13 @@ fn respelled(fields: &Fields, name: &str, names: &[&str]) -> String {
     let others = fields.iter().map(|(own, value)| (own.as_str(), *value));
     let others = others.filter(|(own, _)| *own != name);
     object(others.chain(names.iter().map(|new| (*new, fields[name]))))
+}
+
+/// Returns the number of values in `value`, itself included.
+fn size(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(size).sum::<usize>(),
+        Value::Object(fields) => 1 + fields.values().map(size).sum::<usize>(),
+        _ => 1,
+    }
 }

@@ -4,7 +4,8 @@ use crate::Mirror;
 use luthier_env::{Env, error_chain};
 use luthier_store::{ErrorKind, MemoryStore, StoreExt};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, sync::Arc};
+use serde_json::json;
+use std::{cell::Cell, collections::BTreeSet, sync::Arc};
 
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
@@ -189,23 +190,36 @@ fn item_that_changes_beyond_recognition_is_ambiguous_unless_places_are_trusted()
     }
 }
 
-#[test]
-fn set_items_that_cannot_be_probed_keep_their_own_fields_or_are_refused() {
-    let unknown_meaning = |_: &str| None;
-    let merge = |texts: [&str; 3]| {
-        let [stored, before, after] = texts.map(quoted);
-        let merged = super::merge(&stored, &before, &after, &unknown_meaning, true);
-        // The texts have no strings but the names.
-        merged.map(|text| text.replace('"', ""))
+/// Merges as a type does whose default reads a clock, so that no probe of an item has an answer.
+fn merge_unprobed(stored: &str, new: &str) -> Option<String> {
+    let known = |text: &str| serde_json::to_value(serde_json::from_str::<Tree>(text).ok()?).ok();
+    let decodings = Cell::new(0);
+    let meaning = |text: &str| {
+        // The clock moves with each decoding of the stored text.
+        let is_stored = text == quoted(stored);
+        decodings.set(decodings.get() + u32::from(is_stored));
+        Some(json!([known(text)?, decodings.get()]))
     };
 
-    // The aliases hide which stored item is which.
-    let aliased = "[{former:2,x:2},{former:1,x:1}]";
-    let sorted = "[{n:1},{n:2}]";
-    assert_eq!(merge([aliased, sorted, sorted]).unwrap(), aliased);
-    merge([aliased, sorted, "[{n:2}]"]).unwrap_err();
+    let stored = quoted(stored);
+    let [before, after] = [&stored, &quoted(new)].map(|text| known(text).unwrap().to_string());
+    let merged = super::merge(&stored, &before, &after, &meaning, true);
+    Some(merged.ok()?.replace('"', ""))
+}
 
-    let plain = "[{n:2,x:2},{n:1,x:1}]";
-    let merged = merge([plain, "[{m:0,n:1},{m:0,n:2}]", "[{m:0,n:2}]"]);
-    assert_eq!(merged.unwrap(), "[{m:0,n:2,x:2}]");
+#[test]
+fn items_that_cannot_be_probed_keep_their_own_fields_or_are_refused() {
+    for case in [
+        // A sequence keeps its order.
+        "{sub:[{options:{},x:1},{options:{},x:2}]} {sub:[{},{},{n:3}]} \
+         {sub:[{options:{},x:1},{options:{},x:2},{n:3}]}",
+        "{sub:[{m:0,n:1,x:1},{n:1}]} {n:1,sub:[{n:1},{n:1}]} {n:1,sub:[{m:0,n:1,x:1},{n:1}]}",
+        // In a set, only the values can identify an item.
+        "{set:[{n:2,x:2},{n:1,x:1}]} {set:[{n:2}]} {set:[{n:2,x:2}]}",
+        "{set:[{former:2,x:2},{former:1,x:1}]} {set:[{n:2}]} refused",
+    ] {
+        let case = Vec::from_iter(case.split(' '));
+        let merged = merge_unprobed(case[0], case[1]);
+        assert_eq!(merged.as_deref().unwrap_or("refused"), case[2]);
+    }
 }
