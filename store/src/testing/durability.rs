@@ -21,8 +21,14 @@ pub(super) async fn what_was_acknowledged_survives_a_crash(f: &dyn Fixture) -> O
         s.delete(format!("k{n}/0")).await.expect("write failed");
     };
     futures::future::join_all((0..4).map(write)).await;
-    let all = || RangeRequest::new(KeyRange::all());
-    let before = s.range(all()).await.expect("read failed");
+    let all = || RangeRequest::new(KeyRange::prefix("k"));
+    let mut before = s.range(all()).await.expect("read failed");
+
+    // A store may have too little room for this, and must still keep what it has acknowledged.
+    if write_long_log(&*s).await.is_ok() {
+        write(4).await;
+        before = s.range(all()).await.expect("read failed");
+    }
     drop(s);
     let s = crash(f).await?;
     let after = s.range(all()).await.expect("read failed");
@@ -30,6 +36,18 @@ pub(super) async fn what_was_acknowledged_survives_a_crash(f: &dyn Fixture) -> O
         after.kvs, before.kvs,
         "keys, values, revisions or versions changed in the crash"
     );
+    Ok(())
+}
+
+/// Writes 17 MiB, after which a store on a journal has replaced its log with a snapshot.
+async fn write_long_log(s: &dyn Store) -> crate::Result<()> {
+    for _ in 0..36 {
+        for _ in 0..10 {
+            s.put("busy", vec![b'x'; 48 << 10]).await?;
+        }
+        let revision = s.put("busy", "").await?;
+        s.compact(revision).await?;
+    }
     Ok(())
 }
 
@@ -91,7 +109,7 @@ pub(super) async fn a_lease_survives_a_crash(f: &dyn Fixture) -> Outcome {
     Ok(())
 }
 
-/// Writes 17 MiB, after which a store on a journal has replaced its log with a snapshot.
+/// A store that has recovered must also keep its keys when it replaces its log.
 pub(super) async fn an_old_key_survives_a_long_log_and_a_crash(f: &dyn Fixture) -> Outcome {
     let s = f.open().await;
     s.put("old", "1").await.expect("write failed");
@@ -99,15 +117,9 @@ pub(super) async fn an_old_key_survives_a_long_log_and_a_crash(f: &dyn Fixture) 
     drop(s);
     let s = crash(f).await?;
 
-    for _ in 0..36 {
-        for _ in 0..10 {
-            s.put("busy", vec![b'x'; 48 << 10])
-                .await
-                .expect("write failed");
-        }
-        let revision = s.put("busy", "").await.expect("write failed");
-        s.compact(revision).await.expect("compaction failed");
-    }
+    write_long_log(&*s)
+        .await
+        .expect("write or compaction failed");
     let last = s.put("busy", "").await.expect("write failed");
     drop(s);
 

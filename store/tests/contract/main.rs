@@ -6,7 +6,7 @@ mod journals;
 
 use async_trait::async_trait;
 use faulty_store::{FaultyStore, faulty_stores};
-use journals::MemoryJournal;
+use journals::{Fault, MemoryJournal};
 use luthier_env::{
     Env,
     contract::{Report, Status},
@@ -151,4 +151,15 @@ async fn every_contract_test_detects_its_faulty_store() {
         eprintln!("CLAUSE Store | liar | caught | {}", case.name);
     }
     assert_eq!(faulty_stores.len(), testing::strict_test_cases().len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn basic_level_detects_a_journal_whose_replace_loses_everything() {
+    let loses_all = |store: &FaultyStore| matches!(store.journal, Some(Fault::ReplacesWithNothing));
+    let mut faults = faulty_stores().into_iter().map(|(_, store)| store);
+
+    let report = testing::run(&Durable::new(faults.find(loses_all))).await;
+
+    let failure = "what_was_acknowledged_survives_a_crash: FAILED";
+    assert!(report.to_string().contains(failure), "{report}");
 }
