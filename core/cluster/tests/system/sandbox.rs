@@ -111,6 +111,22 @@ for folder in ['/tmp', '/dev/shm', os.environ['HOME']]: open(folder + '/own', 'x
 }
 
 #[test]
+fn program_has_fixed_addresses_wherever_the_machine_allows_that() {
+    let is_allowed = Command::new("setarch").args(["-R", "true"]).status();
+    let expected = if is_allowed.unwrap().success() {
+        0x0004_0000
+    } else {
+        0
+    };
+    let script = format!("assert int(open('/proc/self/personality').read(), 16) == {expected}");
+
+    TestCluster::builder().api_only().run(1, async move |c| {
+        let _program = python(&c, "probe", &script, &[]);
+        until_done(&c, "probe").await
+    });
+}
+
+#[test]
 fn names_lead_to_mocks_and_other_hosts_are_refused_by_name() {
     const SCRIPT: &str = r#"
 assert dial(('DB.test', 5432)).recv(99) == b'db.test:5432'
@@ -181,24 +197,6 @@ create('lock', 'apis/coordination.k8s.io/v1/namespaces/default/leases', ',"spec"
 }
 
 #[test]
-fn search_in_real_time_finds_only_the_program_that_a_crash_breaks() {
-    for (script, findings) in [
-        ("if create('first') == 201: create('second')", 1),
-        ("create('first'); create('second')", 0),
-    ] {
-        let search = real_time().explore(async move |c| {
-            python(&c, "op", script, &[]);
-            until_done(&c, "op").await
-        });
-        let found = search
-            .with_disturbances([Disturbance::Crash])
-            .try_run()
-            .unwrap();
-        assert_eq!(found.findings().len(), findings, "{found}");
-    }
-}
-
-#[test]
 fn daemon_of_a_program_ends_when_the_test_is_killed() {
     const SCRIPT: &str = r#"
 import fcntl
@@ -233,4 +231,26 @@ if os.fork() == 0:
     // The process that removes the run's files holds the output open.
     lines.for_each(drop);
     assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+}
+
+mod large {
+    use super::*;
+
+    #[test]
+    fn search_in_real_time_finds_only_the_program_that_a_crash_breaks() {
+        for (script, findings) in [
+            ("if create('first') == 201: create('second')", 1),
+            ("create('first'); create('second')", 0),
+        ] {
+            let search = real_time().explore(async move |c| {
+                python(&c, "op", script, &[]);
+                until_done(&c, "op").await
+            });
+            let found = search
+                .with_disturbances([Disturbance::Crash])
+                .try_run()
+                .unwrap();
+            assert_eq!(found.findings().len(), findings, "{found}");
+        }
+    }
 }

@@ -81,6 +81,11 @@ pub(super) fn drop_privileges() -> io::Result<()> {
 
         check(libc::syscall(libc::SYS_capget, &raw mut header, &raw mut sets) as c_int)?;
         let kept = sets[1] & (1 << CAP_DAC_OVERRIDE);
+        // Root would gain the bounding set at an exec. The kernel takes that back, but it also turns
+        // address randomization on again. The call fails for other users, who gain nothing.
+        for capability in (0..u64::BITS).filter(|it| *it != CAP_DAC_OVERRIDE) {
+            libc::prctl(libc::PR_CAPBSET_DROP, capability as usize, none, none, none);
+        }
         sets = [kept, kept, 0, 0, 0, 0];
         check(libc::syscall(libc::SYS_capset, &raw mut header, &raw const sets) as c_int)?;
         // Otherwise an exec would give them back to root.
