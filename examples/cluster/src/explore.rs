@@ -194,10 +194,10 @@ impl Command {
             )
         } else if !exploration.findings().is_empty() {
             (Verdict::Findings, summary)
-        } else if exploration.runs() == 0 {
+        } else if !self.is_only_a_check() && !has_effective_run(exploration) {
             (
                 Verdict::NotSearched,
-                format!("Nothing was searched: no disturbed run took place.\n{summary}"),
+                format!("Nothing was searched: no disturbance took effect.\n{summary}"),
             )
         } else {
             (Verdict::Passed, summary)
@@ -291,6 +291,10 @@ impl Command {
         let written = created.and_then(|()| fs::write(file, junit::render(suites)));
         written.context(format!("--junit {}", file.display()))
     }
+}
+
+fn has_effective_run(exploration: &Exploration) -> bool {
+    exploration.coverage().iter().any(|kind| kind.effective > 0)
 }
 
 /// Returns the report of a scenario that was not searched.

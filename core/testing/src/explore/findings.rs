@@ -185,7 +185,7 @@ impl Exploration {
             writeln!(f, "\n{}. {finding}", index + 1)?;
         }
 
-        let accepted = Vec::from_iter(self.accepted.iter().map(|finding| finding.name.clone()));
+        let accepted = Vec::from_iter(self.accepted.iter().map(Finding::causes));
         section(f, "\naccepted findings", &accepted)?;
         section(f, "\naccepted names that no finding has", &self.unmet)?;
         section(f, "\nruns that took effect", &self.coverage_lines())?;
@@ -195,7 +195,12 @@ impl Exploration {
             "\nignored, since undisturbed runs differ in them",
             &self.varying_fields,
         )?;
-        section(f, "\nrights that no run used", &self.unused_rights)
+        let unused = if self.untried > 0 {
+            "\nrights that no run used, though a run that was left out may need them"
+        } else {
+            "\nrights that no run used"
+        };
+        section(f, unused, &self.unused_rights)
     }
 
     fn coverage_lines(&self) -> Vec<String> {
@@ -261,6 +266,21 @@ impl Finding {
     /// Returns the failure, the missing right or the differences, without the rest of the report.
     pub fn message(&self) -> &str {
         &self.message
+    }
+
+    /// Returns its name with the steps of its runs, since a second bug may have the same name.
+    fn causes(&self) -> String {
+        let mut text = format!("{}, after {:?}", self.name, self.steps);
+        for steps in self.repeats.iter().take(LISTED_REPEATS) {
+            text += &format!("\n    and after {steps}");
+        }
+        if self.repeats.len() > LISTED_REPEATS {
+            text += &format!(
+                "\n    and in {} more runs",
+                self.repeats.len() - LISTED_REPEATS
+            );
+        }
+        text
     }
 
     pub(super) fn new(

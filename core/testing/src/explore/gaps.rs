@@ -3,7 +3,7 @@
 use super::{
     Disturbance, Explorer, Hint,
     interceptor::Verdict,
-    runner::Record,
+    runner::{MIN_RETRIES, Record},
     step::{Action, Start, Step},
     symptom::role,
 };
@@ -13,8 +13,6 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of attempts from which an answer such as "not found" counts as an endless retry.
-const MIN_RETRIES: usize = 5;
 const MAX_LINES_OF_A_SORT: usize = 10;
 const MAX_LISTED: usize = 5;
 
@@ -188,19 +186,8 @@ fn gap_line(gap: &Gap, explorer: &Explorer) -> String {
     }
 }
 
-/// Returns the last attempt of each request that has not succeeded since, and their number.
+/// Returns the requests that fail without end, each by its last attempt, with the number of attempts.
 fn failing_requests(record: &Record) -> Vec<(&TracedRequest, usize)> {
-    let mut streaks = BTreeMap::<_, (&TracedRequest, usize)>::new();
-    for request in &record.trace.requests {
-        let key = (&request.actor, &request.summary, &request.info.rest);
-        if request.status.is_some_and(|status| status < 400) {
-            streaks.remove(&key);
-        } else {
-            let attempts = streaks.get(&key).map_or(0, |(_, attempts)| *attempts);
-            streaks.insert(key, (request, attempts + 1));
-        }
-    }
-
     let is_endless = |(last, attempts): &(&TracedRequest, usize)| match last.status {
         // These are also ordinary answers. An exponential backoff is active in the second half.
         None | Some(404 | 409) => {
@@ -210,7 +197,7 @@ fn failing_requests(record: &Record) -> Vec<(&TracedRequest, usize)> {
         }
         Some(_) => true,
     };
-    streaks.into_values().filter(is_endless).collect()
+    record.failure_streaks().filter(is_endless).collect()
 }
 
 fn retry_line(last: &TracedRequest, attempts: usize) -> String {

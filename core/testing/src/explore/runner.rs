@@ -13,7 +13,7 @@ use super::{
 use crate::{
     Failure, FailureKind, Fault, Request, Result, TestCluster,
     crash_points::{LONG_TAIL, TAIL, Trial, conclude},
-    faults::{Gap, Trace, Traffic},
+    faults::{Gap, Trace, TracedRequest, Traffic},
     process::{self, Log, Moment, Write},
     requests::latest_distinct,
     run::{Plan, Transcript},
@@ -30,6 +30,8 @@ use std::{
 };
 
 /// A process that has started this often, and once more after the scenario, is in a crash loop.
+/// The number of attempts from which an answer such as "not found" counts as an endless retry.
+pub(super) const MIN_RETRIES: usize = 5;
 const CRASH_LOOP_STARTS: usize = 3;
 const REPORTED_REQUESTS: usize = 5;
 const FOLDED_LOG_LINES: usize = 1000;
@@ -147,6 +149,21 @@ struct Probe {
 }
 
 impl Record {
+    /// Returns the last attempt of each request that has not succeeded since, and their number.
+    pub(super) fn failure_streaks(&self) -> impl Iterator<Item = (&TracedRequest, usize)> {
+        let mut streaks = BTreeMap::<_, (&TracedRequest, usize)>::new();
+        for request in &self.trace.requests {
+            let key = (&request.actor, &request.summary, &request.info.rest);
+            if request.status.is_some_and(|status| status < 400) {
+                streaks.remove(&key);
+            } else {
+                let attempts = streaks.get(&key).map_or(0, |(_, attempts)| *attempts);
+                streaks.insert(key, (request, attempts + 1));
+            }
+        }
+        streaks.into_values()
+    }
+
     pub(super) fn has_taken_effect(&self) -> bool {
         let is_void = matches!(self.verdict, Some(Verdict::Void(_)));
         !is_void && !self.hits.is_empty() && self.hits.iter().all(Option::is_some)

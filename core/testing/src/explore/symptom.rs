@@ -1,14 +1,21 @@
 //! The signs of a bug, and the names under which those of many runs become one finding.
 //!
-//! A name depends on the family of the disturbance and on the place of the damage. It never depends
-//! on values, times, the position of a step or the order of the search.
+//! A name depends on the family of the disturbance and on the place of the damage, which for a
+//! timeout includes the writes that keep failing. It never depends on values, times, the position
+//! of a step or the order of the search.
 
-use super::{Disturbance, objects::Written, runner::Record, step::Step};
+use super::{
+    Disturbance,
+    objects::Written,
+    runner::{MIN_RETRIES, Record},
+    step::Step,
+};
 use crate::{
     Failure, FailureKind,
     crash_points::{Change, Difference, shorten},
 };
 use luthier_env::Rng;
+use std::collections::BTreeSet;
 
 /// The words of a longer text are followed by its hash.
 const MAX_NAME_WORDS: usize = 5;
@@ -150,7 +157,8 @@ impl Namer {
             (FailureKind::Stall, _) => format!("{family} stall"),
             (FailureKind::TimeLimit, _) => format!("{family} time limit"),
             (_, Some(wait)) => {
-                format!("{family} timeout {}", awaited(&without(wait, &self.owners)))
+                let wait = without(wait, &self.owners) + &stuck_writes(record);
+                format!("{family} timeout {}", awaited(&wait))
             }
             (_, None) => format!("{family} error {}", hash(&general(cause))),
         };
@@ -201,6 +209,19 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 fn awaited(wait: &str) -> String {
     let kind = words(wait).find(|word| word.starts_with(char::is_uppercase));
     format!("{} {}", kind.unwrap_or_default(), hash(wait))
+}
+
+/// Returns the verbs, resources and statuses of the writes that keep failing. Many bugs end in the
+/// same timeout, and accepting one must not hide the others.
+fn stuck_writes(record: &Record) -> String {
+    let stuck = record
+        .failure_streaks()
+        .filter(|(last, attempts)| last.is_write && !last.is_event && *attempts >= MIN_RETRIES);
+    let lines = stuck.map(|(last, _)| {
+        let status = last.status.unwrap_or_default();
+        format!(" {} {} {status}", last.info.verb, last.info.resource)
+    });
+    BTreeSet::from_iter(lines).into_iter().collect()
 }
 
 fn abridge(text: &str, max_words: usize) -> String {

@@ -99,6 +99,12 @@ impl Reporter {
                 .flat_map(Finding::disturbances);
             let status = match coverage.effective {
                 _ if causes.any(|it| *it == coverage.disturbance) => continue,
+                0 if coverage.runs == 0 && coverage.left_out > 0 => {
+                    Status::Skipped("a limit left out all runs of this kind".to_owned())
+                }
+                0 if coverage.runs == 0 => {
+                    Status::Skipped("the scenario has no place for this kind".to_owned())
+                }
                 0 => Status::Skipped("no run of this kind took effect".to_owned()),
                 _ => Status::Passed,
             };

@@ -151,6 +151,28 @@ fn scenario_that_fails_undisturbed_exits_with_2_and_names_line_field_and_timeout
 }
 
 #[test]
+fn search_in_which_no_disturbance_takes_effect_exits_with_2() {
+    let checkout = Checkout::new();
+    checkout.run(0, "cp -r examples/custom-controller copy");
+    let policy = "{ apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy,
+  metadata: { name: fixed }, spec: { validations: [expression: object.spec == oldObject.spec],
+    matchConstraints: { resourceRules: [{ apiGroups: [example.luthier.dev], apiVersions: [v1],
+      operations: [UPDATE], resources: [webapps] }] } } }
+---
+{ apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding,
+  metadata: { name: fixed }, spec: { policyName: fixed, validationActions: [Deny] } }";
+    checkout.file("copy/scenario/00-a-policy.yaml", policy);
+
+    let limits = "--disturbances spec-change --max-runs 1";
+    let output = checkout.run(
+        2,
+        &format!("luthier explore copy/scenario {limits} -- {CORRECT}"),
+    );
+
+    assert_has(&output, "no disturbance took effect");
+}
+
+#[test]
 fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
     let line =
         format!("luthier explore {SCENARIO} --nodes 0 -- sh -c 'echo $((6 * 7)) flags; exit 1'");

@@ -45,6 +45,33 @@ fn accepted_finding_passes_and_reaches_the_callback_and_a_stop_counts_the_rest()
 }
 
 #[test]
+fn accepted_timeout_does_not_hide_one_in_which_another_write_keeps_failing() {
+    let explorer = api_only().explore(async |c| {
+        c.process_with_env("op", Identity::admin(), |env, client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            let params = Default::default();
+            while maps.create(&params, &config_map("a", 1)).await.is_err() {
+                env.sleep(secs(10)).await;
+            }
+            while maps.delete("a", &Default::default()).await.is_err() {
+                env.sleep(secs(10)).await;
+            }
+            let _ = maps.create(&params, &config_map("done", 1)).await;
+        });
+        c.until::<ConfigMap>("done", |_| true).await.map(drop)
+    });
+    let explorer = explorer.with_disturbances([Disturbance::LostResponse]);
+    let first = explorer.clone().with_max_findings(1).try_run().unwrap();
+    let accepted = first.findings()[0].name();
+
+    let report = explorer.with_accepted_finding(accepted).try_run().unwrap();
+
+    assert_eq!(report.findings().len(), 1, "{report}");
+    let cause = format!("{accepted}, after [\"op: lose response to create configmaps #1");
+    assert_reports(&report, &["lose response to delete configmaps", &cause]);
+}
+
+#[test]
 fn time_budget_that_allows_no_run_is_an_error() {
     let result = impatient(1).with_time_budget(Duration::ZERO).try_run();
     assert_failure(result, FailureKind::Untested, &["time budget"]);
