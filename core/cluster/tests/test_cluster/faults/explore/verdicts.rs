@@ -57,6 +57,7 @@ fn accepted_timeout_does_not_hide_one_in_which_another_write_keeps_failing() {
                 env.sleep(secs(10)).await;
             }
             let _ = maps.create(&params, &config_map("done", 1)).await;
+            pending::<()>().await;
         });
         c.until::<ConfigMap>("done", |_| true).await.map(drop)
     });
