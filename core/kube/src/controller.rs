@@ -148,12 +148,15 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// and annotations. That holds for children from before a restart too. A child whose apply
     /// failed is kept, even if the function ignores the error.
     ///
+    /// The function's [`Writer`] gives each child that it applies the annotation
+    /// `luthier.dev/pruned-by`. A child without it is never deleted, whatever its field manager.
+    ///
     /// # Assumptions
     /// A call that returns `Ok`, also with [`Next::After`], has applied every child that it wants,
     /// or has called [`Writer::keep`] or [`Writer::keep_all`]. The client may `delete` the kind.
-    /// Only that call applies the object's children under the controller's name, and it does so
-    /// through the [`Writer`], [`Writer::client`] or [`Parts::client`].
+    /// No other controller that prunes has the same name.
     pub fn prunes<C: KnownKind + Send + Sync + 'static>(mut self, children: &Objects<C>) -> Self {
+        self.writer = self.writer.with_marked_children();
         self.pruned.push(Box::new(children.clone()));
         self.owns(children)
     }

@@ -32,6 +32,10 @@ use std::{
     },
 };
 
+/// The annotation on the children that a pruning controller has applied. Its value is the
+/// controller's name. A field manager alone proves too little, since any client may use that name.
+pub(crate) const PRUNED_BY: &str = "luthier.dev/pruned-by";
+
 /// A client for the writes of a controller, under one field manager.
 ///
 /// ```
@@ -62,6 +66,8 @@ pub struct Writer {
     discovery: Arc<Discovery>,
     ownership: Arc<Ownership>,
     reconcile: Option<Arc<Reconcile>>,
+    /// Whether the children of the reconciled object get the annotation [`PRUNED_BY`].
+    marks_children: bool,
     attempt: u32,
     cancel: Cancel,
 }
@@ -95,6 +101,7 @@ impl Writer {
             discovery: Arc::default(),
             ownership: Arc::default(),
             reconcile: None,
+            marks_children: false,
             attempt: 0,
             cancel: Cancel::new(),
         }
@@ -254,6 +261,12 @@ impl Writer {
         self
     }
 
+    /// Lets each reconcile mark the children that it applies as its own to prune.
+    pub(crate) fn with_marked_children(mut self) -> Self {
+        self.marks_children = true;
+        self
+    }
+
     /// Returns the writer for one reconcile of `object`.
     pub(crate) fn tracking(
         &self,
@@ -291,6 +304,23 @@ impl Writer {
                 || reconcile.unfinished_applies.load(Relaxed) > 0
                 || lock(&reconcile.kept_uids).contains(&child.uid)
         })
+    }
+
+    /// Adds [`PRUNED_BY`] to the `metadata` of a child of the reconciled object.
+    fn mark_if_child(&self, metadata: &mut Value) {
+        let Some(uid) = self.reconcile.as_ref().and_then(|r| r.uid.as_deref()) else {
+            return;
+        };
+        let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
+        if !owners.any(|owner| owner["uid"] == uid && owner["controller"] == true) {
+            return;
+        }
+
+        // The server rejects annotations of any other type.
+        let annotations = &mut metadata["annotations"];
+        if annotations.is_object() || annotations.is_null() {
+            annotations[PRUNED_BY] = self.manager().into();
+        }
     }
 
     fn begin_apply(&self) {
@@ -348,12 +378,16 @@ impl Writer {
     async fn send<K>(
         &self,
         served: &Served,
-        object: Value,
+        mut object: Value,
         owner: Option<&OwnerReference>,
     ) -> Result<K, Error>
     where
         K: KnownKind + DeserializeOwned + 'static,
     {
+        if self.marks_children {
+            self.mark_if_child(&mut object["metadata"]);
+        }
+
         let resource = &served.resource;
         let metadata = &object["metadata"];
         let kind = resource.kind.as_str();

@@ -1,11 +1,11 @@
 //! The deletion of children that a reconcile no longer applies.
 //!
-//! The proof that a child is this controller's is in the child's `managedFields`, so it survives a
-//! restart. Objects are read with lists, which the role of a cache already allows.
+//! The proof that a child is this controller's is in its annotations and `managedFields`, so it
+//! survives a restart. Objects are read with lists, which the role of a cache already allows.
 
 use crate::{
     ApiError, Objects, Writer, controller_of, kind::KnownKind, location::Location,
-    own_writes::OwnWrites, requests::Target,
+    own_writes::OwnWrites, requests::Target, writer::PRUNED_BY,
 };
 use async_trait::async_trait;
 use kube::{Error, core::ObjectMeta};
@@ -136,15 +136,18 @@ pub(super) async fn is_latest(target: &Target<'_>, known: &ObjectMeta) -> bool {
     matches!(live, Ok(Some(live)) if live.resource_version == known.resource_version)
 }
 
-/// Returns whether `manager`, and no other, has applied the reference to the controller `uid`.
+/// Returns whether a reconcile of `manager`, and no other manager, has applied `child` for the
+/// owner `uid`.
 fn is_applied_for(child: &ObjectMeta, uid: &str, manager: &str) -> bool {
     let mut owners = child.owner_references.iter().flatten();
     let is_controlled = owners.any(|owner| owner.uid == uid && owner.controller == Some(true));
+    let mark = child.annotations.as_ref().and_then(|a| a.get(PRUNED_BY));
+    let is_marked = mark.is_some_and(|name| name == manager);
 
     let reference = format!("k:{}", json!({ "uid": uid }));
     let appliers = child.managed_fields.iter().flatten().filter_map(|entry| {
         entry.fields_v1.as_ref()?.0["f:metadata"]["f:ownerReferences"].get(&reference)?;
         (entry.operation.as_deref()? == "Apply").then_some(entry.manager.as_deref()?)
     });
-    is_controlled && appliers.eq([manager])
+    is_controlled && is_marked && appliers.eq([manager])
 }

@@ -174,6 +174,35 @@ fn restarted_controller_prunes_its_own_children_and_no_others() {
 }
 
 #[test]
+fn child_that_another_client_applied_under_the_controllers_name_is_not_pruned() {
+    api_only().run(1, async |c| {
+        start(&c, pruner).await?;
+        children_for(&c, "own").await?;
+
+        let owner = c.api::<Site>().get("a").await?;
+        let namesake = parts(&c).writer("sites");
+        namesake.apply_owned::<Secret>(&owner, named("x")).await?;
+        assert_eq!(children_for(&c, "").await?, ["x"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn child_that_its_cache_shows_is_applied_with_one_request_after_a_restart() {
+    api_only().run(1, async |c| {
+        let op = start(&c, pruner).await?;
+        children_for(&c, "x").await?;
+        op.kill();
+
+        let patches = c.faults().on("patch", "secrets").delay(secs(0));
+        op.restart();
+        c.sleep(secs(10)).await;
+        assert_eq!(patches.hits(), 1);
+        Ok(())
+    });
+}
+
+#[test]
 fn child_is_not_pruned_for_an_outdated_spec() {
     api_only().run(1, async |c| {
         start(&c, pruner).await?;
