@@ -58,6 +58,33 @@ impl Block {
     pub fn invocations(&self) -> Vec<Invocation> {
         self.lines().iter().map(|line| parse(line)).collect()
     }
+
+    /// Checks that `output` has the text of this block, in which `...` stands for any text.
+    /// Spacing is ignored, and so are times such as `0.25s`, which move with any change.
+    ///
+    /// # Panics
+    /// Panics if a part of the block is missing or out of order.
+    #[track_caller]
+    pub fn assert_printed_in(&self, output: &str) {
+        let comparable_output = comparable(output);
+        let mut rest = comparable_output.as_str();
+        for part in self.text.split("...") {
+            let Some((_, after)) = rest.split_once(&comparable(part)) else {
+                panic!("{} shows\n{part}\nbut the output is\n{output}", self.page);
+            };
+            rest = after;
+        }
+    }
+}
+
+/// Returns the words of `text`, with a placeholder for each time such as `0.25s`.
+fn comparable(text: &str) -> String {
+    let is_time = |word: &str| {
+        let number = word.strip_suffix('s').unwrap_or_default();
+        number.contains('.') && number.parse::<f64>().is_ok()
+    };
+    let words = text.split_whitespace();
+    Vec::from_iter(words.map(|word| if is_time(word) { "TIME" } else { word })).join(" ")
 }
 
 /// Returns the code blocks of all pages.
