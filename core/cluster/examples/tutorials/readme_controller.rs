@@ -1,0 +1,27 @@
+use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
+use luthier::kube::{Controller, Operator, ReconcileResult, Writer};
+use luthier::{core::Next, testing::{Identity, TestCluster}};
+use std::sync::Arc;
+
+async fn greet(account: Arc<ServiceAccount>, writer: Writer) -> ReconcileResult {
+    let map = serde_json::json!({ "data": { "hello": account.metadata.name } });
+    writer.apply_owned::<ConfigMap>(&*account, map).await?;
+    Ok(Next::Done)
+}
+
+fn main() {
+    TestCluster::builder().api_only().run(1, async |c| {
+        let _op = c.process_with_env("greeter", Identity::admin(), |env, client| {
+            Operator::new(env, client)
+                .with_loop(|parts| Controller::new("greet", parts, &parts.informers.all(), greet))
+                .run()
+        });
+        c.faults().on("patch", "configmaps").named("ann").fail(500).times(2);
+        c.apply_yaml("{ apiVersion: v1, kind: ServiceAccount, metadata: { name: ann } }").await?;
+        c.settle().await?;
+        for request in c.requests().iter().filter(|r| r.verb == "patch" && r.name == "ann") {
+            println!("{request}");
+        }
+        Ok(())
+    });
+}
