@@ -1,5 +1,4 @@
-//! The code blocks and commands of the manual in `docs/`, of the crates' `DETAILS.md`, and of the
-//! README and its neighbours.
+//! The code blocks and commands of the manual in `docs/`, and of the README and its neighbours.
 //!
 //! Every function reads the pages from the source tree, and panics if one cannot be read.
 
@@ -17,12 +16,6 @@ const SINGLE_PAGES: [&str; 7] = [
     "xtask/differential/README.md",
     "xtask/simulation/README.md",
 ];
-/// The folders that are searched for further pages.
-const FOLDERS: [&str; 7] = [
-    "core", "docs", "examples", "net", "runtime", "sched", "store",
-];
-/// The names of large folders that the search does not enter.
-const WITHOUT_PAGES: [&str; 4] = ["node_modules", "src", "target", "tests"];
 
 /// A fenced code block. Its opening fence has a language and, optionally, a name: `sh backup`.
 #[derive(Clone, Debug)]
@@ -128,17 +121,16 @@ pub fn invocations(prefix: &str) -> Vec<Invocation> {
 /// Returns the path in the repository of every page, sorted.
 pub fn pages() -> Vec<String> {
     let mut pages = Vec::from(SINGLE_PAGES.map(str::to_owned));
-    let mut folders = Vec::from(FOLDERS.map(str::to_owned));
+    let mut folders = vec!["docs".to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(root().join(&folder)).expect("the folder should exist") {
             let entry = entry.expect("the folder should be readable");
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = format!("{folder}/{name}");
 
-            let is_in_manual = folder.starts_with("docs") && name.ends_with(".md");
-            if is_in_manual || name == "DETAILS.md" {
+            if name.ends_with(".md") {
                 pages.push(path);
-            } else if !WITHOUT_PAGES.contains(&name.as_str()) && entry.path().is_dir() {
+            } else if entry.path().is_dir() {
                 folders.push(path);
             }
         }
