@@ -3,6 +3,9 @@
 //! A host program has it in a variable of its environment. A container with its own root, which
 //! may clear that, has it as the source of a `devpts` mount. Unlike the number of a namespace, the
 //! path is never used again.
+//!
+//! In a shared PID namespace, a process that has changed its root in a mount namespace of its own
+//! has no marker, and lasts until its pod ends.
 
 use crate::{
     MappedIds,

@@ -8,6 +8,10 @@
 //! A program that embeds a runtime serves as its own shim by calling [`run_if_asked`] at the start
 //! of `main`. A runtime creates no sandbox in a program that has not, because each pod would run
 //! that program's `main` again.
+//!
+//! Shims also outlive an upgrade. If a container must start with a restriction that its old shim
+//! would ignore, the whole pod restarts under a new shim. A new container beside running ones, such
+//! as a debugger, is refused instead.
 
 mod connection;
 mod container;

@@ -65,9 +65,25 @@
 //!
 //! # Speed and memory
 //!
-//! Equivalent pods share cached filter and score results. In a large cluster, pass pods through an
-//! [`Interner`]. `DETAILS.md` describes the data layout, the cache sizes and the
-//! benchmarks.
+//! A [`Snapshot`] keeps each resource in arrays over all nodes, and sets of nodes are bitsets. A
+//! plugin is called once per pod with all nodes, so the compiler can vectorize its loop. Nodes are
+//! indexed by label, image and host port. A fork shares each array until one side changes it. In a
+//! large cluster, pass pods through an [`Interner`] to save memory.
+//!
+//! Equivalent pods share cached filter and score results, so after a placement only one node is
+//! evaluated again. The framework keeps results for the 24 kinds of pod that it has used last,
+//! preemption victims for 8, and pod counts for 64 spread selectors and 64 affinity terms. Caches
+//! catch up through [`Snapshot::changes_since`], and are rebuilt if they fall too far behind. Pods
+//! with different annotations share results unless a plugin may read them. No built-in plugin does,
+//! and a custom one is assumed to unless its `reads_annotations` returns `false`.
+//!
+//! These cases are slower:
+//!
+//! - The first pod with a new selector may scan the label filters of all pods. It reads every pod
+//!   if the selector requires no label to have a single value.
+//! - A node with a nominated pod of equal or higher priority is filtered twice.
+//! - A pod with device claims needs a search on each node.
+//! - Preemption for a pod with affinity, spread constraints or volumes tries each victim on a fork.
 //!
 //! # Writing a scheduler or plugin
 //!

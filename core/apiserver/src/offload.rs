@@ -6,6 +6,13 @@
 //! module's functions. It then waits for its user's turn, and continues on a blocking thread *until
 //! it next has to wait*. So a job holds no thread during I/O, and its I/O never waits for a turn.
 //!
+//! The long stages are writes and conversions of more than 32 KiB, bodies that can multiply
+//! themselves (YAML aliases, the `copy` of a JSON patch), costly CEL, patterns and checks of roles,
+//! the compilation of schemas and policies, and the encoding of large responses. A user whose other
+//! stages have taken more than a quarter of a thread has them moved too, for up to 10 s. At a
+//! request's deadline its CEL stops after the current expression. Any other stage that has begun
+//! runs to its end, and counts for its user until then.
+//!
 //! # Assumptions
 //! These functions are not awaited within the time limit of a webhook. Otherwise a user's own
 //! backlog could make a webhook with `failurePolicy: Ignore` time out.

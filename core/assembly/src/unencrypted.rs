@@ -2,6 +2,10 @@
 //!
 //! It makes a node of this release change over. For any other node it shows that its pods may send
 //! in the clear, and keeps new ones away through the taint `node.kubernetes.io/network-unavailable`.
+//!
+//! A node that sees the condition reads `kube-public/luthier-settings`, changes over and publishes
+//! its key. Nodes of the mesh watch that ConfigMap for the way back, and stay encrypted while it is
+//! missing or unreadable.
 
 #[cfg(feature = "server")]
 pub(crate) mod marker;

@@ -54,8 +54,8 @@
 //!   than pods and from blocked deletions.
 //!
 //! # Caveats
-//! Only CSI volumes are attached; in-tree volumes are not migrated to CSI. `DETAILS.md`
-//! and `docs/features/controllers.md` give the rules, periods and limits of garbage collection,
+//! Only CSI volumes are attached; in-tree volumes are not migrated to CSI.
+//! `docs/features/controllers.md` gives the rules, periods and limits of garbage collection,
 //! eviction, binding and attaching, and where they differ from Kubernetes.
 //! `docs/operate/metrics.md` does so for autoscaling.
 

@@ -1,4 +1,7 @@
 //! Redirects, as in Go's `net/http/client.go`.
+//!
+//! The statuses 307 and 308 keep a request's method and body, while 301, 302 and 303 turn it into a
+//! GET. A bearer token goes only to the first host and its subdomains.
 
 use crate::Error;
 use http::{HeaderMap, Method, StatusCode, Uri, header};

@@ -1,4 +1,9 @@
 //! Divides the hooks of CDI devices between libcontainer and the launcher.
+//!
+//! `prestart`, `createRuntime`, `poststart` and `poststop` run with the node's files in the pod's
+//! network, and their mounts do not reach the node. `createContainer` runs in the container's
+//! namespaces with the node's files, and `startContainer` in the container, with its user and
+//! seccomp filter. A container's `poststop` hooks share the longest timeout equally.
 
 use libcontainer::oci_spec::runtime::Hook;
 use luthier_runtime::cdi::{self, HookStage};

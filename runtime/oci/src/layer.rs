@@ -5,6 +5,10 @@
 //! Links in an entry's parents are resolved as if the directory were the root of the file system,
 //! the kernel confirms that the resolved parent is below it and free of links, and the last
 //! component of a path is never followed. Nothing else writes to the directory meanwhile.
+//!
+//! A directory without an entry has the owner, mode and attributes that it has in a lower layer, or
+//! else mode 0755. A device is skipped where the node may not create one, and an entry of an
+//! unknown type fails the pull. The test `odd_images` compares the results with containerd's.
 
 mod inode;
 #[cfg(test)]

@@ -3,6 +3,9 @@
 //! A whiteout takes the place of the entry that it hides. An opaque directory hides all entries of
 //! the directories at its path. Readers understand every form, because a data directory can move to
 //! another file system.
+//!
+//! A layer that was unpacked where overlayfs cannot be used marks deleted files with symbolic
+//! links. After such a move, its image is still copied for each container until it is pulled again.
 
 use crate::{attributes, owners::mapped_ids};
 use nix::sys::stat::{Mode, SFlag, mknod};

@@ -1,4 +1,7 @@
 //! Slices and scopes, by way of `systemctl` and `systemd-run`, which need no D-Bus daemon.
+//!
+//! A slice's limits are also set as properties of its unit, so that they survive a reload. systemd
+//! stores a CPU limit in whole percents, so a reload may raise one by less than 10 millicores.
 
 use super::limits::{DEFAULT_PERIOD_MICROS, positive_or, swap_limit, weight};
 use crate::Resources;

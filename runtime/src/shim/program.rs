@@ -3,6 +3,9 @@
 //! A container's processes are forked from the shim, so until they exec, their `/proc/PID/exe` is
 //! the shim's file; that of a shared PID namespace's init process stays so. A container that could
 //! write to it would run its code as the node's root (CVE-2019-5736).
+//!
+//! Shims therefore start through a read-only mount that belongs to no namespace and cannot be
+//! remounted. Where the kernel refuses that mount, all shims share one sealed copy in memory.
 
 use super::{Shim, Spawner};
 use crate::{marker::NAME, os};

@@ -1,6 +1,11 @@
 //! Writes to a pod's ResourceClaims: reservation before binding (PreBind), and deallocation of a
 //! claim that blocks the pod (PostFilter).
 //!
+//! The finalizer, the allocation and the reservation are each written by compare-and-swap. If the
+//! binding then fails, or the scheduler restarts, the pod's next attempt uses that allocation. If
+//! the pod is unschedulable by then and the allocation excludes a node, its reservation is removed,
+//! and so is the allocation unless another pod has reserved the claim.
+//!
 //! Source: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 pub(crate) mod conditions;

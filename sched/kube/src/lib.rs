@@ -41,8 +41,8 @@
 //!
 //! The default profile makes the same decisions as kube-scheduler's, and [`Configuration`] defines
 //! other profiles. `WaitForFirstConsumer` claims are bound or provisioned before their pod is
-//! bound. ResourceClaims are allocated likewise, with the features of `resource.k8s.io/v1` that
-//! `DETAILS.md` lists.
+//! bound. ResourceClaims are allocated likewise, with the features and limits that
+//! `docs/features/devices.md` lists.
 //!
 //! # Caveats
 //! The volume limits of in-tree volume plugins, which predate CSI, are not enforced.

@@ -1,5 +1,8 @@
 //! Samples the nodes to score and selects the winner.
 //!
+//! Sampling limits only scoring, and filters see all nodes. If all of a pod's scores are cached,
+//! the best of all nodes is chosen, because that is cheaper than sampling.
+//!
 //! Source: `pkg/scheduler/schedule_one.go`.
 
 use crate::{NodeId, NodeSet, PodInfo, Snapshot, node_set::bits};

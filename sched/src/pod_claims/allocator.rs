@@ -1,6 +1,10 @@
 //! The device allocator: collects a node's candidate devices and converts search results to
 //! allocations.
 //!
+//! Node-local devices are tried first, and pools with binding conditions last. The search is
+//! bounded by work and not by time, so that decisions are deterministic. Each node has steps of its
+//! own, and may take more from a budget that all nodes share.
+//!
 //! Source: `k8s.io/dynamic-resource-allocation/structured`.
 
 use super::{

@@ -79,6 +79,9 @@
 //! and older segments are deleted. A follower that needs deleted entries receives a snapshot in
 //! chunks, also in the background.
 //!
+//! **Memory.** The whole state is in memory, because values on disk make compaction expensive. In
+//! a trial with values in redb, throughput fell to an eighth while compaction deleted them.
+//!
 //! **Testing.** The `testing` module runs whole clusters under virtual time with injected faults,
 //! and checks the client histories. This crate's tests use it, and the `sweep` example runs it over
 //! any range of seeds.

@@ -1,4 +1,6 @@
 //! The write-ahead log (WAL).
+//!
+//! Records are written as whole pages of 4 KiB, with `O_DIRECT` where the file system supports it.
 
 use crate::header::{
     Header, SECTOR_BYTES, SYNC_INTERVAL_BYTES, TEMP_SUFFIX, io_error, u32_at, u64_at,

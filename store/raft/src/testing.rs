@@ -22,7 +22,16 @@
 //! - In a simulation, each member votes at most once per term, each term has at most one leader,
 //!   nothing panics, no directory is corrupted, and the cluster recovers fully.
 //!
-//! See `store/raft/DETAILS.md` in the repository for details.
+//! # The course of a simulation
+//!
+//! A history has 20 rounds. In each, 25 operations start, a fault is injected, and 25 more
+//! operations follow. Clients write, read and compact a few keys through any member, while watchers
+//! move between members and resume. A small WAL makes checkpoints and snapshots frequent. Faults
+//! overlap and last up to 2.5 s, or one in fifty up to 14 s, and one start in eight crashes again
+//! during its recovery.
+//!
+//! The simulation does not cover leases, the quota, TCP, TLS, gRPC, slow disks or races between
+//! threads.
 
 mod elections;
 mod history;

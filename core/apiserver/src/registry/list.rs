@@ -1,5 +1,12 @@
 //! The verb `list`: at the latest revision, at an exact one, or paginated.
 //!
+//! For later pages, the cache keeps the state of the first page while the resource's log reaches
+//! back to it. After that, and on another server, a page of a resource that has changed comes from
+//! the store, or from the log if the store has compacted that revision.
+//!
+//! A name, a namespace, a pod's node and a label that must equal one value are found by an index.
+//! Other selectors test each object, without parsing it.
+//!
 //! Sources: `k8s.io/apiserver/pkg/storage/continue.go` and
 //! `k8s.io/apimachinery/pkg/apis/meta/internalversion/validation/validation.go`.
 

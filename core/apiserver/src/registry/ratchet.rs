@@ -1,5 +1,8 @@
 //! Updates of objects that were stored under other rules. Validation that became stricter, or a new
 //! default in an immutable field, must not block a controller or the removal of a finalizer.
+//!
+//! An update passes if it adds no fault. An object with too many faults to compare, or with one
+//! whose message is very long, may need a correction first.
 
 use super::Call;
 use crate::{

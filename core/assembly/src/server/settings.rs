@@ -1,5 +1,10 @@
 //! The settings that all servers of a cluster must share. They are recorded in the store at the
 //! first start and checked at every later one.
+//!
+//! A cluster from before these records starts with the flags that it is given. If it has Secrets,
+//! the server's key must decrypt at least one. A Service range is recorded only if it matches the
+//! Service `kubernetes`. If the cluster may have other servers, each remaining setting is recorded
+//! by the first start that gives it.
 
 pub(crate) mod publish;
 #[cfg(test)]

@@ -1,4 +1,12 @@
 //! An agent's tunnels, one to each server, through which the API reaches its kubelet and its pods.
+//!
+//! The servers are the addresses in the Endpoints `default/kubernetes`. If one of them does not
+//! respond, the agent asks for that server at the URL in use, such as a forwarded port or a load
+//! balancer, and any other server rejects the request. The way that has worked is tried first from
+//! then on. If no server advertises an address, the agent opens one tunnel at the URL in use.
+//!
+//! A server that has no tunnels, such as kube-apiserver, is no failure, and is asked again now and
+//! then.
 
 mod local;
 mod opening;

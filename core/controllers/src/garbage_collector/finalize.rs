@@ -5,6 +5,9 @@
 //! serves all the owners of a namespace that were ready when it began.
 //!
 //! A kind that keeps failing is left out, and the orphaning is completed when its objects appear.
+//!
+//! That debt is kept only in memory, and only for the most recent owners. After a restart or a
+//! change of leader, such objects name an owner that is gone, and are deleted.
 
 use super::{
     GarbageCollector, Key, LAG_INTERVAL,

@@ -3,6 +3,9 @@
 //! Definitions are written to pass that estimate, so this one has its oddities too. The cost of an
 //! evaluation is limited on its own.
 //!
+//! It is lower in two cases. The estimate for `self.namespace` uses its `maxLength`, as that for
+//! `self.__namespace__` does, and some estimates for `dyn` values differ by one unit.
+//!
 //! Source: `vendor/github.com/google/cel-go/checker/cost.go`.
 
 mod calls;

@@ -9,6 +9,10 @@
 //!
 //! The kernel releases the locks of a process that is killed, and the next process finds an entry
 //! without `bytes` and starts again. Every function here may block.
+//!
+//! The key of a pulled image is made of the ID maps and its full name. That of an archive or a
+//! program's image covers each file's content, or its inode, size, mode and times. Entries share no
+//! layers. Eviction takes the least recently used ones that nobody holds.
 
 use ring::digest::{Context, SHA256};
 use std::{

@@ -2,6 +2,10 @@
 //!
 //! The files are outside the pods' directories, which an eviction removes, and whose locks a slow
 //! volume can hold for minutes.
+//!
+//! A run is recorded before its container starts, so restart policies hold even if no status has
+//! reached the API. The file is synced unless all of the pod's containers restart anyway. If it is
+//! missing or damaged, the pod's status in the API takes its place.
 
 use crate::{
     lifecycle::record::{EndCause, Life, PodRecord},

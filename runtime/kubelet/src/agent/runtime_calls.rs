@@ -1,4 +1,7 @@
 //! Time limits for calls to the runtime, whose daemon may hang or be away.
+//!
+//! A pod whose status cannot be read in time is left as it is. A start or a stop without a response
+//! is repeated for the same container, and its hooks run only once.
 
 use crate::agent::node_state::NodeState;
 use luthier_env::{Env, error_chain};

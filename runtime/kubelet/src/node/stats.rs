@@ -1,6 +1,9 @@
 //! The resource usage of the node and its pods, measured on demand.
 //!
 //! The usage of a node without a [`Host`] is the sum of its containers'.
+//!
+//! A CPU rate is the mean since the previous request. Without one in the last 90 s, the response
+//! waits half a second for a second sample.
 
 pub(crate) mod cadvisor;
 mod file_systems;

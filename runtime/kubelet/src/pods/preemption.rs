@@ -1,4 +1,8 @@
 //! Stops running pods to make room for a critical one (Kubernetes: pkg/kubelet/preemption).
+//!
+//! Victims are not critical, or have a lower priority. BestEffort pods go before Burstable ones,
+//! and those before Guaranteed ones. Within a class, the fewest and then the smallest pods are
+//! chosen. If no set of victims is enough, none is stopped.
 
 use crate::{
     agent::{

@@ -2,6 +2,10 @@
 //!
 //! libcontainer's own exec does not enter the user namespace, so its process would be the node's
 //! root. It also leaves a socket behind each time.
+//!
+//! As with runc, the process enters the current namespaces of the container's program. It enters
+//! the program's cgroup too if the container's own takes no processes, as when the container runs
+//! systemd on cgroup v2.
 
 use super::{
     Bundle, Context, causes, host_uid,

@@ -2,6 +2,10 @@
 //!
 //! libcontainer fills whatever is mounted at `/dev`, and would replace the node's `/dev/ptmx`. So
 //! it gets its usual tmpfs, and the volume is mounted over that before the program starts.
+//!
+//! The container keeps its own `/dev/pts`, `/dev/ptmx`, `/dev/shm` and, with a terminal,
+//! `/dev/console`. As with runc, the mount point `/dev/termination-log` stays on the node as an
+//! empty file.
 
 use super::{
     rootfs::{MountNamespaceGuard, attach, bind_source, clone_tree},

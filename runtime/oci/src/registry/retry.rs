@@ -1,5 +1,10 @@
 //! Decides whether and when a failed request is repeated (containerd: `retryRequest` in
 //! core/remotes/docker/resolver.go; RFC 9110, 10.2.3).
+//!
+//! A request is repeated after a broken connection, no response, 408, 429, and any 5xx but 501 and
+//! 505. The count of attempts starts again when a download makes progress. Until the time of a
+//! `Retry-After`, no pull asks for that repository with those credentials. HEAD is still sent after
+//! a refused GET, so stored images stay usable.
 
 use super::{Scope, Session};
 use crate::error::{ImageError, ImageResult, Transience};

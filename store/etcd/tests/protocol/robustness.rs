@@ -1,5 +1,5 @@
 //! One test per bug in the track record of etcd's robustness suite, as listed in
-//! `store/raft/DETAILS.md`.
+//! `docs/internals/store-testing.md`.
 
 mod cluster;
 mod crashes;

@@ -1,4 +1,8 @@
 //! Background disk work: creating WAL segments, writing checkpoints, and deleting superseded files.
+//!
+//! This work runs in slices on idle CPU time, and syncs often, so that no commit waits behind a
+//! large flush. Its I/O has the lowest best-effort priority and not the idle class, because commits
+//! would queue behind I/O of that class.
 
 use super::{BackgroundTask, Member, RECORD_OVERHEAD_BYTES, TaskResult};
 use crate::{

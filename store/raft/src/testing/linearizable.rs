@@ -1,4 +1,7 @@
 //! The linearizability checker.
+//!
+//! Revisions order the writes, so the checker searches only over those with an unknown outcome. The
+//! search is bounded, and a history that exceeds the bound fails.
 
 use super::{
     history::{History, Observation, Operation, Request, Response},

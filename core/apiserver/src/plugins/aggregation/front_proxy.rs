@@ -1,6 +1,9 @@
 //! The client certificate by which aggregated API servers recognize this server, and the ConfigMap
 //! from which they learn to trust it.
 //!
+//! The certificate's CA signs nothing else. It is derived from the key of the cluster's CA, so all
+//! servers have it and there is no file to back up.
+//!
 //! Source: `pkg/controlplane/controller/clusterauthenticationtrust`.
 
 use crate::{

@@ -1,5 +1,8 @@
 //! Passes an authorized request on to an aggregated API server.
 //!
+//! The other server receives the user in the `X-Remote-*` headers. A client's own headers of these
+//! names, its token and its headers for impersonation are removed.
+//!
 //! Source: `k8s.io/kube-aggregator/pkg/apiserver/handler_proxy.go`.
 
 use super::{Aggregator, Backend, DOCUMENT_TIMEOUT};

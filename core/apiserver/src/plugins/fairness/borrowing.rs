@@ -1,5 +1,8 @@
 //! The division of idle seats among the priority levels that need more.
 //!
+//! A lender can use its own seats again at once, so the server may exceed its total until the next
+//! division.
+//!
 //! Source: `k8s.io/apiserver/pkg/util/flowcontrol/conc_alloc.go`.
 
 /// The seats that a level's configuration gives it.

@@ -1,5 +1,8 @@
 //! The functions that take a regular expression.
 //!
+//! A literal pattern of up to 10,000 instructions stays compiled with its expression. Any other is
+//! compiled once in each evaluation.
+//!
 //! Source: `k8s.io/apiserver/pkg/cel/library/regex.go`.
 
 use super::{ITEM_BYTES, Result};
