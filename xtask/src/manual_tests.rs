@@ -13,6 +13,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The tutorials that build a program in steps.
+const TUTORIALS: [&str; 3] = ["embedding", "operator", "orchestrator"];
+
 fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(root().join(path)).unwrap()
 }
@@ -20,10 +23,16 @@ fn read(path: impl AsRef<Path>) -> String {
 #[test]
 fn every_code_block_is_claimed_by_a_test() {
     let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
-    let tests =
-        cluster_tests + &read("xtask/src/manual_tests.rs") + &read("xtask/src/dist/check.rs");
+    let other_tests = [
+        "core/cluster/tests/test_cluster/tutorial.rs",
+        "examples/job-pool/tests/pool/demo.rs",
+        "xtask/src/dist/check.rs",
+        "xtask/src/manual_tests.rs",
+    ];
+    let tests = cluster_tests + &other_tests.map(read).concat();
     let doctests = read("core/cluster/src/lib.rs");
     let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
+        ("rust", "step") => TUTORIALS.map(tutorial_page).contains(&block.page),
         ("rust" | "rust,test_harness", "") => {
             doctests.contains(&format!("include_str!(\"../../../{}\")", block.page))
         }
@@ -45,6 +54,73 @@ fn every_code_block_is_claimed_by_a_test() {
     assert!(unclaimed.len() > 30, "the pages' format has changed");
     unclaimed.retain(|block| !is_claimed(block));
     assert!(unclaimed.is_empty(), "see CONTRIBUTING.md: {unclaimed:#?}");
+}
+
+fn tutorial_page(name: &str) -> String {
+    format!("docs/start/{name}.md")
+}
+
+fn tutorial_program(name: &str) -> String {
+    read(format!("core/cluster/examples/tutorials/{name}.rs"))
+}
+
+fn code_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty())
+}
+
+/// A step may insert its lines between those of an earlier one.
+#[test]
+fn steps_of_a_tutorial_add_up_to_the_program_that_is_tested() {
+    for name in TUTORIALS {
+        let program = tutorial_program(name);
+        let mut steps = blocks();
+        steps.retain(|block| block.page == tutorial_page(name) && block.name == "step");
+
+        let mut shown = vec![];
+        for step in &steps {
+            let mut rest = code_lines(&program);
+            for line in code_lines(&step.text) {
+                let is_in_order = rest.any(|other| other == line);
+                assert!(is_in_order, "{name}.rs lacks `{line}` at this place");
+                shown.push(line);
+            }
+        }
+
+        let mut tested = Vec::from_iter(code_lines(&program));
+        shown.sort_unstable();
+        tested.sort_unstable();
+        assert_eq!(shown, tested, "{name}");
+    }
+}
+
+#[test]
+fn readme_shows_the_programs_whose_output_is_tested() {
+    for name in ["readme_controller", "readme_embedding"] {
+        let fenced = format!("```rust\n{}```", tutorial_program(name));
+        assert!(read("README.md").contains(&fenced), "{name}");
+    }
+}
+
+#[test]
+fn tutorials_have_the_dependencies_of_the_readme_and_existing_features() {
+    let readme = block("dependencies").text;
+    let facade = read("core/cluster/Cargo.toml");
+    let manifests = [
+        block("embedding-dependencies"),
+        block("operator-dependencies"),
+        block("orchestrator-dependencies"),
+    ];
+
+    for line in manifests.iter().flat_map(Block::lines) {
+        if !line.starts_with("luthier = ") {
+            assert!(readme.contains(&line), "{line}");
+            continue;
+        }
+        let (_, features) = line.split_once('[').unwrap();
+        for feature in features.split('"').skip(1).step_by(2) {
+            assert!(facade.contains(&format!("\n{feature} = [")), "{line}");
+        }
+    }
 }
 
 /// The output of `cargo metadata`.

@@ -15,8 +15,8 @@ const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPE
 /// The README's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
 const README_VERSION_FEATURE: &str = r#"features = ["latest"]"#;
-/// The tutorial whose project has the README's dependencies.
-const TUTORIAL: &str = "docs/start/operator.md";
+/// The program of the tutorial whose project has the README's dependencies.
+const TUTORIAL: &str = "core/cluster/examples/tutorials/operator.rs";
 const PACKAGE: &str = "[package]\nname = 'outside'\nedition = '2024'\n[workspace]\n\
                        [profile.dev]\ndebug = false\nincremental = false";
 
@@ -85,10 +85,9 @@ impl Project {
             fs::write(project.0.join(".cargo/config.toml"), &config)?;
             fs::copy(root.join("Cargo.lock"), project.0.join("Cargo.lock"))?;
             fs::copy(root.join("README.md"), project.0.join("README.md"))?;
-            fs::copy(root.join(TUTORIAL), project.0.join("tutorial.md"))?;
             fs::create_dir(project.0.join("src"))?;
-            let lib = "#![doc = include_str!(\"../README.md\")]\n\
-                       #![doc = include_str!(\"../tutorial.md\")]\n";
+            fs::copy(root.join(TUTORIAL), project.0.join("src/main.rs"))?;
+            let lib = "#![doc = include_str!(\"../README.md\")]\n";
             fs::write(project.0.join("src/lib.rs"), lib)
         };
         write().map_err(|e| format!("{}: {e}", project.0.display()))?;
@@ -98,7 +97,7 @@ impl Project {
     /// Returns the command that builds the project and runs the examples.
     pub(crate) fn test(&self) -> Command {
         let mut cargo = self.cargo();
-        cargo.args(["test", "--doc"]);
+        cargo.arg("test");
         cargo
     }
 

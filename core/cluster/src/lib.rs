@@ -200,16 +200,6 @@ pub use luthier_tunnel as tunnel;
 #[doc = include_str!("../../../README.md")]
 struct Readme;
 
-/// Runs the tests of the tutorial on operators as a doctest.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/start/operator.md")]
-struct OperatorTutorial;
-
-/// Runs the program of the tutorial on orchestrators as a doctest.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/start/orchestrator.md")]
-struct OrchestratorTutorial;
-
 /// Runs the example of the page on health checks as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/operate/health.md")]

@@ -13,4 +13,5 @@ mod owner_references;
 mod real_time;
 mod scale;
 mod standard_objects;
+mod tutorial;
 mod waiting;

@@ -7,5 +7,6 @@ mod kubelet;
 mod machines;
 mod one_node;
 mod operations;
+mod programs;
 mod service;
 mod tutorials;

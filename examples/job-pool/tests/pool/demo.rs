@@ -1,7 +1,7 @@
 //! The program without arguments.
 
 use crate::{PROGRAM, processes_with};
-use luthier_lab::{Daemon, output};
+use luthier_lab::{Daemon, manual::block, output};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
@@ -24,6 +24,7 @@ fn assert_nothing_is_left(temporary: &TempDir) {
 fn jobs_survive_the_leader_and_only_the_failing_one_runs_twice() {
     let temporary = TempDir::new().unwrap();
     let printed = output(&mut demo(&temporary)).unwrap();
+    block("job-pool").assert_printed_in(&printed);
 
     let (logs, table) = printed.split_once("All jobs have ended").unwrap();
     assert!(

@@ -2,18 +2,15 @@
 
 use super::{Site, SiteStatus, api_only, parts, site, start};
 use crate::fixtures::{assert_fails, at};
-use k8s_openapi::api::{
-    core::v1::{ConfigMap, Secret},
-    rbac::v1::Role,
-};
+use k8s_openapi::api::{core::v1::Secret, rbac::v1::Role};
 use kube::{ResourceExt, api::Patch};
 use luthier::{
     core::Next,
     kube::{
-        ApiError, Controller, ObjectKey, Objects, ObjectsExt, Operator, Parts, ReconcileResult,
-        Writer, annotations_changed, owned_by,
+        ApiError, Controller, ObjectKey, Objects, ObjectsExt, Parts, ReconcileResult, Writer,
+        annotations_changed, owned_by,
     },
-    testing::{Identity, Result, TestCluster, secs},
+    testing::{Result, TestCluster, secs},
 };
 use serde_json::{Value, from_value, json};
 use std::sync::Arc;
@@ -297,37 +294,6 @@ fn search_finds_nothing_in_a_plain_controller_whose_child_is_named_by_the_spec()
         start(&c, sites).await?;
         c.apply_object(&site("a", "x")).await?;
         c.until("a", |site: &Site| site.status.is_some()).await?;
-        c.settle().await
-    });
-    let report = explorer
-        .with_max_runs(luthier_lab::few_or_all(2, 2000))
-        .run();
-    assert!(report.runs() >= 2);
-}
-
-#[test]
-fn search_finds_nothing_in_the_operator_of_the_tutorial() {
-    async fn publish(site: Arc<Site>, writer: Writer) -> ReconcileResult {
-        let page = json!({ "data": { "index.html": site.spec.secret } });
-        writer.apply_owned::<ConfigMap>(&*site, page).await?;
-        writer.apply_status(&*site, SiteStatus { count: 1 }).await?;
-        Ok(Next::Done)
-    }
-    fn sites(parts: &Parts) -> Controller<Site> {
-        Controller::new("sites", parts, &parts.informers.all(), publish)
-            .owns(&parts.informers.all::<ConfigMap>())
-    }
-
-    let explorer = api_only().explore(async |c| {
-        c.install::<Site>().await?;
-        let _op = c.process_with_env("op", Identity::admin(), |env, client| {
-            let operator = Operator::new(env, client).with_crd::<Site>();
-            operator.with_loop(sites).run()
-        });
-        c.apply_object(&site("a", "open")).await?;
-        c.until("a", |site: &Site| site.status.is_some()).await?;
-        let page = c.api::<ConfigMap>().get("a").await?;
-        assert_eq!(at(&page, "/data/index.html"), "open");
         c.settle().await
     });
     let report = explorer

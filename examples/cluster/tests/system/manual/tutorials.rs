@@ -1,4 +1,4 @@
-//! The tutorials of `docs/start` that consist of commands. The other two are doctests.
+//! The tutorials of `docs/start` that consist of commands. `programs.rs` has the others.
 //!
 //! Each leaves its cluster to the caller, which runs further examples on it.
 
