@@ -8,6 +8,7 @@ mod packing;
 mod slice_control;
 mod slices;
 mod topology;
+mod trigger_time;
 
 pub(crate) use batching::Batching;
 pub(crate) use legacy::EndpointsController;

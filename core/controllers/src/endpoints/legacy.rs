@@ -7,6 +7,7 @@ use super::{
     HEADLESS,
     backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
     batching::{Batching, backends_of},
+    trigger_time::TriggerTime,
 };
 use crate::{
     error::{Error, Result},
@@ -122,7 +123,7 @@ impl EndpointsController {
         labels.insert(MANAGED_BY.into(), MANAGER.into());
         let subsets = (!subsets.is_empty()).then_some(subsets);
         let Some(old) = existing else {
-            let new = Endpoints {
+            let mut new = Endpoints {
                 metadata: ObjectMeta {
                     name: Some(key.name.clone()),
                     namespace: Some(key.namespace.clone()),
@@ -133,6 +134,7 @@ impl EndpointsController {
                 },
                 subsets,
             };
+            TriggerTime::of_creation(&service).annotate(&mut new.metadata);
             return match self
                 .writer
                 .create_returning_version(&new, "the Service has no Endpoints")
@@ -156,6 +158,7 @@ impl EndpointsController {
                 |e| {
                     e.subsets.clone_from(&subsets);
                     e.metadata.labels = Some(labels.clone());
+                    TriggerTime::between(&old, e, &pods).annotate(&mut e.metadata);
                     let annotations = e.annotations_mut();
                     annotations.remove(OVER_CAPACITY);
                     if truncated {

@@ -27,7 +27,7 @@ const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const MAX_ENDPOINTS_PER_SLICE: usize = 1000;
 /// Annotations that describe the Endpoints object itself.
 const NOT_MIRRORED: [&str; 2] = [
-    "endpoints.kubernetes.io/last-change-trigger-time",
+    super::trigger_time::ANNOTATION,
     "kubectl.kubernetes.io/last-applied-configuration",
 ];
 

@@ -9,6 +9,7 @@ use super::{
     packing::{Group, Groups, pack, port_key},
     slice_control::SliceControl,
     topology,
+    trigger_time::TriggerTime,
 };
 use crate::{
     error::{Error, Result},
@@ -139,7 +140,17 @@ impl EndpointSliceController {
         let updated = changes_by_family
             .iter()
             .any(|changes| !changes.update.is_empty());
-        for changes in changes_by_family {
+
+        let trigger_time = if existing.is_empty() {
+            TriggerTime::of_creation(&service)
+        } else {
+            TriggerTime::since_slices(&existing, &pods)
+        };
+        for mut changes in changes_by_family {
+            let updates = changes.update.iter_mut().map(|(_, new)| new);
+            for slice in changes.create.iter_mut().chain(updates) {
+                trigger_time.annotate(&mut slice.metadata);
+            }
             self.slices.write(key, &*service, changes).await?;
         }
         self.slices.delete(key, other).await?;
