@@ -110,6 +110,15 @@ fn parse(
             continue;
         }
 
+        // kubectl would drop the first object in silence.
+        if extent != Extent::First
+            && let Some(line) = document.second_object_line()
+        {
+            return Ok(Err(format!(
+                "yaml: line {line}: kind and metadata are repeated: put `---` between two objects"
+            )));
+        }
+
         let converted = match mem::replace(&mut document, Document::new(max_values)).into_json() {
             Ok(converted) => converted,
             Err(fault) => return Ok(Err(fault)),

@@ -26,6 +26,9 @@ pub(super) struct Document {
     max_written_nodes: usize,
     aliased: Size,
     duplicates: Vec<String>,
+    /// The lines of the top-level keys `kind` and `metadata`, without merged ones.
+    kind_lines: Vec<usize>,
+    metadata_lines: Vec<usize>,
 }
 
 enum Value {
@@ -101,6 +104,11 @@ impl Document {
         Ok(self.root.is_some())
     }
 
+    /// Returns a line of the second object, if the document has the keys of several.
+    pub(super) fn second_object_line(&self) -> Option<usize> {
+        Some(*self.kind_lines.get(1)?.min(self.metadata_lines.get(1)?))
+    }
+
     /// Returns the JSON, with sorted keys, and a message for each duplicate key.
     pub(super) fn into_json(self) -> Result<(Vec<u8>, Vec<String>), String> {
         let mut json = Vec::new();
@@ -174,6 +182,11 @@ impl Document {
                 let key = key
                     .into_key()
                     .ok_or_else(|| format!("yaml: line {line}: a key must not be null"))?;
+                match (self.open.len(), key.as_str()) {
+                    (1, "kind") => self.kind_lines.push(line),
+                    (1, "metadata") => self.metadata_lines.push(line),
+                    _ => {}
+                }
                 self.insert(key, value, line);
             }
         }

@@ -17,7 +17,8 @@ pub struct DocumentError {
 /// the last of two equal keys counts.
 ///
 /// # Errors
-/// If the text is neither, or one YAML document has more than `max_values` keys and values.
+/// If the text is neither, or one YAML document has more than `max_values` keys and values, or
+/// repeats both `kind` and `metadata`, as two objects without a separator do.
 pub fn read(text: &str, max_values: usize) -> Result<Vec<Value>, DocumentError> {
     let text = text.trim_start_matches('\u{feff}');
     let json = serde_json::Deserializer::from_str(text).into_iter();
@@ -113,5 +114,19 @@ mod tests {
 
         let error = read("a: 1\n---\n[a, b, c]", 3).unwrap_err().to_string();
         assert!(error.starts_with("document 2: ") && error.ends_with("limit is 3"));
+    }
+
+    #[test]
+    fn two_objects_without_a_separator_are_rejected_with_the_line() {
+        let object = "kind: A\nmetadata: {name: a}\n";
+        let error = read(&object.repeat(2), 100).unwrap_err().to_string();
+        assert!(
+            error.contains("line 3") && error.contains("`---`"),
+            "{error}"
+        );
+
+        for one in ["kind: A\n", "<<: {kind: B, metadata: {}}\n"] {
+            assert_eq!(read(&format!("{one}{object}"), 100).unwrap().len(), 1);
+        }
     }
 }
