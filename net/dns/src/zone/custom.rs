@@ -71,6 +71,12 @@ impl Zone {
         Ok(has_changed)
     }
 
+    /// Returns the first five parts of the current customization that have no effect: keys that
+    /// nothing reads, and hosts files that do not exist.
+    pub fn customization_warnings(&self) -> Vec<CustomizationError> {
+        self.customization().warnings.clone()
+    }
+
     pub(crate) fn customization(&self) -> Arc<Customization> {
         self.read().customization.clone()
     }
@@ -80,6 +86,7 @@ impl Zone {
 #[derive(Debug, Default)]
 pub(crate) struct Customization {
     pub(super) texts: Texts,
+    warnings: Vec<CustomizationError>,
     /// Counts the changes, so that each state has cache entries of its own.
     generation: u64,
     /// The entries of all blocks.

@@ -50,7 +50,19 @@ pub struct DnsCustomization {
 #[derive(Debug, Hash)]
 enum Outcome {
     Applied,
+    /// Applied, except for the parts that the text names.
+    Incomplete(String),
     Refused(String),
+}
+
+impl Outcome {
+    fn applied_to(zone: &Zone) -> Self {
+        let warnings = zone.customization_warnings();
+        if warnings.is_empty() {
+            return Self::Applied;
+        }
+        Self::Incomplete(Vec::from_iter(warnings.iter().map(ToString::to_string)).join("; "))
+    }
 }
 
 impl DnsCustomization {
@@ -126,14 +138,17 @@ impl ControlLoop for DnsCustomization {
             .blocking(move || apply(&config_map, &zone, &own_addresses));
         let outcome = applied.await.map_err(|e| failure("apply", e.to_string()))?;
 
-        let owed = self.owes_event.load(Relaxed).then_some(Outcome::Applied);
+        let owed = self
+            .owes_event
+            .load(Relaxed)
+            .then(|| Outcome::applied_to(&self.zone));
         let outcome = outcome.or(owed);
         self.owes_event.store(outcome.is_some(), Relaxed);
 
         let is_refused = matches!(outcome, Some(Outcome::Refused(_)));
         match &outcome {
             Some(Outcome::Refused(cause)) => self.check.failed(cause),
-            Some(Outcome::Applied) | None => self.check.passed(),
+            Some(Outcome::Applied | Outcome::Incomplete(_)) | None => self.check.passed(),
         }
         if let Some((config_map, outcome)) = found.zip(outcome) {
             self.report(&cx.env, &config_map, &outcome).await?;
@@ -158,7 +173,7 @@ fn apply(config_map: &ConfigMap, zone: &Zone, own_addresses: &[IpAddr]) -> Optio
 
     let texts = config_map.data.clone().unwrap_or_default();
     match zone.customize(texts, own_addresses) {
-        Ok(has_changed) => has_changed.then_some(Outcome::Applied),
+        Ok(has_changed) => has_changed.then(|| Outcome::applied_to(zone)),
         Err(error) => Some(Outcome::Refused(error.to_string())),
     }
 }
@@ -177,6 +192,10 @@ fn event(env: &Env, node: &str, about: &ConfigMap, outcome: &Outcome) -> Event {
         Outcome::Applied => {
             let message = "Cluster DNS uses this configuration".to_owned();
             ("Normal", "DNSConfigApplied", message)
+        }
+        Outcome::Incomplete(parts) => {
+            let message = format!("Cluster DNS uses this configuration, except for {parts}");
+            ("Warning", "DNSConfigApplied", message)
         }
         Outcome::Refused(cause) => {
             let message = format!("Cluster DNS keeps its last valid configuration: {cause}");

@@ -22,6 +22,7 @@ const MAX_HOST_ENTRIES: usize = 10_000;
 const MAX_ZONES: usize = 1000;
 const MAX_REWRITES: usize = 1000;
 const MAX_REGEXES: usize = 200;
+const MAX_WARNINGS: usize = 5;
 /// The TTL that a host entry has behind the `cache 30` of k3s and AKS.
 const DEFAULT_HOST_TTL_SECONDS: u32 = 30;
 const DNS_PORT: u16 = 53;
@@ -57,10 +58,16 @@ pub(super) fn parse(texts: &Texts, origin: &Name, own: &[IpAddr]) -> Parsed<Cust
     let overrides = parser.read_keys(".override")?;
     parser.result.overrides = parser.block(&overrides, &[Name::root()], None)?;
 
-    if let Some(key) = parser.unread.first() {
+    for key in &parser.unread {
         let cause = "a key ends in `.override` or `.server`, or is the file of a `hosts` directive";
-        return Err(CustomizationError::new(key, None, cause));
+        let unused = CustomizationError::new(key, None, cause);
+        // If no key is read, a misnamed one would undo the last valid version.
+        if parser.unread.len() == texts.len() {
+            return Err(unused);
+        }
+        parser.result.warnings.push(unused);
     }
+    parser.result.warnings.truncate(MAX_WARNINGS);
     Ok(parser.result)
 }
 
@@ -216,10 +223,12 @@ impl<'a> Parser<'a> {
 
         let key = KEY_DIRECTORIES.iter().find_map(|d| file.strip_prefix(d));
         let Some((key, text)) = self.texts.get_key_value(key.unwrap_or(file)) else {
-            return Err(directive.error(format!(
+            // CoreDNS also warns, and serves the other entries.
+            self.result.warnings.push(directive.error(format!(
                 "the hosts file `{file}` does not exist; name a key as /etc/coredns/custom/KEY, \
                  or put the entries in a block"
             )));
+            return Ok(vec![]);
         };
         // Parsing is then linear in the size of the texts.
         if !self.unread.remove(key.as_str()) {

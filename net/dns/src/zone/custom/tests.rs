@@ -64,7 +64,6 @@ fn unsupported_feature_is_refused_by_name() {
         ("cache 30 {\nserve_stale\n}", 1, "block after `cache`"),
         ("log . combined", 1, "`log . combined`"),
         ("hosts {\n192.0.2.1 *.a.test\n}", 2, "wildcard"),
-        ("hosts /etc/coredns/NodeHosts", 1, "does not exist"),
     ];
     assert_refused("a.override", &cases);
 }
@@ -92,6 +91,20 @@ fn directive_that_would_be_ignored_or_break_the_cluster_is_refused() {
 
     let error = customize("Corefile", "a.test {\n}").unwrap_err();
     assert_eq!((error.key(), error.line()), ("Corefile", None));
+}
+
+#[test]
+fn spare_key_and_missing_hosts_file_are_warnings() {
+    let hosts = "hosts /etc/coredns/NodeHosts {\n192.0.2.1 a.test\nfallthrough\n}";
+    let texts = [("a.override", hosts), ("notes", "text")];
+    let texts = texts.map(|(key, text)| (key.to_owned(), text.to_owned()));
+    let zone = Zone::new("cluster.local").unwrap();
+
+    assert_eq!(zone.customize(texts.into(), &[]), Ok(true));
+
+    let warnings = zone.customization_warnings();
+    let places = Vec::from_iter(warnings.iter().map(|one| (one.key(), one.line())));
+    assert_eq!(places, [("a.override", Some(1)), ("notes", None)]);
 }
 
 #[test]
