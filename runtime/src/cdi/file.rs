@@ -223,7 +223,12 @@ impl Spec {
         // Go reads `fileMode: 0666` as an octal number
         let options = serde_saphyr::options! { legacy_octal_numbers: true };
         let documents = serde_saphyr::from_multiple_with_options::<Option<Self>>(text, options)
-            .map_err(|e| Invalid::Syntax(e.without_snippet().to_string()))?;
+            .map_err(|e| {
+                Invalid::Syntax(
+                    e.without_snippet()
+                        .render_with_formatter(&serde_saphyr::UserMessageFormatter),
+                )
+            })?;
 
         let documents = Vec::from_iter(documents.into_iter().flatten());
         match <[Self; 1]>::try_from(documents) {

@@ -166,7 +166,7 @@ impl Configuration {
                 whole_floats_to_integers(&mut value);
                 return Self::read(&value);
             }
-            Err(e) => errors.push(e.to_string()),
+            Err(e) => errors.push(e.render_with_formatter(&serde_saphyr::UserMessageFormatter)),
         }
         Err(errors)
     }

@@ -59,7 +59,10 @@ pub(super) fn parse(
     let file = serde_saphyr::from_str::<Option<File>>(
         &luthier_env::decode_text(bytes).map_err(|e| e.to_string())?,
     )
-    .map_err(|e| e.without_snippet().to_string())?
+    .map_err(|e| {
+        e.without_snippet()
+            .render_with_formatter(&serde_saphyr::UserMessageFormatter)
+    })?
     .unwrap_or_default();
     let mut mirrors = by_host("mirrors", file.mirrors, |_, entry| mirror(entry))?;
     // k3s uses such entries to enable its embedded mirror, and otherwise drops them
