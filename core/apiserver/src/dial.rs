@@ -15,7 +15,6 @@ pub(crate) use endpoints::{Address, Unresolved, is_global, ready_endpoints};
 pub use local::LocalServices;
 pub(crate) use owner::Owner;
 pub(crate) use target::Target;
-pub use tls::only_certificates;
 pub(crate) use tls::{check_authorities, read_bundle};
 
 use crate::{extend::Context, loopback::LoopbackPolicy, response::Incoming};

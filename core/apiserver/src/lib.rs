@@ -170,8 +170,6 @@ pub use compat::{
     admission, authorization, body, cache, hooks, initial, kinds, managed_fields, openapi, owners,
     patch, schema, sealing, server, status, tree, wire,
 };
-#[doc(hidden)]
-pub use dial::only_certificates;
 pub use dial::{LocalServices, nodes};
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]

@@ -13,7 +13,7 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
 };
 use ring::hkdf;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::time::Duration;
 
 /// A short-lived certificate is backdated by this much, as in Kubernetes, to tolerate clock skew.
@@ -72,14 +72,14 @@ impl CertificateAuthority {
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// Loads a CA from its certificate and PKCS #8 key.
+    /// Loads a CA from its certificate and its key in PKCS #8 or SEC 1.
     ///
     /// # Errors
     /// `Malformed` if either cannot be parsed, `Mismatch` if the key does not match the
     /// certificate.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self> {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "certificate authority");
-        let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
+        let key = crate::key_format::for_ring(key_pem);
         let key = key.map_err(|e| malformed().with_source(e))?;
         let key = AuthorityKey::from_der(&key).map_err(|e| malformed().with_source(e))?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())

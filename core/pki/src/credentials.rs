@@ -5,6 +5,7 @@ use crate::{
     alt_name::name_text,
     der::{self, read},
     file,
+    pem_text::normalize,
     provider::{SUPPORTED_KEYS, load_key},
 };
 use luthier_env::Env;
@@ -92,7 +93,8 @@ impl Credentials {
     /// `Io` if the file cannot be read.
     pub fn load(path: &Path) -> Result<Option<Self>> {
         Ok(file::read(path)?.and_then(|pem| {
-            let (chain, key) = pem.split_at(pem.find("-----BEGIN PRIVATE KEY-----")?);
+            let (before_label, _) = pem.split_once("PRIVATE KEY-----")?;
+            let (chain, key) = pem.split_at(before_label.rfind("-----BEGIN ")?);
             Self::new(chain, key).ok()
         }))
     }
@@ -136,7 +138,8 @@ impl Credentials {
     }
 
     pub(crate) fn leaf(&self) -> Result<CertificateDer<'static>> {
-        CertificateDer::from_pem_slice(self.chain_pem.as_bytes()).map_err(|_| der::malformed())
+        let chain = normalize(self.chain_pem.as_bytes());
+        CertificateDer::from_pem_slice(chain.as_bytes()).map_err(|_| der::malformed())
     }
 
     /// Converts to the type that rustls uses, checking that the key matches the certificate.
@@ -153,14 +156,14 @@ impl Credentials {
 /// Reads a chain and its key from PEM. `owner` precedes the words "certificate" and "key" in errors.
 pub(crate) fn certified_key(chain: &[u8], key: &[u8], owner: &str) -> Result<CertifiedKey> {
     let malformed = |part| Error::new(ErrorKind::Malformed, "read", format!("{owner}{part}"));
-    let chain = CertificateDer::pem_slice_iter(chain)
+    let chain = CertificateDer::pem_slice_iter(normalize(chain).as_bytes())
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|_| malformed("certificate"))?;
     let leaf = chain.first().ok_or_else(|| malformed("certificate"))?;
 
     let bad_key = |why| malformed("private key").with_source(io::Error::other(why));
-    let key =
-        PrivateKeyDer::from_pem_slice(key).map_err(|_| bad_key("expected unencrypted PEM"))?;
+    let key = PrivateKeyDer::from_pem_slice(normalize(key).as_bytes())
+        .map_err(|_| bad_key("expected unencrypted PEM"))?;
     let key = load_key(&key).ok_or_else(|| bad_key(SUPPORTED_KEYS))?;
 
     // rustls's own comparison cannot read a certificate of version 1.

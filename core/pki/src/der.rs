@@ -153,8 +153,12 @@ fn is_printable(byte: &u8) -> bool {
 
 /// Returns the content of the first child of the constructed element `der`.
 pub(crate) fn first_content(der: &[u8]) -> Option<&[u8]> {
-    let first = *children(der).ok()?.first()?;
-    first.get(header(first).ok()?.0..)
+    content(children(der).ok()?.first().copied()?)
+}
+
+/// Returns one element without its header.
+pub(crate) fn content(der: &[u8]) -> Option<&[u8]> {
+    der.get(header(der).ok()?.0..)
 }
 
 /// Encodes a sequence of unsigned big-endian integers.
@@ -197,7 +201,7 @@ pub(crate) fn malformed() -> Error {
     Error::new(ErrorKind::Malformed, "read", "certificate")
 }
 
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+pub(crate) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     if content.len() < 0x80 {
         out.push(content.len() as u8);

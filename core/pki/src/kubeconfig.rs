@@ -1,11 +1,12 @@
 //! Rendering of kubeconfig files.
 
-use crate::Credentials;
+use crate::{Credentials, key_format, pem_text::normalize};
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 /// Renders a self-contained kubeconfig with one cluster, user and context, all called `name`.
 ///
-/// `server` is a URL such as `https://127.0.0.1:6443`.
+/// `server` is a URL such as `https://127.0.0.1:6443`. An elliptic curve key is written as SEC 1,
+/// the only form that all clients read.
 pub fn kubeconfig(name: &str, server: &str, authority_pem: &str, user: &Credentials) -> String {
     render(
         name,
@@ -48,8 +49,8 @@ pub fn kubeconfig_with_token(name: &str, server: &str, authority_pem: &str, toke
 fn certificate_user(user: &Credentials) -> String {
     format!(
         "    client-certificate-data: {}\n    client-key-data: {}\n",
-        STANDARD.encode(&user.chain_pem),
-        STANDARD.encode(&user.key_pem)
+        STANDARD.encode(normalize(user.chain_pem.as_bytes())),
+        STANDARD.encode(key_format::for_clients(&normalize(user.key_pem.as_bytes())))
     )
 }
 
@@ -76,8 +77,14 @@ fn render(name: &str, servers: &[(&str, &str)], authority_pem: &str, user: &str)
     )
 }
 
-/// Formats a YAML scalar, in single quotes if it contains special characters.
+/// Formats a YAML scalar, in single quotes if it contains special characters or would not be read
+/// as a string.
 fn quoted(text: &str) -> String {
+    const KEYWORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+
+    if KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(text)) {
+        return format!("'{text}'");
+    }
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_./:@".contains(&b);
     let starts = |b: u8| b.is_ascii_alphabetic();
     if text.bytes().all(plain) && text.bytes().next().is_some_and(starts) && !text.ends_with(':') {
@@ -94,6 +101,7 @@ mod tests {
     #[test]
     fn names_that_yaml_would_misread_are_quoted() {
         assert_eq!(quoted("https://127.0.0.1:6443"), "https://127.0.0.1:6443");
+        assert_eq!(quoted("No"), "'No'");
         assert_eq!(quoted("1e3"), "'1e3'");
         assert_eq!(quoted("it's"), "'it''s'");
         let text = kubeconfig_with_token("my cluster", "https://[::1]:6443", "pem", "t");
@@ -102,5 +110,24 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("current-context: 'my cluster'\n"), "{text}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn issued_key_is_written_as_sec1_and_can_be_saved_again() {
+        let env = luthier_env::Env::simulated(1);
+        let authority = crate::CertificateAuthority::create(&env, "ca").unwrap();
+        let template = crate::CertificateTemplate::client("ann");
+        let user = authority.issue(&env, &template).unwrap();
+
+        let text = kubeconfig("a", "https://a", authority.certificate_pem(), &user);
+
+        let (_, rest) = text.split_once("client-key-data: ").unwrap();
+        let key = STANDARD.decode(rest.lines().next().unwrap()).unwrap();
+        assert!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----"));
+        let read = Credentials::new(user.chain_pem, String::from_utf8(key).unwrap()).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("ann.pem");
+        read.save(&file).unwrap();
+        assert_eq!(Credentials::load(&file).unwrap(), Some(read));
     }
 }

@@ -56,7 +56,9 @@ mod directory;
 mod error;
 mod file;
 mod join;
+mod key_format;
 mod kubeconfig;
+mod pem_text;
 mod provider;
 mod rejection;
 mod renewal;
@@ -84,6 +86,8 @@ pub use join::{JoinToken, PinnedAuthority};
 pub use kubeconfig::{
     kubeconfig, kubeconfig_with_local_context, kubeconfig_with_token, local_context,
 };
+#[doc(hidden)]
+pub use pem_text::{only_certificates, read_pem};
 pub use provider::provider;
 pub use rejection::{CertificateError, explain_tls_error};
 pub use renewal::RenewalTimer;

@@ -12,7 +12,7 @@ use ring::{
         UnparsedPublicKey,
     },
 };
-use rustls_pki_types::{PrivateKeyDer, alg_id, pem::PemObject};
+use rustls_pki_types::alg_id;
 use std::{fmt, io};
 
 /// The key that signs service account tokens: ECDSA P-256 for ES256, or RSA for RS256 (RFC 7518).
@@ -65,14 +65,14 @@ impl TokenKey {
         Self::from_pem(&der::pem("RSA PRIVATE KEY", &key))
     }
 
-    /// Loads a key from PEM: P-256 in PKCS #8, or RSA of 2048, 3072 or 4096 bits in PKCS #8 or #1.
+    /// Loads a key from PEM: P-256 in PKCS #8 or SEC 1, or RSA of 2048, 3072 or 4096 bits in
+    /// PKCS #8 or #1.
     ///
     /// # Errors
     /// `Malformed` if it is none of these.
     pub fn from_pem(pem: &str) -> Result<Self> {
         let malformed = || Error::new(ErrorKind::Malformed, "read", "token key");
-        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
-            .map_err(|e| malformed().with_source(e))?;
+        let key = crate::key_format::for_ring(pem).map_err(|e| malformed().with_source(e))?;
         let rng = SystemRandom::new();
         let secret = key.secret_der();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, secret, &rng)
@@ -82,7 +82,7 @@ impl TokenKey {
                 pair.map(|pair| Pair::Rsa(pair.into()))
             })
             .map_err(|_| {
-                let expected = "expected RSA of 2048, 3072 or 4096 bits, or P-256 in PKCS #8";
+                let expected = "expected RSA of 2048, 3072 or 4096 bits, or P-256";
                 malformed().with_source(io::Error::other(expected))
             })?;
         let spki = match &pair {

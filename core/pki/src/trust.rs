@@ -110,8 +110,8 @@ impl Reloading {
 
     fn load(path: &Path) -> Result<Roots> {
         let error = |kind| Error::new(kind, "trust", path.display().to_string());
-        let pem = std::fs::read(path).map_err(|e| error(ErrorKind::Io).with_source(e))?;
-        Roots::from_pem(&pem).map_err(|e| error(ErrorKind::Malformed).with_source(e))
+        let pem = crate::read_pem(path).map_err(|e| error(ErrorKind::Io).with_source(e))?;
+        Roots::from_pem(pem.as_bytes()).map_err(|e| error(ErrorKind::Malformed).with_source(e))
     }
 }
 

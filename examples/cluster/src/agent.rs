@@ -95,9 +95,42 @@ fn recorded_servers(data_dir: &Path) -> Outcome<String> {
 pub(crate) fn token(args: &JoinToken) -> Outcome<Option<luthier::pki::JoinToken>> {
     let text = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
-        (None, Some(file)) => fs::read_to_string(file).context(file.display())?,
+        (None, Some(file)) => crate::text_file::read(file)?,
         (None, None) => return Ok(None),
     };
-    let invalid = |_| "invalid join token: expected L1.<hash>.<id>.<secret>";
-    Ok(Some(text.trim().parse().map_err(invalid)?))
+
+    // `--token "$(cat FILE)"` keeps a byte order mark, and `echo` on Windows keeps quotes.
+    let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+    let parsed = text.parse().map(Some).map_err(|_| {
+        "invalid join token: expected L1.<hash>.<id>.<secret>, as `luthier token create` prints \
+         it; Luthier has no shared secret"
+    });
+    match &args.token_file {
+        Some(file) => parsed.context(file.display()),
+        None => Ok(parsed?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier::pki;
+
+    #[tokio::test]
+    async fn token_file_is_read_as_editors_and_shells_save_it() {
+        let authority = pki::CertificateAuthority::create(&Env::real(), "ca").unwrap();
+        let issued = pki::JoinToken::new(&authority, "abcdef", "0123456789abcdef").unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let args = JoinToken {
+            token: None,
+            token_file: Some(file.path().into()),
+        };
+
+        let marked = format!("\u{feff}{issued}\r\n");
+        let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in [utf16, marked.into(), format!("\"{issued}\" \r\n").into()] {
+            fs::write(&file, bytes).unwrap();
+            assert_eq!(token(&args).unwrap().unwrap(), issued);
+        }
+    }
 }

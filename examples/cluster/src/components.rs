@@ -32,12 +32,17 @@ pub(crate) async fn controllers(args: Controllers) -> Outcome {
     // A mistyped flag is reported before a missing kubeconfig.
     signing.map(admin::signing_authority).transpose()?;
     let client = args.component.connection.client(&env, &args.api)?;
-    // As kube-controller-manager does without --root-ca-file.
-    let authority = admin::authority_pem(&args.api.read()?).ok();
-    options.root_ca = authority.map(|pem| luthier::apiserver::only_certificates(&pem));
+    options.root_ca = root_ca(&args.api)?;
     let role = admin::standalone_controllers(&client, options, signing).await?;
     let lease = ObjectKey::new("kube-system", role.name());
     run(env, role, Some(lease), client, &args.component).await
+}
+
+/// Returns the certificates to publish in every namespace: those that the kubeconfig trusts, as for
+/// kube-controller-manager without `--root-ca-file`.
+fn root_ca(api: &Kubeconfig) -> Outcome<Option<String>> {
+    let authority = admin::authority_pem(&api.read()?).ok();
+    Ok(authority.map(|pem| luthier::pki::only_certificates(&pem)))
 }
 
 pub(crate) async fn scheduler(args: Scheduler) -> Outcome {
@@ -76,8 +81,7 @@ pub(crate) fn scheduler_config_with(
     let Some(path) = path else {
         return Ok(Default::default());
     };
-    let text = std::fs::read(path).and_then(|bytes| luthier::env::decode_text(&bytes));
-    let text = text.context(path.display())?;
+    let text = crate::text_file::read(path)?;
     let read = Configuration::parse(&text)
         .map(|file| file.with_proxies(proxies))
         .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
@@ -132,4 +136,30 @@ async fn run(
     let end = env.spawn(name, runner.run(shutdown_signal(&env)));
     Progress::new(&env).note(&format!("{name} {status}; Ctrl-C stops it"));
     Ok(end.await.map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luthier::pki::PkiDir;
+    use std::fs;
+
+    #[tokio::test]
+    async fn ca_file_of_a_kubeconfig_is_published_without_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let pki = PkiDir::open(Env::real(), dir.path()).unwrap();
+        let stored = fs::read_to_string(dir.path().join("authority.pem")).unwrap();
+        assert!(stored.contains("PRIVATE KEY"));
+        let kubeconfig = serde_json::json!({
+            "current-context": "a",
+            "contexts": [{ "name": "a", "context": { "cluster": "a" } }],
+            "clusters": [{ "name": "a", "cluster": { "certificate-authority": "authority.pem" } }],
+        });
+        let file = dir.path().join("kubeconfig");
+        fs::write(&file, kubeconfig.to_string()).unwrap();
+
+        let published = root_ca(&Kubeconfig::at(file)).unwrap();
+
+        assert_eq!(published.unwrap(), pki.authority().certificate_pem());
+    }
 }

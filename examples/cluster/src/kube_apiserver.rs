@@ -25,7 +25,7 @@ use luthier::{
     testing::TestCluster,
 };
 use pod_removal::DelayedPodRemoval;
-use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::net::TcpListener;
 
 /// The time for each step of a stop. etcd may be gone, and a client may never close its watch.
@@ -94,7 +94,7 @@ async fn start(
         return Ok((builder.start().await?.api().clone(), None));
     };
     // The flags decide on the certificates and the endpoint that are published.
-    let root_ca = apiserver::only_certificates(&serving.chain_pem);
+    let root_ca = pki::only_certificates(&serving.chain_pem);
     let builder = TestCluster::builder()
         .without_standard_objects()
         .with_controllers(move |options| options.with_root_ca(&root_ca))
@@ -223,5 +223,5 @@ fn credentials(certificate: &Path, key: &Path) -> Outcome<Credentials> {
 }
 
 fn read(path: &Path) -> Outcome<String> {
-    fs::read_to_string(path).context(path.display())
+    pki::read_pem(path).context(path.display())
 }

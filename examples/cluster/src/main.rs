@@ -54,6 +54,7 @@ mod status;
 mod systemd;
 mod terms;
 mod test_server;
+mod text_file;
 mod token;
 mod uninstall;
 mod unit;

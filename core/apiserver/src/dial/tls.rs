@@ -94,38 +94,3 @@ pub(crate) fn read_bundle(pem: &[u8]) -> Result<Roots, String> {
     Roots::from_pem(pem)
         .map_err(|_| "unable to load root certificates: unable to parse bytes as PEM block".into())
 }
-
-/// Returns the certificates in a PEM file without its other blocks. A file that is to be published
-/// may also hold the private key. For the `luthier` binary only.
-pub fn only_certificates(pem: &str) -> String {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-
-    let mut certificates = String::new();
-    for rest in pem.split(BEGIN).skip(1) {
-        // Base64 has no dash, so one shows that another block began before this one ended.
-        if let Some((body, _)) = rest.split_once(END)
-            && !body.contains('-')
-        {
-            certificates.extend([BEGIN, body, END, "\n"]);
-        }
-    }
-    certificates
-}
-
-#[cfg(test)]
-mod tests {
-    use super::only_certificates;
-
-    #[test]
-    fn keys_comments_and_unfinished_blocks_are_left_out_of_a_bundle() {
-        let first = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
-        let second = first.replace("AA", "BB");
-        let key = "-----BEGIN EC PRIVATE KEY-----\nCC==\n-----END EC PRIVATE KEY-----\n";
-        let around_key = first.replace("AA==\n", key);
-
-        let file = format!("{key}# a comment\n{first}{key}{around_key}{second}{key}");
-
-        assert_eq!(only_certificates(&file), format!("{first}{second}"));
-    }
-}

@@ -184,7 +184,7 @@ pub fn authority_pem(kubeconfig: &Kubeconfig) -> Result<String, Error> {
     let cluster = cluster.and_then(|c| c.cluster.as_ref());
     let cluster = cluster.ok_or_else(|| invalid("the current context has no cluster"))?;
     if let Some(path) = &cluster.certificate_authority {
-        return std::fs::read_to_string(path).map_err(|e| invalid(&format!("{path}: {e}")));
+        return luthier_pki::read_pem(path).map_err(|e| invalid(&format!("{path}: {e}")));
     }
     let data = cluster.certificate_authority_data.as_deref();
     let data = data.ok_or_else(|| invalid("no certificate authority for the token to pin"))?;

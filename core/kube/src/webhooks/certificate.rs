@@ -161,7 +161,7 @@ async fn reload(env: Env, directory: PathBuf, identity: ServerIdentity, check: C
 fn load(directory: &Path, identity: &ServerIdentity) -> Result<(), BoxError> {
     let read = |name| {
         let path = directory.join(name);
-        std::fs::read_to_string(&path).map_err(|e| format!("cannot read {}: {e}", path.display()))
+        luthier_pki::read_pem(&path).map_err(|e| format!("cannot read {}: {e}", path.display()))
     };
     let credentials = Credentials::new(read("tls.crt")?, read("tls.key")?)
         .map_err(|e| format!("in {}: {}", directory.display(), error_chain(&e)))?;

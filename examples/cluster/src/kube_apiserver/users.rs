@@ -18,13 +18,13 @@ use luthier::{
     },
     pki::TokenKey,
 };
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 /// Returns the authenticator of service account tokens and static tokens.
 pub(super) fn authenticator(args: &KubeApiserver) -> Outcome<Authenticator> {
     let key = match &args.service_account_signing_key_file {
         Some(path) => {
-            let pem = fs::read_to_string(path).context(path.display())?;
+            let pem = luthier::pki::read_pem(path).context(path.display())?;
             TokenKey::from_pem(&pem).context(path.display())?
         }
         None => TokenKey::generate()?,
@@ -36,9 +36,10 @@ pub(super) fn authenticator(args: &KubeApiserver) -> Outcome<Authenticator> {
     let Some(path) = &args.token_auth_file else {
         return Ok(authenticator);
     };
-    let text = fs::read_to_string(path).context(path.display())?;
+    let text = crate::text_file::read(path)?;
     for (index, line) in text
         .lines()
+        .map(str::trim)
         .enumerate()
         .filter(|(_, line)| !line.is_empty())
     {

@@ -157,5 +157,6 @@ fn read_json(path: &Path) -> std::result::Result<Value, String> {
     if read.map_err(|e| e.to_string())? as u64 > MAX_FILE_BYTES {
         return Err(format!("it is larger than {MAX_FILE_BYTES} bytes"));
     }
-    serde_json::from_slice(&bytes).map_err(|e| format!("it is not JSON: {e}"))
+    let text = luthier_env::decode_text(&bytes).map_err(|e| format!("it is not JSON: {e}"))?;
+    serde_json::from_str(&text).map_err(|e| format!("it is not JSON: {e}"))
 }

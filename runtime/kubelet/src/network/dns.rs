@@ -220,7 +220,8 @@ fn read(path: &Path) -> io::Result<Dns> {
     fs::File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes))
         .map_err(|e| io::Error::new(e.kind(), format!("cannot read {}: {e}", path.display())))?;
-    Ok(parse(&String::from_utf8_lossy(&bytes)))
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(parse(text.trim_start_matches('\u{feff}')))
 }
 
 /// Parses a `resolv.conf`. Servers and options accumulate; the last search line wins.

@@ -4,7 +4,6 @@ use luthier_env::error_chain;
 use luthier_pki::{Credentials, Roots, ServerIdentity, Trust};
 use rustls::ClientConfig;
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -85,6 +84,5 @@ impl Tls {
 }
 
 fn read(field: &str, path: &Path) -> Result<String, String> {
-    let bytes = fs::read(path).map_err(|e| format!("{field}: {}: {e}", path.display()))?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    luthier_pki::read_pem(path).map_err(|e| format!("{field}: {}: {e}", path.display()))
 }

@@ -137,7 +137,8 @@ fn client(tls: &TlsFile, proxies: &Proxies) -> Result<HttpClient, Box<dyn Error>
     let read = |data: &Option<ByteString>, name: &str, file: &Option<String>| match (data, file) {
         (Some(data), _) => Ok(Some(data.0.clone())),
         (None, Some(path)) => {
-            (std::fs::read(path).map(Some)).map_err(|e| format!("{name} {path}: {e}"))
+            let pem = luthier_pki::read_pem(path).map(|text| Some(text.into_bytes()));
+            pem.map_err(|e| format!("{name} {path}: {e}"))
         }
         (None, None) => Ok(None),
     };

@@ -8,14 +8,15 @@
 
 use crate::{
     builtin::maintained::{Path, Step, maintain},
-    dial::only_certificates,
     extend::Context,
     plugins::authentication::proxy::AuthenticatingProxy,
     storage::{Scope, key_of},
 };
 use luthier_env::{Env, error_chain, lock};
 use luthier_object::tree::Tree;
-use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials, Validity};
+use luthier_pki::{
+    CertificateAuthority, CertificateTemplate, Credentials, Validity, only_certificates,
+};
 use std::sync::{Arc, Mutex};
 
 const COMMON_NAME: &str = "front-proxy-client";

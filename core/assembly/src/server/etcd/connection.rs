@@ -10,7 +10,6 @@ use luthier_env::{Env, Message, Term, error_chain, message};
 use luthier_pki::{self as pki, Credentials};
 use luthier_store_etcd::{ClientOptions, EtcdStore};
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -80,7 +79,7 @@ pub(crate) fn credentials(
 
 /// Reads a text file. The error names the path.
 pub(crate) fn read(path: &Path) -> Result<String, Error> {
-    fs::read_to_string(path).map_err(|e| explain(path, &e))
+    pki::read_pem(path).map_err(|e| explain(path, &e))
 }
 
 fn bad_file(method: Term, file: &Path, error: &pki::Error) -> Error {
