@@ -133,11 +133,20 @@ impl Guest {
             )
         })?;
 
-        // Without a shell, only a kill of the test leaves subprocesses behind.
-        let group_killer = match &sandbox {
-            Some(_) => None,
-            None => start_group_killer(child.id()).ok(),
-        };
+        let mut group_killer = None;
+        if sandbox.is_none() {
+            match start_group_killer(child.id()) {
+                Ok(killer) => group_killer = Some(killer),
+                // The run itself needs no shell.
+                Err(error) => {
+                    let line = format!(
+                        "[test] cannot start /bin/sh, so subprocesses stay behind if the test is \
+                         killed: {error}\n"
+                    );
+                    output.writer()?.write_all(line.as_bytes())?;
+                }
+            }
+        }
 
         let sockets = Arc::<Sockets>::default();
         Ok(Self {

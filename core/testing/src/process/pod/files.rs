@@ -73,7 +73,7 @@ pub(super) struct Folder(TempDir, Option<Janitor>);
 impl Files {
     /// Writes the files, and waits for the objects that the volumes need.
     pub(crate) async fn create(pod: &Pod, instance: &Instance) -> io::Result<Self> {
-        let lasting = pod.lasting_directory()?;
+        let lasting = pod.lasting_directory(instance)?;
         let folder = Folder::create(lasting)?;
         let root = folder.0.path();
         let authority = instance.supervisor.shared.authority.certificate_pem();
@@ -154,13 +154,19 @@ impl Files {
 
 impl Pod {
     /// Returns the directory that outlives a restart.
-    pub(super) fn lasting_directory(&self) -> io::Result<&Path> {
+    pub(super) fn lasting_directory(&self, instance: &Instance) -> io::Result<&Path> {
         if let Some(folder) = self.folder.get() {
             return Ok(folder.0.path());
         }
         let mut folder = Folder::create(&std::env::temp_dir())?;
-        // Without a shell, only a kill of the test leaves the directory behind.
-        folder.1 = Janitor::start(folder.0.path()).ok();
+        match Janitor::start(folder.0.path()) {
+            Ok(janitor) => folder.1 = Some(janitor),
+            // The run itself needs no shell.
+            Err(error) => instance.note(&format!(
+                "cannot start /bin/sh, so {} stays behind if the test is killed: {error}",
+                folder.0.path().display()
+            )),
+        }
         Ok(self.folder.get_or_init(|| folder).0.path())
     }
 }

@@ -51,7 +51,7 @@ impl Volumes {
         }
         if starts_empty(volume) {
             let name = format!("volume-{}", hex(volume.name.as_bytes()));
-            return create_directory(pod.lasting_directory()?.join(name).join(sub_path));
+            return create_directory(pod.lasting_directory(instance)?.join(name).join(sub_path));
         }
 
         let mut projection = Projection {
