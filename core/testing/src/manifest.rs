@@ -1,12 +1,14 @@
 //! The objects in files, folders, kustomizations and charts.
 
 mod cache;
+mod error;
 mod render;
 mod sources;
 
 pub(super) use cache::{Renderings, SharedRenderings};
 
 use super::{Result, report::failure};
+use error::ReadError;
 use luthier_assembly::kit::{Manifest, parse};
 use serde_json::Value;
 use sources::Source;
@@ -87,7 +89,7 @@ impl Manifests {
     }
 
     pub(super) fn load(path: &Path, options: &RenderOptions, cache: &Renderings) -> Result<Self> {
-        let sources = sources::find(path).map_err(failure)?;
+        let sources = sources::find(path)?;
         let has_chart = sources
             .iter()
             .any(|source| matches!(source, Source::Chart(_)));
@@ -109,7 +111,7 @@ impl Manifests {
                     cache.get_or_render(chart, options, || render::chart(chart, options))
                 }
             };
-            items.extend(objects.map_err(failure)?);
+            items.extend(objects?);
         }
         let namespace = options.namespace().to_owned();
         Ok(Self { namespace, items })
@@ -155,6 +157,6 @@ impl RenderOptions {
     }
 }
 
-fn read_file(file: &Path) -> Result<Vec<Manifest>, String> {
-    parse(&file.display().to_string(), &sources::read_text(file)?)
+fn read_file(file: &Path) -> Result<Vec<Manifest>, ReadError> {
+    parse(&file.display().to_string(), &sources::read_text(file)?).map_err(ReadError::InvalidObject)
 }

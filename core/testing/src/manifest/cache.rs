@@ -3,7 +3,7 @@
 //! Besides saving time, this gives every run the same objects when a chart generates a password or
 //! a certificate.
 
-use super::RenderOptions;
+use super::{RenderOptions, error::ReadError};
 use luthier_assembly::kit::Manifest;
 use luthier_env::lock;
 use std::{
@@ -38,8 +38,8 @@ impl Renderings {
         &self,
         path: &Path,
         options: &RenderOptions,
-        render: impl FnOnce() -> Result<Vec<Manifest>, String>,
-    ) -> Result<Vec<Manifest>, String> {
+        render: impl FnOnce() -> Result<Vec<Manifest>, ReadError>,
+    ) -> Result<Vec<Manifest>, ReadError> {
         let Some(shared) = &self.shared else {
             return render();
         };

@@ -2,6 +2,7 @@
 
 use super::{
     RenderOptions,
+    error::ReadError,
     sources::{CHART_FILE, read_text},
 };
 use luthier_assembly::kit::{Manifest, parse};
@@ -26,18 +27,18 @@ enum Phase {
 }
 
 /// Returns the output of `kubectl kustomize`. `reason` names what cannot be read without it.
-pub(super) fn kustomization(file: &Path, reason: &str) -> Result<Vec<Manifest>, String> {
+pub(super) fn kustomization(file: &Path, reason: &str) -> Result<Vec<Manifest>, ReadError> {
     let mut folder = absolute(file)?;
     folder.pop();
     let mut kubectl = Command::new("kubectl");
     kubectl.args(["kustomize", "--enable-helm"]).arg(folder);
 
     let origin = format!("`kubectl kustomize` of {}", file.display());
-    parse(&origin, &output(&mut kubectl, &origin, reason)?)
+    parse(&origin, &output(&mut kubectl, &origin, reason)?).map_err(ReadError::InvalidObject)
 }
 
 /// Returns the objects that `helm install` would create, in its order.
-pub(super) fn chart(chart: &Path, options: &RenderOptions) -> Result<Vec<Manifest>, String> {
+pub(super) fn chart(chart: &Path, options: &RenderOptions) -> Result<Vec<Manifest>, ReadError> {
     let release = match &options.release {
         Some(name) => name.clone(),
         None => chart_name(chart)?,
@@ -63,13 +64,14 @@ pub(super) fn chart(chart: &Path, options: &RenderOptions) -> Result<Vec<Manifes
     helm.args(["--", &release]).arg(absolute(chart)?);
 
     let origin = format!("`helm template` of {}", chart.display());
-    let mut objects = parse(&origin, &output(&mut helm, &origin, "a chart")?)?;
+    let text = output(&mut helm, &origin, "a chart")?;
+    let mut objects = parse(&origin, &text).map_err(ReadError::InvalidObject)?;
     objects.retain(|object| phase(object).is_some());
     objects.sort_by_key(phase);
     Ok(objects)
 }
 
-fn chart_name(chart: &Path) -> Result<String, String> {
+fn chart_name(chart: &Path) -> Result<String, ReadError> {
     let file = chart.join(CHART_FILE);
     let text = if chart.is_dir() {
         read_text(&file)?
@@ -82,9 +84,9 @@ fn chart_name(chart: &Path) -> Result<String, String> {
 
     let file = file.display();
     let fields: Value =
-        serde_saphyr::from_str(&text).map_err(|error| format!("{file}: {error}"))?;
+        serde_saphyr::from_str(&text).map_err(|error| ReadError::malformed(&file, error))?;
     let name = fields["name"].as_str();
-    let name = name.ok_or_else(|| format!("{file}: the chart has no name"))?;
+    let name = name.ok_or_else(|| ReadError::malformed(&file, "the chart has no name"))?;
     // The name of a release is more restricted than that of a chart.
     Ok(name.to_lowercase().replace('_', "-"))
 }
@@ -104,32 +106,31 @@ fn phase(object: &Manifest) -> Option<Phase> {
 }
 
 /// Both programs would take some relative paths for flags, URLs or names in a repository.
-fn absolute(path: &Path) -> Result<PathBuf, String> {
-    std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
+fn absolute(path: &Path) -> Result<PathBuf, ReadError> {
+    std::path::absolute(path).map_err(|error| ReadError::malformed(path.display(), error))
 }
 
-fn output(command: &mut Command, origin: &str, reason: &str) -> Result<String, String> {
+fn output(command: &mut Command, origin: &str, reason: &str) -> Result<String, ReadError> {
     // The user's own cluster must have no part in the result.
     command.env("KUBECONFIG", "/dev/null").stdin(Stdio::null());
-    let output = command.output().map_err(|error| {
-        let program = command.get_program().display();
-        if error.kind() == io::ErrorKind::NotFound {
-            format!(
-                "cannot run {origin}: {program} is not on PATH, and {reason} needs it; install \
-                 {program}, or apply manifests that are already rendered"
-            )
-        } else {
-            format!("cannot run {origin}: {error}")
+    let output = command.output().map_err(|cause| {
+        let origin = origin.to_owned();
+        if cause.kind() != io::ErrorKind::NotFound {
+            return ReadError::NotStarted { origin, cause };
+        }
+        ReadError::MissingProgram {
+            origin,
+            program: command.get_program().display().to_string(),
+            needed_by: reason.to_owned(),
         }
     })?;
 
     if !output.status.success() {
-        let message = String::from_utf8_lossy(&output.stderr);
-        return Err(format!(
-            "{origin} failed ({}): {}",
-            output.status,
-            message.trim()
-        ));
+        return Err(ReadError::ProgramFailed {
+            origin: origin.to_owned(),
+            status: output.status,
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        });
     }
-    String::from_utf8(output.stdout).map_err(|error| format!("{origin}: {error}"))
+    String::from_utf8(output.stdout).map_err(|error| ReadError::malformed(origin, error))
 }

@@ -1,5 +1,6 @@
 //! The files, kustomizations and charts that a path stands for.
 
+use super::error::ReadError;
 use luthier_assembly::kit::{has_manifest_extension, parse};
 use serde_json::Value;
 use std::{
@@ -22,12 +23,12 @@ pub(super) enum Source {
 }
 
 /// Returns the sources of a file, or of a folder and its subfolders in the order of their names.
-pub(super) fn find(path: &Path) -> Result<Vec<Source>, String> {
+pub(super) fn find(path: &Path) -> Result<Vec<Source>, ReadError> {
     collect(path, &mut BTreeSet::new())
 }
 
 /// `seen` holds the paths so far, because links and kustomizations can form a cycle.
-fn collect(path: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, String> {
+fn collect(path: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, ReadError> {
     if !path.is_dir() && !is_kustomization(path) {
         return Ok(vec![source_of_file(path)]);
     }
@@ -84,12 +85,12 @@ fn is_kustomization(path: &Path) -> bool {
 
 /// Returns the files of a kustomization that only lists local resources, and so needs no kubectl.
 /// Any other is a source itself.
-fn follow(kustomization: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, String> {
+fn follow(kustomization: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Source>, ReadError> {
     let origin = kustomization.display();
-    let remedy = "expected a file that `kubectl kustomize` accepts";
-    let text = read_text(kustomization).map_err(|cause| format!("{cause}; {remedy}"))?;
-    let fields: BTreeMap<String, Value> =
-        serde_saphyr::from_str(&text).map_err(|error| format!("{origin}: {error}; {remedy}"))?;
+    let invalid = |cause| ReadError::InvalidKustomization(Box::new(cause));
+    let text = read_text(kustomization).map_err(invalid)?;
+    let fields: BTreeMap<String, Value> = serde_saphyr::from_str(&text)
+        .map_err(|error| invalid(ReadError::malformed(&origin, error)))?;
     let left_to_kubectl = |reason| {
         let file = kustomization.to_owned();
         Ok(vec![Source::Kustomization { file, reason }])
@@ -115,7 +116,8 @@ fn follow(kustomization: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Sour
         } else if name.contains(':') || name.starts_with("github.com/") {
             return left_to_kubectl(format!("the remote resource {item}"));
         } else {
-            return Err(format!("{origin}: {item} is no local file or folder"));
+            let fault = format!("{item} is no local file or folder");
+            return Err(ReadError::malformed(&origin, fault));
         }
     }
 
@@ -128,17 +130,17 @@ fn follow(kustomization: &Path, seen: &mut BTreeSet<PathBuf>) -> Result<Vec<Sour
     Ok(sources)
 }
 
-pub(super) fn read_text(file: &Path) -> Result<String, String> {
+pub(super) fn read_text(file: &Path) -> Result<String, ReadError> {
     let bytes = fs::read(file).map_err(|error| unreadable(file, error))?;
     let origin = file.display();
-    luthier_env::decode_text(&bytes).map_err(|error| format!("{origin}: {error}"))
+    luthier_env::decode_text(&bytes).map_err(|error| ReadError::malformed(origin, error))
 }
 
-fn unreadable(path: &Path, error: std::io::Error) -> String {
+fn unreadable(path: &Path, cause: std::io::Error) -> ReadError {
     if path.as_os_str().as_encoded_bytes().contains(&b'\n') {
-        return "expected a path, not text; use apply_yaml for that".to_owned();
+        return ReadError::TextAsPath;
     }
     // A relative path is relative to the package under `cargo test`, which is easy to forget.
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    format!("cannot read {}: {error}", path.display())
+    ReadError::Unreadable { path, cause }
 }
