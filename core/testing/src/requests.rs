@@ -33,11 +33,20 @@ pub struct Request {
     pub status: Option<u16>,
     /// The reason why the request failed, if it did.
     pub error: Option<String>,
+    mock_call: Option<MockCall>,
 }
+
+/// An extension of the request that stands for a call to a mock. It holds the call as the program
+/// made it, such as `POST cloud.test:80/buckets`, without the query, which may hold a secret.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MockCall(pub(super) String);
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let summary = summary(&self.verb, &self.resource, &self.namespace, &self.name);
+        let summary = match &self.mock_call {
+            Some(MockCall(text)) => text.clone(),
+            None => summary(&self.verb, &self.resource, &self.namespace, &self.name),
+        };
         write!(
             f,
             "{:.3}s {}: {summary}:",
@@ -61,7 +70,12 @@ pub(super) fn latest_distinct<'a>(
 ) -> Vec<String> {
     let mut latest = BTreeMap::<_, (usize, &Request, usize)>::new();
     for (position, request) in requests.enumerate() {
-        let target = (&request.resource, &request.namespace, &request.name);
+        let target = (
+            &request.resource,
+            &request.namespace,
+            &request.name,
+            &request.mock_call,
+        );
         let outcome = (request.status, &request.error);
         let key = (&request.actor, &request.verb, target, outcome);
         let times = latest.get(&key).map_or(1, |&(_, _, times)| times + 1);
@@ -85,6 +99,7 @@ pub(super) struct Call {
     pub(super) info: Info,
     generate_name: String,
     is_dry_run: bool,
+    mock_call: Option<MockCall>,
 }
 
 impl Call {
@@ -101,6 +116,15 @@ impl Call {
             info,
             generate_name,
             is_dry_run: query.some("dryRun").is_some(),
+            mock_call: request.extensions.get().cloned(),
+        }
+    }
+
+    /// Returns the path of its object, or the whole of a call to a mock.
+    pub(super) fn target(&self) -> String {
+        match &self.mock_call {
+            Some(MockCall(text)) => text.clone(),
+            None => path_of(&self.info),
         }
     }
 
@@ -144,6 +168,7 @@ impl Call {
             name: self.info.name.clone(),
             status: None,
             error: None,
+            mock_call: self.mock_call.clone(),
         }
     }
 
@@ -166,6 +191,9 @@ impl Call {
 /// Writes a text that is the same in every run, such as `patch sites/status default/shop`.
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(MockCall(text)) = &self.mock_call {
+            return f.write_str(text);
+        }
         let name = match self.info.name.rsplit_once('.') {
             // The name of an Event ends in the time of the system clock.
             Some((object, _)) if self.is_event() => format!("{object}.*"),

@@ -49,8 +49,19 @@ fn crash_after_a_call_of_a_mock_is_found_with_the_log_and_replays() {
         assert!(report.contains(part), "no {part:?} in: {report}");
     }
 
-    let replayed = explorer.replay(finding.steps()).try_run().unwrap();
+    let replayed = explorer.clone().replay(finding.steps()).try_run().unwrap();
     assert_eq!(replayed.findings()[0].message(), finding.message());
+
+    let step = "op: lose response to create hosts.mocks.luthier.test/proxy #1";
+    let lost = explorer.replay([step]).try_run().unwrap();
+    let report = format!("{lost}{}", lost.findings()[0].timeline());
+    for part in [
+        "#1 (POST cloud.test:80/buckets)",
+        "op: POST cloud.test:80/buckets: connection reset",
+        "op: POST cloud.test:80/buckets: 200",
+    ] {
+        assert!(report.contains(part), "no {part:?} in: {report}");
+    }
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
     for (traced, request) in numbered(trace) {
         // An operator repeats its reads and idle writes at every reconcile. They are worth another
         // try once the scenario has given it something new to do.
-        // All calls to one host have the same summary, and none has a version.
+        // All calls to one path of a host have the same summary, and none has a version.
         let call = (traced.info.subresource == "proxy").then_some(traced.fingerprint);
         let outcome = (traced.status, &traced.version, call);
         // A get that follows another request than before may come from another place in the code.

@@ -104,7 +104,7 @@ async fn exchange(
     } else {
         None
     };
-    let verdict = traffic.judge_request(&actor, &call.info);
+    let verdict = traffic.judge_request(&actor, &call);
     if !verdict.delay.is_zero() {
         traffic.env.sleep(verdict.delay).await;
     }

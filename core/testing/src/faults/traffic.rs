@@ -11,6 +11,7 @@ use crate::{
     explore::Interceptor,
     needed_rights::{NeededRights, Servers},
     process::Ledger,
+    requests::Call,
 };
 use luthier_apiserver::request::Info;
 use luthier_env::{Env, lock};
@@ -115,7 +116,8 @@ impl Traffic {
         index
     }
 
-    pub(super) fn judge_request(&self, actor: &Actor, info: &Info) -> Verdict {
+    pub(super) fn judge_request(&self, actor: &Actor, call: &Call) -> Verdict {
+        let info = &call.info;
         let mut verdict = Verdict::default();
         for rule in &mut self.lock().rules {
             if rule.effect.is_for_events() || !rule.observe(actor, info) {
@@ -126,6 +128,7 @@ impl Traffic {
                 _ if verdict.failure.is_some() => continue,
                 effect => verdict.failure = Some(effect),
             }
+            rule.first_target.get_or_insert_with(|| call.target());
             rule.hit(info);
         }
         verdict

@@ -8,7 +8,7 @@ use crate::{
     Faults, Selection, TestCluster,
     faults::{BoxError, Origin},
     relay::{Answer, erase_body},
-    requests::MOCK_GROUP,
+    requests::{MOCK_GROUP, MockCall},
     transport::STOPPED,
 };
 use bytes::Bytes;
@@ -42,8 +42,8 @@ impl TestCluster {
     /// outlives a crash. It speaks HTTP/1 and HTTP/2, over TLS if the program begins a handshake,
     /// with a certificate of the [run's authority](Self::authority_pem). It is called once a
     /// request's body is complete. If it returns an error, the connection or stream is reset.
-    /// [`Faults::on_host`] makes its calls fail, and [`requests`](Self::requests) lists them as
-    /// `hosts/proxy`.
+    /// [`Faults::on_host`] makes its calls fail, and [`requests`](Self::requests) lists them with
+    /// the resource `hosts/proxy`. Reports show their method and path.
     ///
     /// # Panics
     /// Panics unless `host` has the form `name:port`, or if it is the API's.
@@ -136,7 +136,7 @@ pub(super) async fn call(instance: Arc<Instance>, host: String, request: Request
     let Some(Mock::Http(mock)) = mock else {
         return Err(format!("the mock of {host} is gone").into());
     };
-    pass_faults(instance, &host, request, mock).await
+    pass_faults(instance, &host, MockCall(summary), request, mock).await
 }
 
 /// Passes a connection of `instance` through the faults to `handler`.
@@ -148,7 +148,8 @@ pub(super) async fn converse(
 ) {
     let supervisor = instance.supervisor.clone();
     let shared = &supervisor.shared;
-    shared.transcribe(&supervisor.name, &format!("connect to {host}"), &[]);
+    let summary = format!("connect to {host}");
+    shared.transcribe(&supervisor.name, &summary, &[]);
 
     let reached = Cancel::new();
     let mark = reached.clone();
@@ -159,7 +160,7 @@ pub(super) async fn converse(
     // The conversation may change the host's state.
     let mut request = Request::default();
     *request.method_mut() = Method::POST;
-    let is_lost = pass_faults(instance.clone(), &host, request, accept)
+    let is_lost = pass_faults(instance.clone(), &host, MockCall(summary), request, accept)
         .await
         .is_err();
     if !reached.is_cancelled() {
@@ -179,6 +180,7 @@ pub(super) async fn converse(
 async fn pass_faults(
     instance: Arc<Instance>,
     host: &str,
+    call: MockCall,
     request: Request<Bytes>,
     mock: HttpHandler,
 ) -> Answer {
@@ -189,6 +191,7 @@ async fn pass_faults(
     let stand_in = Request::builder()
         .method(request.method())
         .uri(format!("/apis/{MOCK_GROUP}/v1/hosts/{host}/proxy/{hash}"))
+        .extension(call)
         .extension(Origin {
             instance,
             jitter: None,
