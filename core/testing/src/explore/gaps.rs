@@ -3,6 +3,7 @@
 use super::{
     Disturbance, Explorer, Hint,
     interceptor::Verdict,
+    rights,
     runner::{MIN_RETRIES, Record},
     step::{Action, Start, Step},
     symptom::role,
@@ -151,8 +152,17 @@ impl Gaps {
     }
 }
 
-/// Adds the refused hosts to the failure of an undisturbed run, whose likely cause they are.
-pub(super) fn explain(failure: Failure, explorer: &Explorer, record: &Record) -> Failure {
+/// Adds the likely causes to the failure of an undisturbed run: missing rights and refused hosts.
+pub(super) fn explain(mut failure: Failure, explorer: &Explorer, record: &Record) -> Failure {
+    let missing = rights::missing(&record.trace).into_iter();
+    let missing = first(
+        missing.map(|right| right.message).collect(),
+        MAX_LINES_OF_A_SORT,
+    );
+    if !missing.is_empty() {
+        failure = failure.with_leading_cause(&missing.join("\n"));
+    }
+
     let lines = record.gaps.iter().map(|gap| gap_line(gap, explorer));
     lines.fold(failure, |failure, line| failure.with_note(&line))
 }

@@ -120,6 +120,12 @@ impl Failure {
         self
     }
 
+    /// Puts a more specific cause before the present one.
+    pub(crate) fn with_leading_cause(mut self, cause: &str) -> Self {
+        self.0.message = format!("{cause}\nIn that run, {}", self.0.message);
+        self
+    }
+
     pub(super) fn ending(&self) -> Ending {
         Ending {
             kind: format!("{:?}", self.0.kind),

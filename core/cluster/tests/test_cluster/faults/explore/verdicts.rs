@@ -217,3 +217,22 @@ fn shrinking_does_not_repeat_a_run_that_was_harmless() {
         4
     );
 }
+
+#[test]
+fn missing_right_leads_the_error_of_an_undisturbed_run() {
+    let explorer = api_only().explore(async |c| {
+        let account = c.service_account("default", "op");
+        c.process("op", account, |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            drop(
+                maps.create(&Default::default(), &config_map("shop", 1))
+                    .await,
+            );
+            pending::<()>().await;
+        });
+        c.until::<ConfigMap>("shop", |_| true).await.map(drop)
+    });
+    let failure = explorer.try_run().unwrap_err();
+    let cause = r#"an RBAC right is missing: "op" may not create resource "configmaps""#;
+    assert!(failure.message().starts_with(cause), "{failure}");
+}
