@@ -13,6 +13,8 @@ const LISTED_REPEATS: usize = 5;
 pub struct Exploration {
     pub(super) seed: u64,
     pub(super) runs: usize,
+    /// The number of runs with several kinds of disturbance.
+    mixed_runs: usize,
     /// The number of plans that a limit left out.
     pub(super) untried: usize,
     pub(super) findings: Vec<Finding>,
@@ -117,6 +119,7 @@ impl Exploration {
         Self {
             seed: explorer.builder.crash_seed(),
             runs: 0,
+            mixed_runs: 0,
             untried: 0,
             findings: vec![],
             accepted: vec![],
@@ -139,6 +142,7 @@ impl Exploration {
     pub(super) fn add_run(&mut self, plan: &[Step], record: &Record) {
         self.untried -= 1;
         self.runs += 1;
+        self.mixed_runs += usize::from(self.coverage_of(plan).count() > 1);
         let is_void = matches!(record.verdict, Some(Verdict::Void(_)));
         for kind in self.coverage_of(plan) {
             let mut steps = plan.iter().zip(&record.hits);
@@ -216,6 +220,12 @@ impl Exploration {
                 (_, 0) => lines.push(line),
                 (_, left_out) => lines.push(format!("{line}, and {left_out} left out")),
             }
+        }
+        if self.mixed_runs > 0 {
+            lines.push(format!(
+                "runs with several kinds, which count in each of their lines: {}",
+                self.mixed_runs
+            ));
         }
         if !idle.is_empty() {
             lines.push(format!(

@@ -11,7 +11,8 @@ pub(super) type Wording = Arc<dyn Fn(Hint<'_>) -> String + Send + Sync>;
 pub struct Progress {
     /// The number of disturbed runs that have ended.
     pub runs: usize,
-    /// The number of runs that are planned so far, including those. Each round adds to it.
+    /// The number of runs that are planned so far, including those. Each round adds to it, and
+    /// a limit may leave some out.
     pub planned: usize,
     /// The number of findings, without the accepted ones.
     pub findings: usize,
@@ -68,8 +69,8 @@ impl fmt::Display for Progress {
         let seconds = self.elapsed.as_secs();
         write!(
             f,
-            "{} of {} runs in {seconds}s, findings: {}",
-            self.runs, self.planned, self.findings
+            "findings: {}, disturbed runs: {} of {} planned so far, after {seconds}s",
+            self.findings, self.runs, self.planned
         )
     }
 }

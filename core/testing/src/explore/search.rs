@@ -181,11 +181,11 @@ impl<'a> Search<'a> {
         let allowed = plans
             .len()
             .min(self.explorer.max_runs - self.exploration.runs);
+        self.show_progress();
         if allowed == 0 || self.has_enough() {
             return;
         }
 
-        self.show_progress();
         let examiner = self.examiner;
         let examine = |index: usize| examiner.examine(&plans[index]);
         // In real time no order makes a search repeat, and a slow run would hold back findings.
@@ -269,7 +269,7 @@ impl<'a> Search<'a> {
         let exploration = &self.exploration;
         let progress = Progress {
             runs: exploration.runs,
-            planned: (exploration.runs + exploration.untried).min(self.explorer.max_runs),
+            planned: exploration.runs + exploration.untried,
             findings: exploration.findings.len(),
             elapsed: self.examiner.elapsed(),
         };

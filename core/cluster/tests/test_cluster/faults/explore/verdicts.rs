@@ -236,3 +236,16 @@ fn missing_right_leads_the_error_of_an_undisturbed_run() {
     let cause = r#"an RBAC right is missing: "op" may not create resource "configmaps""#;
     assert!(failure.message().starts_with(cause), "{failure}");
 }
+
+#[test]
+fn last_progress_has_the_counts_of_the_report() {
+    let (sender, updates) = mpsc::channel();
+    let explorer = impatient(9).on_progress(move |progress| sender.send(progress.clone()).unwrap());
+    let report = explorer.with_max_runs(2).run();
+
+    let last = updates.try_iter().last().unwrap();
+    let counts = "findings: 0, disturbed runs: 2";
+    assert!(last.to_string().starts_with(counts), "{last}");
+    let left_out = format!("left out by a limit: {},", last.planned - last.runs);
+    assert_reports(&report, &[counts, &left_out]);
+}
