@@ -2,6 +2,7 @@
 //!
 //! The kinds of disturbance follow Sieve (OSDI 2022) and Acto (SOSP 2023).
 
+mod acceptance;
 mod actors;
 mod candidates;
 mod disturbance;
@@ -32,12 +33,12 @@ pub use invariants::Snapshot;
 pub use progress::{Hint, Progress};
 
 use super::{Builder, Failure, Result, TestCluster, run::or_panic};
+use acceptance::Acceptance;
 use futures::FutureExt;
 use luthier_env::Cancel;
 use progress::Output;
 use runner::{Returned, Scenario};
 use std::{
-    collections::BTreeSet,
     fmt::{self, Debug},
     sync::Arc,
     time::Duration,
@@ -60,7 +61,7 @@ pub struct Explorer {
     max_findings: usize,
     time_budget: Duration,
     stop: Cancel,
-    accepted: BTreeSet<String>,
+    accepted: Acceptance,
     output: Output,
     replayed: Option<Vec<String>>,
 }
@@ -108,7 +109,7 @@ impl Builder {
             max_findings: usize::MAX,
             time_budget: Duration::MAX,
             stop: Cancel::new(),
-            accepted: BTreeSet::new(),
+            accepted: Acceptance::default(),
             output: Output::default(),
             replayed: None,
         }
@@ -180,8 +181,12 @@ impl Explorer {
 
     /// Accepts the finding with this [name](Finding::name), so that it no longer fails the search.
     /// Calls add up. The report lists the names that no finding has.
+    ///
+    /// The report also gives each name with the triggers of its runs, as in
+    /// `NAME@create-secrets+patch-services`. That form accepts only those runs, so a second bug
+    /// that does the same damage after another request is still a finding.
     pub fn with_accepted_finding(mut self, name: impl Into<String>) -> Self {
-        self.accepted.insert(name.into());
+        self.accepted.0.insert(name.into());
         self
     }
 

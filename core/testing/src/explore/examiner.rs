@@ -2,6 +2,7 @@
 
 use super::{
     Explorer, Finding,
+    acceptance::FindingKey,
     judge::{Baseline, Judged},
     runner::Record,
     step::Step,
@@ -22,8 +23,8 @@ pub(super) struct Examiner<'a> {
     explorer: &'a Explorer,
     baseline: &'a Baseline<'a>,
     start: Instant,
-    /// The names of the symptoms that a finding explains already.
-    pub(super) explained: Mutex<BTreeSet<String>>,
+    /// The keys of the symptoms that a finding explains already.
+    pub(super) explained: Mutex<BTreeSet<FindingKey>>,
     /// The plans that have shown no symptom, which shrinking need not run again.
     harmless: Mutex<Vec<Vec<Step>>>,
     /// The first stall. Its thread may spin for ever, so no further run is risked.
@@ -32,8 +33,8 @@ pub(super) struct Examiner<'a> {
 
 pub(super) struct Examined {
     pub(super) record: Record,
-    /// The name of each symptom, and its finding unless it was explained already.
-    pub(super) symptoms: Vec<(String, Option<Finding>)>,
+    /// The key of each symptom, and its finding unless one step has shown a known one.
+    pub(super) symptoms: Vec<(FindingKey, Option<Finding>)>,
 }
 
 impl<'a> Examiner<'a> {
@@ -60,9 +61,12 @@ impl<'a> Examiner<'a> {
         let Judged { symptoms, record } = self.judge(plan)?;
         let symptoms = symptoms.into_iter().filter(|symptom| !symptom.is_stall());
         let symptoms = symptoms.map(|symptom| {
-            let is_new = !lock(&self.explained).contains(&symptom.name);
-            let finding = is_new.then(|| self.investigate(plan, &symptom, &record));
-            (symptom.name, finding)
+            let key = self.explorer.accepted.key(&symptom.name, &record.triggers);
+            let is_new = !lock(&self.explained).contains(&key);
+            // Only shrinking shows which of several steps are triggers.
+            let finding =
+                (is_new || plan.len() > 1).then(|| self.investigate(plan, &symptom, &record));
+            (key, finding)
         });
         Some(Examined {
             symptoms: symptoms.collect(),
@@ -103,7 +107,7 @@ impl<'a> Examiner<'a> {
         }
 
         let mut finding = self.finding(plan, symptom, record);
-        if lock(&self.explained).contains(&symptom.name) {
+        if lock(&self.explained).contains(&finding.key) {
             return finding;
         }
         let repeats = if self.explorer.builder.run.pace.is_real() {

@@ -1,8 +1,13 @@
 //! The report of a search.
 
 use super::{
-    Disturbance, Explorer, Hint, interceptor::Verdict, runner::Record, step::Step,
-    symptom::Symptom, timeline,
+    Disturbance, Explorer, Hint,
+    acceptance::{self, FindingKey, Triggers},
+    interceptor::Verdict,
+    runner::Record,
+    step::Step,
+    symptom::Symptom,
+    timeline,
 };
 use std::{collections::BTreeSet, fmt};
 
@@ -45,7 +50,9 @@ pub struct Coverage {
 /// write its report.
 #[derive(Clone)]
 pub struct Finding {
-    name: String,
+    pub(super) key: FindingKey,
+    /// The triggers of all its runs.
+    pub(super) triggers: Triggers,
     steps: Vec<String>,
     disturbances: Vec<Disturbance>,
     /// The write or object that each step met.
@@ -58,7 +65,6 @@ pub struct Finding {
     /// The outcome of a second run of the same steps.
     pub(super) second_run: Option<String>,
     pub(super) is_confirmed: bool,
-    is_accepted: bool,
     timeline: String,
     hints: Vec<String>,
 }
@@ -123,7 +129,7 @@ impl Exploration {
             untried: 0,
             findings: vec![],
             accepted: vec![],
-            unmet: explorer.accepted.iter().cloned().collect(),
+            unmet: explorer.accepted.single_entries(),
             coverage: coverage.collect(),
             untested: vec![],
             varying_fields: vec![],
@@ -162,20 +168,29 @@ impl Exploration {
     }
 
     pub(super) fn add_finding(&mut self, finding: Finding) {
-        self.unmet.retain(|name| *name != finding.name);
-        if finding.is_accepted {
+        self.mark_met(finding.name(), &finding.triggers);
+        if finding.is_accepted() {
             self.accepted.push(finding);
         } else {
             self.findings.push(finding);
         }
     }
 
-    pub(super) fn add_repeat(&mut self, name: &str, plan: &[Step]) {
+    pub(super) fn add_repeat(&mut self, key: &FindingKey, plan: &[Step], triggers: &Triggers) {
+        self.mark_met(&key.name, triggers);
         let mut all = self.findings.iter_mut().chain(&mut self.accepted);
-        if let Some(finding) = all.find(|finding| finding.name == name) {
+        if let Some(finding) = all.find(|finding| finding.key == *key) {
+            finding.triggers.extend(triggers.iter().cloned());
             let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
             finding.repeats.push(format!("{steps:?}"));
         }
+    }
+
+    fn mark_met(&mut self, name: &str, triggers: &Triggers) {
+        self.unmet.retain(|entry| match entry.split_once('@') {
+            Some((own, trigger)) => own != name || !triggers.contains(trigger),
+            None => entry != name,
+        });
     }
 
     fn write(&self, f: &mut fmt::Formatter<'_>, findings: &[Finding]) -> fmt::Result {
@@ -191,6 +206,16 @@ impl Exploration {
 
         let accepted = Vec::from_iter(self.accepted.iter().map(Finding::causes));
         section(f, "\naccepted findings", &accepted)?;
+        let all = self.findings.iter().chain(&self.accepted);
+        let triggered = all.filter(|finding| !finding.triggers.is_empty());
+        let entries = Vec::from_iter(
+            triggered.map(|finding| acceptance::entry(finding.name(), &finding.triggers)),
+        );
+        section(
+            f,
+            "\nnames that accept only the triggers seen here",
+            &entries,
+        )?;
         section(f, "\naccepted names that no finding has", &self.unmet)?;
         section(f, "\nruns that took effect", &self.coverage_lines())?;
         section(f, "\nnot tested", &self.untested)?;
@@ -246,7 +271,7 @@ impl Finding {
     /// `retry-deployment-missing`. It is made from the family of the disturbance and the place of
     /// the damage, so it does not depend on the seed. That of a panic has its file and line.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.key.name
     }
 
     /// Returns the kinds of its [steps](Self::steps).
@@ -256,7 +281,7 @@ impl Finding {
 
     /// Returns whether [`Explorer::with_accepted_finding`] names it.
     pub fn is_accepted(&self) -> bool {
-        self.is_accepted
+        self.key.is_accepted
     }
 
     /// Returns the writes, failed requests and disturbances of its run, in a column beside those of
@@ -280,7 +305,7 @@ impl Finding {
 
     /// Returns its name with the steps of its runs, since a second bug may have the same name.
     fn causes(&self) -> String {
-        let mut text = format!("{}, after {:?}", self.name, self.steps);
+        let mut text = format!("{}, after {:?}", self.name(), self.steps);
         for steps in self.repeats.iter().take(LISTED_REPEATS) {
             text += &format!("\n    and after {steps}");
         }
@@ -301,18 +326,20 @@ impl Finding {
         undisturbed: &Record,
     ) -> Self {
         let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
-        let is_accepted = explorer.accepted.contains(&symptom.name);
+        let key = explorer.accepted.key(&symptom.name, &record.triggers);
+        let entry = explorer.accepted.suggestion(&key.name, &record.triggers);
         let field = symptom.field.as_ref();
         let hints = [
             field.map(|(kind, pointer)| Hint::IgnoreField { kind, pointer }),
-            (!is_accepted).then_some(Hint::Accept(&symptom.name)),
+            (!key.is_accepted).then_some(Hint::Accept(&entry)),
             (!steps.is_empty()).then_some(Hint::Replay(&steps)),
         ];
         let timeline =
             (!plan.is_empty()).then(|| timeline::render(&undisturbed.trace, &record.trace));
 
         Self {
-            name: symptom.name.clone(),
+            key,
+            triggers: record.triggers.clone(),
             hints: hints
                 .into_iter()
                 .flatten()
@@ -327,7 +354,6 @@ impl Finding {
             repeats: vec![],
             second_run: None,
             is_confirmed: false,
-            is_accepted,
             timeline: timeline.unwrap_or_default(),
         }
     }
@@ -341,7 +367,7 @@ impl fmt::Display for Exploration {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}: {}", self.name, self.message.trim_end())?;
+        writeln!(f, "{}: {}", self.name(), self.message.trim_end())?;
         if !self.steps.is_empty() {
             writeln!(f, "caused by:")?;
         }

@@ -85,7 +85,7 @@ impl<'a> Baseline<'a> {
         Ok(Self {
             explorer,
             trial: Arc::new(trial),
-            namer: Namer::new(&record.observed.written),
+            namer: Namer::new(&record),
             missing_rights: rights::missing(&record.trace)
                 .into_iter()
                 .map(|right| right.name)
@@ -117,6 +117,7 @@ impl<'a> Baseline<'a> {
             None => self.until_equal(plan),
         };
         let (outcome, mut record) = self.run(plan, ending);
+        record.triggers = self.namer.triggers(plan, &record);
         let symptom = match (&record.verdict, deletion) {
             (Some(Verdict::Void(_)), _) => {
                 return Judged {

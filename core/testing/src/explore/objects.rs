@@ -1,6 +1,6 @@
 //! The objects that the scenario and the processes of one run have written.
 
-use crate::{faults::resource_of, requests::path_of};
+use crate::{crash_points::below, faults::resource_of, requests::path_of};
 use http::StatusCode;
 use luthier_apiserver::request::Info;
 use serde_json::Value;
@@ -12,6 +12,14 @@ use std::{
 const MAX_OBJECTS: usize = 10_000;
 /// An operator may annotate or watch these, but deleting one takes away more than an owner.
 const FOUNDATIONS: [&str; 3] = ["customresourcedefinitions", "namespaces", "nodes"];
+/// The parts of an object whose entries an operator sets. The order in which those of a status
+/// change depends on timing.
+const SECTIONS: [&str; 4] = [
+    "/data",
+    "/metadata/annotations",
+    "/metadata/labels",
+    "/spec",
+];
 
 /// The address of one object.
 #[derive(Clone, Debug)]
@@ -43,6 +51,8 @@ pub(super) struct Object {
     /// The phase of the latest write of a process, and that of its deletion by one.
     pub(super) reconciled_in: Option<usize>,
     pub(super) removed_in: Option<usize>,
+    /// The pointers of the entries that processes have changed since its creation, the latest last.
+    pub(super) edited: Vec<String>,
     pub(super) is_read: bool,
     pub(super) has_had_finalizer: bool,
 }
@@ -155,6 +165,7 @@ impl Written {
                     scenario_writes: vec![],
                     reconciled_in: None,
                     removed_in: None,
+                    edited: vec![],
                     is_read: false,
                     has_had_finalizer: false,
                 });
@@ -162,6 +173,9 @@ impl Written {
         let object = self.objects.get_mut(&subject)?;
         // The response may also be a Status, a Scale or only the metadata.
         if object.latest["kind"] == write.response["kind"] {
+            if manifest.is_none() {
+                object.record_edits(write.response);
+            }
             object.latest = write.response.clone();
         }
         object.has_had_finalizer |= items(&metadata["finalizers"]).next().is_some();
@@ -241,12 +255,34 @@ impl Written {
 }
 
 impl Object {
+    fn record_edits(&mut self, next: &Value) {
+        for section in SECTIONS {
+            let [old, new] =
+                [&self.latest, next].map(|state| state.pointer(section).unwrap_or(&Value::Null));
+            let entries = [old, new]
+                .into_iter()
+                .filter_map(Value::as_object)
+                .flatten();
+            let changed = entries.filter(|(key, _)| old[*key] != new[*key]);
+            let changed = BTreeSet::from_iter(changed.map(|(key, _)| below(section, key)));
+            self.edited.retain(|pointer| !changed.contains(pointer));
+            self.edited.extend(changed);
+        }
+    }
+
     pub(super) fn kind(&self) -> &str {
         self.latest["kind"].as_str().unwrap_or_default()
     }
 
     pub(super) fn name(&self) -> &str {
         &self.target.0.name
+    }
+
+    /// Returns its name without the generated part.
+    pub(super) fn fixed_name(&self) -> &str {
+        self.latest["metadata"]["generateName"]
+            .as_str()
+            .unwrap_or(self.name())
     }
 
     /// Returns its subject, with `*` for the generated part of its name.

@@ -2,6 +2,7 @@
 
 use super::{
     Explorer,
+    acceptance::Triggers,
     candidates::count,
     drifts, gaps,
     interceptor::{Interceptor, Observations, Verdict},
@@ -29,9 +30,9 @@ use std::{
     time::Duration,
 };
 
-/// A process that has started this often, and once more after the scenario, is in a crash loop.
 /// The number of attempts from which an answer such as "not found" counts as an endless retry.
 pub(super) const MIN_RETRIES: usize = 5;
+/// A process that has started this often, and once more after the scenario, is in a crash loop.
 const CRASH_LOOP_STARTS: usize = 3;
 const REPORTED_REQUESTS: usize = 5;
 const FOLDED_LOG_LINES: usize = 1000;
@@ -82,6 +83,7 @@ pub(super) struct Record {
     pub(super) trace: Trace,
     /// For each step, the write or object that it met, or `None` if it did not take place.
     pub(super) hits: Vec<Option<String>>,
+    pub(super) triggers: Triggers,
     pub(super) failed_requests: Vec<String>,
     /// The last lines that the processes logged.
     pub(super) log: Vec<String>,

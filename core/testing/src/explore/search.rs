@@ -2,6 +2,7 @@
 
 use super::{
     Exploration, Explorer, Finding, Hint, Progress,
+    acceptance::{FindingKey, Triggers},
     candidates::{self, RequestKind},
     examiner::{Examined, Examiner},
     gaps::Gaps,
@@ -232,29 +233,38 @@ impl<'a> Search<'a> {
             let plans = next.into_iter().map(|next| vec![step.clone(), next]);
             self.follow_ups.extend(plans);
         }
-        for (name, finding) in symptoms {
-            self.add_symptom(plan, name, finding);
+        for (key, finding) in symptoms {
+            self.add_symptom(plan, &record.triggers, &key, finding);
         }
     }
 
-    fn add_symptom(&mut self, plan: &[Step], name: String, finding: Option<Finding>) {
-        let shrunk = finding.as_ref().map_or(&*name, Finding::name);
-        if let Some(known) = [&*name, shrunk]
+    fn add_symptom(
+        &mut self,
+        plan: &[Step],
+        triggers: &Triggers,
+        key: &FindingKey,
+        finding: Option<Finding>,
+    ) {
+        let shrunk = finding.as_ref().map_or(key, |finding| &finding.key);
+        if let Some(known) = [key, shrunk]
             .into_iter()
-            .find(|name| lock(&self.examiner.explained).contains(*name))
+            .find(|key| lock(&self.examiner.explained).contains(*key))
         {
-            return self.exploration.add_repeat(known, plan);
+            let same = finding.as_ref().filter(|finding| finding.key == *known);
+            let triggers = same.map_or(triggers, |finding| &finding.triggers);
+            return self.exploration.add_repeat(known, plan, triggers);
         }
         let Some(finding) = finding else {
             return;
         };
         if self.explorer.builder.run.pace.is_real() && !finding.is_confirmed {
             return self.gaps.add(format!(
-                "{name} showed once after {:?}, and did not repeat",
+                "{} showed once after {:?}, and did not repeat",
+                key.name,
                 finding.steps()
             ));
         }
-        lock(&self.examiner.explained).insert(finding.name().to_owned());
+        lock(&self.examiner.explained).insert(finding.key.clone());
         self.report(finding);
     }
 

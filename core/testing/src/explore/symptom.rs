@@ -1,21 +1,24 @@
 //! The signs of a bug, and the names under which those of many runs become one finding.
 //!
 //! A name depends on the family of the disturbance and on the place of the damage, which for a
-//! timeout includes the writes that keep failing. It never depends on values, times, the position
-//! of a step or the order of the search.
+//! timeout includes the writes that keep failing and the object that was skipped. It never depends
+//! on values, times, the position of a step or the order of the search.
 
 use super::{
     Disturbance,
-    objects::Written,
+    acceptance::Triggers,
+    interceptor::Observations,
     runner::{MIN_RETRIES, Record},
-    step::Step,
+    step::{Action, Start, Step},
 };
 use crate::{
     Failure, FailureKind,
-    crash_points::{Change, Difference, shorten},
+    crash_points::{Change, Difference, overlap, shorten},
+    faults::Trace,
+    requests::MOCK_GROUP,
 };
 use luthier_env::Rng;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The words of a longer text are followed by its hash.
 const MAX_NAME_WORDS: usize = 5;
@@ -40,17 +43,25 @@ pub(super) enum SymptomKind {
 pub(super) struct Namer {
     /// The names of the owners, which a bug has no preference among.
     owners: Vec<String>,
-    /// The kinds that processes create, in the order of their first creation.
-    child_kinds: Vec<String>,
+    /// The kind and role of each object that processes create, in the order of creation.
+    children: Vec<(String, String)>,
     owner_kinds: Vec<String>,
+    creations: Vec<Creation>,
+    observed: Arc<Observations>,
+}
+
+/// An object that a process has created.
+struct Creation {
+    resource: String,
+    role: String,
+    phase: usize,
 }
 
 impl Symptom {
     pub(super) fn new(name: &[&str], message: String) -> Self {
-        let words = Vec::from_iter(name.iter().flat_map(|part| words(part)));
         Self {
             kind: SymptomKind::Other,
-            name: words.join("-").to_lowercase(),
+            name: hyphenate(name),
             message,
             field: None,
         }
@@ -74,17 +85,22 @@ impl Symptom {
 }
 
 impl Namer {
-    pub(super) fn new(written: &Written) -> Self {
+    pub(super) fn new(undisturbed: &Record) -> Self {
+        let written = &undisturbed.observed.written;
         let owners = written.owners();
         let mut children = Vec::from_iter(written.of_processes());
         children.sort_by_key(|child| child.created_at);
+        let names = Vec::from_iter(owners.iter().map(|owner| owner.name().to_owned()));
         Self {
-            owners: owners.iter().map(|owner| owner.name().to_owned()).collect(),
-            child_kinds: children
+            creations: creations(&undisturbed.trace, &names),
+            observed: undisturbed.observed.clone(),
+
+            children: children
                 .iter()
-                .map(|child| child.kind().to_owned())
+                .map(|child| (child.kind().to_owned(), role(child.fixed_name(), &names)))
                 .collect(),
             owner_kinds: owners.iter().map(|owner| owner.kind().to_owned()).collect(),
+            owners: names,
         }
     }
 
@@ -93,9 +109,14 @@ impl Namer {
         // them. Wherever a reconcile is cut short, the object that it creates last is among the lost.
         let chief = found.iter().rev().max_by_key(|difference| {
             let kind = difference.kind();
-            let position = self.child_kinds.iter().position(|child| child == kind);
+            let position = self.children.iter().position(|child| child.0 == kind);
             let is_owner = self.owner_kinds.iter().any(|owner| owner == kind);
-            (position, difference.is_of_result(), is_owner)
+            let role = role(difference.name(), &self.owners);
+            let sibling = self
+                .children
+                .iter()
+                .position(|child| child.0 == kind && child.1 == role);
+            (position, sibling, difference.is_of_result(), is_owner)
         })?;
 
         let kind = leading_kind(plan);
@@ -112,10 +133,18 @@ impl Namer {
             (None, Change::Missing) => "missing",
             (None, _) => "extra",
         };
+        let entry = self
+            .last_edited_entry(chief, found)
+            .filter(|_| kind.is_fault());
         let name: &[&str] = if chief.is_of_result() {
             &[family(plan), "result"]
         } else {
-            &[family(plan), chief.kind(), &role, damage]
+            &[
+                family(plan),
+                chief.kind(),
+                &role,
+                entry.as_deref().unwrap_or(damage),
+            ]
         };
 
         let reference = match kind {
@@ -157,7 +186,10 @@ impl Namer {
             (FailureKind::Stall, _) => format!("{family} stall"),
             (FailureKind::TimeLimit, _) => format!("{family} time limit"),
             (_, Some(wait)) => {
-                let wait = without(wait, &self.owners) + &stuck_writes(record);
+                let mut wait = without(wait, &self.owners) + &stuck_writes(record);
+                if leading_kind(plan).is_fault() {
+                    wait.extend(self.skipped_creation(&record.trace));
+                }
                 format!("{family} timeout {}", awaited(&wait))
             }
             (_, None) => format!("{family} error {}", hash(&general(cause))),
@@ -169,6 +201,118 @@ impl Namer {
         }
         symptom
     }
+
+    /// Names what each step of a run has met, without its position, which depends on the seed.
+    pub(super) fn triggers(&self, plan: &[Step], record: &Record) -> Triggers {
+        let hits = plan.iter().zip(&record.hits);
+        let texts = hits.filter_map(|(step, hit)| Some(self.trigger(step, hit.as_ref()?)));
+        texts.map(|text| hyphenate(&[&text])).collect()
+    }
+
+    fn trigger(&self, step: &Step, hit: &str) -> String {
+        match &step.action {
+            Action::Crash { .. } => {
+                let request = Vec::from_iter(hit.split(' ').take(2)).join(" ");
+                format!("{request} {}", self.role_in(hit))
+            }
+            Action::Fail { request, .. } | Action::Lose { request }
+                if request.resource.contains(MOCK_GROUP) =>
+            {
+                role(hit, &self.owners)
+            }
+            Action::Fail { request, .. }
+            | Action::Lose { request }
+            | Action::Before { request, .. } => {
+                let resource = without_group(&request.resource);
+                format!("{} {resource} {}", request.verb, self.role_in(hit))
+            }
+            Action::Lag { resource, .. }
+            | Action::LagAll { resource }
+            | Action::Miss { resource, .. } => format!("watch {}", without_group(resource)),
+            Action::Start(Start::Spec(edit)) => edit.pointer.clone(),
+            Action::Start(_) | Action::Drift { .. } | Action::RestartStale { .. } => {
+                let resource = words(&step.subject).next().unwrap_or_default();
+                format!("{resource} {}", self.role_in(&step.subject))
+            }
+        }
+    }
+
+    /// Returns the role of the object whose name ends `text`, without a generated suffix.
+    fn role_in(&self, text: &str) -> String {
+        let name = text.rsplit([' ', '/']).next().unwrap_or_default();
+        let mut objects = self.observed.written.objects.values();
+        let alike =
+            objects.find(|it| it.name().len() == name.len() && name.starts_with(it.fixed_name()));
+        role(alike.map_or(name, |it| it.fixed_name()), &self.owners)
+    }
+
+    /// Names the damaged entry of the chief object that the operator sets last, such as
+    /// `data port`. A reconcile that is cut short loses that one wherever the cut is, while a bug
+    /// in another part of the code damages another.
+    fn last_edited_entry(&self, chief: &Difference, found: &[Difference]) -> Option<String> {
+        if chief.pointer.is_empty() {
+            return None;
+        }
+        let mut objects = self.observed.written.objects.values();
+        let object = objects.find(|it| it.kind() == chief.kind() && it.name() == chief.name())?;
+        let pointer = object.edited.iter().rfind(|pointer| {
+            found
+                .iter()
+                .any(|other| other.object == chief.object && overlap(&other.pointer, pointer))
+        })?;
+        let entry = pointer.trim_start_matches("/metadata").replace("~1", " ");
+        Some(role(&entry, &self.owners))
+    }
+
+    /// Names the last object that a run has not created although it went on to later ones. Those
+    /// after the point at which it stopped do not count, since one bug may stop it anywhere.
+    fn skipped_creation(&self, trace: &Trace) -> Option<String> {
+        let made = creations(trace, &self.owners);
+        let due = Vec::from_iter(self.creations.iter().filter(|it| it.phase <= trace.phase));
+        let is_lost = |creation: &Creation| {
+            let has_fewer = |is_alike: &dyn Fn(&Creation) -> bool| {
+                made.iter().filter(|it| is_alike(it)).count()
+                    < due.iter().filter(|it| is_alike(it)).count()
+            };
+            // The first test keeps an object with a random name from counting as lost.
+            has_fewer(&|it| it.resource == creation.resource)
+                && has_fewer(&|it| it.resource == creation.resource && it.role == creation.role)
+        };
+
+        let mut seen = BTreeSet::new();
+        let mut firsts = due.clone();
+        firsts.retain(|&it| seen.insert((&it.resource, &it.role)));
+        let reached = firsts.iter().rposition(|it| !is_lost(it))?;
+        let skipped = firsts[..reached].iter().rfind(|it| is_lost(it))?;
+        Some(format!(" {} {}", skipped.resource, skipped.role))
+    }
+}
+
+fn creations(trace: &Trace, owners: &[String]) -> Vec<Creation> {
+    let requests = trace.requests.iter();
+    requests
+        .filter(|it| it.is_write && !it.is_event && it.status == Some(201))
+        .map(|request| Creation {
+            resource: request.info.resource.clone(),
+            role: role(&request.info.name, owners),
+            phase: request.phase,
+        })
+        .collect()
+}
+
+/// Returns `sites status` for `sites.example.com/status`.
+fn without_group(resource: &str) -> String {
+    Vec::from_iter(
+        resource
+            .split('/')
+            .filter_map(|part| part.split('.').next()),
+    )
+    .join(" ")
+}
+
+fn hyphenate(parts: &[&str]) -> String {
+    let words = Vec::from_iter(parts.iter().flat_map(|part| words(part)));
+    words.join("-").to_lowercase()
 }
 
 fn family(plan: &[Step]) -> &'static str {

@@ -1,6 +1,7 @@
 //! The search for bugs, on an operator in which twenty can be planted.
 
 mod actors;
+mod naming;
 mod operator;
 mod verdicts;
 

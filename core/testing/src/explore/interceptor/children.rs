@@ -83,9 +83,9 @@ impl Interceptor {
             return Ok(Verdict::Passed);
         }
         Ok(match self.proof_of_intent(&intact, edit, start).await? {
-            Some(proof) => intact.bug(
+            Some((word, proof)) => intact.bug(
                 Disturbance::DeletedChild,
-                "unrepaired",
+                word,
                 format!("{damage}.\n{proof}"),
             ),
             None => Verdict::Tolerated(damage),
@@ -125,13 +125,14 @@ impl Interceptor {
         Err("the child or its owner is gone, or has finished".into())
     }
 
-    /// Returns the reason to believe that the operator wants the damage undone, if there is one.
+    /// Returns the reason to believe that the operator wants the damage undone, if there is one,
+    /// after a word for the name of the finding. Each word calls for another fix.
     async fn proof_of_intent(
         &self,
         intact: &Intact,
         edit: Option<&Edit>,
         since: Duration,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<(&'static str, String)>> {
         let Intact { child, owner, .. } = intact;
         let target = &child.target;
         let remains = self.stored(target).await?;
@@ -150,10 +151,11 @@ impl Interceptor {
             self.rest().await?;
             let proof = "The operator repairs it after a restart, so it misses the change: it \
                 should watch this kind and set an owner reference, or reconcile periodically.";
-            return Ok(Some(proof.to_owned()));
+            return Ok(Some(("unwatched", proof.to_owned())));
         }
         if let Some(refusal) = self.last_refusal(target, since) {
-            return Ok(Some(format!("The operator tries in vain: {refusal}")));
+            let proof = format!("The operator tries in vain: {refusal}");
+            return Ok(Some(("rejected", proof)));
         }
 
         // A later write of the scenario may have paused the owner, or retired the child.
@@ -162,16 +164,17 @@ impl Interceptor {
             return Ok(None);
         }
         if edit.is_none() && intact.siblings.len() == 1 && LASTING_KINDS.contains(&child.kind()) {
-            return Ok(Some(format!(
+            let proof = format!(
                 "Its owner has no {} now, even after a restart.",
                 child.kind()
-            )));
+            );
+            return Ok(Some(("unrepaired", proof)));
         }
         let proof = "The operator repairs it only when the spec of its owner changes.";
         Ok(self
             .is_repaired_by_new_spec(intact, edit)
             .await?
-            .then(|| proof.to_owned()))
+            .then(|| ("unrepaired", proof.to_owned())))
     }
 
     /// Describes the latest attempt of a process to write `target`, if the API has rejected it.

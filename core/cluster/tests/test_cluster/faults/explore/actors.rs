@@ -298,12 +298,28 @@ fn correct_operator_passes_among_other_actors_and_what_it_writes_once_is_named()
 
 #[test]
 fn child_that_stays_damaged_is_a_finding_if_the_operator_wants_it_repaired() {
-    for (style, step, proof) in [
-        (Style::WatchesNoChild, DELETE_PAGE, "after a restart"),
-        (Style::SkipsKnownSpec, EDIT_PAGE, "only when the spec"),
-        (Style::AppliesWithoutForce, EDIT_PAGE, "tries in vain"),
+    for (style, step, word, proof) in [
+        (
+            Style::WatchesNoChild,
+            DELETE_PAGE,
+            "unwatched",
+            "after a restart",
+        ),
+        (
+            Style::SkipsKnownSpec,
+            EDIT_PAGE,
+            "unrepaired",
+            "only when the spec",
+        ),
+        (
+            Style::AppliesWithoutForce,
+            EDIT_PAGE,
+            "rejected",
+            "tries in vain",
+        ),
     ] {
-        assert_reports(&replay(style, step), &["drift-configmap-unrepaired", proof]);
+        let name = format!("drift-configmap-{word}");
+        assert_reports(&replay(style, step), &[&name, proof]);
     }
 }
 

@@ -1,0 +1,95 @@
+//! The grouping of runs into findings, and the reach of an accepted name.
+
+use super::{api_only, assert_reports, names};
+use crate::fixtures::config_map;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client, api::Patch};
+use luthier::testing::{Disturbance, Explorer, Identity, Result, secs};
+use serde_json::json;
+use std::future::pending;
+
+/// Groups of writes. `NAME` creates a ConfigMap, and `.KEY` sets an entry of the ConfigMap `shop`.
+type Blocks = &'static [&'static [&'static str]];
+
+/// Has one bug in each block: after an error it skips the rest of the block.
+async fn operate(client: Client, blocks: Blocks) {
+    let maps = Api::<ConfigMap>::default_namespaced(client);
+    for block in blocks {
+        for write in *block {
+            let result = match write.strip_prefix('.') {
+                Some(key) => {
+                    let entry = Patch::Merge(json!({ "data": { key: "set" } }));
+                    maps.patch("shop", &Default::default(), &entry).await
+                }
+                None => {
+                    maps.create(&Default::default(), &config_map(write, 1))
+                        .await
+                }
+            };
+            if result.is_err() {
+                break;
+            }
+        }
+    }
+    pending().await
+}
+
+fn explorer(seed: u64, blocks: Blocks, awaited_maps: usize) -> Explorer {
+    let builder = api_only().with_crash_seed(seed).with_timeout(secs(5));
+    let explorer = builder.explore(async move |c| -> Result {
+        c.apply_object(&config_map("shop", 1)).await?;
+        c.process("op", Identity::admin(), move |client| {
+            operate(client, blocks)
+        });
+        let maps = c.api::<ConfigMap>();
+        let are_there =
+            async || Ok(maps.list(&Default::default()).await?.items.len() >= awaited_maps);
+        c.eventually("all ConfigMaps", are_there).await
+    });
+    explorer.with_disturbances([Disturbance::FailedRequest])
+}
+
+#[test]
+fn two_bugs_that_damage_one_object_have_two_names_with_any_seed_and_limit() {
+    let blocks: Blocks = &[&[".b", ".a"], &[".c", ".d"]];
+    let expected = ["retry-configmap-shop-data-a", "retry-configmap-shop-data-d"];
+    assert_eq!(names(&explorer(1, blocks, 1).try_run().unwrap()), expected);
+
+    let short = explorer(2, blocks, 1).with_max_runs(1).try_run().unwrap();
+    assert_eq!(names(&short), expected[..1]);
+}
+
+#[test]
+fn accepted_timeout_does_not_hide_one_for_which_another_object_was_skipped() {
+    let blocks: Blocks = &[&["a", "b"], &["c", "d"]];
+    let first = explorer(1, blocks, 5).with_max_runs(1).try_run().unwrap();
+
+    let second = explorer(2, blocks, 5).with_accepted_finding(names(&first)[0]);
+    let report = second.try_run().unwrap();
+
+    assert_eq!(report.findings().len(), 1, "{report}");
+    assert_eq!(
+        report.findings()[0].steps(),
+        ["op: fail create configmaps #3"]
+    );
+}
+
+#[test]
+fn name_with_triggers_does_not_accept_the_same_damage_after_another_request() {
+    let first = "retry-configmap-b-missing@create-configmaps-a";
+    let second = "retry-configmap-b-missing@create-configmaps-b";
+    let explorer = explorer(1, &[&["a", "b"]], 1).with_accepted_finding(first);
+
+    let report = explorer.try_run().unwrap();
+
+    assert_eq!(report.accepted().len(), 1, "{report}");
+    assert_reports(&report, &["findings: 1,", first, &format!("{second:?}")]);
+
+    let report = explorer
+        .with_accepted_finding(format!("{second}+mended"))
+        .run();
+    assert_reports(
+        &report,
+        &["no finding has:\n  retry-configmap-b-missing@mended\n\n"],
+    );
+}
