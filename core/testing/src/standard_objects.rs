@@ -4,12 +4,26 @@
 //! `legacytokentracking` in `pkg/controlplane/controller`.
 
 use super::{Result, TestCluster, shared::Shared};
+use http::{Method, Request, Response, StatusCode};
 use k8s_openapi::jiff::Timestamp;
+use kube::{Client, client::Body};
+use luthier_env::lock;
 use serde_json::{Value, json};
+use std::{collections::BTreeSet, sync::Mutex};
 
 /// The masters' addresses lie beyond those of the nodes.
 const MASTER_NETWORK: &str = "10.0.255";
 const API_PORT: u16 = 6443;
+/// The objects that a test may bring along, by the end of their collection's path and their name.
+const REPLACEABLE: [(&str, &str); 4] = [
+    ("/configmaps", "kube-root-ca.crt"),
+    (
+        "/kube-system/configmaps",
+        "extension-apiserver-authentication",
+    ),
+    ("/default/endpoints", "kubernetes"),
+    ("/default/endpointslices", "kubernetes"),
+];
 
 /// Returns the content of `kube-root-ca.crt`: the CA that programs trust, and that of the ports.
 pub(super) fn root_ca_pem(shared: &Shared) -> String {
@@ -21,7 +35,7 @@ pub(super) fn root_ca_pem(shared: &Shared) -> String {
 /// Creates the objects once. No task keeps them, so that an idle cluster has no further timer.
 pub(super) async fn create(cluster: &TestCluster) -> Result {
     for (collection, object) in objects(cluster.shared())? {
-        let request = http::Request::post(format!("{collection}?fieldManager=kube-apiserver"))
+        let request = Request::post(format!("{collection}?fieldManager=kube-apiserver"))
             .header(http::header::CONTENT_TYPE, "application/json")
             .body(serde_json::to_vec(&object)?)?;
         match cluster.client().request_text(request).await {
@@ -33,6 +47,49 @@ pub(super) async fn create(cluster: &TestCluster) -> Result {
         }
     }
     Ok(())
+}
+
+/// Sends a request of the test's own client, whose first creation of a standard object replaces the
+/// cluster's. Tests for releases without these objects create those that their operator needs.
+/// `created` holds the paths of those so far.
+pub(super) async fn send_for_test(
+    client: &Client,
+    created: &Mutex<BTreeSet<String>>,
+    request: Request<Body>,
+) -> kube::Result<Response<Body>> {
+    let candidates = REPLACEABLE
+        .iter()
+        .filter(|(collection, _)| request.uri().path().ends_with(collection));
+    let names = Vec::from_iter(candidates.map(|(_, name)| *name));
+    if request.method() != Method::POST || names.is_empty() {
+        return client.send(request).await;
+    }
+
+    let (parts, body) = request.into_parts();
+    let body = body.collect_bytes().await?;
+    let response = client
+        .send(Request::from_parts(parts.clone(), body.clone().into()))
+        .await?;
+    let object: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let Some(name) = names
+        .iter()
+        .find(|name| object["metadata"]["name"] == **name)
+    else {
+        return Ok(response);
+    };
+    let path = format!("{}/{name}", parts.uri.path());
+    let is_conflict = response.status() == StatusCode::CONFLICT;
+    let counts = is_conflict || response.status().is_success();
+    let is_first = counts && lock(created).insert(path.clone());
+    if !is_conflict || !is_first {
+        return Ok(response);
+    }
+
+    let query = parts.uri.query().unwrap_or_default();
+    let update = Request::put(format!("{path}?{query}")).body(Body::from(body));
+    let mut update = update.map_err(kube::Error::HttpError)?;
+    *update.headers_mut() = parts.headers;
+    client.send(update).await
 }
 
 /// Returns each object with the path of its collection.

@@ -3,7 +3,8 @@
 use super::{
     Error,
     links::{is_cut, until_cut_is},
-    shared::Shared,
+    shared::{Shared, TEST},
+    standard_objects,
 };
 use futures::{Stream, StreamExt, stream};
 use http::{Method, Request, Response};
@@ -13,6 +14,7 @@ use kube::{Client, client::Body};
 use luthier_apiserver::Identity;
 use luthier_env::{Cancel, lock, select};
 use std::{
+    collections::BTreeSet,
     pin::Pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -31,6 +33,8 @@ struct Transport {
     /// The index of the master to try first, which spreads the clients.
     preferred: usize,
     connection: Mutex<Option<Connection>>,
+    /// The paths of the standard objects that it has created.
+    created: Mutex<BTreeSet<String>>,
 }
 
 /// A connection to one run of a master.
@@ -55,6 +59,7 @@ impl Shared {
             actor: actor.to_owned(),
             identity,
             connection: Mutex::default(),
+            created: Mutex::default(),
         });
         let service = tower::service_fn(move |request| transport.clone().send(request));
         Client::new(service, namespace)
@@ -83,9 +88,19 @@ impl Transport {
         let (shared, actor, master) = (&self.shared, &self.actor, &connection.master);
         let write = (request.method() != Method::GET)
             .then(|| format!("{} {}", request.method(), request.uri().path()));
-        let exchange = shared
-            .network
-            .call(actor, master, connection.client.send(request));
+        let sent = async {
+            if actor == TEST && shared.plan.standard_objects {
+                Box::pin(standard_objects::send_for_test(
+                    &connection.client,
+                    &self.created,
+                    request,
+                ))
+                .await
+            } else {
+                connection.client.send(request).await
+            }
+        };
+        let exchange = shared.network.call(actor, master, sent);
         let response = select! {
             () = connection.dead.cancelled() => return Err(self.reset(master)),
             response = exchange => response??,

@@ -1,12 +1,12 @@
 //! The objects that every cluster has.
 
-use crate::fixtures::{at, pod};
+use crate::fixtures::{at, config_map, pod};
 use k8s_openapi::api::{
     core::v1::{ConfigMap, Endpoints},
     discovery::v1::EndpointSlice,
 };
-use kube::ResourceExt;
-use luthier::testing::{TestCluster, is_pod_ready};
+use kube::{Api, ResourceExt};
+use luthier::testing::{Identity, TestCluster, is_pod_ready};
 use serde_json::json;
 
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -61,4 +61,26 @@ fn cluster_without_controllers_or_standard_objects_has_none_in_the_default_names
             Ok(())
         });
     }
+}
+
+#[test]
+fn only_the_test_may_create_a_standard_object_that_exists() {
+    TestCluster::builder().run(1, async |c| {
+        c.until::<ConfigMap>(ROOT_CA, |_| true).await?;
+        let params = Default::default();
+        let root = config_map(ROOT_CA, "own");
+        assert_eq!(c.api().create(&params, &root).await?.data, root.data);
+        assert!(c.api().create(&params, &root).await.is_err());
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: ConfigMap, metadata: { name: kube-root-ca.crt },
+               data: { ca.crt: own } }",
+        )
+        .await?;
+
+        let other = Api::default_namespaced(c.client_as("ann", Identity::admin()));
+        assert!(other.create(&params, &root).await.is_err());
+        c.api().create(&params, &config_map("a", 1)).await?;
+        assert!(c.api().create(&params, &config_map("a", 2)).await.is_err());
+        Ok(())
+    });
 }
