@@ -6,7 +6,13 @@ use kube::{Api, Client, Config};
 use luthier::sim::interposition::{Mounts, check_sandbox};
 use luthier::testing::{FailureKind, Identity, Main, PodOptions, Result, TestCluster, secs};
 use serde_json::{Value, from_value, json};
-use std::{env, fs, future::pending, io::ErrorKind, process::Command};
+use std::{
+    env, fs,
+    future::pending,
+    io::{BufRead, BufReader, ErrorKind},
+    os::unix::net::{UnixListener, UnixStream},
+    process::{Command, Stdio},
+};
 
 /// Creates the ConfigMap `name`, and stays up.
 pub(super) async fn publish(name: &str) -> Result {
@@ -203,6 +209,104 @@ fn function_in_a_sandbox_cannot_change_a_handed_file_or_is_refused() {
 }
 
 #[test]
+fn read_only_volume_at_tmp_rejects_writes_or_is_refused() {
+    #[tokio::main]
+    async fn main() -> Result {
+        let kind = tempfile::tempdir_in("/tmp").unwrap_err().kind();
+        assert_eq!(kind, ErrorKind::ReadOnlyFilesystem);
+        publish("done").await
+    }
+    let result = api_only().try_run(1, async |c| {
+        let volume = json!({ "name": "t", "emptyDir": {} });
+        let mount = json!({ "name": "t", "mountPath": "/tmp", "readOnly": true });
+        let options = with_volume(PodOptions::default(), volume, mount)?;
+        c.process_pod("op", Identity::admin(), Main::new(main), options);
+        published(&c, "done").await
+    });
+    if Mounts::are_supported() {
+        result.unwrap();
+    } else {
+        assert_failure(
+            result,
+            FailureKind::ProcessEnded,
+            &["read-only volume at /tmp"],
+        );
+    }
+}
+
+#[test]
+fn subprocess_reaches_a_unix_socket_of_the_test_only_without_a_sandbox() {
+    const SOCKET: &str = "POD_FILES_TEST_SOCKET";
+    #[tokio::main]
+    async fn main() -> Result {
+        let mut client = Command::new(env::current_exe()?);
+        client.arg("pod_files::subprocess_reaches_a_unix_socket");
+        assert!(client.status()?.success());
+        publish("done").await
+    }
+    if let Some(socket) = env::var_os(SOCKET) {
+        assert!(fs::exists(&socket).unwrap());
+        // The listener shows whether it got through.
+        return drop(UnixStream::connect(socket));
+    }
+
+    let is_reached = |main: Main| {
+        let folder = tempfile::tempdir_in("/tmp").unwrap();
+        let socket = folder.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let main = main.with_env(SOCKET, socket);
+        api_only().run(1, async move |c| {
+            c.process_main("op", Identity::admin(), main);
+            published(&c, "done").await
+        });
+        listener.accept().is_ok()
+    };
+    assert!(is_reached(Main::new(main)));
+    if check_sandbox().is_ok() {
+        assert!(!is_reached(Main::new(main).with_sandbox()));
+    }
+}
+
+#[test]
+fn files_of_a_function_are_removed_when_the_test_is_killed() {
+    const IS_VICTIM: &str = "POD_FILES_TEST_IS_KILLED";
+    #[tokio::main]
+    async fn main() -> Result {
+        publish("done").await
+    }
+    if env::var_os(IS_VICTIM).is_some() {
+        return api_only().run(1, async |c| {
+            c.process_main("op", Identity::admin(), Main::new(main));
+            published(&c, "done").await?;
+            println!("started");
+            std::io::stdin().read_line(&mut String::new())?;
+            Ok(())
+        });
+    }
+
+    let folder = tempfile::tempdir().unwrap();
+    let mut test = Command::new(env::current_exe().unwrap())
+        .args(["--nocapture", "pod_files::files_of_a_function_are_removed"])
+        .env(IS_VICTIM, "1")
+        .env("TMPDIR", folder.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(test.stdout.take().unwrap()).lines();
+    let has_started = lines.any(|line| line.unwrap().ends_with("started"));
+    let entries = fs::read_dir(&folder).unwrap().count();
+    test.kill().unwrap();
+    test.wait().unwrap();
+
+    assert!(has_started && entries > 0);
+    // The process that removes the files holds the output open.
+    lines.for_each(drop);
+    assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
+}
+
+#[test]
 fn files_are_presented_without_a_mount_namespace_too() {
     let tests = [
         "in_cluster_",
@@ -210,6 +314,7 @@ fn files_are_presented_without_a_mount_namespace_too() {
         "paths_that_",
         "volume_delays_",
         "read_only_",
+        "function_in_a_sandbox_",
     ];
     let output = Command::new(env::current_exe().unwrap())
         .args(tests.map(|name| format!("pod_files::{name}")))
@@ -217,7 +322,7 @@ fn files_are_presented_without_a_mount_namespace_too() {
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("ok. 5 passed"), "{text}");
+    assert!(text.contains("ok. 7 passed"), "{text}");
 }
 
 #[test]
