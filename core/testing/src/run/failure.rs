@@ -109,6 +109,10 @@ impl Failure {
         self
     }
 
+    pub(super) fn is_real_time(&self) -> bool {
+        self.0.is_real_time
+    }
+
     pub(crate) fn with_replay(mut self, outcome: String) -> Self {
         self.0.replay = Some(outcome);
         self

@@ -13,6 +13,7 @@ use std::{
 const MAX_STEPS: usize = 100_000;
 
 pub(super) const STALLED: &str = "It was not run again, since its thread may still be running.";
+const IN_REAL_TIME: &str = "It was not run again, since no seed determines a run in real time.";
 
 /// The requests of the processes of one run, in the order in which they were sent.
 #[derive(Clone, Debug, Default)]
@@ -118,13 +119,16 @@ impl Shared {
     }
 }
 
-/// Calls `run` with a transcript for its plan. If that fails, calls it again, and adds the
-/// comparison to the first failure.
+/// Calls `run` with a transcript for its plan. If that fails in virtual time, calls it again, and
+/// adds the comparison to the first failure.
 pub(crate) fn with_replay<T>(run: impl Fn(Transcript) -> Result<T, Failure>) -> Result<T, Failure> {
     let first = Transcript::default();
     run(first.clone()).map_err(|failure| {
         if failure.kind() == FailureKind::Stall {
             return failure.with_replay(STALLED.to_owned());
+        }
+        if failure.is_real_time() {
+            return failure.with_replay(IN_REAL_TIME.to_owned());
         }
         let second = Transcript::default();
         let again = run(second.clone()).err();

@@ -13,6 +13,8 @@ use std::time::Duration;
 const PROCESS_NAME: &str = "operator";
 /// An undisturbed program that has started this often is taken to be in a crash loop.
 const MAX_UNDISTURBED_STARTS: usize = 10;
+/// The same for a program that has sent no request, and so cannot be waiting for the cluster.
+const MAX_SILENT_STARTS: usize = 3;
 /// The steps go on after this time, even if the program has sent no request.
 const MAX_START_TIME: Duration = Duration::from_secs(10);
 /// The pause in its requests after which the program is taken to have set up its watches.
@@ -64,16 +66,25 @@ impl<'a> Operator<'a> {
 
     /// Fails for a program that keeps ending, which would otherwise restart until the timeout.
     pub(super) fn check_restarts(&self) -> Attempt {
-        match &self.state {
-            State::Running { process, .. }
-                if !self.cluster.is_disturbed() && process.starts() >= MAX_UNDISTURBED_STARTS =>
-            {
-                Err(Obstacle::Lasting(
-                    "the program keeps ending and restarting; see its log".to_owned(),
-                ))
-            }
-            _ => Ok(()),
+        let State::Running { process, .. } = &self.state else {
+            return Ok(());
+        };
+        if self.cluster.is_disturbed() {
+            return Ok(());
         }
+        let fault = match process.starts() {
+            MAX_SILENT_STARTS.. if self.count_requests(process.name()) == 0 => {
+                "the program keeps ending before its first request; see its log"
+            }
+            MAX_UNDISTURBED_STARTS.. => "the program keeps ending and restarting; see its log",
+            _ => return Ok(()),
+        };
+        Err(Obstacle::Lasting(fault.to_owned()))
+    }
+
+    fn count_requests(&self, process: &str) -> usize {
+        let requests = self.cluster.requests();
+        requests.iter().filter(|it| it.actor == process).count()
     }
 
     /// Starts, replaces or stops the program as its Deployment now requires. It is no error if
@@ -107,8 +118,7 @@ impl<'a> Operator<'a> {
         process.restart_on_exit();
         let template = wanted.clone();
         self.set_state(State::Running { process, template });
-        self.wait_for_start(&name).await;
-        self.check_restarts()
+        self.wait_for_start(&name).await
     }
 
     /// Returns the Deployment as it is stored, unless the scenario has none.
@@ -124,19 +134,20 @@ impl<'a> Operator<'a> {
     }
 
     /// Lets the program start, so that it sees the next step happen and not only its result.
-    async fn wait_for_start(&self, name: &str) {
+    async fn wait_for_start(&self, name: &str) -> Attempt {
         let env = self.cluster.env();
         let deadline = env.now() + MAX_START_TIME;
         let mut earlier = 0;
         while env.now() < deadline {
             env.sleep(START_QUIET_TIME).await;
-            let requests = self.cluster.requests();
-            let count = requests.iter().filter(|it| it.actor == name).count();
+            self.check_restarts()?;
+            let count = self.count_requests(name);
             if count > 0 && count == earlier {
-                return;
+                break;
             }
             earlier = count;
         }
+        Ok(())
     }
 
     fn set_state(&mut self, state: State) {

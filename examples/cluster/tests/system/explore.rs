@@ -179,8 +179,9 @@ fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
 
     let output = Checkout::new().run(2, &line);
 
-    assert_has(&output, "the program keeps ending");
+    assert_has(&output, "keeps ending before its first request");
     assert_has(&output, "42 flags");
+    assert!(output.matches("42 flags").count() <= 3, "{output}");
 }
 
 #[test]
