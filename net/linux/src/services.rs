@@ -124,9 +124,19 @@ impl NftServices {
     /// # Errors
     /// If the table cannot be written. The ranges are kept, and the next resync writes them.
     pub async fn set_node_ranges(&self, ranges: &NodeRanges) -> Result<()> {
+        self.set_cluster_ranges(ranges, &[]).await
+    }
+
+    /// As [`set_node_ranges`](Self::set_node_ranges), and also counts the other addresses of
+    /// `cluster` as pods, whose node is unknown.
+    ///
+    /// # Errors
+    /// If the table cannot be written. The ranges are kept, and the next resync writes them.
+    pub async fn set_cluster_ranges(&self, ranges: &NodeRanges, cluster: &[IpNet]) -> Result<()> {
         let of_peers = ranges.peers.iter().flat_map(|peer| &peer.pods);
+        let of_nodes = of_peers.clone().chain(&ranges.pods);
         let ranges = Ranges {
-            pods: of_peers.clone().chain(&ranges.pods).copied().collect(),
+            pods: of_nodes.chain(cluster).copied().collect(),
             own_pods: ranges.pods.clone(),
             remote_pods: of_peers.copied().collect(),
             services: ranges.services.clone(),

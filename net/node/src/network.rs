@@ -11,6 +11,7 @@ use crate::{
     services::NodeServices,
     uplink::Uplink,
 };
+use ipnet::IpNet;
 use luthier_core::Runner;
 use luthier_env::{Env, lock};
 use luthier_macros::compiled_once;
@@ -75,6 +76,7 @@ impl NodeNetwork {
             .with_mode(options.mode)
             .with_cluster(&options.identity)
             .with_node_addresses(first.clone())
+            .with_plugin_ranges(options.plugin_ranges())
             .with_service_ranges(options.services.clone())
             .with_dns_addresses(options.dns.clone())
             .with_dns_servers(dns.listening());
@@ -239,6 +241,11 @@ impl NodeNetwork {
     pub fn traffic(&self) -> ClusterTraffic {
         let options = &self.inputs.options;
         let mut traffic = ClusterTraffic::new(options.mode, self.engine.ranges());
+        let of_plugin = options.plugin_ranges();
+        if !of_plugin.is_empty() {
+            traffic.ranges.pods.extend(of_plugin);
+            traffic.ranges.pods = IpNet::aggregate(&traffic.ranges.pods);
+        }
         traffic.has_userspace_proxy = self.nft.is_err();
         traffic.dns.extend(&options.dns);
         traffic

@@ -111,7 +111,8 @@ impl NetworkOptions {
     }
 
     /// Identifies the cluster by bytes that all its nodes share, and sets the ranges from which they
-    /// get their pod ranges. The mesh lets no packet for those leave in the clear.
+    /// get their pod ranges. The mesh lets no packet for those leave in the clear. In
+    /// [`Mode::External`], a pod on any node may have any of their addresses.
     pub fn with_cluster(mut self, identity: &[u8], ranges: Vec<IpNet>) -> Self {
         self.identity = identity.to_vec();
         self.cluster = ranges;
@@ -183,6 +184,15 @@ impl NetworkOptions {
     pub fn without_firewall_rules(mut self) -> Self {
         self.adds_firewall_rules = false;
         self
+    }
+
+    /// Returns the ranges that another plugin may divide without regard to the nodes' pod ranges.
+    pub(crate) fn plugin_ranges(&self) -> Vec<IpNet> {
+        if self.mode == Mode::External {
+            self.cluster.clone()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns the given addresses, or else the machine's with their tracker. It must run on the

@@ -72,6 +72,7 @@ impl Node {
             |range: &mut IpNet| !options.services.is_empty() && !options.services.contains(range);
         let mut further = Vec::from_iter(services.extract_if(.., is_further));
         further.retain(|range| ipv6 || range.addr().is_ipv4());
+        let mut taken = take_overlapping(&mut further, &options.plugin_ranges);
         for dns in &options.dns_addresses {
             if !ranges::covers(&services, *dns) {
                 services.push((*dns).into());
@@ -102,7 +103,7 @@ impl Node {
             if let Some(conflict) = device.conflict(netlink)? {
                 return Ok(Err(conflict));
             }
-            let taken = device.add_services(netlink, &further)?;
+            taken.extend(device.add_services(netlink, &further)?);
             let warnings = device.ensure(netlink, &mut sysctls)?;
             let neighbours = neighbours(netlink, &saved.ranges.peers)?;
             Ok(Ok(Ensured {
@@ -173,7 +174,10 @@ impl Node {
             self.rules(shared, ranges, true),
         );
         shared.ipv4.load(&self.env, nft, &ipv4, verify).await?;
-        let needed = ipv6.range.is_some() || !ipv6.dns.is_empty() || !ipv6.stale.is_empty();
+        let needed = ipv6.range.is_some()
+            || !ipv6.plugin_ranges.is_empty()
+            || !ipv6.dns.is_empty()
+            || !ipv6.stale.is_empty();
         if needed || shared.ipv6.is_loaded() {
             shared.ipv6.load(&self.env, nft, &ipv6, verify).await?;
         }
@@ -199,11 +203,13 @@ impl Node {
         let dns = self.options.dns_addresses.iter().copied().filter(ours);
         let server = shared.dns_servers.iter().find(|server| ours(&server.ip()));
         let stale = self.stale_addresses(ranges).into_iter();
+        let plugin_ranges = self.options.plugin_ranges.iter().copied();
         Rules {
             id: self.options.id,
             mode: self.options.mode,
             ipv6,
             range: ranges.iter().copied().find(|range| ours(&range.addr())),
+            plugin_ranges: plugin_ranges.filter(|range| ours(&range.addr())).collect(),
             cluster: cluster.filter(|range| ours(&range.addr())).collect(),
             stale: stale.filter(ours).collect(),
             host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),
@@ -259,6 +265,19 @@ impl Node {
         })
         .await
     }
+}
+
+/// Removes the service ranges that overlap one of `pods`, and returns each with the reason.
+fn take_overlapping(services: &mut Vec<IpNet>, pods: &[IpNet]) -> Vec<(IpNet, ErrorKind)> {
+    let mut taken = Vec::new();
+    for pods in pods {
+        let overlaps = |range: &mut IpNet| pods.contains(&*range) || range.contains(pods);
+        for range in services.extract_if(.., overlaps) {
+            let what = format!("the service range {range} (by the pod range {pods})");
+            taken.push((range, ErrorKind::Taken(what)));
+        }
+    }
+    taken
 }
 
 fn is_whole(

@@ -21,6 +21,7 @@ pub struct PodNetworkOptions {
     pub(super) mode: Mode,
     pub(super) node_addresses: Vec<IpAddr>,
     pub(super) mtu: Option<u32>,
+    pub(super) plugin_ranges: Vec<IpNet>,
     pub(super) services: Vec<IpNet>,
     pub(super) dns_addresses: Vec<IpAddr>,
     pub(super) dns_servers: Vec<SocketAddr>,
@@ -37,6 +38,7 @@ impl PodNetworkOptions {
             mode: Mode::default(),
             node_addresses: vec![],
             mtu: None,
+            plugin_ranges: vec![],
             services: vec![],
             dns_addresses: vec![],
             dns_servers: vec![],
@@ -82,6 +84,14 @@ impl PodNetworkOptions {
     /// Sets the pods' MTU in bytes, for an overlay that adds headers.
     pub fn with_mtu(mut self, mtu: u32) -> Self {
         self.mtu = Some(mtu);
+        self
+    }
+
+    /// Sets the ranges of the whole cluster's pods, for [`Mode::External`]. The other plugin may
+    /// give a pod on any node any of their addresses. Traffic within them keeps its source, and
+    /// traffic that leaves them is masqueraded. By default only the nodes' pod ranges count.
+    pub fn with_plugin_ranges(mut self, ranges: Vec<IpNet>) -> Self {
+        self.plugin_ranges = ranges;
         self
     }
 

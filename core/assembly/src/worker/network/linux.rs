@@ -4,6 +4,7 @@ mod changeover;
 mod dns;
 mod faults;
 mod peers;
+mod stray_addresses;
 mod taken_ranges;
 pub(super) mod traffic;
 
@@ -195,7 +196,7 @@ async fn open_plugin(
     network: &NodeNetwork,
 ) -> luthier_net::Result<Arc<dyn NetworkPlugin>> {
     let other = if kind == NetworkKind::Cni {
-        Some(cni::open(cx).await?)
+        Some(stray_addresses::warn_of(cx, cni::open(cx).await?))
     } else {
         cni::purge(&cx.env, &cx.data).await?;
         cx.settings.parts.plugin.clone()
@@ -218,13 +219,15 @@ fn options(cx: &Context, kind: NetworkKind, id: NodeId) -> Result<NetworkOptions
         NetworkKind::Macvlan => Mode::Macvlan,
         NetworkKind::Cni => Mode::External,
     };
+    // Only the mesh needs a guess for a cluster that has recorded no range.
+    let cluster = match mode {
+        Mode::External => cx.access.ranges.pods.clone(),
+        _ => peers::cluster_ranges(cx),
+    };
     let mut options = NetworkOptions::new(id, cx.data.join(DIRECTORY))
         .with_mode(mode)
         .with_overlay(cx.network.overlay.unwrap_or_default())
-        .with_cluster(
-            cx.access.authority_pem.trim().as_bytes(),
-            peers::cluster_ranges(cx),
-        )
+        .with_cluster(cx.access.authority_pem.trim().as_bytes(), cluster)
         .with_addresses(cx.latest_addresses.clone())
         .with_external_addresses(settings.external_addresses.clone())
         .with_run_dir(cx.data.run_dir()?)
