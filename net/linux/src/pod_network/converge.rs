@@ -213,6 +213,7 @@ impl Node {
             cluster: cluster.filter(|range| ours(&range.addr())).collect(),
             stale: stale.filter(ours).collect(),
             host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),
+            shows_dns_port: self.options.mode == Mode::External,
             dns: dns
                 .filter_map(|address| Some((address, *server?)))
                 .collect(),

@@ -27,6 +27,8 @@ pub(super) struct Rules {
     pub(super) host_ports: Vec<(HostPort, IpAddr)>,
     /// The cluster's DNS addresses, each with this node's server.
     pub(super) dns: Vec<(IpAddr, SocketAddr)>,
+    /// Whether the filters of other programs see a query with port 53, and not the server's.
+    pub(super) shows_dns_port: bool,
 }
 
 pub(super) fn protocol_name(protocol: Protocol) -> Option<&'static str> {
@@ -101,6 +103,37 @@ impl Rules {
                  th dport {port} ct direction original ct status & dnat == 0 drop"
             ),
         ]
+    }
+
+    /// Returns a chain that gives queries port 53 before the filters of the input hook, and one
+    /// that gives them the server's port again after those.
+    ///
+    /// A plugin such as Calico applies a pod's egress policy there, after DNAT. The server cannot
+    /// listen on port 53 itself without taking it from a resolver that binds all addresses.
+    /// Conntrack has the packet's entry by then, so replies are not affected.
+    fn dns_port_chains(&self) -> (Vec<String>, Vec<String>) {
+        if !self.shows_dns_port || self.dns.is_empty() {
+            return (vec![], vec![]);
+        }
+
+        let ip = self.ip();
+        let mut show = vec!["type filter hook input priority -200".to_owned()];
+        let mut restore = vec!["type filter hook input priority 200".to_owned()];
+        for (address, server) in &self.dns {
+            let port = server.port();
+            for protocol in ["udp", "tcp"] {
+                let rewrite = |from: u16, to: u16| {
+                    format!(
+                        "{protocol} dport {from} ct direction original \
+                         ct original {ip} daddr {address} ct original proto-dst 53 \
+                         ct reply proto-src {port} {protocol} dport set {to}"
+                    )
+                };
+                show.push(rewrite(port, 53));
+                restore.push(rewrite(53, port));
+            }
+        }
+        (show, restore)
     }
 
     fn host_ports(&self) -> Vec<String> {
@@ -181,10 +214,13 @@ impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = format!("table {} {}", self.ip(), self.id.table());
         writeln!(f, "add {table}\ndelete {table}\n{table} {{")?;
+        let (show_dns_port, restore_dns_port) = self.dns_port_chains();
         for (name, rules) in [
             ("guard", self.guard()),
             ("redirects", self.redirects()),
             ("resolver", self.resolver()),
+            ("show-dns-port", show_dns_port),
+            ("restore-dns-port", restore_dns_port),
             ("hostports", self.host_ports()),
             ("prerouting", self.destination_nat("prerouting")),
             ("output", self.destination_nat("output")),

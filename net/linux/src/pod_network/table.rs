@@ -9,7 +9,7 @@ use crate::{
     nft::with_remedy,
 };
 use luthier_env::Env;
-use luthier_net::{Protocol, Result};
+use luthier_net::{ErrorKind, Protocol, Result};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
@@ -51,6 +51,8 @@ pub(super) struct Table {
     loaded: Loaded,
     /// The UDP translations for which the flows were last cleaned.
     udp: BTreeSet<Translation>,
+    /// Whether the kernel has refused rules that write to packets, as some do in a user namespace.
+    cannot_rewrite: bool,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,11 +76,7 @@ impl Table {
         rules: &Rules,
         verify: bool,
     ) -> Result<()> {
-        let (script, name) = (
-            rules.to_string(),
-            format!("{} {}", rules.ip(), rules.id.table()),
-        );
-        let lost = self.loaded.load(nft, &name, script, verify).await?;
+        let lost = self.load_rules(nft, rules.clone(), verify).await?;
         let udp = translations(rules);
         // The rules are in force either way, and a stale flow ends once its client is silent.
         if (udp != self.udp || (lost && !udp.is_empty()))
@@ -88,6 +86,32 @@ impl Table {
         }
         self.udp = udp;
         Ok(())
+    }
+
+    /// Returns whether the kernel's copy had been lost.
+    async fn load_rules(&mut self, nft: &Nft, mut rules: Rules, verify: bool) -> Result<bool> {
+        let name = format!("{} {}", rules.ip(), rules.id.table());
+        rules.shows_dns_port &= !self.cannot_rewrite;
+        match self
+            .loaded
+            .load(nft, &name, rules.to_string(), verify)
+            .await
+        {
+            Err(error) if rules.shows_dns_port && matches!(error.kind, ErrorKind::Denied(_)) => {}
+            loaded => return loaded,
+        }
+
+        rules.shows_dns_port = false;
+        let lost = self
+            .loaded
+            .load(nft, &name, rules.to_string(), verify)
+            .await?;
+        self.cannot_rewrite = true;
+        tracing::warn!(
+            "a network plugin's egress policy must allow all ports of the node for cluster DNS, \
+             because the kernel does not let nftables rewrite packets in this user namespace"
+        );
+        Ok(lost)
     }
 }
 
