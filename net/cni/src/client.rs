@@ -9,8 +9,10 @@ mod exec;
 mod host_local;
 mod netns;
 mod options;
+mod summary;
 
 pub use options::CniOptions;
+pub use summary::ConfigSummary;
 
 use crate::{state_file, version::Version};
 use async_trait::async_trait;

@@ -38,5 +38,5 @@ mod state_file;
 mod tests;
 mod version;
 
-pub use client::{Cni, CniOptions};
+pub use client::{Cni, CniOptions, ConfigSummary};
 pub use serve::{Invocation, NetworkConfig, Relay, Response, forward, serve};

@@ -60,6 +60,8 @@ pub struct Link {
     pub(crate) master: Option<u32>,
     pub(crate) mac: Option<[u8; 6]>,
     pub(crate) alias: String,
+    /// The VNI and the UDP port of a VXLAN interface.
+    pub(crate) vxlan: Option<(u32, u16)>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -460,6 +462,7 @@ pub(crate) fn parse_link(message: &[u8]) -> Option<Link> {
     const IFLA_MTU: u16 = 4;
     const IFLA_LINK: u16 = 5;
     const IFLA_MASTER: u16 = 10;
+    const IFLA_LINKINFO: u16 = 18;
     const IFLA_IFALIAS: u16 = 20;
     let (header, rest) = message.split_at_checked(16)?;
     let flags = LinkFlags::from_bits_retain(number(&header[8..])?);
@@ -478,7 +481,24 @@ pub(crate) fn parse_link(message: &[u8]) -> Option<Link> {
         master: attributes.get(&IFLA_MASTER).and_then(|v| number(v)),
         mac: (attributes.get(&IFLA_ADDRESS)).and_then(|v| (*v).try_into().ok()),
         alias: text(IFLA_IFALIAS).unwrap_or_default(),
+        vxlan: attributes.get(&IFLA_LINKINFO).and_then(|v| parse_vxlan(v)),
     })
+}
+
+/// Decodes the VNI and the port from the value of `IFLA_LINKINFO`.
+fn parse_vxlan(info: &[u8]) -> Option<(u32, u16)> {
+    const IFLA_INFO_KIND: u16 = 1;
+    const IFLA_INFO_DATA: u16 = 2;
+    const IFLA_VXLAN_ID: u16 = 1;
+    const IFLA_VXLAN_PORT: u16 = 15;
+    let info = attributes(info);
+    if !info.get(&IFLA_INFO_KIND)?.starts_with(b"vxlan") {
+        return None;
+    }
+
+    let data = attributes(info.get(&IFLA_INFO_DATA)?);
+    let port = u16::from_be_bytes(*data.get(&IFLA_VXLAN_PORT)?.first_chunk()?);
+    Some((number(data.get(&IFLA_VXLAN_ID)?)?, port))
 }
 
 /// Decodes `struct rtmsg` and its attributes.

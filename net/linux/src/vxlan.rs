@@ -228,6 +228,15 @@ impl Vxlan {
         closed.and(HostGateway::new(env, id).teardown().await)
     }
 
+    /// Returns the names of other programs' interfaces, such as `flannel.1`, beside which the
+    /// tunnel cannot be opened.
+    ///
+    /// # Errors
+    /// If the interfaces cannot be listed.
+    pub async fn conflicting_interfaces(env: &Env) -> Result<Vec<String>> {
+        with_netlink(env, "list", "VXLAN interfaces", device::conflicting).await
+    }
+
     fn settings(&self) -> MutexGuard<'_, Settings> {
         lock(&self.settings)
     }

@@ -63,6 +63,17 @@ pub(super) fn of_sibling(
     Ok(netlink.links()?.into_iter().find(is_sibling))
 }
 
+/// Returns the names of other programs' interfaces that have the VNI and the port.
+pub(super) fn conflicting(netlink: &Netlink) -> io::Result<Vec<String>> {
+    let mut links = netlink.links()?;
+    // An interface that takes every VNI, as Cilium's does, is listed with 0.
+    links.retain(|link| matches!(link.vxlan, Some((0 | VNI, PORT))));
+    let names = links.into_iter().map(|link| link.name);
+    Ok(names
+        .filter(|name| !name.starts_with(NAME_PREFIX))
+        .collect())
+}
+
 /// Returns the route to the pods `range` through the tunnel interface `link`.
 pub(super) fn tunnel_route(id: NodeId, range: IpNet, link: u32) -> Route {
     let address = range.network();
@@ -129,7 +140,8 @@ impl Device {
         created.map_err(|e| {
             let hint = match e.kind() {
                 io::ErrorKind::AlreadyExists => {
-                    "another interface, such as flannel.1, has the same VNI and port: delete it"
+                    "another interface, such as flannel.1, has the same VNI and port: delete it, \
+                     or use the backend none to leave the tunnel to its program"
                 }
                 _ => "load the kernel module vxlan, or use host-gw",
             };
