@@ -38,6 +38,11 @@ enum Command {
 /// The plugin keeps its state in [`NetworkConfig::state_dir`], and needs no background task: the
 /// process ends after each command.
 ///
+/// # Error codes
+/// Beside the other codes of the specification, a response has 3 if `CHECK` finds the attachment
+/// missing or changed, 11 while the network is not ready, 50 if `STATUS` fails, and 100 for any other
+/// failure, such as a full range.
+///
 /// # Examples
 ///
 /// A program passes [`Invocation::from_process`] and returns [`Response::print`] from `main`.

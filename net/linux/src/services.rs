@@ -1,4 +1,8 @@
 //! Services on nftables.
+//!
+//! A new process recognises the rules by a checksum in the set `stamp`. It keeps them, and replaces
+//! the elements in one transaction. Only if the rules differ is the table created again, and new
+//! connections then fail until it is filled.
 
 mod affinity;
 mod elements;

@@ -1,4 +1,8 @@
 //! The nftables table that confines pod traffic to the tunnel, whatever the routes say.
+//!
+//! The routes and this table each keep pod traffic off the wire without the other. Without the
+//! table, however, packets to a node's own address are held back only if they come from a pod and
+//! go to a port below 32768.
 
 use crate::{
     options::{Lane, probe_port},

@@ -2,6 +2,10 @@
 //!
 //! An interface has one key. So the next key is saved, then published, and used from the moment
 //! at which the node sees its own publication, as its peers do.
+//!
+//! Traffic between two nodes pauses from when one has seen the new key until the other has. A
+//! restart at any step goes on from there. A file that is damaged, or from a newer release, is
+//! refused and kept.
 
 use crate::key::{KeyPair, PublicKey};
 use luthier_env::{Env, replace_file};

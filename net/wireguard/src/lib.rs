@@ -27,7 +27,23 @@
 //! # }
 //! ```
 //!
-//! `examples/two_nodes.rs` is a whole program, and `DETAILS.md` describes paths, relays and keys.
+//! `examples/two_nodes.rs` is a whole program.
+//!
+//! # What a node creates
+//! Direct sessions use the interface `lwg<id>` and UDP port 51820, the only one that is reached from
+//! outside. Relayed sessions use `lwr<id>` and port 51821, and their packets travel inside
+//! `lwg<id>`. Both interfaces hold the network address of the node's pod range, where port 51822
+//! takes probes and requests for a relay.
+//!
+//! Routes with `proto 77` lead the cluster's ranges to these interfaces. Routing rules with priority
+//! 76 and the mark `0x1000` do the same for packets from pods, and through Services, to the peers'
+//! own addresses. The nftables table `inet luthier-<id>-wireguard` drops pod traffic on any other
+//! interface. All of this stays when the process ends, as does the key in `wireguard-key.json`.
+//!
+//! # MTU
+//! Pods have the MTU of the link less 80 bytes on every path, and with IPv6 at least 1280. A relayed
+//! packet has 60 more bytes of headers, or 80 without IPv4. TCP's segment size is lowered to fit, and
+//! other large packets are fragmented inside the tunnel.
 //!
 //! # Bounds
 //! | what | bound | beyond it |

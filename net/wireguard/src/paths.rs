@@ -4,6 +4,15 @@
 //! while it is up. While it is down, the node with the smaller name looks for a relay, and the
 //! other follows it there. A ping on a lane that is down is returned at once, so both ends change
 //! within a round trip of each other.
+//!
+//! Each peer is pinged every 5 seconds, which also keeps a NAT's mapping alive. A missed ping is
+//! repeated every second, and after four the lane is down. Handshakes then go to the last endpoint,
+//! and to each published one in turn. The search for a relay asks up to nine direct peers and takes
+//! the first offer, but passes over relays whose offers have led nowhere. Both interfaces accept a
+//! peer's packets at all times, so none is lost while the ends differ.
+//!
+//! A peer that runs stock WireGuard gets keepalives every 10 seconds in place of pings, and no
+//! relay. Its path counts as direct while its last handshake is at most 195 seconds old.
 
 #[cfg(test)]
 mod tests;

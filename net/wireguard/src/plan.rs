@@ -1,4 +1,9 @@
 //! The ranges, addresses and key that each peer is given, from what it has published.
+//!
+//! A peer's own addresses go through the tunnel for pods and Services, so that node ports and pods
+//! on the host's network are encrypted, and reachable behind NAT. By listing an address that no
+//! other node has, a peer can thus attract the packets for it. It can only reply from such an
+//! address.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,14 @@
 //! `ADD`, `CHECK` and `DEL` of one attachment. The caller holds the lock of its key.
+//!
+//! A repair is `DEL` and `ADD`, which usually changes the pod's address. So it needs a clear fault:
+//! the interface is missing, is down or lacks its address, the node has lost the range of that
+//! address, or a chained plugin fails a `CHECK` that it passed right after `ADD`. A failure of the
+//! first plugin, and a plugin that hangs or crashes in `CHECK`, are only reported.
+//!
+//! `DEL` runs in reverse order, with the configuration of its `ADD`, and is repeated until it
+//! succeeds. If it fails and the file has changed, the plugin's new configuration is tried, and a
+//! plugin that was taken out is given up. After a reboot, `DEL` runs without a namespace. For a
+//! damaged record it runs with the current configuration.
 
 use super::{
     Runtime,

@@ -1,4 +1,8 @@
 //! A configuration list with its negotiated version, and the input of each of its plugins.
+//!
+//! Each program, IPAM plugins included, is asked for its versions. The chain uses the highest of
+//! `cniVersion` and `cniVersions` that all of them support, or else the highest common one below,
+//! so a 1.1.0 file works with 1.0.0 plugins. More than one plugin needs 0.3.0.
 
 use super::{
     config::{ConfigList, Plugin},

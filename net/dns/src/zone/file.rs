@@ -1,4 +1,6 @@
 //! The file that carries a zone over a restart: a snapshot, followed by a log of changes.
+//!
+//! Changes are gathered for 10 ms, and for up to 5 seconds after a large write.
 
 mod customization;
 mod format;

@@ -1,4 +1,7 @@
 //! The HTTP listeners of the health checks: one request for each connection.
+//!
+//! Each port keeps 64 connections for up to 2 seconds, and a further one closes the oldest. A port
+//! that is taken is tried again every 3 seconds, with a warning unless the address is loopback.
 
 use futures::{FutureExt, future::BoxFuture};
 use luthier_env::{Env, Task};

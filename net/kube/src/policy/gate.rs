@@ -1,4 +1,10 @@
 //! The plugin wrapper that holds a pod back until its policies are in force.
+//!
+//! It lists the policies of the pod's namespace from the API server, because a cache could lack one
+//! that was written just before the pod. It waits until the caches have those, and the pod's
+//! labels. Then the plugin creates the interface, whose address now belongs to this pod alone, and
+//! the rules are loaded in one transaction. Between those two steps the sandbox responds to pings,
+//! but it has no container yet.
 
 use super::{
     enforcer::{Enforcer, not_ready},

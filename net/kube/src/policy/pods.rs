@@ -1,4 +1,7 @@
 //! The pods of the cluster as policies see them, and the owner of each address. It does no I/O.
+//!
+//! The address of another node's pod is known from its status. It is credited to that pod until the
+//! pod has ended or is deleted, or a newer pod reports it.
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use luthier_kube::{ObjectKey, key_of};

@@ -1,4 +1,7 @@
 //! The file that carries the sandboxes over a restart.
+//!
+//! The API lacks the address of a pod that was deleted by force, or whose status is not written
+//! yet. Such a pod must keep its rules until its interface is removed.
 
 use super::pods::{Labels, Sandbox};
 use k8s_openapi::serde_json;

@@ -2,6 +2,9 @@
 //!
 //! The rules are those of kube-proxy's `--nodeport-addresses`, in
 //! `pkg/proxy/util/nodeport_addresses.go` of Kubernetes.
+//!
+//! The machine's addresses are read every 3 seconds. A load balancer whose ingress is the node's
+//! own address answers there in any case, and also on the chosen addresses other than 127.0.0.1.
 
 use crate::{nodes::split, terms::NODE_PORT_ADDRESSES};
 use ipnet::IpNet;

@@ -1,4 +1,7 @@
 //! The nftables tables of the pod network, as text: guards, host ports, DNS and masquerading.
+//!
+//! A pod cannot address the node's 127.0.0.0/8, but a Service can forward it there. That is how
+//! pods reach the API on a node whose address is 127.0.0.1.
 
 use super::{Mode, ranges};
 use crate::NodeId;

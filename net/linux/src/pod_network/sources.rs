@@ -2,6 +2,10 @@
 //!
 //! The IP hooks see the bridge and not the port, so only this table can find a forged source. The
 //! numbers are those of `linux/netfilter/nf_tables.h`.
+//!
+//! It also drops broadcast, multicast other than ARP, IPv6 link-local and VLAN-tagged frames,
+//! because no policy would cover them. Netfilter is enabled on this bridge alone, so the
+//! `bridge-nf-call-*` sysctls do not matter.
 
 use super::port::Port;
 use crate::{

@@ -2,6 +2,14 @@
 //! (`pkg/proxy/conntrack/sysctls.go` and `pkg/proxy/apis/config/v1alpha1/defaults.go`).
 //!
 //! Unlike kube-proxy, a node only raises them: the machine's other programs share them.
+//!
+//! An established connection is tracked for at least a day, and a half-closed one for at least an
+//! hour, so that it gets a late response. The table has 32,768 entries for each core, between
+//! 131,072 and 1,048,576, and a quarter as many buckets. All network namespaces share those two
+//! sizes, so only a node in the machine's own namespace raises them.
+//!
+//! The last node to leave restores the values, except one that was changed while it ran. A
+//! read-only sysctl, as in some containers, gives a warning.
 
 use super::sysctl;
 use serde::{Deserialize, Serialize};

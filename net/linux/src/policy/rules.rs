@@ -3,6 +3,10 @@
 //! Sets and chains are identified by their contents and never edited: a change adds the new ones,
 //! points the maps at them and deletes the unused ones. Pods with equal rules thus share a chain,
 //! and no name that a user chose reaches nft.
+//!
+//! The base chains have priority -10 in the `forward`, `input` and `output` hooks. IPv6 link-local
+//! addresses, and multicast on the bridge, are blocked because they would be ways round rules that
+//! match by address.
 
 use crate::{NftPolicies, NodeId};
 use ipnet::IpNet;

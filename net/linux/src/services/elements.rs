@@ -2,6 +2,11 @@
 //!
 //! Keys and values are in the kernel's register layout: each field in network order, padded to
 //! four bytes.
+//!
+//! A list of `n` endpoints takes the slots from `100000 * class`. The class is `n` up to 8, and
+//! otherwise the next power of two. The chain `pick` tries a random slot of each class until one
+//! exists, so that no rule depends on `n`. Up to 8 endpoints get equal shares, and in a longer list
+//! each share is within 3% of equal.
 
 use crate::nfnetlink;
 use ipnet::IpNet;

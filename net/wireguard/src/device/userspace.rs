@@ -2,6 +2,11 @@
 //!
 //! One thread encrypts, and another decrypts and runs the timers. Neither has a queue: what it
 //! cannot keep up with is dropped by the kernel.
+//!
+//! Each direction thus uses at most one core. The threads move up to 64 datagrams in a call, with
+//! UDP segmentation and coalescing; the TUN device has no offloads. boringtun provides the
+//! handshake, the sessions and their timers. This module adds the check of source addresses,
+//! padding, a limit for handshakes, and replies from the address to which a peer has sent.
 
 mod peers;
 mod session;

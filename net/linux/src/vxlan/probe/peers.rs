@@ -1,4 +1,14 @@
 //! The schedule of the probes, and the path to each peer that follows from their replies. No I/O.
+//!
+//! A peer starts in the tunnel, and gets a plain route once a probe is answered on the link. That
+//! waits while either node has a masqueraded connection to the other's pods, as through a node
+//! port, because the kernel would end it. The peer returns to the tunnel when three probes in a row
+//! are answered there but not on the link. Silence on both paths changes nothing, since the peer
+//! may just be down.
+//!
+//! Each peer is probed every 5 seconds. With more than 125 pod ranges on its links, a node sends 25
+//! probes a second, or 50 with retries, so it takes 40 seconds to notice a change among 1,000
+//! ranges.
 
 use super::packet::{Kind, Packet, Stance, Via};
 use crate::{annotations::Vtep, host_gateway::NextHop};
