@@ -1,5 +1,7 @@
 //! The rules of Kubernetes that the controllers, the scheduler and the kubelet have in common.
 
+#[doc(hidden)]
+pub mod diagnosis;
 mod placement;
 mod resources;
 #[cfg(test)]

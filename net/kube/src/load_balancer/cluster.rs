@@ -1,5 +1,7 @@
 //! The facts about Services, EndpointSlices and Nodes that load balancing depends on.
 
+pub(super) use luthier_kube::rules::diagnosis::ANNOUNCER_ANNOTATION;
+
 use crate::service_fields::{family_name, port_number, protocol, slice_key};
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
@@ -14,9 +16,6 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-
-/// Marks a Node that runs an announcer.
-pub(super) const ANNOUNCER_ANNOTATION: &str = "luthier/announces-load-balancers";
 
 pub(super) type Port = (Protocol, u16);
 

@@ -1,0 +1,13 @@
+//! The rules by which the command line, the console and a server's events judge a cluster.
+//!
+//! They are public only so that those crates agree, and are not covered by the release promises.
+
+mod checks;
+mod nodes;
+#[cfg(test)]
+mod tests;
+mod unserved;
+
+pub use checks::{Blame, CheckList, FailedCheck};
+pub use nodes::{NOT_READY, NodeProblem, Severity, condition_severity, node_problems};
+pub use unserved::{ANNOUNCER_ANNOTATION, Unserved, has_pool_address, is_announcer};

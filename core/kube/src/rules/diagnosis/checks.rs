@@ -1,0 +1,110 @@
+//! The health checks of a server, and the party at fault when one fails.
+
+/// The names of kube-apiserver under which a server lists two of its checks a second time.
+const ALIASES: [&str; 2] = ["etcd-readiness", "informer-sync"];
+
+/// The checks that an object can fail on a sound server. Any other check is the server's.
+const OF_OBJECTS: [(&str, Blame); 12] = [
+    ("container-start", Blame::Container),
+    ("pod-setup", Blame::Pod),
+    ("pod-status", Blame::Pod),
+    ("pod-teardown", Blame::Pod),
+    ("volume-refresh", Blame::Pod),
+    ("volume-watch", Blame::Pod),
+    ("csi-unstage", Blame::Pod),
+    ("admission-webhook", Blame::Object),
+    ("apiservice", Blame::Object),
+    ("definitions", Blame::Object),
+    ("metadata-watch", Blame::Object),
+    ("undecodable-object", Blame::Object),
+];
+
+/// The check that all control loops share. Its cause begins with the loop's name.
+const RECONCILE: &str = "reconcile";
+
+/// The party whose fault a failing check reports.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Blame {
+    /// The server, its machine or its configuration.
+    Server,
+    /// A container, whose own status has the same cause.
+    Container,
+    /// A pod or one of its volumes.
+    Pod,
+    /// Another object, such as a ReplicaSet beyond its quota or a webhook without pods.
+    Object,
+}
+
+/// The names in the text of `/healthz?verbose`.
+#[derive(Debug)]
+pub struct CheckList {
+    /// The checks that pass.
+    pub passed: Vec<String>,
+    /// The checks that fail. `/healthz/NAME` has the cause of each.
+    pub failed: Vec<String>,
+}
+
+impl CheckList {
+    /// Reads the names, without aliases.
+    pub fn parse(text: &str) -> Self {
+        let names = |mark: &str| -> Vec<String> {
+            let lines = text.lines().filter_map(|line| line.strip_prefix(mark));
+            let names = lines.filter_map(|line| line.split(' ').next());
+            let own = names.filter(|name| !ALIASES.contains(name));
+            own.map(str::to_owned).collect()
+        };
+        Self {
+            passed: names("[+]"),
+            failed: names("[-]"),
+        }
+    }
+}
+
+/// A check that fails.
+#[derive(Debug)]
+pub struct FailedCheck {
+    /// The name of the check.
+    pub name: String,
+    /// One of its subjects, with the error.
+    pub cause: String,
+    /// The party at fault.
+    pub blame: Blame,
+}
+
+impl FailedCheck {
+    /// Reads the text of `/healthz/NAME`. Returns `None` if the check has recovered.
+    pub fn parse(name: &str, text: &str) -> Option<Self> {
+        let cause = text.split_once("failed: ")?.1.trim();
+        Some(Self {
+            name: name.to_owned(),
+            cause: cause.to_owned(),
+            blame: blame(name, Some(cause)),
+        })
+    }
+
+    /// Describes a check whose cause could not be read.
+    pub fn withheld(name: &str, why: impl std::fmt::Display) -> Self {
+        Self {
+            name: name.to_owned(),
+            cause: format!("the cause is withheld: {why}"),
+            blame: blame(name, None),
+        }
+    }
+}
+
+fn blame(name: &str, cause: Option<&str>) -> Blame {
+    if name == RECONCILE && cause.is_none_or(is_about_object) {
+        return Blame::Object;
+    }
+    let listed = OF_OBJECTS.iter().find(|(listed, _)| *listed == name);
+    listed.map_or(Blame::Server, |(_, blame)| *blame)
+}
+
+/// Kubernetes' controllers, except those of nodes, reconcile the objects of users. The other loops
+/// configure a machine. A panic or a timeout is never the object's fault.
+fn is_about_object(cause: &str) -> bool {
+    let control_loop = cause.split(' ').next().unwrap_or_default();
+    control_loop.ends_with("-controller")
+        && !control_loop.starts_with("node-")
+        && cause.contains(": reconcile failed: ")
+}
