@@ -82,6 +82,9 @@ macro_rules! forward {
             fn isolates_failures(&self) -> bool {
                 (**self).isolates_failures()
             }
+            async fn blocked_ports(&self) -> Vec<crate::BlockedPort> {
+                (**self).blocked_ports().await
+            }
             async fn apply(&self, delta: &ServiceDelta) -> Result<()> {
                 (**self).apply(delta).await
             }

@@ -75,8 +75,8 @@ pub use node_addresses::NodeAddresses;
 pub use overlay::{FlatNetwork, NodeRoute, Overlay};
 pub use policy::{AllowRule, PodPolicy, PolicyDataplane, PolicyDelta, PolicyState, PortRange};
 pub use service::{
-    Endpoint, Frontend, FrontendKind, IpFamily, Service, ServiceDataplane, ServiceDelta,
-    ServiceState,
+    BlockedPort, Endpoint, Frontend, FrontendKind, IpFamily, Service, ServiceDataplane,
+    ServiceDelta, ServiceState,
 };
 pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
 #[cfg(feature = "userspace")]

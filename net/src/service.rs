@@ -3,7 +3,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -72,6 +72,14 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns the ports that the current state needs and that cannot be opened, for a dataplane
+    /// that [isolates failures](Self::isolates_failures). A node polls it to warn their owners.
+    ///
+    /// The default is none.
+    async fn blocked_ports(&self) -> Vec<BlockedPort> {
+        Vec::new()
+    }
+
     /// Replaces the node's addresses. Call [`resync`](Self::resync) next, which puts them in force.
     ///
     /// A load balancer frontend at a primary address is also served at its
@@ -93,6 +101,37 @@ pub trait ServiceDataplane: fmt::Debug + Send + Sync + 'static {
     /// If something could not be removed.
     async fn clear(&self) -> Result<()> {
         self.resync(&ServiceState::default()).await
+    }
+}
+
+/// A port at which a [`ServiceDataplane`] cannot listen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BlockedPort {
+    /// The [name](Service::name) of the service that needs the port.
+    pub service: String,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The local address and port.
+    pub address: SocketAddr,
+    /// The error of the attempt to open it.
+    pub error: io::ErrorKind,
+}
+
+impl BlockedPort {
+    /// Creates the record of a failed attempt.
+    pub fn new(
+        service: impl Into<String>,
+        protocol: Protocol,
+        address: SocketAddr,
+        error: io::ErrorKind,
+    ) -> Self {
+        Self {
+            service: service.into(),
+            protocol,
+            address,
+            error,
+        }
     }
 }
 

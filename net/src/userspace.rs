@@ -1,6 +1,6 @@
 use crate::{
-    Endpoint, Error, ErrorKind, Frontend, FrontendKind, IpFamily, NodeAddresses, NodeRanges,
-    Protocol, Result, Service, ServiceDataplane, ServiceDelta, ServiceState,
+    BlockedPort, Endpoint, Error, ErrorKind, Frontend, FrontendKind, IpFamily, NodeAddresses,
+    NodeRanges, Protocol, Result, Service, ServiceDataplane, ServiceDelta, ServiceState,
 };
 use async_trait::async_trait;
 use balancer::Balancer;
@@ -15,6 +15,7 @@ use std::{
 };
 
 mod balancer;
+mod blocked;
 mod budget;
 mod copy;
 mod forwarder;
@@ -76,6 +77,8 @@ struct Inner {
     ports: BTreeMap<(Protocol, SocketAddr), Port>,
     /// The optional ports that could not be opened, which has been logged.
     blocked: BTreeSet<(Protocol, SocketAddr)>,
+    /// The ports that the last sync could not open, except on secondary and unrouted addresses.
+    failed: Vec<BlockedPort>,
 }
 
 impl Inner {
@@ -267,6 +270,7 @@ impl UserspaceProxy {
         }
         let mut failures = vec![];
         let logged = std::mem::take(&mut inner.blocked);
+        inner.failed.clear();
         for ((protocol, address), service) in wanted {
             if let Some(port) = inner.ports.get(&(protocol, address)) {
                 port.balancer.set(&service, &internal_clients);
@@ -276,7 +280,16 @@ impl UserspaceProxy {
                 Balancer::new(&self.env, &service, &internal_clients, self.sockets.clone());
             let is_optional = service.kind == FrontendKind::LoadBalancer
                 || inner.addresses.is_secondary(address.ip());
-            match Port::open(&self.env, protocol, address, balancer, &self.budgets) {
+            let opened = Port::open(&self.env, protocol, address, balancer, &self.budgets);
+            if let Err(error) = &opened
+                && !inner.addresses.is_secondary(address.ip())
+                && !is_unrouted(inner, address, error)
+            {
+                let port = BlockedPort::new(&service.name, protocol, address, error.kind());
+                inner.failed.push(port);
+            }
+
+            match opened {
                 Ok(port) => {
                     inner.ports.insert((protocol, address), port);
                 }
@@ -345,6 +358,10 @@ impl ServiceDataplane for UserspaceProxy {
 
     fn isolates_failures(&self) -> bool {
         true
+    }
+
+    async fn blocked_ports(&self) -> Vec<BlockedPort> {
+        blocked::ports(&*self.inner.lock().await)
     }
 
     async fn set_node_addresses(&self, addresses: &NodeAddresses) -> Result<()> {

@@ -7,6 +7,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    bind(address)?.listen(1024)
+}
+
+pub(super) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -16,7 +20,7 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Accepted connections inherit it. A peer that has vanished must not keep its slot.
     socket.set_keepalive(true)?;
     socket.bind(address)?;
-    socket.listen(1024)
+    Ok(socket)
 }
 
 pub(super) async fn serve(

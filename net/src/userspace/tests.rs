@@ -339,8 +339,13 @@ async fn load_balancer_port_in_use_is_no_error_and_opens_once_it_is_free() {
     let other_program = TcpListener::bind((address, 8080)).await.unwrap();
     let state = ServiceState::new(1, [(frontend, service)]);
     proxy.resync(&state).await.unwrap();
+    let in_use = std::io::ErrorKind::AddrInUse;
+    let blocked = BlockedPort::new("web", Protocol::Tcp, (address, 8080).into(), in_use);
+    assert_eq!(proxy.blocked_ports().await, [blocked]);
+
     drop(other_program);
     proxy.verify().await.unwrap();
+    assert_eq!(proxy.blocked_ports().await, []);
     let mut stream = TcpStream::connect((address, 8080)).await.unwrap();
     assert_eq!(read_line(&mut stream).await, Some(endpoint.to_string()));
 }

@@ -1,5 +1,6 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
+mod blocked_ports;
 #[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;
@@ -29,6 +30,7 @@ use crate::{
         NODE_PORT_ADDRESSES, WITHOUT_NODE_PROXY,
     },
 };
+use blocked_ports::BlockedPorts;
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
 use luthier_env::{Env, Message, Term, message};
@@ -54,9 +56,9 @@ const MIN_IPV6_MTU_BYTES: u32 = 1280;
 /// The conditions that a Node has while its pod network does not work in full.
 const DATAPLANE_UNAVAILABLE: &str = "DataplaneUnavailable";
 const FIREWALL_BLOCKS_PODS: &str = "FirewallBlocksPods";
+const PORTS_UNAVAILABLE: &str = "HostPortsUnavailable";
 /// Those that only a node without root can have.
 const EGRESS_UNAVAILABLE: &str = "PodEgressUnavailable";
-const PORTS_UNAVAILABLE: &str = "HostPortsUnavailable";
 const NETWORK_ISOLATED: &str = "PodNetworkIsolated";
 
 #[derive(Debug)]
@@ -285,6 +287,15 @@ pub(super) async fn start(
     Ok((cx, network))
 }
 
+/// Returns whether the node has a network of its own, whose relays open the machine's ports.
+#[cfg_attr(not(feature = "rootless"), allow(unused_variables))]
+fn has_relays(cx: &Context, attachment: Attachment) -> bool {
+    #[cfg(feature = "rootless")]
+    return rootless::namespaces(cx, attachment).is_some();
+    #[cfg(not(feature = "rootless"))]
+    false
+}
+
 /// Removes the built-in network.
 pub(super) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let env = env.clone();
@@ -316,13 +327,17 @@ impl Network {
                 conditions.report(kind, "", None);
             }
         }
-        runner.add(conditions, Options::default());
+        runner.add(conditions.clone(), Options::default());
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
             let is_wanted = !cx.network.no_proxy;
             is_wanted.then(|| Arc::new(UserspaceProxy::new(env, addresses.clone())) as _)
         };
         if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
+            if dataplane.isolates_failures() && !has_relays(cx, attachment) {
+                let ports = BlockedPorts::new(cx, Some(dataplane.clone()), conditions);
+                super::add_service(&mut runner, "blocked-ports", ports.run());
+            }
             let mut services = Services::new(&cx.informers, dataplane, addresses.clone());
             if let Some(pods) = &pods {
                 services = services

@@ -13,17 +13,20 @@ mod ports;
 mod relays;
 
 use super::{
-    Attachment, Context, EGRESS_UNAVAILABLE, Loops, Network, NetworkKind, built_in_kind,
-    kind_error, obstacle,
+    Attachment, BlockedPorts, Context, EGRESS_UNAVAILABLE, Loops, Network, NetworkKind,
+    built_in_kind, kind_error, obstacle,
 };
 use crate::{Error, ErrorKind, OverlayKind, rootless::in_node, worker::add_service};
 use luthier_core::{Options, Runner};
-use luthier_net::UserspaceProxy;
+use luthier_net::{ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{NodeConditions, Services};
 use luthier_net_node::rootless::{Egress, IntoNode, plugin_in_node};
 use luthier_rootless::Namespaces;
 use relays::Relays;
-use std::{net::Ipv4Addr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 /// Returns the namespaces in which the pod network is to run, if this process has any.
 pub(super) fn namespaces(cx: &Context, attachment: Attachment) -> Option<&'static Namespaces> {
@@ -45,7 +48,10 @@ pub(super) async fn start(
     cx.network.overlay = Some(OverlayKind::None);
 
     let conditions = NodeConditions::new(&cx.informers, &cx.name);
-    let mut relays = Relays::new(&cx, namespaces.run_dir(), conditions.clone());
+    let has_proxy = !cx.settings.no_published_ports && !cx.network.no_proxy;
+    let proxy = has_proxy.then(|| machine_proxy(&cx));
+    let blocked = BlockedPorts::new(&cx, proxy.clone(), conditions.clone());
+    let mut relays = Relays::new(&cx, namespaces.run_dir(), conditions.clone(), blocked);
     let mirrored = relays.mirror_addresses().await;
     mirrored.map_err(|error| Error::caused(ErrorKind::Network, &error))?;
     // Before any pod starts, so that none begins without its way out.
@@ -70,8 +76,8 @@ pub(super) async fn start(
     add_service(&mut runner, "relays", relays.run(network.attaches_pods()));
     let keep = keep_gateway(egress, conditions.clone());
     add_service(&mut runner, "gateway", keep);
-    if !cx.settings.no_published_ports && !cx.network.no_proxy {
-        let services = super::reserved::guard(&cx, published_services(&cx), None);
+    if let Some(proxy) = proxy {
+        let services = super::reserved::guard(&cx, published_services(&cx, proxy), None);
         runner.add(services, Options::default());
     }
     runner.add(conditions, Options::default());
@@ -79,17 +85,25 @@ pub(super) async fn start(
     Ok((cx, network))
 }
 
-/// Returns the loop that serves node ports and load balancer ports on the machine's addresses.
-fn published_services(cx: &Context) -> Services {
+fn machine_addresses(cx: &Context) -> Vec<IpAddr> {
     let mut addresses = cx.addresses.clone();
     if !cx.address.is_loopback() {
         addresses.push(Ipv4Addr::LOCALHOST.into());
     }
-    let sockets = Arc::new(into_node(cx));
-    let proxy = UserspaceProxy::new(&cx.env, addresses.clone()).with_endpoint_sockets(sockets);
+    addresses
+}
 
+/// Returns the proxy that listens on the machine, and connects to endpoints inside the node.
+fn machine_proxy(cx: &Context) -> Arc<dyn ServiceDataplane> {
+    let proxy = UserspaceProxy::new(&cx.env, machine_addresses(cx));
+    Arc::new(proxy.with_endpoint_sockets(Arc::new(into_node(cx))))
+}
+
+/// Returns the loop that serves node ports and load balancer ports on the machine's addresses.
+fn published_services(cx: &Context, proxy: Arc<dyn ServiceDataplane>) -> Services {
+    let addresses = machine_addresses(cx);
     let choice = cx.settings.node_port_addresses.clone().unwrap_or_default();
-    Services::new(&cx.informers, Arc::new(proxy), addresses.clone())
+    Services::new(&cx.informers, proxy, addresses.clone())
         .on_node(&cx.name, addresses)
         .with_node_port_addresses(cx.informers.all(), &cx.name, choice)
         .with_proxy_health(cx.informers.all(), &cx.name, "userspace")

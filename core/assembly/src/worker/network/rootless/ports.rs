@@ -1,6 +1,7 @@
 //! Decides which ports are relayed between the machine's network and the node's.
 
 use super::super::linux::traffic::{host_endpoints::target_ports, port};
+use crate::worker::network::blocked_ports::Failure;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service};
 use luthier_net::{HostPort, Protocol};
 use luthier_net_kube::PROXY_HEALTH_PORT;
@@ -34,13 +35,37 @@ pub(super) struct State {
 impl State {
     /// Returns the host ports, which lead from the machine into the node.
     pub(super) fn inward(&self) -> Forwards {
+        let pods = self.live_pods();
+        pods.flat_map(|pod| self.inward_to(pod)).collect()
+    }
+
+    /// Groups the host ports that have failed to open by their pods.
+    pub(super) fn owners(
+        &self,
+        failures: &[(SocketAddr, std::io::Error)],
+    ) -> Vec<(Arc<Pod>, Vec<Failure>)> {
+        let mut owners = Vec::new();
+        for pod in self.pods.iter().filter(|pod| is_live(pod)) {
+            let is_own = |at: &SocketAddr| self.inward_to(pod).keys().any(|(_, own)| own == at);
+            let own = failures.iter().filter(|(at, _)| is_own(at));
+            let own = Vec::from_iter(own.map(|(at, error)| (*at, error.kind())));
+            if !own.is_empty() {
+                owners.push((pod.clone(), own));
+            }
+        }
+        owners
+    }
+
+    fn inward_to(&self, pod: &Pod) -> Forwards {
         let mut forwards = Forwards::new();
-        for pod in self.live_pods().filter(|pod| !self.is_on_machine(pod)) {
-            let addresses = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());
-            for pod_ip in addresses.filter_map(|one| one.ip.parse::<IpAddr>().ok()) {
-                for declared in declared_ports(pod) {
-                    forwards.extend(self.host_port(declared, pod_ip));
-                }
+        if self.is_on_machine(pod) {
+            return forwards;
+        }
+
+        let addresses = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());
+        for pod_ip in addresses.filter_map(|one| one.ip.parse::<IpAddr>().ok()) {
+            for declared in declared_ports(pod) {
+                forwards.extend(self.host_port(declared, pod_ip));
             }
         }
         forwards
@@ -93,7 +118,7 @@ impl State {
     }
 
     /// Returns the ports of load balancers.
-    pub(super) fn balanced_ports(&self) -> BTreeSet<u16> {
+    fn balanced_ports(&self) -> BTreeSet<u16> {
         let specs = self.services.iter().filter_map(|one| one.spec.as_ref());
         let balanced = specs.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
         let ports = balanced.flat_map(|spec| spec.ports.iter().flatten());
@@ -125,18 +150,21 @@ impl State {
     }
 
     fn live_pods(&self) -> impl Iterator<Item = &Pod> {
-        self.pods.iter().map(|pod| &**pod).filter(|pod| {
-            let phase = pod
-                .status
-                .as_ref()
-                .and_then(|status| status.phase.as_deref());
-            !matches!(phase, Some("Succeeded" | "Failed"))
-        })
+        self.pods
+            .iter()
+            .map(|pod| &**pod)
+            .filter(|pod| is_live(pod))
     }
 
     fn is_on_machine(&self, pod: &Pod) -> bool {
         !self.has_pod_network || has_host_program(pod)
     }
+}
+
+fn is_live(pod: &Pod) -> bool {
+    let status = pod.status.as_ref();
+    let phase = status.and_then(|status| status.phase.as_deref());
+    !matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 fn has_host_program(pod: &Pod) -> bool {

@@ -1,7 +1,7 @@
 //! Feeds the relays between the two networks from the API, and reports what they cannot carry.
 
 use super::{
-    super::{Context, NETWORK_ISOLATED, PORTS_UNAVAILABLE},
+    super::{BlockedPorts, Context, NETWORK_ISOLATED},
     into_node,
     ports::State,
 };
@@ -14,7 +14,6 @@ use luthier_net::Protocol;
 use luthier_net_kube::NodeConditions;
 use luthier_net_node::rootless::{self, Forwards};
 use std::{
-    fs, io,
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -23,9 +22,6 @@ use std::{
 
 /// The interval at which the machine's listeners are read, and ports in use are tried again.
 const INTERVAL: Duration = Duration::from_secs(2);
-const FIRST_PORT_SYSCTL: &str = "net.ipv4.ip_unprivileged_port_start";
-/// The number of ports that a condition names.
-const MAX_NAMED_PORTS: usize = 8;
 
 pub(super) struct Relays {
     env: Env,
@@ -35,6 +31,7 @@ pub(super) struct Relays {
     pods: Objects<Pod>,
     services: Objects<Service>,
     conditions: NodeConditions,
+    blocked: BlockedPorts,
     addresses: Latest<Vec<IpAddr>>,
     api: Option<Api>,
     denies_host_programs: bool,
@@ -53,7 +50,12 @@ struct Api {
 }
 
 impl Relays {
-    pub(super) fn new(cx: &Context, run_dir: &Path, conditions: NodeConditions) -> Self {
+    pub(super) fn new(
+        cx: &Context,
+        run_dir: &Path,
+        conditions: NodeConditions,
+        blocked: BlockedPorts,
+    ) -> Self {
         let api = cx.access.api.map(|local| {
             let advertised = cx.access.advertised_api.unwrap_or(local).ip();
             let fixed = (!cx.addresses.contains(&advertised)).then_some(advertised);
@@ -67,6 +69,7 @@ impl Relays {
             pods: cx.informers.fields(&format!("spec.nodeName={}", cx.name)),
             services: cx.informers.all(),
             conditions,
+            blocked,
             addresses: cx.latest_addresses.clone(),
             api,
             denies_host_programs: cx.settings.deny_host_programs,
@@ -127,7 +130,7 @@ impl Relays {
         if self.is_publishing {
             inward = state.inward();
             let failures = self.relays.set_inward(&inward).await;
-            self.report_ports(&state, &failures);
+            self.blocked.report(state.owners(&failures)).await;
         }
 
         let mut outward = state.outward(&inward);
@@ -137,36 +140,6 @@ impl Relays {
         }
         let own = state.kubelet().chain(self.api.map(|api| api.local));
         self.relays.set_outward(outward, own.collect()).await;
-    }
-
-    fn report_ports(&self, state: &State, failures: &[(SocketAddr, io::Error)]) {
-        let balanced = state.balanced_ports();
-        let is_needed = !failures.is_empty() || !balanced.is_empty();
-        let first_allowed = is_needed.then(first_unprivileged_port).unwrap_or_default();
-
-        let low = Vec::from_iter(balanced.range(..first_allowed).copied());
-        let of_services = low.iter().map(|port| format!("{port} of a load balancer"));
-        let of_pods = failures
-            .iter()
-            .map(|(at, error)| format!("{at} of a pod ({error})"));
-        let ports = Vec::from_iter(of_pods.chain(of_services).take(MAX_NAMED_PORTS));
-
-        let numbers = failures
-            .iter()
-            .map(|(at, _)| at.port())
-            .chain(low.iter().copied());
-        let lowest = numbers.min().filter(|port| *port < first_allowed);
-        let message = (!ports.is_empty()).then(|| {
-            let remedy = match lowest {
-                Some(port) => format!(
-                    "use ports from {first_allowed} on, or run `sudo sysctl -w \
-                     {FIRST_PORT_SYSCTL}={port}`"
-                ),
-                None => "free them, or use other ports".to_owned(),
-            };
-            format!("only pods reach the ports {}: {remedy}", ports.join(", "))
-        });
-        self.report(PORTS_UNAVAILABLE, "CannotListen", message);
     }
 
     fn report_other_nodes(&self) {
@@ -186,13 +159,4 @@ impl Relays {
             warn!("{message}");
         }
     }
-}
-
-/// Returns the lowest port on which the user may listen.
-fn first_unprivileged_port() -> u16 {
-    const DEFAULT: u16 = 1024;
-    let text = fs::read_to_string(format!("/proc/sys/{}", FIRST_PORT_SYSCTL.replace('.', "/")));
-    text.ok()
-        .and_then(|text| text.trim().parse().ok())
-        .unwrap_or(DEFAULT)
 }
