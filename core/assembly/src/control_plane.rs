@@ -15,6 +15,8 @@ mod served;
 mod server_options;
 #[cfg(feature = "server")]
 mod start;
+#[cfg(feature = "server")]
+mod unserved;
 
 pub use builder::Builder;
 

@@ -191,6 +191,8 @@ impl Builder {
     ///
     /// LoadBalancer Services get their addresses from the server that holds the Lease
     /// `luthier-load-balancers`. A server without controllers is a candidate only after this call.
+    /// After it, the holder also records a warning event for each Ingress and load balancer that
+    /// nothing serves.
     pub fn with_cluster_network(self, network: ClusterNetwork) -> Self {
         let method = "`with_cluster_network`";
         self.requires(method, Requirement::DataDirOrListen).set(

@@ -519,6 +519,8 @@ impl Starting {
                 .is_encrypted()
                 .then_some((Protocol::Udp, MESH_PORT)),
         );
+        // A test's cluster has no network settings, and its Ingresses are not meant to be served.
+        let reports_unserved = self.options.network.is_some();
         builder.components.load_balancers = Some(Box::new(move |parts, runner| {
             let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
             let mut assigner = assigner.with_reserved_ports(ports.clone());
@@ -527,6 +529,10 @@ impl Starting {
                 assigner = assigner.disabled();
             }
             runner.add(assigner, luthier_core::Options::default());
+            if reports_unserved {
+                let reporter = super::unserved::UnservedObjects::new(parts);
+                runner.add(reporter, luthier_core::Options::default());
+            }
         }));
         Ok(())
     }
