@@ -4,7 +4,7 @@
 //! and has a notice. See [`Capabilities::waived`](crate::Capabilities::waived).
 
 use crate::{Feature, Resources};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 /// The limits that a node is expected to enforce. Few have huge pages.
 pub(super) const USUAL_LIMITS: [Feature; 3] =
@@ -22,9 +22,14 @@ pub(super) fn waived(offered: &BTreeSet<Feature>) -> BTreeSet<Feature> {
 /// Returns the sentence for the runtime's status, if a usual limit is waived.
 pub(super) fn limitation(waived: &BTreeSet<Feature>) -> Option<String> {
     let names = names(&(waived & &BTreeSet::from(USUAL_LIMITS)))?;
+    let start = if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+        "Start"
+    } else {
+        "As cgroup v1 cannot be delegated, boot with systemd.unified_cgroup_hierarchy=1, start"
+    };
     Some(format!(
         "limits are not enforced ({names}): no cgroup v2 with their controllers is delegated to \
-         the node's user. Start the node with `systemd-run --user --scope`, and set \
+         the node's user. {start} the node with `systemd-run --user --scope`, and set \
          `Delegate=cpu memory pids` for user@.service"
     ))
 }
