@@ -14,6 +14,7 @@ mod object;
 mod overview;
 mod owned;
 mod pod;
+mod problems;
 mod shell;
 mod summary;
 

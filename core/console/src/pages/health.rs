@@ -10,11 +10,10 @@ use crate::{
     usage, view,
 };
 use k8s_openapi::jiff::Timestamp;
+use luthier_kube::rules::diagnosis::{Blame, CheckList, FailedCheck};
 use maud::{Markup, html};
 use serde_json::Value;
 
-/// The names of kube-apiserver under which a server lists two of its checks a second time.
-const ALIASES: [&str; 2] = ["etcd-readiness", "informer-sync"];
 const MAX_TOKENS: &str = "100";
 
 pub(super) async fn page(cx: &Context) -> Result<Page> {
@@ -43,41 +42,38 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
 
 async fn checks(cx: &Context) -> Result<Markup> {
     let list = probe(cx, "/healthz?verbose").await?;
-    let failed = check_names(&list, "[-]");
-    let passed = check_names(&list, "[+]");
+    let CheckList { passed, failed } = CheckList::parse(&list);
     if failed.is_empty() && passed.is_empty() {
         return Err(Error::new(502, list));
     }
 
     // The list withholds the causes, because everybody may read it.
-    let mut causes = Vec::new();
+    let mut of_server = Vec::new();
+    let mut of_objects = Vec::new();
     for name in &failed {
-        causes.push(
-            match probe(cx, &format!("/healthz/{}", encode(name))).await {
-                Ok(text) => match text.split_once("failed: ") {
-                    Some((_, cause)) => cause.trim().to_owned(),
-                    None => "It has just recovered.".to_owned(),
-                },
-                Err(error) => format!("The cause is withheld: {error}"),
-            },
-        );
+        let check = match probe(cx, &format!("/healthz/{}", encode(name))).await {
+            Ok(text) => FailedCheck::parse(name, &text),
+            Err(error) => Some(FailedCheck::withheld(name, error)),
+        };
+        match check {
+            Some(check) if check.blame == Blame::Server => of_server.push(check),
+            other => of_objects.extend(other),
+        }
     }
 
     Ok(html! {
-        @for (name, cause) in failed.iter().zip(&causes) {
-            p.notice.bad { b { (name) " fails: " } (cause) }
+        @for check in &of_server {
+            p.notice.bad { b { (check.name) " fails: " } (check.cause) }
         }
         p.card.badges {
-            span.muted { (passed.len()) " of " (passed.len() + failed.len()) " pass:" }
+            span.muted { (passed.len()) " of " (passed.len() + of_server.len()) " pass:" }
             @for name in &passed { " " (view::badge("good", name)) }
         }
+        @if !of_objects.is_empty() {
+            h2 { "Faults of pods and other objects" }
+            @for check in &of_objects { p.notice.warn { (check.cause) } }
+        }
     })
-}
-
-fn check_names<'a>(list: &'a str, mark: &str) -> Vec<&'a str> {
-    let lines = list.lines().filter_map(|line| line.strip_prefix(mark));
-    let names = lines.filter_map(|line| line.split(' ').next());
-    names.filter(|name| !ALIASES.contains(name)).collect()
 }
 
 /// Returns the text of a health endpoint, which a failing check gives the status 500.

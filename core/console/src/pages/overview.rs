@@ -1,6 +1,9 @@
 //! The first page: nodes with their usage and pods, servers, and warnings.
 
-use super::{Page, list};
+use super::{
+    Page, list,
+    problems::{self, Problems},
+};
 use crate::{
     api::{Fields, JSON},
     budget::estimate,
@@ -12,6 +15,7 @@ use crate::{
     table::Cursor,
     usage, view,
 };
+use luthier_kube::rules::diagnosis::{is_announcer, node_problems};
 use maud::{Markup, html};
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
@@ -37,6 +41,8 @@ struct Nodes {
     shown: Vec<Value>,
     ready: usize,
     total: usize,
+    problems: Problems,
+    has_announcer: bool,
 }
 
 pub(super) async fn page(cx: &Context) -> Result<Page> {
@@ -44,7 +50,11 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
     let nodes = read_nodes(cx).await;
     let shown = nodes.as_ref().map_or(&[][..], |nodes| &nodes.shown[..]);
     let total = nodes.as_ref().map_or(0, |nodes| nodes.total);
-    let (usage, pods, servers, warnings) = futures::join!(
+    let known = nodes.as_ref().ok();
+    let has_announcer = known.is_none_or(|nodes| nodes.has_announcer);
+    let of_nodes = known.map(|nodes| &nodes.problems);
+    let (found, usage, pods, servers, warnings) = futures::join!(
+        problems::section(cx, of_nodes, has_announcer),
         in_time(cx, cx.shared.history.read(&cx.api, &cx.session)),
         placement(cx, shown),
         servers(cx),
@@ -59,14 +69,16 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
         div.nodes {
             @for node in shown {
                 @let name = node.text("/metadata/name");
+                @let own = node_problems(&problems::decode_node(node));
                 article.card data-key=(name) {
                     h3 {
                         a href=(object_page("nodes", "", name)) { (name) }
                         @if node["spec"]["unschedulable"] == true {
                             (view::badge("warn", "Cordoned"))
                         }
-                        (view::status(if is_ready(node) { "Ready" } else { "NotReady" }))
+                        (problems::readiness(&own))
                     }
+                    (problems::badges(&own))
                     (usage::gauges(node, usage.as_ref().ok().and_then(|all| all.get(name))))
                     @if pods.is_ok() { (squares(name, pods_on(name).unwrap_or(&Pods::default()))) }
                 }
@@ -108,6 +120,7 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
                 button.primary { "Open a namespace" }
             }
         } @else if let Err(error) = &pods { (view::failure(error)) }
+        (found)
         (view::section("Nodes", nodes.as_ref().map(|_| cards).map_err(Error::clone)))
         (view::section("Servers", servers))
         (view::section("Recent warnings", warnings))
@@ -135,6 +148,10 @@ async fn read_nodes(cx: &Context) -> Result<Nodes> {
             }
             nodes.ready += usize::from(is_ready(node));
             nodes.total += 1;
+
+            let node = problems::decode_node(node);
+            nodes.problems.add_node(&node);
+            nodes.has_announcer |= is_announcer(&node);
         }
 
         token = chunk.text("/metadata/continue").to_owned();

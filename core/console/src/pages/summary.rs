@@ -3,7 +3,7 @@
 use super::{
     describe, list,
     object::{Object, field_selector},
-    overview, pod,
+    overview, pod, problems,
 };
 use crate::{
     api::Fields,
@@ -15,6 +15,7 @@ use crate::{
     table::Query,
     usage, view,
 };
+use luthier_kube::rules::diagnosis::condition_severity;
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -23,7 +24,7 @@ const MAX_PODS: usize = 25;
 pub(super) async fn tab(object: &Object<'_>) -> Result<Markup> {
     let cx = object.cx;
     let value = &object.value;
-    let mut parts = Vec::new();
+    let mut parts = vec![problems::notices(object).await];
     // Each reference costs a request, which a pod that is ready does not need.
     if object.kind.id != "pods" || object.tone() != Some("good") {
         parts.push(describe::missing(object).await);
@@ -69,7 +70,8 @@ pub(super) async fn tab(object: &Object<'_>) -> Result<Markup> {
         parts.push(section);
     }
     if let all @ [_, ..] = value.items("/status/conditions") {
-        parts.push(view::section("Conditions", Ok(conditions(all))));
+        let table = conditions(&object.kind.id, all);
+        parts.push(view::section("Conditions", Ok(table)));
     }
     let events = list::events(cx, event_namespace, &involved).await;
     parts.push(view::section("Events", events));
@@ -135,7 +137,8 @@ fn facts(object: &Object<'_>, kinds: &Kinds) -> Markup {
     }
 }
 
-fn conditions(all: &[Value]) -> Markup {
+/// Returns the CSS class for a condition of an object of the given kind.
+fn condition_tone(kind: &str, name: &str, status: &str) -> &'static str {
     /// The parts of a condition's type by which `True` means trouble.
     const NEGATIVE: [&str; 6] = [
         "Pressure",
@@ -145,14 +148,22 @@ fn conditions(all: &[Value]) -> Markup {
         "Stalled",
         "DisruptionTarget",
     ];
+    if kind == "nodes" && status != "Unknown" {
+        return problems::tone(condition_severity(name, status));
+    }
+
+    let is_negative = NEGATIVE.iter().any(|part| name.contains(part));
+    let healthy = if is_negative { "False" } else { "True" };
+    if status == healthy { "good" } else { "warn" }
+}
+
+fn conditions(kind: &str, all: &[Value]) -> Markup {
     let rows = html! {
         @for condition in all {
             @let (name, status) = (condition.text("/type"), condition.text("/status"));
-            @let healthy =
-                if NEGATIVE.iter().any(|part| name.contains(part)) { "False" } else { "True" };
             tr {
                 td { (name) }
-                td { (view::badge(if status == healthy { "good" } else { "warn" }, status)) }
+                td { (view::badge(condition_tone(kind, name, status), status)) }
                 td { (condition.text("/reason")) }
                 td.prose { (condition.text("/message")) }
                 td.muted { (condition.text("/lastTransitionTime")) }

@@ -435,3 +435,64 @@ async fn health_page_has_reports_and_causes_only_for_a_user_with_the_rights() {
         "{page}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn fault_of_a_pod_is_no_failing_check_of_the_server() {
+    let f = Fixture::new().await;
+    let check = f
+        .env
+        .check("pod-setup", "web", luthier_env::Impact::Advisory);
+    let check = check.with_grace(std::time::Duration::ZERO);
+    check.failed("no such ConfigMap");
+
+    let (_, page) = f.get("/health").await;
+
+    let (of_server, of_objects) = page.split_once("Faults of pods").expect(&page);
+    assert!(!of_server.contains("pod-setup"), "{page}");
+    assert!(of_objects.contains("web: no such ConfigMap"), "{page}");
+}
+
+const TROUBLED: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: { name: web }
+spec: { defaultBackend: { service: { name: web, port: { number: 80 } } } }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: web }
+spec: { type: LoadBalancer, loadBalancerClass: example.com/absent, ports: [{ port: 80 }] }
+";
+
+#[tokio::test(start_paused = true)]
+async fn warnings_of_nodes_and_unserved_objects_show_on_the_overview_and_their_pages() {
+    let f = Fixture::new().await;
+    f.apply(TROUBLED).await;
+    assert!(!f.get("").await.1.contains("Problems"));
+
+    let conditions = json!([
+        { "type": "Ready", "status": "True" },
+        { "type": "RuntimeLimited", "status": "True", "message": "no cgroups" },
+    ]);
+    let node = json!({ "metadata": { "name": "one" }, "status": { "conditions": conditions } });
+    f.call("POST", "/api/v1/nodes", node).await;
+    f.env.sleep(std::time::Duration::from_secs(30)).await;
+
+    let (_, overview) = f.get("").await;
+    assert!(overview.contains(r#"badge warn">Ready<"#), "{overview}");
+    for (title, part) in [
+        ("Node one", "no cgroups"),
+        (
+            "Service default/web",
+            "loadBalancerClass example.com/absent",
+        ),
+        ("Ingress default/web", "install an Ingress controller"),
+    ] {
+        let (before, row) = overview
+            .split_once(&format!("\">{title}<"))
+            .expect(&overview);
+        assert!(super::between(row, "", "</tr>").contains(part), "{row}");
+        let (_, link) = before.rsplit_once("\"/console").unwrap();
+        expect(f.get(link).await, 200, part);
+    }
+}
