@@ -9,9 +9,11 @@ mod host;
 mod mesh;
 mod network;
 mod ranges;
+mod remedies;
 mod rootless;
 mod start;
 mod storage;
+mod symptoms;
 
 use crate::{
     Outcome,
@@ -62,6 +64,7 @@ pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
     let mut checks = check(&start).await;
     let (mesh, peers) = mesh::check(&start).await;
     checks.push(("mesh", mesh));
+    symptoms::remove(&mut checks);
     for (name, findings) in checks {
         count += findings.as_ref().map_or(0, Vec::len);
         print(&render(name, &findings, args.verbose))?;

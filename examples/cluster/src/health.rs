@@ -3,11 +3,11 @@
 use crate::{Failure, Outcome};
 use futures::future::join_all;
 use kube::{Client, client::Body};
-use luthier::env::{Env, error_chain};
+use luthier::{
+    env::{Env, error_chain},
+    kube::rules::diagnosis::{Blame, CheckList, FailedCheck},
+};
 use std::time::Duration;
-
-/// The names of kube-apiserver under which a server lists two of its checks a second time.
-const ALIASES: [&str; 2] = ["etcd-readiness", "informer-sync"];
 
 /// Time limit for one request. Without a quorum, a client would retry for a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -16,39 +16,35 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     passed: Vec<String>,
-    /// The name and the cause of each check that fails.
-    pub(crate) failed: Vec<(String, String)>,
+    failed: Vec<FailedCheck>,
 }
 
 impl Health {
     pub(crate) async fn read(env: &Env, client: &Client) -> Outcome<Self> {
-        let list = get(env, client, "/healthz?verbose").await?;
-        let names = |mark: &'static str| {
-            let lines = list.lines().filter_map(move |line| line.strip_prefix(mark));
-            lines
-                .filter_map(|line| line.split(' ').next())
-                .filter(|name| !ALIASES.contains(name))
-        };
+        let list = CheckList::parse(&get(env, client, "/healthz?verbose").await?);
 
         // The list withholds the causes, because everybody may read it.
-        let explain = async |name: &str| {
-            let cause = match get(env, client, &format!("/healthz/{name}")).await {
-                Ok(text) => text.split_once("failed: ")?.1.trim().to_owned(), // or it has recovered
-                Err(why) => format!("the cause is withheld: {why}"),
-            };
-            Some((name.to_owned(), cause))
+        let explain = async |name: String| match get(env, client, &format!("/healthz/{name}")).await
+        {
+            Ok(text) => FailedCheck::parse(&name, &text),
+            Err(why) => Some(FailedCheck::withheld(&name, why)),
         };
-        let failed = join_all(names("[-]").map(explain)).await;
+        let failed = join_all(list.failed.into_iter().map(explain)).await;
 
         Ok(Self {
-            passed: names("[+]").map(str::to_owned).collect(),
+            passed: list.passed,
             failed: failed.into_iter().flatten().collect(),
         })
     }
 
+    /// Iterates over the checks that fail by the fault of one party.
+    pub(crate) fn failed(&self, blame: Blame) -> impl Iterator<Item = &FailedCheck> {
+        self.failed.iter().filter(move |check| check.blame == blame)
+    }
+
     /// Returns whether the server has the check `name`, which it does once its component runs.
     pub(crate) fn has(&self, name: &str) -> bool {
-        let failed = self.failed.iter().map(|(name, _)| name);
+        let failed = self.failed.iter().map(|check| &check.name);
         self.passed.iter().chain(failed).any(|own| own == name)
     }
 }

@@ -38,7 +38,6 @@ mod machine;
 mod member;
 mod mesh;
 mod node;
-mod node_problems;
 mod open_files;
 mod output;
 mod progress;

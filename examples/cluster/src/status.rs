@@ -9,10 +9,16 @@ mod objects;
 mod screen;
 #[cfg(test)]
 mod tests;
+mod unserved;
 
-use crate::{Outcome, health::ask, kubeconfig::Kubeconfig, output::print};
+use crate::{
+    Outcome,
+    health::{Health, ask},
+    kubeconfig::Kubeconfig,
+    output::print,
+};
 use kube::Client;
-use luthier::env::Env;
+use luthier::{env::Env, kube::rules::diagnosis::Blame};
 use screen::Section;
 
 #[derive(clap::Args, Debug)]
@@ -38,13 +44,15 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     if let Ok(version) = &version {
         let summary = format!("{url}, Kubernetes {}", version.git_version);
         sections.push(("Cluster", Ok(Section::new(summary))));
-        let (general, shared, mesh) = futures::future::join3(
+        let (general, unserved, shared, mesh) = futures::future::join4(
             api_sections(&env, &client),
+            unserved::section(&env, &client),
             control_plane::virtual_ip(&env, &client),
             mesh::section(&env, &client),
         )
         .await;
         sections.extend(general);
+        sections.extend(unserved.transpose().map(|found| ("Unserved", found)));
         sections.extend(shared.map(|shared| ("Virtual IP", Ok(shared))));
         sections.extend(mesh.map(|mesh| ("Mesh", mesh)));
     }
@@ -73,16 +81,24 @@ pub(crate) async fn run(args: &Args) -> Outcome {
 }
 
 async fn api_sections(env: &Env, client: &Client) -> [(&'static str, Outcome<Section>); 5] {
-    let (health, servers, nodes, workloads, pods) = futures::future::join5(
-        control_plane::health(env, client),
+    let (health, servers, nodes, mut workloads, mut pods) = futures::future::join5(
+        Health::read(env, client),
         control_plane::servers(env, client),
         objects::nodes(env, client),
         objects::workloads(env, client),
         objects::pods(env, client),
     )
     .await;
+
+    // The server knows causes that no status has, such as a missing volume or an exceeded quota.
+    for (section, blame) in [(&mut workloads, Blame::Object), (&mut pods, Blame::Pod)] {
+        if let (Ok(section), Ok(health)) = (section, &health) {
+            let causes = health.failed(blame).map(|check| check.cause.clone());
+            section.details.extend(causes);
+        }
+    }
     [
-        ("Health", health),
+        ("Health", health.map(|all| control_plane::health(&all))),
         ("Servers", servers),
         ("Nodes", nodes),
         ("Workloads", workloads),

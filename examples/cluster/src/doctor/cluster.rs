@@ -1,14 +1,13 @@
 //! The checks that involve a server: the way to it, its health, and this machine's Node.
 
 use super::{
-    Findings, Problem, Skipped,
+    Findings, Problem, Skipped, remedies,
     start::{Start, skip_if},
 };
 use crate::{
     Outcome, agent,
     health::{Health, ask},
     kubeconfig::{FILE_NAME, Kubeconfig},
-    node_problems,
 };
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
@@ -16,6 +15,7 @@ use kube::{Api, Client, Config};
 use luthier::{
     DataDir, Failover, Join,
     env::{Env, error_chain},
+    kube::rules::diagnosis::{Blame, node_problems},
     pki::{self, Credentials},
 };
 use std::{fs, time::Duration};
@@ -110,28 +110,16 @@ pub(super) async fn health(start: &Start<'_>) -> Findings {
     skip_if(start.is_agent, "an agent reports through its Node")?;
 
     let read = async { Health::read(&start.env, &client(start)?).await };
-    let failed = match read.await {
-        Ok(health) => health.failed,
+    let health = match read.await {
+        Ok(health) => health,
         Err(why) => {
             let cause = format!("the server is running, but its API does not respond: {why}");
             return Ok(vec![Problem::new(cause, SEE_LOG)]);
         }
     };
 
-    let problem = |(name, cause): (String, String)| {
-        let remedy = match name.as_str() {
-            "store-quorum" => {
-                "start the other servers, and open the peer port between them. If most are lost \
-                 for good, see `luthier member recover`"
-            }
-            "store-space" => "free some disk space, or raise --quota-backend-bytes",
-            _ => {
-                "remove that cause. docs/operate/health.md describes the check, and the log has its history"
-            }
-        };
-        Problem::new(format!("the check {name} fails: {cause}"), remedy)
-    };
-    Ok(failed.into_iter().map(problem).collect())
+    let failed = health.failed(Blame::Server);
+    Ok(failed.map(remedies::of_check).collect())
 }
 
 pub(super) async fn node(start: &Start<'_>) -> Findings {
@@ -150,19 +138,9 @@ pub(super) async fn node(start: &Start<'_>) -> Findings {
         }
     };
 
-    let problem = |(condition, message): (String, String)| {
-        let remedy = match condition.as_str() {
-            "DiskPressure" => "free some space on the disk of the data directory".to_owned(),
-            "MemoryPressure" => "free some memory, or move pods to other nodes".to_owned(),
-            "PIDPressure" => "end some processes, or raise the sysctl kernel.pid_max".to_owned(),
-            _ => format!("follow that message. `kubectl describe node {name}` has the events"),
-        };
-        Problem::new(
-            format!("the Node {name} reports {condition}: {message}"),
-            remedy,
-        )
-    };
-    Ok(node_problems::of(&node).into_iter().map(problem).collect())
+    let conditions = node_problems(&node).into_iter();
+    let problems = conditions.flat_map(|condition| remedies::of_condition(&name, &condition));
+    Ok(problems.collect())
 }
 
 /// Returns a client with the administrator's credentials on a server, and the node's on an agent.

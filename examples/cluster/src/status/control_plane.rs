@@ -8,10 +8,10 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
-use luthier::{admin::Member, env::Env};
+use luthier::{admin::Member, env::Env, kube::rules::diagnosis::Blame};
 
-pub(super) async fn health(env: &Env, client: &Client) -> Outcome<Section> {
-    let failed = Health::read(env, client).await?.failed;
+pub(super) fn health(health: &Health) -> Section {
+    let failed = Vec::from_iter(health.failed(Blame::Server));
     let summary = match failed.len() {
         0 => "all checks of this server pass".to_owned(),
         1 => "1 check of this server fails".to_owned(),
@@ -19,11 +19,11 @@ pub(super) async fn health(env: &Env, client: &Client) -> Outcome<Section> {
     };
     let details = failed
         .iter()
-        .map(|(name, cause)| format!("{name}: {cause}"));
-    Ok(Section {
+        .map(|check| format!("{}: {}", check.name, check.cause));
+    Section {
         summary,
         details: details.collect(),
-    })
+    }
 }
 
 pub(super) async fn servers(env: &Env, client: &Client) -> Outcome<Section> {

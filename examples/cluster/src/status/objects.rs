@@ -2,7 +2,7 @@
 //! reason, so that neither memory nor the screen fills up in a large cluster.
 
 use super::screen::Section;
-use crate::{Outcome, health::ask, node_problems};
+use crate::{Outcome, health::ask};
 use k8s_openapi::{
     api::{
         apps::v1::{DaemonSet, Deployment, StatefulSet},
@@ -13,7 +13,10 @@ use k8s_openapi::{
     serde::de::DeserializeOwned,
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
-use luthier::env::Env;
+use luthier::{
+    env::Env,
+    kube::rules::diagnosis::{NOT_READY, Severity, node_problems},
+};
 use std::{cmp::Reverse, collections::BTreeMap, fmt::Debug};
 
 const PAGE_OBJECTS: u32 = 500;
@@ -22,24 +25,30 @@ const PATIENCE: SignedDuration = SignedDuration::from_mins(5);
 
 pub(super) async fn nodes(env: &Env, client: &Client) -> Outcome<Section> {
     let mut problems = Problems::default();
+    let mut notes = Problems::default();
     let mut total = 0;
     let mut cordoned = 0;
     for_each(env, client, |node: Node| {
         total += 1;
         let spec = node.spec.as_ref();
         cordoned += usize::from(spec.and_then(|spec| spec.unschedulable) == Some(true));
-        for (name, message) in node_problems::of(&node) {
-            problems.add(name, &node.name_any(), &message);
+        for problem in node_problems(&node) {
+            let list = match problem.severity {
+                Severity::Note => &mut notes,
+                Severity::Warning | Severity::Failure => &mut problems,
+            };
+            list.add(problem.name, &node.name_any(), &problem.message);
         }
     })
     .await?;
 
-    let ready = total - problems.count(node_problems::NOT_READY);
+    let ready = total - problems.count(NOT_READY);
     let mut summary = format!("{ready} of {total} ready");
     if cordoned > 0 {
         summary += &format!(", {cordoned} cordoned");
     }
-    let details = problems.lines();
+    let mut details = problems.lines();
+    details.extend(notes.lines().iter().map(|line| format!("note: {line}")));
     Ok(Section { summary, details })
 }
 
@@ -231,7 +240,7 @@ impl Problems {
 }
 
 /// Names an object as in `deployment shop/web`.
-fn title<K: Resource<DynamicType = ()>>(object: &K) -> String {
+pub(super) fn title<K: Resource<DynamicType = ()>>(object: &K) -> String {
     let kind = K::kind(&()).to_lowercase();
     format!(
         "{kind} {}/{}",
@@ -241,7 +250,7 @@ fn title<K: Resource<DynamicType = ()>>(object: &K) -> String {
 }
 
 /// Calls `visit` with each object of a kind, in all namespaces.
-async fn for_each<K>(env: &Env, client: &Client, mut visit: impl FnMut(K)) -> Outcome
+pub(super) async fn for_each<K>(env: &Env, client: &Client, mut visit: impl FnMut(K)) -> Outcome
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {

@@ -1,0 +1,120 @@
+//! The remedies for the conditions of a Node and the failing checks of a server.
+
+use super::Problem;
+use luthier::kube::rules::diagnosis::{FailedCheck, NOT_READY, NodeProblem, Severity};
+
+/// The source of a remedy.
+enum Remedy {
+    Text(&'static str),
+    /// The message's own, which follows the last of these separators.
+    After(&'static str),
+}
+
+use Remedy::{After, Text};
+
+/// The condition whose message lists several causes.
+const RUNTIME_LIMITED: &str = "RuntimeLimited";
+
+/// A condition, a part of its message, and the remedy. The first row that fits applies.
+#[rustfmt::skip]
+const OF_CONDITIONS: &[(&str, &str, Remedy)] = &[
+    ("DiskPressure", "", Text("free some space on the disk of the data directory")),
+    ("MemoryPressure", "", Text("free some memory, or move pods to other nodes")),
+    ("PIDPressure", "", Text("end some processes, or raise the sysctl kernel.pid_max")),
+    ("AddressUnavailable", "", After(": ")),
+    ("FirewallBlocksPods", "", After(". ")),
+    ("HostPortsUnavailable", "", After(": ")),
+    ("PodEgressUnavailable", "", After(": ")),
+    ("PodNetworkIsolated", "", After(": ")),
+    ("StandardPathsUnavailable", "", After(". ")),
+    ("DataplaneUnavailable", "", Text(
+        "give the machine nft and what else docs/operate/firewalls.md lists, and restart the node",
+    )),
+    ("NetworkUnavailable", "", Text(
+        "check the pods of the network's plugin, or restart the node with the cluster's \
+         --flannel-backend",
+    )),
+    ("TunnelUnavailable", "", Text(
+        "let this machine reach the API port of every server (docs/operate/nat.md)",
+    )),
+    (RUNTIME_LIMITED, "limits are not enforced", After(". ")),
+    (RUNTIME_LIMITED, "subordinate IDs", After(": ")),
+    (RUNTIME_LIMITED, "needs Linux", After(": ")),
+    (RUNTIME_LIMITED, "", Text(
+        "run the node as root on a machine that has this feature, or keep the pods that need it on \
+         other nodes (docs/features/containers.md)",
+    )),
+    (NOT_READY, "network not ready", Text(
+        "with --network cni, install a plugin and check its pods (docs/features/cni.md). Otherwise \
+         the node's log names the step that fails",
+    )),
+    (NOT_READY, "", Text(
+        "check that the node reaches a server and that its runtime responds. Its log names the step \
+         that fails",
+    )),
+];
+
+/// Returns a problem for each cause in a condition of the Node `node`.
+pub(super) fn of_condition(node: &str, condition: &NodeProblem) -> Vec<Problem> {
+    let name = &condition.name;
+    let messages = match condition.severity {
+        Severity::Note => Vec::new(),
+        _ if name == RUNTIME_LIMITED => Vec::from_iter(condition.message.split("; ")),
+        _ => vec![condition.message.as_str()],
+    };
+
+    let unknown = format!(
+        "see the log of the program that sets this condition. `kubectl get node {node} -o yaml \
+         --show-managed-fields` names it"
+    );
+    let problem = |message: &str| {
+        let (cause, remedy) = with_remedy(name, message).unwrap_or((message, unknown.as_str()));
+        Problem::new(format!("the Node {node} reports {name}: {cause}"), remedy)
+    };
+    messages.into_iter().map(problem).collect()
+}
+
+fn with_remedy<'a>(condition: &str, message: &'a str) -> Option<(&'a str, &'a str)> {
+    let mut rows = OF_CONDITIONS.iter();
+    let (.., remedy) = rows.find(|(name, part, _)| *name == condition && message.contains(part))?;
+    match *remedy {
+        Text(text) => Some((message, text)),
+        After(separator) => message.rsplit_once(separator),
+    }
+}
+
+pub(super) fn of_check(check: &FailedCheck) -> Problem {
+    let remedy = match check.name.as_str() {
+        "store-quorum" => {
+            "start the other servers, and open the peer port between them. If most are lost for \
+             good, see `luthier member recover`"
+        }
+        "store-peer" => {
+            "start that server, and open the peer port to it. If it is lost for good, see \
+             `luthier member remove`"
+        }
+        "store-space" => "free some disk space, or raise --quota-backend-bytes",
+        "etcd-connection" | "compaction" => "start etcd, or correct --datastore-endpoint",
+        "pod-record" | "cluster-position" | "dns-file" | "mesh-peers" | "snapshots" => {
+            "make that directory writable, and free some space on its disk"
+        }
+        "manifests" | "static-pods" => "correct that file, or take it out of its folder",
+        "dns-config" => "correct it with `kubectl edit -n kube-system configmap coredns-custom`",
+        "certificates" | "authority" => {
+            "run `luthier certificate check`, and renew as docs/operate/certificates.md describes"
+        }
+        "oidc" | "authentication-webhook" | "authorization-webhook" => {
+            "start that service, or correct its address and CA in the server's configuration"
+        }
+        "container-runtime" | "docker" => "restart the runtime's daemon, and see its log",
+        "accept" => "raise the process's limit of open files",
+        "address" => "give the machine that address again, or restart with another",
+        "control-loop" => "restart the server, and report the panic in its log as a bug",
+        _ => {
+            "find the first warning of this check in the log, as with `journalctl -u luthier`. \
+             docs/operate/health.md names the operation, which the server keeps retrying"
+        }
+    };
+    let FailedCheck { name, cause, .. } = check;
+    Problem::new(format!("the check {name} fails: {cause}"), remedy)
+}
