@@ -9,6 +9,7 @@ mod host_failures;
 mod kube_proxy;
 mod mesh;
 mod modes;
+mod own_ipam;
 mod policy;
 mod probe;
 mod upgrades;
