@@ -8,6 +8,7 @@ mod dns;
 mod host;
 mod mesh;
 mod network;
+mod plugin;
 mod ranges;
 mod remedies;
 mod rootless;
@@ -102,6 +103,7 @@ async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
         ("forwarding", network::forwarding(start)),
         ("ports", network::ports(start)),
         ("ranges", ranges::check(start)),
+        ("cni", plugin::check(start).await),
         ("dns", dns::check(start).await),
         ("server", cluster::server(start).await),
         ("health", cluster::health(start).await),

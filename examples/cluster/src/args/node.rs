@@ -60,6 +60,12 @@ impl NetworkArgs {
         self.flannel_backend == Some(Backend::None)
     }
 
+    /// Returns the value of `--flannel-backend`, if it is given.
+    pub(crate) fn backend_name(&self) -> Option<String> {
+        let value = clap::ValueEnum::to_possible_value(&self.flannel_backend?)?;
+        Some(value.get_name().to_owned())
+    }
+
     pub(crate) fn is_mesh(&self) -> bool {
         self.flannel_backend == Some(Backend::WireguardNative)
     }

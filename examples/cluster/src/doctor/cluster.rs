@@ -144,7 +144,7 @@ pub(super) async fn node(start: &Start<'_>) -> Findings {
 }
 
 /// Returns a client with the administrator's credentials on a server, and the node's on an agent.
-fn client(start: &Start<'_>) -> Outcome<Client> {
+pub(super) fn client(start: &Start<'_>) -> Outcome<Client> {
     if !start.is_agent {
         return Kubeconfig::at(start.data_dir.join(FILE_NAME)).client(&start.env);
     }

@@ -8,6 +8,7 @@ use crate::args::NetworkKind;
 use ipnet::IpNet;
 use luthier::{
     net::NodeRanges,
+    net_cni::{CniOptions, ConfigSummary},
     net_linux::{NodeId, PodNetwork, PodNetworkOptions},
 };
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
@@ -17,10 +18,18 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-const DEFAULT_PODS: &str = "10.42.0.0/16";
-const DEFAULT_SERVICES: &str = "10.43.0.0/16";
+pub(super) const DEFAULT_PODS: &str = "10.42.0.0/16";
+pub(super) const DEFAULT_SERVICES: &str = "10.43.0.0/16";
 /// The start of the name of a node's own device. Its ID follows.
 const DEVICE_PREFIX: &str = "luthier";
+const LAN_PLUGINS: [&str; 6] = [
+    "aws-cni",
+    "dhcp",
+    "host-device",
+    "ipvlan",
+    "macvlan",
+    "vlan",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
@@ -41,8 +50,7 @@ pub(super) fn check(start: &Start<'_>) -> Findings {
     start.needs_pod_network()?;
     // Other clusters' nodes matter only to a new cluster. A node of an existing one may share the
     // machine with its peers.
-    let joins = start.is_agent || start.server.clustering.server.is_some();
-    let is_new = !joins && !start.data_dir.join("pki").exists();
+    let is_new = is_new_cluster(start);
     let recorded = recorded_ranges(start);
 
     let mut problems = Vec::new();
@@ -77,16 +85,44 @@ pub(super) fn check(start: &Start<'_>) -> Findings {
     if !is_new {
         remove_those_of_nodes(&mut networks);
     }
-    // Another program then routes to the pods.
-    let network = &start.node.network;
-    if network.network == Some(NetworkKind::Cni) || network.leaves_routes_to_others() {
+    if cni_config(start).is_some_and(|config| puts_pods_on_lan(&config)) {
         ranges.retain(|(purpose, _)| *purpose == Purpose::Services);
     }
+
+    // Another program then has interfaces and routes in the pod range, but not the uplink's address.
+    let network = &start.node.network;
+    let is_shared = network.network == Some(NetworkKind::Cni) || network.leaves_routes_to_others();
     for (purpose, range) in ranges {
-        let found = networks.iter().find(|one| one.collides_with(range));
+        let all_count = purpose == Purpose::Services || !is_shared;
+        let mut colliding = networks.iter().filter(|one| one.collides_with(range));
+        let found = colliding.find(|one| all_count || one.is_uplink_address(&networks));
         problems.extend(found.map(|one| one.problem(purpose, range, is_new)));
     }
     Ok(problems)
+}
+
+pub(super) fn is_new_cluster(start: &Start<'_>) -> bool {
+    let joins = start.is_agent || start.server.clustering.server.is_some();
+    !joins && !start.data_dir.join("pki").exists()
+}
+
+/// Returns the configuration of `--network cni`, unless a DaemonSet has yet to install it.
+pub(super) fn cni_config(start: &Start<'_>) -> Option<ConfigSummary> {
+    let network = &start.node.network;
+    if network.network != Some(NetworkKind::Cni) {
+        return None;
+    }
+    let mut options = CniOptions::new(start.data_dir.join("cni"));
+    if let Some(directory) = &network.cni_conf_dir {
+        options = options.with_conf_dir(directory);
+    }
+    ConfigSummary::read(&options).ok()
+}
+
+/// Returns whether pods are meant to have addresses of the machine's own network.
+pub(super) fn puts_pods_on_lan(config: &ConfigSummary) -> bool {
+    let mut programs = config.programs.iter();
+    programs.any(|program| LAN_PLUGINS.contains(&program.as_str()))
 }
 
 impl Purpose {
@@ -130,7 +166,7 @@ fn recorded_ranges(start: &Start<'_>) -> BTreeMap<String, String> {
     ])
 }
 
-fn saved_ranges(start: &Start<'_>) -> Option<NodeRanges> {
+pub(super) fn saved_ranges(start: &Start<'_>) -> Option<NodeRanges> {
     let id = fs::read_to_string(start.data_dir.join("id")).ok()?;
     let id = id.trim().parse::<NodeId>().ok()?;
     let options = PodNetworkOptions::new(id, start.data_dir.join("network"));
@@ -138,7 +174,7 @@ fn saved_ranges(start: &Start<'_>) -> Option<NodeRanges> {
     saved.filter(|saved| !saved.services.is_empty())
 }
 
-fn overlap(a: IpNet, b: IpNet) -> bool {
+pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
@@ -164,6 +200,12 @@ impl HostNetwork {
                 !is_single && overlap(range, self.network)
             }
         }
+    }
+
+    /// Returns whether this is an address of an interface that has a default route among `all`.
+    fn is_uplink_address(&self, all: &[Self]) -> bool {
+        let mut defaults = all.iter().filter(|one| one.network.prefix_len() == 0);
+        self.route_metric.is_none() && defaults.any(|route| route.interface == self.interface)
     }
 
     fn problem(&self, purpose: Purpose, range: IpNet, is_new: bool) -> Problem {

@@ -1,6 +1,9 @@
 //! The facts of a configuration by which a program can check it against its cluster.
 
-use super::{CniOptions, config::ConfigList};
+use super::{
+    CniOptions,
+    config::{ConfigList, Plugin},
+};
 use ipnet::IpNet;
 use luthier_net::Result;
 
@@ -10,7 +13,7 @@ use luthier_net::Result;
 pub struct ConfigSummary {
     /// The name of the network.
     pub name: String,
-    /// The `type` of each plugin, in order.
+    /// The `type` of each plugin, followed by that of its IPAM plugin.
     pub programs: Vec<String>,
     /// The subnets that the `ipam` sections name, in the forms of `host-local`.
     pub subnets: Vec<IpNet>,
@@ -32,9 +35,11 @@ impl ConfigSummary {
             // Calico also accepts the word `usePodCidr` there.
             subnets.extend(texts.filter_map(|text| text.parse::<IpNet>().ok()));
         }
+
+        let programs = list.plugins.iter().flat_map(Plugin::programs);
         Ok(Self {
             name: list.name,
-            programs: list.plugins.into_iter().map(|p| p.program).collect(),
+            programs: programs.map(str::to_owned).collect(),
             subnets,
         })
     }

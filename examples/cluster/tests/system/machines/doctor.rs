@@ -5,7 +5,7 @@ use crate::{
     sandbox::Sandbox,
     wait::{check, eventually},
 };
-use luthier_lab::{Topology, require};
+use luthier_lab::{Topology, manual::block, require};
 use std::net::UdpSocket;
 
 /// Makes a good machine of new network, mount and PID namespaces, which a script may then break.
@@ -149,6 +149,19 @@ const BROKEN: &[[&str; 4]] = &[
         "ranges", "overlaps the Service range 10.43.0.0/16", "change --cluster-cidr",
     ],
     [
+        "doctor --network cni --cni-conf-dir . --cluster-cidr 10.77.0.0/16",
+        "ranges", "overlaps the address 10.77.0.1/24 on eth0", "--cluster-cidr",
+    ],
+    [
+        "ip link add flannel.1 type vxlan id 1 dstport 8472; doctor",
+        "cni", "flannel.1 has the port and the VNI", "--flannel-backend none",
+    ],
+    [
+        r#"echo '{"name": "n", "type": "ptp", "ipam": {"subnet": "10.88.0.0/16"}}' >10.conf
+        doctor --network cni --cni-conf-dir ."#,
+        "cni", "10.88.0.0/16 of the CNI network n is not within", "--cluster-cidr 10.88.0.0/16",
+    ],
+    [
         "echo nameserver dns.test >resolv.conf; doctor",
         "dns", "`dns.test` is not an IP address", "--resolv-conf",
     ],
@@ -248,6 +261,30 @@ fn doctor_is_silent_on_a_good_machine_and_changes_nothing() {
         "root", "kernel", "cgroups", "nft", "firewall", "ports", "clock", "dns", "disk", "ranges",
     ] {
         assert!(output.contains(&format!("\n{name:16}ok\n")), "{output}");
+    }
+}
+
+/// The networks' images cannot be had in a test, so each is represented by the files that it writes.
+#[test]
+fn doctor_accepts_the_recipe_for_each_pod_network_and_not_the_default_flags() {
+    let weave = r#""type": "weave-net", "ipam": {"subnet": "10.32.0.0/12"}"#;
+    let calico = r#""type": "calico", "ipam": {"type": "calico-ipam"}"#;
+    for (recipe, plugin, problems_by_default) in [
+        (block("cni-flannel"), r#""type": "flannel""#, 2),
+        (block("cni-weave"), weave, 3),
+        (block("cni-calico"), calico, 1),
+    ] {
+        let doctor = recipe.lines()[0].replace("luthier server", "doctor");
+        let report = on_new_machine(&format!(
+            r#"echo '{{"name": "pods", {plugin}}}' >10.conf
+            mkdir /run/flannel; echo FLANNEL_NETWORK=10.244.0.0/16 >/run/flannel/subnet.env
+            {doctor} --cni-conf-dir .; echo defaults; doctor --network cni --cni-conf-dir ."#
+        ));
+
+        assert!(report.starts_with("defaults\n"), "{report}");
+        let found = problems(&report);
+        assert_eq!(found.len(), problems_by_default, "{report}");
+        assert!(found[0][2].contains("--flannel-backend none"), "{report}");
     }
 }
 
