@@ -146,13 +146,17 @@ fn anchors_lose_punctuation_and_are_numbered_when_repeated() {
     assert_eq!(anchors, ["a-pods-life", "limits", "limits-1"]);
 }
 
+/// Returns the targets of the links in `text`, other than URLs.
+fn local_links(text: &str) -> impl Iterator<Item = &str> {
+    let links = text.split("](").skip(1).filter_map(|t| t.split(')').next());
+    links.filter(|link| !link.contains("://"))
+}
+
 #[test]
 fn every_link_leads_to_a_file_and_every_anchor_to_a_heading() {
     let mut broken = vec![];
     for page in pages() {
-        let text = prose(&read(&page));
-        let links = text.split("](").skip(1).filter_map(|t| t.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
+        for link in local_links(&prose(&read(&page))) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let mut target = root().join(&page);
             if !file.is_empty() {
@@ -166,6 +170,37 @@ fn every_link_leads_to_a_file_and_every_anchor_to_a_heading() {
         }
     }
     assert!(broken.is_empty(), "{broken:#?}");
+}
+
+/// Returns whether a link that works in the repository is dead in the built book. That has only
+/// the files of `docs`, and mdBook renames a `README.md` without changing the links to it.
+fn is_dead_in_book(page: &str, link: &str) -> bool {
+    let folders_below_docs = page.matches('/').count() - 1;
+    link.matches("../").count() > folders_below_docs || link.contains("README.md")
+}
+
+#[test]
+fn link_out_of_docs_or_to_a_readme_is_dead_in_the_book() {
+    assert!(is_dead_in_book("docs/README.md", "../CHANGELOG.md"));
+    assert!(is_dead_in_book("docs/sdk/traits.md", "../../examples"));
+    assert!(is_dead_in_book("docs/sdk/traits.md", "../README.md#start"));
+    assert!(!is_dead_in_book("docs/sdk/traits.md", "../operate/nat.md"));
+}
+
+#[test]
+fn every_link_of_a_chapter_works_in_the_built_book() {
+    let mut dead = vec![];
+    for page in chapters() {
+        for link in local_links(&prose(&read(&page))) {
+            if is_dead_in_book(&page, link) {
+                dead.push(format!("{page}: {link}"));
+            }
+        }
+    }
+    assert!(
+        dead.is_empty(),
+        "name these files in backticks instead of linking to them: {dead:#?}"
+    );
 }
 
 #[test]
