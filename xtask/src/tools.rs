@@ -74,6 +74,7 @@ const CONDA: &[(&str, &[(&str, &str)])] = &[
             ("kube-scheduler", "kube-scheduler"),
         ],
     ),
+    ("traefik=3.7", &[("traefik", "traefik")]),
 ];
 
 /// Two versions of etcd. One is a Debian package, and the other a Python wheel, which is a zip file.

@@ -3,6 +3,7 @@
 //! Pages share a cluster where they can, because starting one takes most of a test's time.
 
 mod features;
+mod ingress;
 mod kubelet;
 mod machines;
 mod one_node;

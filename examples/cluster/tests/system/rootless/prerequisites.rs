@@ -165,6 +165,8 @@ fn node_with_one_id_no_cgroup_and_no_gateway_runs_pods_and_says_what_it_lacks() 
         &["not enforced", "subordinate IDs"],
     );
 
+    machine.sh("kubectl create service loadbalancer web --tcp 443
+                kubectl create ingress web --rule '/*=web:443'");
     let container =
         "resources: {limits: {memory: 64Mi}}, ports: [{containerPort: 80, hostPort: 80}],";
     machine.run_pod("limited", "", container);
@@ -172,10 +174,22 @@ fn node_with_one_id_no_cgroup_and_no_gateway_runs_pods_and_says_what_it_lacks() 
         let events = machine.sh("kubectl events --for pod/limited --types Warning");
         check(events, |text| text.contains("RuntimeLimited"))
     });
-    assert_has(
-        &machine.condition("HostPortsUnavailable"),
-        &["ip_unprivileged_port_start=80"],
-    );
+    for (object, remedy) in [
+        ("pod/limited", "ip_unprivileged_port_start=80"),
+        ("service/web", "ip_unprivileged_port_start=443"),
+        ("ingress/web", "install an Ingress controller"),
+    ] {
+        eventually(remedy, || {
+            let events = machine.sh(&format!("kubectl events --for {object} --types Warning"));
+            check(events, |text| text.contains(remedy))
+        });
+    }
+    eventually("the condition covers both ports", || {
+        check(machine.condition("HostPortsUnavailable"), |text| {
+            text.contains("Service default/web") && text.contains("port_start=80")
+        })
+    });
+    assert_has(&machine.sh("luthier status -v"), &["ingress default/web: "]);
 
     machine.sh(r#"kubectl run other --image=busybox --overrides='{"spec": {"securityContext": {"runAsUser": 7}}}'
         kubectl wait --for=jsonpath={.status.phase}=Failed pod/other"#);
