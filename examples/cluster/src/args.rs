@@ -11,6 +11,7 @@ pub(crate) mod doctor;
 pub(crate) mod envtest;
 pub(crate) mod explore;
 pub(crate) mod install;
+mod k3s;
 mod kubelet;
 mod node;
 pub(crate) mod node_flags;
@@ -96,8 +97,8 @@ pub(crate) struct Server {
     /// HTTPS port of the API server; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub(crate) https_listen_port: u16,
-    /// Additional DNS name or IP address for the server's TLS certificate; repeatable
-    #[arg(long, value_name = "NAME", value_parser = host)]
+    /// Additional DNS names or IP addresses for the server's TLS certificate, comma-separated
+    #[arg(long, value_name = "NAME", value_parser = host, value_delimiter = ',')]
     pub(crate) tls_san: Vec<String>,
     /// Storage backend: `raft` persists to disk, `memory` is lost on exit [default: raft]
     #[arg(long, value_enum, conflicts_with = "datastore_endpoint")]
@@ -256,11 +257,11 @@ pub(crate) struct Node {
     /// IP addresses at which other networks reach the node, comma-separated, one per IP family
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_external_ip: Vec<IpAddr>,
-    /// Label to register the node with; repeatable
-    #[arg(long, value_name = "KEY=VALUE")]
+    /// Labels to register the node with, comma-separated
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     pub(crate) node_label: Vec<String>,
-    /// Taint to register the node with; repeatable
-    #[arg(long, value_name = "KEY=VALUE:EFFECT")]
+    /// Taints to register the node with, comma-separated
+    #[arg(long, value_name = "KEY=VALUE:EFFECT", value_delimiter = ',')]
     pub(crate) node_taint: Vec<String>,
     /// Container runtime [default: oci, or process where containers cannot run]
     #[arg(long, value_enum)]
@@ -308,6 +309,8 @@ pub(crate) struct Node {
     pub(crate) storage: node::StorageArgs,
     #[command(flatten)]
     pub(crate) registry: node::RegistryArgs,
+    #[command(flatten)]
+    _k3s: k3s::K3sArgs,
     #[command(flatten)]
     pub(crate) kubelet: kubelet::KubeletArgs,
 }

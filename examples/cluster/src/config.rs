@@ -1,16 +1,14 @@
-//! `config.yaml`: flags from a file, with k3s's rules.
-//!
-//! The file's entries are added to the command line, so that one parser checks both.
+//! `config.yaml` and its drop-ins: flags from files, with the rules of k3s's `pkg/configfilearg`.
 
 mod file;
-#[cfg(test)]
-mod tests;
+mod setting;
 
-use crate::{Context, Outcome};
-use clap::{Arg, ArgAction, ArgMatches, Command, parser::ValueSource};
+pub(crate) use file::boolean;
+pub(crate) use setting::{Origin, Remark, Setting};
+
+use crate::{Context, Outcome, text_file};
+use clap::{Arg, ArgMatches, Command, parser::ValueSource};
 use std::{
-    collections::BTreeMap,
-    ffi::OsString,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -20,109 +18,86 @@ pub(crate) const DEFAULT_FILE: &str = "/etc/luthier/config.yaml";
 /// The clap ID of `--config`.
 const FILE_ARG: &str = "config_file";
 
-/// The entries of a file and its drop-ins, by flag name.
+/// The content of a file and its drop-ins.
 #[derive(Debug, Default)]
-pub(crate) struct Config(BTreeMap<String, Entry>);
-
-#[derive(Debug, Default)]
-struct Entry {
-    /// The file and line that last set it.
-    origin: String,
-    values: Vec<String>,
+pub(crate) struct Config {
+    /// A setting for each value that no later key has replaced.
+    pub(crate) settings: Vec<Setting>,
+    /// The parts that could not be read.
+    pub(crate) faults: Vec<Remark>,
 }
 
 impl Config {
-    /// Reads `given`, or else the default file, and then the files in `<file>.d` by name.
+    /// Reads `given`, or else the default file, and then the files in `<file>.d` by name. Fails
+    /// unless all of them could be read.
     pub(crate) fn load(given: Option<&Path>) -> Outcome<Self> {
-        let main = given.unwrap_or(Path::new(DEFAULT_FILE));
-        let mut config = Self::default();
-        if given.is_some() || main.try_exists().context(main.display())? {
-            config.merge(main)?;
+        let config = Self::read(given)?;
+        match config.faults.first() {
+            Some(fault) => Err(fault.to_string().into()),
+            None => Ok(config),
         }
-        let directory = main.with_added_extension("d");
-        for path in drop_ins(&directory).context(directory.display())? {
-            config.merge(&path)?;
-        }
-        Ok(config)
     }
 
-    /// Loads the configuration of `command`, which is empty for a command that takes none.
+    /// Reads the configuration of `command` with its faults. It is empty if the command takes none.
     pub(crate) fn of(command: &Command, given: &ArgMatches) -> Outcome<Self> {
-        if !command.get_arguments().any(|arg| arg.get_id() == FILE_ARG) {
+        if !is_read_by(command) {
             return Ok(Self::default());
         }
         match given.get_one::<PathBuf>(FILE_ARG) {
             // The default file belongs to the machine's service, not to a cluster in the foreground.
             None if command.get_name() == "up" => Ok(Self::default()),
-            path => Self::load(path.map(PathBuf::as_path)),
+            path => Self::read(path.map(PathBuf::as_path)),
         }
+    }
+
+    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
+        let setting = self.settings.iter().rfind(|one| one.name == "data-dir")?;
+        (!setting.value.is_empty()).then(|| PathBuf::from(&setting.value))
+    }
+
+    fn read(given: Option<&Path>) -> Outcome<Self> {
+        let main = given.unwrap_or(Path::new(DEFAULT_FILE));
+        let directory = main.with_added_extension("d");
+        let drop_ins = drop_ins(&directory).context(directory.display())?;
+
+        let mut config = Self::default();
+        let is_required = given.is_some() && drop_ins.is_empty();
+        if is_required || main.try_exists().context(main.display())? {
+            config.merge(main)?;
+        }
+        for path in drop_ins {
+            config.merge(&path)?;
+        }
+        Ok(config)
     }
 
     /// Adds a file. A key replaces its earlier values, and `key+` appends to them.
     fn merge(&mut self, path: &Path) -> Outcome {
-        let text = fs::read(path).and_then(|bytes| luthier::env::decode_text(&bytes));
-        for field in file::parse(&text.context(path.display())?).context(path.display())? {
-            let appended = field.key.strip_suffix('+');
-            let entry = self
-                .0
-                .entry(appended.unwrap_or(&field.key).to_owned())
-                .or_default();
-            if appended.is_none() {
-                entry.values.clear();
+        let file = file::parse(&text_file::read(path)?);
+        let origin = |line| Origin::Line(path.to_owned(), line);
+
+        for (line, text) in file.faults {
+            self.faults.push(Remark {
+                origin: origin(line),
+                text,
+            });
+        }
+        for field in file.fields {
+            let name = field.key.strip_suffix('+').unwrap_or(&field.key);
+            if name == field.key {
+                self.settings.retain(|earlier| earlier.name != name);
             }
-            entry.values.extend(field.values);
-            entry.origin = format!("{}: line {}", path.display(), field.line);
+            for (line, value) in &field.values {
+                self.settings.push(Setting::new(origin(*line), name, value));
+            }
         }
         Ok(())
     }
+}
 
-    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
-        self.0.get("data-dir")?.values.last().map(PathBuf::from)
-    }
-
-    /// Returns the entries as flags of `command`, without those that are `given` already.
-    pub(crate) fn flags(&self, command: &Command, given: &ArgMatches) -> Outcome<Vec<OsString>> {
-        let mut flags = Vec::new();
-        for (key, Entry { origin, values }) in &self.0 {
-            let name = command.get_name();
-            let unknown = || {
-                format!("{origin}: `{key}` is not a flag that `luthier {name}` reads from a file")
-            };
-            let arg = find(command, key).ok_or_else(unknown)?;
-            if is_given(given, arg) {
-                continue;
-            }
-            // A flag that cannot be repeated takes a list with commas.
-            let is_joined = values.len() > 1 && matches!(arg.get_action(), ArgAction::Set);
-            let joined = [values.join(",")];
-            for value in if is_joined { &joined[..] } else { values } {
-                match (arg.get_action().takes_values(), file::boolean(value)) {
-                    (true, Some(on)) if has_value_name(arg, &["BOOL"]) => {
-                        flags.push(format!("--{key}={on}"));
-                    }
-                    (true, _) => flags.push(format!("--{key}={value}")),
-                    (false, Some(on)) => flags.extend(on.then(|| format!("--{key}"))),
-                    (false, None) => {
-                        return Err(format!("{origin}: `{key}`: expected true or false").into());
-                    }
-                }
-            }
-        }
-        Ok(flags.into_iter().map(OsString::from).collect())
-    }
-
-    /// Returns a line with the origin of each entry whose flag an error message quotes.
-    pub(crate) fn origins_in(&self, message: &str) -> String {
-        let is_quoted = |key: &str| {
-            [' ', '\'']
-                .iter()
-                .any(|end| message.contains(&format!("'--{key}{end}")))
-        };
-        let quoted = self.0.iter().filter(|(key, _)| is_quoted(key));
-        quoted
-            .map(|(key, entry)| format!("{} sets `{key}`\n", entry.origin))
-            .collect()
-    }
+/// Returns whether `command` takes a configuration file.
+pub(crate) fn is_read_by(command: &Command) -> bool {
+    command.get_arguments().any(|arg| arg.get_id() == FILE_ARG)
 }
 
 /// Returns whether the command line or the environment sets `arg`.
@@ -136,7 +111,8 @@ pub(crate) fn has_value_name(arg: &Arg, names: &[&str]) -> bool {
     own.iter().any(|name| names.contains(&name.as_str()))
 }
 
-fn find<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+/// Finds a flag that a file may set, by its name or an alias.
+pub(crate) fn find<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     let has_name = |arg: &&Arg| {
         arg.get_long() == Some(key) || arg.get_all_aliases().is_some_and(|all| all.contains(&key))
     };
@@ -158,7 +134,8 @@ fn drop_ins(directory: &Path) -> io::Result<Vec<PathBuf>> {
             .unwrap_or_default()
             .to_string_lossy()
             .to_lowercase();
-        !name.starts_with('.') && (name.ends_with(".yaml") || name.ends_with(".yml"))
+        let is_yaml = name.ends_with(".yaml") || name.ends_with(".yml");
+        is_yaml && !name.starts_with('.') && !path.is_dir()
     });
     paths.sort();
     Ok(paths)

@@ -2,7 +2,7 @@
 //!
 //! Source: `pkg/internal/testing/process/bin_path_finder.go` of controller-runtime.
 
-mod flags;
+pub(crate) mod flags;
 
 use crate::{Context, Outcome, args::envtest::Envtest, kubectl, output::outln};
 use std::{

@@ -5,6 +5,7 @@ use crate::{
     args::install::Install,
     config::{has_value_name, is_given},
     invocation::Invocation,
+    k3s::Flag,
     output::announce,
     unit::{self, MARKER, Manager, Unit, quoted},
 };
@@ -115,6 +116,10 @@ impl Service {
         for arg in command.get_arguments() {
             let name = arg.get_long().unwrap_or_default();
             if matches!(name, "user" | "unit-dir" | "no-start" | "help") || !is_given(given, arg) {
+                continue;
+            }
+            // Some of these hold secrets, and everybody can read a unit.
+            if Flag::of_k3s(name).is_some_and(Flag::is_harmless) {
                 continue;
             }
             for value in given.get_raw(arg.get_id().as_str()).into_iter().flatten() {

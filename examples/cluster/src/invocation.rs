@@ -1,9 +1,11 @@
 //! The parsing of a command line, together with its configuration file.
 
 mod recorded;
+mod settings;
 
 use crate::{cli::Cli, config::Config, discovery, failure::Failure, help};
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
+use settings::Settings;
 use std::ffi::OsString;
 
 /// A command line whose flags agree with each other.
@@ -34,7 +36,8 @@ impl Invocation {
         }
         let invalid = |why: Failure| Error::raw(ErrorKind::InvalidValue, format!("{why}\n"));
         let config = Config::of(command, given).map_err(invalid)?;
-        words.extend(config.flags(command, given).map_err(invalid)?);
+        let settings = Settings::resolve(command, given, &config);
+        words.extend(settings.words());
         let strict = discovery::with_found_data_dir(Cli::command());
         let strict = strict
             .subcommand_required(false)
@@ -48,15 +51,21 @@ impl Invocation {
             return Self::parse(words);
         }
 
-        let all = all.map_err(|e| with_origins(with_help(e, &words), &config))?;
+        let all = all.map_err(|e| with_origins(with_help(e, &words), &settings))?;
         let mut cli = Cli::from_arg_matches(&all)?;
         let mut notes = Vec::new();
         let completed = recorded::complete(&mut cli, command, words, all, &mut notes);
         if let Err(why) = completed.and_then(|()| cli.command.check()) {
             // The cause may be a flag that the user did not type.
-            notes.insert(0, why.to_string());
+            let why = why.to_string();
+            notes.insert(0, settings.report(Some(&why)).unwrap_or(why));
             return Err(invalid(notes.join("\n").into()));
         }
+        if let Some(faults) = settings.report(None) {
+            return Err(invalid(faults.into()));
+        }
+
+        notes.extend(settings.notes());
         Ok(Self {
             cli,
             command: command.clone(),
@@ -79,15 +88,14 @@ fn with_help(error: Error, words: &[OsString]) -> Error {
     root.try_get_matches_from(words).err().unwrap_or(error)
 }
 
-fn with_origins(error: Error, config: &Config) -> Error {
+/// Adds the faults of `settings` to an error of clap, and the places that set the flags in it.
+fn with_origins(error: Error, settings: &Settings) -> Error {
     let text = error.to_string();
-    let origins = config.origins_in(&text);
-    if origins.is_empty() || !error.use_stderr() {
-        return error;
+    let cause = text.trim_start_matches("error: ").split("\n\n").next();
+    match settings.report(cause).filter(|_| error.use_stderr()) {
+        Some(report) => Error::raw(error.kind(), format!("{report}\n")),
+        None => error,
     }
-    let text = text.trim_start_matches("error: ");
-    let cause = text.split("\n\n").next().unwrap_or(text);
-    Error::raw(error.kind(), format!("{cause}\n{origins}"))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! Source: `pkg/internal/testing/controlplane/apiserver.go` of controller-runtime.
 
-mod features;
+pub(crate) mod features;
 mod key_prefix;
 mod pod_removal;
 mod users;

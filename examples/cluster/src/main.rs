@@ -29,6 +29,7 @@ mod help;
 mod image;
 mod install;
 mod invocation;
+mod k3s;
 mod kube_apiserver;
 mod kubeconfig;
 mod kubectl;

@@ -14,6 +14,7 @@ use luthier::{
     machine,
     worker::{self, Builder},
 };
+use luthier_apimachinery::name;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 /// Returns the primary and the secondary address of `--node-ip`.
@@ -31,6 +32,7 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
 /// Rejects the values that [`configure`] would, before anything is created.
 pub(crate) fn check(args: &Node) -> Outcome {
     addresses(args)?;
+    args.node_name.as_deref().map(check_name).transpose()?;
     ImageCredentials::new(Env::real(), &args.kubelet.options()?)?;
     args.node_label
         .iter()
@@ -151,12 +153,35 @@ pub(crate) fn configure(
         .with_progress(move |event| progress.report(event)))
 }
 
-fn label(text: &str) -> Outcome<(&str, &str)> {
-    let invalid = || format!("invalid value `{text}` for --node-label: expected key=value");
-    Ok(text.split_once('=').ok_or_else(invalid)?)
+pub(crate) fn check_name(text: &str) -> Outcome {
+    if name::is_subdomain(text) {
+        return Ok(());
+    }
+    let expected = "a DNS name of lowercase ASCII letters, digits, `-` and `.`";
+    Err(format!("invalid value `{text}` for --node-name: expected {expected}").into())
 }
 
-fn taint(text: &str) -> Outcome<Taint> {
+/// Checks the key and the value of a label or a taint, as the API server would.
+fn check_pair(flag: &str, key: &str, value: &str) -> Outcome {
+    for (text, faults) in [
+        (key, name::qualified(key)),
+        (value, name::label_value(value)),
+    ] {
+        if let Some(fault) = faults.first() {
+            return Err(format!("invalid `{text}` in {flag}: {fault}").into());
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn label(text: &str) -> Outcome<(&str, &str)> {
+    let invalid = || format!("invalid value `{text}` for --node-label: expected key=value");
+    let (key, value) = text.split_once('=').ok_or_else(invalid)?;
+    check_pair("--node-label", key, value)?;
+    Ok((key, value))
+}
+
+pub(crate) fn taint(text: &str) -> Outcome<Taint> {
     let is_known = |effect| matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute");
     let parts = text
         .rsplit_once(':')
@@ -167,10 +192,13 @@ fn taint(text: &str) -> Outcome<Taint> {
              NoSchedule, PreferNoSchedule or NoExecute"
         )
     })?;
-    let mut parts = pair.splitn(2, '=').map(str::to_owned);
+
+    let (key, value) = pair.split_once('=').unzip();
+    let key = key.unwrap_or(pair);
+    check_pair("--node-taint", key, value.unwrap_or_default())?;
     Ok(Taint {
-        key: parts.next().unwrap_or_default(),
-        value: parts.next(),
+        key: key.to_owned(),
+        value: value.map(str::to_owned),
         effect: effect.to_owned(),
         time_added: None,
     })

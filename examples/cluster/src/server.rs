@@ -190,8 +190,11 @@ fn join(mut b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
 }
 
 pub(crate) fn node_ports(text: &str) -> Outcome<RangeInclusive<u16>> {
-    let parse =
-        |(from, to): (&str, &str)| Some(from.trim().parse().ok()?..=to.trim().parse().ok()?);
+    let parse = |(from, to): (&str, &str)| {
+        // Kubernetes lets a range begin at 0, which is no port.
+        let from = from.trim().parse::<u16>().ok()?.max(1);
+        Some(from..=to.trim().parse().ok()?).filter(|range| !range.is_empty())
+    };
     Ok(text.split_once('-').and_then(parse).ok_or_else(|| {
         format!(
             "invalid value `{text}` for --service-node-port-range: expected a port range, such as \

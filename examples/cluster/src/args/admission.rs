@@ -80,15 +80,16 @@ const ABSENT: [(&str, &str); 10] = [
 ];
 
 /// Parses a plugin that `luthier server` is to enable. Naming one that is always on has no effect.
-pub(crate) fn available_name(name: &str) -> Result<String, &'static str> {
-    if name.is_empty() || is_available(name) {
-        Ok(name.to_owned())
-    } else {
-        Err(
-            "expected DenyServiceExternalIPs, OwnerReferencesPermissionEnforcement, \
-             NodeRestriction or a default plugin of Kubernetes",
-        )
+pub(crate) fn available_name(name: &str) -> Result<String, String> {
+    if name.is_empty() || name == NAMESPACE_EXISTS || is_available(name) {
+        return Ok(name.to_owned());
     }
+    Err(match ABSENT.iter().find(|(absent, _)| *absent == name) {
+        Some((_, remedy)) => format!("Luthier has no plugin {name}; {remedy}"),
+        None => "expected DenyServiceExternalIPs, OwnerReferencesPermissionEnforcement, \
+                 NodeRestriction or a default plugin of Kubernetes"
+            .to_owned(),
+    })
 }
 
 /// Returns the plugins that the flags of the API server enable by name.

@@ -11,6 +11,17 @@ pub(crate) struct ControllerOptions {
     /// cluster: 10.42.0.0/16]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<String>,
+    /// Prefix length of each new node's IPv4 pod range. A /24 holds about 250 pods
+    #[arg(long, value_name = "BITS", default_value_t = 24)]
+    #[arg(value_parser = clap::value_parser!(u8).range(8..=30))]
+    node_cidr_mask_size_ipv4: u8,
+    /// Prefix length of each new node's IPv6 pod range
+    #[arg(long, value_name = "BITS", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u8).range(32..=126))]
+    node_cidr_mask_size_ipv6: u8,
+    /// Number of finished pods above which the oldest are deleted; 0 keeps all
+    #[arg(long, value_name = "N", default_value_t = 12_500)]
+    terminated_pod_gc_threshold: usize,
     /// Time without a heartbeat after which a node is marked unreachable
     #[arg(long, value_name = "TIME", default_value = "50s", value_parser = positive_duration)]
     pub(crate) node_monitor_grace_period: Duration,
@@ -39,6 +50,9 @@ impl ControllerOptions {
     /// Returns the controller options, without the cluster's CIDRs.
     pub(crate) fn options(&self) -> Options {
         let mut options = Options::default();
+        options.node_mask_v4 = self.node_cidr_mask_size_ipv4;
+        options.node_mask_v6 = self.node_cidr_mask_size_ipv6;
+        options.terminated_pods = self.terminated_pod_gc_threshold;
         options.autoscaler_sync_period = self.sync_period;
         options.autoscaler_downscale_stabilization = self.downscale_stabilization;
         options.autoscaler_tolerance = self.tolerance;

@@ -4,6 +4,7 @@ use crate::{Outcome, config::is_given};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use luthier::kubelet::KubeletOptions;
 
+/// Its values are translated to other flags before the final parse.
 const GENERIC_FLAG: &str = "kubelet-arg";
 
 /// The names and values that were given.
@@ -22,10 +23,7 @@ impl KubeletArgs {
 
     pub(crate) fn options(&self) -> Outcome<KubeletOptions> {
         let mut options = KubeletOptions::default();
-        for (index, (name, value)) in self.0.iter().enumerate() {
-            if self.0[..index].iter().any(|(earlier, _)| earlier == name) {
-                return Err(format!("the kubelet's flag {name} is given twice").into());
-            }
+        for (name, value) in &self.0 {
             options = options.with_flag(name, value)?;
         }
         options.validate()?;
@@ -43,19 +41,14 @@ fn definitions() -> impl Iterator<Item = Arg> {
     })
 }
 
-fn pair(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok((name.trim_start_matches('-').to_owned(), value.to_owned()))
-}
-
 impl Args for KubeletArgs {
     fn augment_args(command: Command) -> Command {
         let generic = Arg::new(GENERIC_FLAG)
             .long(GENERIC_FLAG)
             .value_name("NAME=VALUE")
-            .help("One of the kubelet's flags above, in k3s's form; repeatable")
+            .help("A flag of Kubernetes' kubelet, in k3s's form; repeatable")
             .action(ArgAction::Append)
-            .value_parser(pair);
+            .allow_hyphen_values(true);
         command.args(
             definitions()
                 .chain([generic])
@@ -76,12 +69,7 @@ impl FromArgMatches for KubeletArgs {
                 let name = arg.get_id().as_str();
                 Some((name.to_owned(), matches.get_one::<String>(name)?.clone()))
             });
-        let generic = matches.get_many::<(String, String)>(GENERIC_FLAG);
-        Ok(Self(
-            named
-                .chain(generic.into_iter().flatten().cloned())
-                .collect(),
-        ))
+        Ok(Self(named.collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {

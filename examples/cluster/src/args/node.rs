@@ -164,11 +164,18 @@ fn readable(text: &str) -> Result<PathBuf, String> {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Component {
     /// The StorageClass local-path and its provisioner
+    #[value(aliases = ["local-path", "local-path-provisioner"])]
     LocalStorage,
     /// Addresses for LoadBalancer Services; saved in the cluster
     Servicelb,
     /// The built-in metrics.k8s.io API
     MetricsServer,
+    // The parts of k3s that Luthier lacks, and names on which k3s's flag has no effect either.
+    #[value(name = "traefik", hide = true, aliases = [
+        "ccm", "cloud-controller", "coredns", "flannel", "helm-controller", "kube-proxy",
+        "network-policy", "runtimes", "traefik-crd",
+    ])]
+    Absent,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -73,9 +73,6 @@ pub(crate) struct NodeFlags(BTreeMap<String, Vec<String>>);
 impl NodeFlags {
     /// Collects the flags to record from a command line.
     pub(crate) fn given(command: &Command, matches: &ArgMatches) -> Outcome<Self> {
-        let generic = matches.get_many::<(String, String)>("kubelet-arg");
-        let generic = Vec::from_iter(generic.into_iter().flatten());
-
         let mut flags = BTreeMap::new();
         for arg in command.get_arguments() {
             let name = arg.get_long().unwrap_or_default();
@@ -84,12 +81,12 @@ impl NodeFlags {
                 continue;
             }
 
-            let mut values = Vec::new();
-            if let Some((_, value)) = generic.iter().find(|(other, _)| other == name) {
-                values.push(value.clone());
-            } else if !is_given(matches, arg) {
+            if !is_given(matches, arg) {
                 continue;
-            } else if arg.get_action().takes_values() {
+            }
+
+            let mut values = Vec::new();
+            if arg.get_action().takes_values() {
                 let raw = matches.get_raw(arg.get_id().as_str()).into_iter().flatten();
                 values.extend(raw.map(|value| value.to_string_lossy().into_owned()));
             }

@@ -20,15 +20,15 @@ use std::{
     os::unix::ffi::OsStrExt,
 };
 
-pub(super) const API_SERVER: &str = include_str!("kube_apiserver_flags.txt");
-pub(super) const ETCD: &str = include_str!("etcd_flags.txt");
+pub(crate) const API_SERVER: &str = include_str!("kube_apiserver_flags.txt");
+pub(crate) const ETCD: &str = include_str!("etcd_flags.txt");
 
 /// A command line without the flags that clap does not know.
 #[derive(Debug, Default)]
-pub(super) struct Sorted {
-    pub(super) words: Vec<OsString>,
+pub(crate) struct Sorted {
+    pub(crate) words: Vec<OsString>,
     /// A sentence for each flag that has no effect.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 struct Flag {
@@ -71,7 +71,7 @@ enum Argument<'a> {
 }
 
 /// Sorts the arguments of the program whose flags are in `table`.
-pub(super) fn sort(table: &'static str, words: &[OsString]) -> Outcome<Sorted> {
+pub(crate) fn sort(table: &'static str, words: &[OsString]) -> Outcome<Sorted> {
     let flags = parse_table(table)?;
     let arguments = split(&flags, words)?;
 

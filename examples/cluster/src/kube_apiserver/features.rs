@@ -34,7 +34,8 @@ pub(super) fn gates(given: &[(String, bool)]) -> Outcome<Gates> {
     })
 }
 
-fn refusal(gate: &str, is_on: bool) -> Option<&'static str> {
+/// Returns the reason why a gate cannot have this value, if there is one.
+pub(crate) fn refusal(gate: &str, is_on: bool) -> Option<&'static str> {
     const ONLY_DEFAULT: &str = "Luthier has only the default behaviour of Kubernetes 1.36";
     // Some beta gates are on and some are off, so either value changes a default.
     if gate == "AllBeta" {
