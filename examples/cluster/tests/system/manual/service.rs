@@ -9,6 +9,7 @@ fn installed_server_follows_its_configuration_and_commands_find_it() {
     let machines = Machines::new(&[]);
     let [a, ..] = machines.all();
     a.file("config.yaml", block("config").text);
+    a.file("config.yaml.d/k3s.yaml", block("k3s-config").text);
     a.file("config.yaml.d/site.yaml", "node-label+: site=north");
     a.file(
         "state/manifests/map.yaml",
@@ -44,6 +45,7 @@ fn installed_server_follows_its_configuration_and_commands_find_it() {
         sh(&format!("kubectl get node a -o jsonpath='{fields}'")),
         "7 edge north 10250"
     );
+    sh("kubectl wait node/a --for=jsonpath={.spec.podCIDR}=10.42.0.0/23 --timeout=2m");
     assert_eq!(sh("stat -c %a state/kubeconfig"), "640\n");
     sh("kubectl wait configmap/early --for=create --timeout=2m");
     sh("until kubectl get node a | grep control-plane; do sleep 0.5; done");
