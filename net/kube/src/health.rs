@@ -109,8 +109,10 @@ impl HealthServer {
                     tracing::debug!("cannot serve the proxy's status at {address}: {error}");
                 }
                 None => tracing::warn!(
-                    "cannot serve the proxy's health check at {address}: {error}; if kube-proxy \
-                     runs on this node, start the node {WITHOUT_PROXY}"
+                    "cannot serve the proxy's health check at {address}: {error}. Another \
+                     cluster on this machine may have the port; Services work without it, and only \
+                     external load balancers ask there. If another Service proxy serves this node, \
+                     start the node {WITHOUT_PROXY}"
                 ),
             }
         }
