@@ -526,6 +526,7 @@ async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
         IpAddr::V4(_) => [0; 4].into(),
         IpAddr::V6(_) => [0; 16].into(),
     };
+    let any = settings.bind_address.unwrap_or(any);
     if settings.kubelet_port.is_none() && settings.prefers_standard_port {
         match TcpListener::bind((any, STANDARD_KUBELET_PORT)).await {
             Ok(listener) => return Ok(listener),

@@ -228,6 +228,14 @@ impl Builder {
         self
     }
 
+    /// Opens the kubelet's port, and host ports without a specific `hostIP`, only at `address`.
+    /// That must be the node's own.
+    #[doc(hidden)]
+    pub fn with_bind_address(mut self, address: IpAddr) -> Self {
+        self.settings.bind_address = Some(address);
+        self
+    }
+
     /// Opens no tunnel to the servers, which must then reach the kubelet's port and the node's pods
     /// directly. Only a worker that [joins](Self::join) has tunnels.
     pub fn without_tunnels(mut self) -> Self {

@@ -1,6 +1,7 @@
 //! The choice of the network plugin and the Service dataplane, and their controllers.
 
 mod blocked_ports;
+mod bound_ports;
 #[cfg(feature = "net-linux")]
 #[cfg_attr(not(feature = "net-cni"), path = "network/without_cni.rs")]
 mod cni;

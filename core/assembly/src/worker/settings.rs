@@ -97,6 +97,8 @@ pub(super) struct Settings {
     pub(super) external_addresses: Vec<IpAddr>,
     pub(super) max_pods: Option<u32>,
     pub(super) kubelet_port: Option<u16>,
+    /// The one address of the kubelet's port and of host ports.
+    pub(super) bind_address: Option<IpAddr>,
     pub(super) no_tunnels: bool,
     pub(super) unsafe_sysctls: Vec<String>,
     pub(super) runtime: Option<RuntimeChoice>,

@@ -1,6 +1,6 @@
 //! The embedder's parts of a pod network: their checks, their loops and their removal.
 
-use super::{Context, NetworkKind, PodNetwork, Settings, invalid};
+use super::{Context, NetworkKind, PodNetwork, Settings, bound_ports::BoundPorts, invalid};
 use crate::{Error, terms::NETWORK_CNI};
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
@@ -51,6 +51,12 @@ pub(super) fn check(settings: &Settings) -> std::result::Result<(), Error> {
     }
 
     let daemon_attaches = settings.uses_cri() && settings.network == Some(NetworkKind::Cni);
+    if daemon_attaches && settings.bind_address.is_some() {
+        return Err(invalid(message!(
+            "host ports cannot be restricted to the node's address: with {NETWORK_CNI} a CRI \
+             daemon attaches pods itself"
+        )));
+    }
     match parts.first_of_attachments() {
         Some(method) if daemon_attaches => Err(invalid(message!(
             "{method} would be bypassed: with {NETWORK_CNI} a CRI daemon attaches pods itself"
@@ -70,6 +76,9 @@ pub(super) fn wrap(
     if let Some(open) = parts.ipam.clone() {
         let leasing = Leasing::new(plugin, move |ranges| open(ranges), ranges)?;
         plugin = Arc::new(Wrapped(leasing));
+    }
+    if let Some(address) = cx.settings.bind_address {
+        plugin = Arc::new(Wrapped(BoundPorts { plugin, address }));
     }
     let wrappers = parts.network_wrappers.iter();
     Ok(wrappers.fold(plugin, |inner, wrap| wrap(inner)))

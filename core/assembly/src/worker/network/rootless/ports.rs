@@ -27,6 +27,8 @@ pub(super) struct State {
     /// Whether containers of images are in the node's network at all.
     pub(super) has_pod_network: bool,
     pub(super) denies_host_programs: bool,
+    /// The address of host ports that name no specific one, if it is not all.
+    pub(super) bind_address: Option<IpAddr>,
     pub(super) kubelet_port: Option<i32>,
     /// The TCP ports of the machine's programs, on addresses of the node other than loopback.
     pub(super) listeners: Vec<SocketAddr>,
@@ -145,7 +147,10 @@ impl State {
         };
 
         let mut host_port = HostPort::new(protocol, outer, inner);
-        host_port.address = declared.host_ip.as_ref().and_then(|ip| ip.parse().ok());
+        let given: Option<IpAddr> = declared.host_ip.as_ref().and_then(|ip| ip.parse().ok());
+        host_port.address = given
+            .filter(|ip| !ip.is_unspecified())
+            .or(self.bind_address);
         host_port_forwards(&host_port, pod_ip, &self.addresses)
     }
 
@@ -214,6 +219,7 @@ mod tests {
             services,
             has_pod_network: true,
             denies_host_programs: false,
+            bind_address: None,
             kubelet_port: None,
             listeners: Vec::new(),
         }

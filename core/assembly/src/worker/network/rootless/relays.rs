@@ -35,6 +35,7 @@ pub(super) struct Relays {
     addresses: Latest<Vec<IpAddr>>,
     api: Option<Api>,
     denies_host_programs: bool,
+    bind_address: Option<IpAddr>,
     /// Whether any port is published on the machine.
     is_publishing: bool,
     relays: rootless::Relays,
@@ -73,6 +74,7 @@ impl Relays {
             addresses: cx.latest_addresses.clone(),
             api,
             denies_host_programs: cx.settings.deny_host_programs,
+            bind_address: cx.settings.bind_address,
             is_publishing: !cx.settings.no_published_ports,
             relays: rootless::Relays::new(&cx.env, run_dir, cx.machine.clone(), into_node(cx)),
         }
@@ -124,6 +126,7 @@ impl Relays {
             addresses,
             has_pod_network,
             denies_host_programs: self.denies_host_programs,
+            bind_address: self.bind_address,
         };
 
         let mut inward = Forwards::new();
