@@ -53,6 +53,8 @@ pub(crate) mod inherited_disks;
 pub(crate) mod inherited_nodes;
 mod keyring;
 pub(crate) mod keys;
+#[doc(hidden)]
+pub mod kubeconfig_file;
 mod members;
 pub(crate) mod options;
 pub(crate) mod peers;

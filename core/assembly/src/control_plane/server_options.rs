@@ -108,6 +108,8 @@ impl Builder {
     }
 
     /// Also writes the administrator's kubeconfig to `file`, with mode 0600. Calls add up.
+    ///
+    /// Other contexts in the file are kept, and this cluster's becomes the current one.
     pub fn with_kubeconfig(mut self, file: impl Into<PathBuf>) -> Self {
         self.server.kubeconfigs.push(file.into());
         self.requires("`with_kubeconfig`", Requirement::Listen)

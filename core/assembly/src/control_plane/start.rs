@@ -276,8 +276,11 @@ impl Starting {
             virtual_ip::start(&self.env, ip, &self.name, store, &mut self.resources).await?;
         }
         let written = address
-            .map(|at| self.write_kubeconfigs(&state.pki, at, shared))
+            .map(|at| self.kubeconfigs(&state.pki, at, shared))
             .transpose()?;
+        if let Some(all) = &written {
+            all.write_all(&self.env).await?;
+        }
         let kubeconfig = written.as_ref().map(|all| all.text.clone());
         let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
         if let Err(error) = bindings::apply(setup_client(cluster.api())).await {
@@ -648,8 +651,8 @@ impl Starting {
         self.resources.spawn(&self.env, "compaction", work);
     }
 
-    /// Writes the kubeconfig to the data directory and to each given file.
-    fn write_kubeconfigs(
+    /// Returns the kubeconfig for the data directory and for each given file.
+    fn kubeconfigs(
         &self,
         pki: &Pki,
         address: SocketAddr,
@@ -657,7 +660,7 @@ impl Starting {
     ) -> Result<Kubeconfigs, Error> {
         let own = self.data.as_ref().map(|data| data.join("kubeconfig"));
         let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
-        let all = Kubeconfigs {
+        Ok(Kubeconfigs {
             address,
             shared,
             text: pki.admin_kubeconfig(address, shared)?,
@@ -666,9 +669,9 @@ impl Starting {
                 .chain(&self.options.kubeconfigs)
                 .map(absolute)
                 .collect(),
+            own_file: own,
             mode: self.options.kubeconfig_mode,
-        };
-        all.write_all().map(|()| all)
+        })
     }
 }
 

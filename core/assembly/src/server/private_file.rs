@@ -4,13 +4,18 @@ use luthier_env::AtomicFile;
 use std::{
     fs,
     io::{self, Write},
-    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
+    os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown},
     path::Path,
 };
 
 /// Writes a file with mode 0600. It replaces the file instead of overwriting it, because another
 /// user may have the old one open.
 pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    write_with_mode(path, content, 0o600)
+}
+
+/// Writes a file like [`write_private`], with the permission bits `mode`.
+pub(super) fn write_with_mode(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let old = fs::metadata(path).ok();
     if old.as_ref().is_some_and(|old| !old.is_file()) {
         return fs::write(path, content); // a pipe or a terminal
@@ -31,16 +36,34 @@ pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
         {
             fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
         }
+        if mode != 0o600 {
+            new.as_file()
+                .set_permissions(fs::Permissions::from_mode(mode))?;
+        }
         new.commit()
     };
     match replace() {
         // The file is a mount point, its directory is read-only, or the disk is full.
         Err(_) if old.is_some() => {
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-            fs::write(&path, content)
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
+            overwrite(&path, content)
         }
         replaced => replaced,
     }
+}
+
+/// Overwrites a text file in place. It grows first, so that a full disk leaves the old content.
+fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let file = fs::File::options().write(true).open(path)?;
+    let old_bytes = file.metadata()?.len();
+    let padding = vec![b'\n'; content.len().saturating_sub(old_bytes as usize)];
+    if let Err(error) = file.write_all_at(&padding, old_bytes) {
+        file.set_len(old_bytes)?;
+        return Err(error);
+    }
+
+    file.write_all_at(content, 0)?;
+    file.set_len(content.len() as u64)
 }
 
 #[cfg(test)]

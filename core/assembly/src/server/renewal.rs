@@ -1,6 +1,9 @@
 //! Renewal of a server's certificates and of the administrator's kubeconfig.
 
-use super::private_file::write_private;
+use super::{
+    kubeconfig_file::{self, Lock},
+    private_file::write_private,
+};
 use crate::{
     Error,
     data_dir::{check_replaceable, explain},
@@ -26,17 +29,33 @@ pub(crate) struct Kubeconfigs {
     pub(crate) shared: Option<SocketAddr>,
     pub(crate) text: String,
     pub(crate) files: Vec<PathBuf>,
+    /// The one of `files` that is in the data directory.
+    pub(crate) own_file: Option<PathBuf>,
     pub(crate) mode: Option<u32>,
 }
 
 impl Kubeconfigs {
-    pub(crate) fn write_all(&self) -> Result<(), Error> {
-        let write = |file: &PathBuf| self.write(file, &self.text).map_err(|e| explain(file, &e));
-        self.files.iter().try_for_each(write)
+    /// Writes the kubeconfig to each file, beside the other contexts in it.
+    pub(crate) async fn write_all(&self, env: &Env) -> Result<(), Error> {
+        for file in &self.files {
+            let written = if self.own_file.as_ref() == Some(file) {
+                let text = kubeconfig_file::with_added_entries(file, &self.text);
+                text.and_then(|text| self.write(file, &text))
+            } else {
+                let merged = kubeconfig_file::merge(env, file, &self.text).await;
+                merged.and_then(|_| self.set_mode(file))
+            };
+            written.map_err(|e| explain(file, &e))?;
+        }
+        Ok(())
     }
 
     fn write(&self, file: &Path, text: &str) -> io::Result<()> {
         write_private(file, text.as_bytes())?;
+        self.set_mode(file)
+    }
+
+    fn set_mode(&self, file: &Path) -> io::Result<()> {
         match self.mode.filter(|_| file.is_file()) {
             Some(mode) => fs::set_permissions(file, fs::Permissions::from_mode(mode)),
             None => Ok(()),
@@ -44,10 +63,17 @@ impl Kubeconfigs {
     }
 
     /// Replaces only the certificate and the key in each file, because users edit kubeconfigs.
-    fn update(&mut self, new: String) -> Result<(), Error> {
+    fn update(&mut self, env: &Env, new: String) -> Result<(), Error> {
+        if new == self.text {
+            return Ok(());
+        }
+
         let words = self.text.split_whitespace().zip(new.split_whitespace());
         let changes: Vec<_> = words.filter(|(old, new)| old != new).collect();
         for file in self.files.iter().filter(|file| file.is_file()) {
+            let is_shared = self.own_file.as_ref() != Some(file);
+            let lock = is_shared.then(|| Lock::try_acquire(env, file));
+            let _lock = lock.transpose().map_err(|e| explain(file, &e))?;
             let found = fs::read_to_string(file).map_err(|e| explain(file, &e))?;
             let text = changes
                 .iter()
@@ -148,7 +174,7 @@ impl Renewal {
             // Read first: the certificate may fall due between the two calls.
             let validity = pki.admin()?.validity().map_err(certificate_error)?;
             let text = pki.admin_kubeconfig(kubeconfigs.address, kubeconfigs.shared)?;
-            kubeconfigs.update(text)?;
+            kubeconfigs.update(&self.env, text)?;
             self.admin = Some(validity);
         }
         Ok(())

@@ -1,0 +1,154 @@
+//! Tests of changes to a shared kubeconfig.
+
+use super::*;
+use std::{net::TcpListener, os::unix::fs::symlink, time::UNIX_EPOCH};
+
+const FOREIGN: &str = "\
+# My clusters
+kind: Config
+clusters:
+  # Careful!
+  - name: work
+    cluster: {server: 'https://work.test', future: 1}
+
+users:
+- name: work
+  user:
+    exec:
+      args:
+      - token # a comment
+current-context: work
+contexts:
+- name: work
+  context: {cluster: work, user: work}
+# The end
+unknown: [1, 2]
+";
+
+fn own(authority: &str, port: u16) -> String {
+    let url = format!("https://127.0.0.1:{port}");
+    luthier_pki::kubeconfig_with_token("luthier", &url, authority, authority)
+}
+
+fn add_and_remove(source: &str) -> String {
+    let own = Document::parse(&own("a", 1)).unwrap().renamed("luthier-a");
+    let mut file = Document::parse(source).unwrap();
+    file.insert(&own);
+
+    let mut file = Document::parse(&file.render().unwrap()).unwrap();
+    assert_eq!(file.current_context(), Some("luthier-a"));
+    assert!(file.has_context("luthier-a") && file.has_context("work"));
+    file.remove("luthier-a", "another CA", None);
+    assert!(!file.is_changed());
+
+    file.remove("luthier-a", own.authority().unwrap(), Some("work"));
+    file.render().unwrap()
+}
+
+#[test]
+fn adding_and_removing_a_cluster_restores_the_text() {
+    let json = serde_json::to_string_pretty(&text::parse(FOREIGN).unwrap()).unwrap() + "\n";
+
+    for source in [FOREIGN, &FOREIGN.replace('\n', "\r\n"), &json] {
+        assert_eq!(add_and_remove(source), source);
+    }
+}
+
+#[test]
+fn kubeconfig_in_an_unusual_layout_keeps_its_values() {
+    let indented = FOREIGN.replace('\n', "\n  ");
+
+    let result = add_and_remove(&indented);
+
+    assert_eq!(text::parse(&result).unwrap(), text::parse(FOREIGN).unwrap());
+}
+
+#[test]
+fn concurrent_writers_through_a_link_and_its_target_each_get_a_context() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["config", "link"].map(|name| dir.path().join(name));
+    fs::write(&paths[0], FOREIGN).unwrap();
+    symlink(&paths[0], &paths[1]).unwrap();
+
+    std::thread::scope(|scope| {
+        for (index, path) in paths.iter().cycle().take(12).enumerate() {
+            scope.spawn(move || {
+                // Each of six clusters writes twice.
+                let text = own(&format!("ca{}", index / 2), 1);
+                let runtime = tokio::runtime::Runtime::new().unwrap();
+                runtime.block_on(async { merge(&Env::real(), path, &text).await.unwrap() });
+            });
+        }
+    });
+
+    let found = read(&paths[0]).unwrap();
+    for name in ["work", "luthier", "luthier-2", "luthier-6"] {
+        assert!(found.has_context(name), "{name}");
+    }
+    assert!(!found.has_context("luthier-7"));
+    assert!(paths[1].is_symlink());
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+}
+
+#[tokio::test]
+async fn output_of_an_earlier_run_is_replaced_unless_its_server_runs() {
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config");
+    let running = TcpListener::bind("127.0.0.1:0").unwrap();
+    let stopped = tokio::net::TcpSocket::new_v4().unwrap();
+    stopped.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+    fs::write(&path, own("a", stopped.local_addr().unwrap().port())).unwrap();
+    let second = own("b", running.local_addr().unwrap().port());
+    merge(&env, &path, &second).await.unwrap();
+    assert_eq!(fs::read_to_string(&path).unwrap(), second);
+
+    merge(&env, &path, &own("c", 1)).await.unwrap();
+    assert_eq!(read(&path).unwrap().current_context(), Some("luthier-2"));
+}
+
+#[tokio::test]
+async fn damaged_kubeconfig_is_refused_and_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config");
+
+    for rest in ["a: [", "---\nusers: []", "users: 3"] {
+        let damaged = format!("{FOREIGN}{rest}");
+        fs::write(&path, &damaged).unwrap();
+
+        let error = merge(&Env::real(), &path, &own("a", 1)).await.unwrap_err();
+
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{rest}");
+        assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
+    }
+}
+
+#[test]
+fn kubeconfig_of_a_data_directory_keeps_added_contexts() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, FOREIGN).unwrap();
+
+    let text = with_added_entries(file.path(), &own("a", 1)).unwrap();
+
+    let found = Document::parse(&text).unwrap();
+    assert!(found.has_context("work") && found.has_context("luthier"));
+}
+
+#[tokio::test]
+async fn lock_of_kubectl_is_respected_until_it_is_stale() {
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config");
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(0o000);
+    let held = options.open(dir.path().join("config.lock")).unwrap();
+
+    let error = Lock::try_acquire(&env, &path).unwrap_err();
+    assert!(error.to_string().ends_with("config.lock"), "{error}");
+    assert!(dir.path().join("config.lock").exists());
+
+    held.set_modified(UNIX_EPOCH).unwrap();
+    drop(Lock::acquire(&env, &path).await.unwrap());
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+}
