@@ -19,7 +19,10 @@ mod runtimes;
 mod store;
 pub(crate) mod test_server;
 
-pub(crate) use crate::kubeconfig::Kubeconfig;
+pub(crate) use crate::{
+    kubeconfig::Kubeconfig,
+    selection::{DataDir, OwnDataDir},
+};
 pub(crate) use controllers::ControllerOptions;
 pub(crate) use node::{Component, NetworkKind};
 pub(crate) use store::{
@@ -29,19 +32,6 @@ pub(crate) use store::{
 use crate::discovery::LOCAL_DATA_DIR;
 use clap::{Args, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
-
-#[derive(Args, Clone, Debug)]
-pub(crate) struct DataDir {
-    /// Directory that holds the store, keys and node state
-    #[arg(
-        short,
-        long,
-        value_name = "DIR",
-        default_value = LOCAL_DATA_DIR,
-        env = "LUTHIER_DATA_DIR"
-    )]
-    pub(crate) data_dir: PathBuf,
-}
 
 #[derive(Args, Debug)]
 pub(crate) struct Up {
@@ -81,7 +71,7 @@ impl Grace {
 #[derive(Args, Debug)]
 pub(crate) struct Server {
     #[command(flatten)]
-    pub(crate) data: DataDir,
+    pub(crate) data: OwnDataDir,
     /// IP address to listen on [default: 0.0.0.0, or :: if --node-ip, --node-external-ip or
     /// --service-cidr has IPv6]
     #[arg(long, value_name = "IP")]
@@ -124,7 +114,7 @@ pub(crate) struct Server {
     /// Interval between compactions of an external etcd; 0 disables compaction
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
     pub(crate) etcd_compaction_interval: Duration,
-    /// Also write the admin kubeconfig to this file
+    /// Also write the admin kubeconfig to this file. Its other contexts are kept
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
     #[command(flatten)]
@@ -254,6 +244,10 @@ pub(crate) struct Node {
     /// followed as it changes]
     #[arg(short = 'i', long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_ip: Vec<IpAddr>,
+    /// Open the kubelet's port and the pods' host ports only at the first --node-ip, not at all
+    /// addresses
+    #[arg(long, requires = "node_ip")]
+    pub(crate) bind_node_ip: bool,
     /// IP addresses at which other networks reach the node, comma-separated, one per IP family
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_external_ip: Vec<IpAddr>,
@@ -331,7 +325,7 @@ pub(crate) struct Agent {
     #[command(flatten)]
     pub(crate) token: JoinToken,
     #[command(flatten)]
-    pub(crate) data: DataDir,
+    pub(crate) data: OwnDataDir,
     #[command(flatten)]
     pub(crate) node: Node,
 }
@@ -517,6 +511,10 @@ pub(crate) struct Check {
     /// The same as DIR
     #[arg(short, long, value_name = "DIR", conflicts_with = "dir")]
     pub(crate) data_dir: Option<PathBuf>,
+    /// Use this named cluster
+    #[arg(long, value_name = "NAME", value_parser = crate::selection::existing)]
+    #[arg(conflicts_with_all = ["dir", "data_dir"])]
+    pub(crate) cluster: Option<crate::catalog::Cluster>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]

@@ -1,5 +1,6 @@
 //! The root of the command line: global flags and the list of commands.
 
+pub(crate) mod cluster;
 mod conflicts;
 
 use crate::{
@@ -37,6 +38,9 @@ pub(crate) enum Command {
     /// Stop the cluster on this machine and remove its containers, mounts, network interfaces,
     /// nftables rules and run files. The data directory is kept
     Down(Down),
+    /// Create, list and delete named clusters, which run in the background
+    #[command(subcommand)]
+    Cluster(cluster::Command),
     /// Run a server: the control plane and, unless --disable-agent is set, an agent
     Server(Server),
     /// Run an agent: a node that joins an existing cluster
@@ -101,7 +105,7 @@ pub(crate) enum Command {
     Snapshot(Snapshot),
     /// Verify the integrity of a stopped server's store
     Check(Check),
-    /// Pull, import, list and remove the container images of a node
+    /// Pull, load, import, list and remove the container images of a node
     #[command(subcommand)]
     Image(crate::image::Command),
     /// Act as a CNI plugin, with the request in the CNI_* variables and on standard input. This is

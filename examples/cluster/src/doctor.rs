@@ -9,7 +9,7 @@ mod host;
 mod mesh;
 mod network;
 mod plugin;
-mod ranges;
+pub(crate) mod ranges;
 mod remedies;
 mod rootless;
 mod start;

@@ -1,7 +1,9 @@
 //! `luthier down`: stops a cluster and removes its containers, mounts and network from this
 //! machine.
 
-use crate::{Outcome, down_request::Request, leftover_pods::end_pods, output::announce, rootless};
+use crate::{
+    Outcome, catalog, down_request::Request, leftover_pods::end_pods, output::announce, rootless,
+};
 use luthier::{DataDir, env::Env};
 use nix::{
     errno::Errno,
@@ -34,7 +36,10 @@ pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcom
             Some(io::ErrorKind::PermissionDenied) => {
                 format!("{path} belongs to another user: use sudo")
             }
-            _ => format!("{path} is not a Luthier data directory: set --data-dir"),
+            _ => format!(
+                "{path} is not a Luthier data directory: set --data-dir{}",
+                catalog::hint()
+            ),
         }
         .into());
     }

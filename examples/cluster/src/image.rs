@@ -1,4 +1,6 @@
-//! `luthier image`: pulls, imports, lists and removes the images of a running or stopped node.
+//! `luthier image`: adds, lists and removes the images of a running or stopped node.
+
+pub(crate) mod load;
 
 use crate::{
     Outcome, args::DataDir, failure::Context, output::print, progress::Progress,
@@ -27,6 +29,17 @@ pub(crate) enum Command {
         names: Vec<String>,
         #[command(flatten)]
         flags: PullFlags,
+        #[command(flatten)]
+        data: DataDir,
+    },
+    /// Load images by name from the Docker or Podman on this machine
+    Load {
+        /// Name of an image there, such as web:1
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+        /// Program to take them from [default: the first that has the image]
+        #[arg(long, value_name = "PROGRAM", value_enum)]
+        from: Option<load::Engine>,
         #[command(flatten)]
         data: DataDir,
     },
@@ -59,6 +72,7 @@ impl Command {
     pub(crate) fn data_dir(&self) -> &Path {
         match self {
             Self::Pull { data, .. }
+            | Self::Load { data, .. }
             | Self::Import { data, .. }
             | Self::List { data }
             | Self::Rm { data, .. } => &data.data_dir,
@@ -69,6 +83,7 @@ impl Command {
 pub(crate) async fn run(command: Command) -> Outcome {
     match command {
         Command::Pull { names, flags, data } => pull(&names, flags, &data.data_dir).await,
+        Command::Load { .. } => unreachable!("`main` runs it, outside the async runtime"),
         Command::Import { file, data } => import(&file, &data.data_dir),
         Command::List { data } => print(&table(&Images::open(data.data_dir)?.list()?)),
         Command::Rm { names, data } => {
@@ -128,6 +143,10 @@ fn import(file: &Path, data_dir: &Path) -> Outcome {
     } else {
         Images::create(data_dir)?.import_from(io::stdin().lock())?
     };
+    print_imported(&images)
+}
+
+fn print_imported(images: &[Image]) -> Outcome {
     images.iter().try_for_each(|image| {
         let names = if image.tags.is_empty() {
             "an image without a tag".into()

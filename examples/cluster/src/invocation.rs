@@ -17,6 +17,8 @@ pub(crate) struct Invocation {
     /// Its flags, without those from `config`.
     pub(crate) given: ArgMatches,
     pub(crate) config: Config,
+    /// The flags that follow from `config` and from the flags of k3s.
+    pub(crate) implied: Vec<OsString>,
     /// The differences between the command line and what a start does.
     pub(crate) notes: Vec<String>,
 }
@@ -66,11 +68,13 @@ impl Invocation {
         }
 
         notes.extend(settings.notes());
+        let implied = Vec::from_iter(settings.words());
         Ok(Self {
             cli,
             command: command.clone(),
             given: given.clone(),
             config,
+            implied,
             notes,
         })
     }

@@ -2,7 +2,11 @@
 
 mod own_server;
 
-use crate::{Context, Outcome, discovery};
+use crate::{
+    Context, Outcome,
+    catalog::{self, Cluster},
+    discovery,
+};
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
 use luthier::{ClusterGuard, DataDir, env::Env, pki::local_context};
@@ -19,6 +23,8 @@ use std::{
 
 /// The name of the administrator's kubeconfig in a data directory.
 pub(crate) const FILE_NAME: &str = "kubeconfig";
+/// The name of its context.
+pub(crate) const CONTEXT: &str = "luthier";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Clone, Debug)]
@@ -30,6 +36,10 @@ pub(crate) struct Kubeconfig {
     /// Use the admin kubeconfig in this data directory
     #[arg(short, long, value_name = "DIR", conflicts_with = "kubeconfig")]
     data_dir: Option<PathBuf>,
+    /// Use this named cluster
+    #[arg(long, value_name = "NAME", value_parser = crate::selection::existing)]
+    #[arg(conflicts_with_all = ["kubeconfig", "data_dir"])]
+    cluster: Option<Cluster>,
 }
 
 impl Kubeconfig {
@@ -37,12 +47,25 @@ impl Kubeconfig {
         Self {
             kubeconfig: Some(path.into()),
             data_dir: None,
+            cluster: None,
+        }
+    }
+
+    /// Selects a kubeconfig as `--kubeconfig` and `--data-dir` do.
+    pub(crate) fn of_flags(kubeconfig: Option<PathBuf>, data_dir: Option<PathBuf>) -> Self {
+        Self {
+            kubeconfig,
+            data_dir,
+            cluster: None,
         }
     }
 
     /// Returns the files that are merged, as kubectl does. The first to set a value wins.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
         let in_dir = |dir: &Path| dir.join(FILE_NAME);
+        if let Some(cluster) = &self.cluster {
+            return vec![in_dir(&cluster.data_dir())];
+        }
         if let Some(path) = self
             .kubeconfig
             .clone()
@@ -90,7 +113,8 @@ impl Kubeconfig {
             ),
             Errno::ENOENT => format!(
                 "no cluster found: {file} does not exist. Start one with `luthier up`, or name one \
-                 with --kubeconfig, --data-dir or KUBECONFIG"
+                 with --kubeconfig, --data-dir or KUBECONFIG{}",
+                catalog::hint()
             ),
             other => format!("{file}: {}", other.desc()),
         }
@@ -148,6 +172,10 @@ impl Kubeconfig {
             && !DataDir::is_locked(&dir)
             && refuses_connections(&config)
         {
+            if let Some(Cluster { name, .. }) = Cluster::of_data_dir(&dir) {
+                let remedy = format!("run `luthier cluster start {name}`");
+                return Err(format!("the cluster {name} is stopped: {remedy}").into());
+            }
             return Err(
                 format!("no server is running in {}: start it first", dir.display()).into(),
             );

@@ -6,6 +6,7 @@ mod agent;
 mod allocator;
 mod args;
 mod backup;
+mod catalog;
 mod certificate;
 mod cli;
 mod cni;
@@ -38,6 +39,7 @@ mod logging;
 mod machine;
 mod member;
 mod mesh;
+mod named;
 mod node;
 mod open_files;
 mod output;
@@ -46,12 +48,14 @@ mod registries;
 mod revoke;
 mod rootless;
 mod secrets_encrypt;
+mod selection;
 mod server;
 mod server_files;
 mod servers;
 mod snapshot;
 mod status;
 mod systemd;
+mod target;
 mod terms;
 mod test_server;
 mod text_file;
@@ -63,7 +67,7 @@ mod up;
 use cli::Command;
 use failure::{Context, Failure, Outcome};
 use invocation::Invocation;
-use std::{process::ExitCode, time::Duration};
+use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 /// The time after which an idle thread of the blocking pool ends, and gives up its heap. The
 /// threads take jobs in turn, so with tokio's 10 s a node's periodic checks would keep all that the
@@ -84,7 +88,10 @@ fn main() -> ExitCode {
     }
     let invocation = match envtest::command_line(std::env::args_os().collect()) {
         Ok((words, notes)) => {
-            let mut invocation = Invocation::parse(words).unwrap_or_else(|e| e.exit());
+            let mut invocation = match parse(words) {
+                Ok(invocation) => invocation,
+                Err(why) => return fail(&why),
+            };
             invocation.notes.extend(notes);
             invocation
         }
@@ -125,6 +132,13 @@ fn main() -> ExitCode {
         }
         _ => 2,
     };
+    if let Some(cluster) = target::describe(&invocation.cli.command) {
+        rootless::note(&format!("using {cluster}"));
+    }
+    if let Command::Image(image::Command::Load { names, from, data }) = &invocation.cli.command {
+        let loaded = image::load::run(names, *from, &data.data_dir);
+        return loaded.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
+    }
     // Before the runtime, because only a process of one thread can enter a user namespace.
     let entered = enter_namespaces(&invocation.cli.command);
     // Only now, because that call may execute this program again.
@@ -162,6 +176,21 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|why| fail(&why))
 }
 
+/// Parses the command line, or exits with the help or with an error of usage.
+fn parse(mut words: Vec<OsString>) -> Outcome<Invocation> {
+    let invocation = Invocation::parse(words.clone()).unwrap_or_else(|e| e.exit());
+    // `doctor` takes the flags of a start, which a named cluster has in its record.
+    if let Command::Doctor(doctor) = &invocation.cli.command
+        && let Some(cluster) = &doctor.cluster
+    {
+        words.push("--data-dir".into());
+        words.push(cluster.data_dir().into());
+        words.extend(cluster.record()?.flags.into_iter().map(OsString::from));
+        return Ok(Invocation::parse(words).unwrap_or_else(|e| e.exit()));
+    }
+    Ok(invocation)
+}
+
 /// Enters the namespaces that `command` needs without root, if any.
 fn enter_namespaces(command: &Command) -> Outcome {
     match command {
@@ -197,6 +226,7 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Completion { shell } => about::completion(shell),
         Command::Version => about::version(),
         Command::Up(args) => up::run(args).await,
+        Command::Cluster(command) => named::run(command).await,
         Command::Server(args) => up::serve(args).await,
         Command::Agent(args) => agent::run(args).await,
         Command::TestServer(args) => test_server::run(args).await,
@@ -219,7 +249,10 @@ async fn run(invocation: Invocation) -> Outcome {
         Command::Snapshot(command) => snapshot::run(command).await,
         Command::Image(command) => image::run(command).await,
         Command::Cni => unreachable!("`main` runs it, outside the async runtime"),
-        Command::Check(args) => member::check(&args.data_dir.unwrap_or(args.dir)).await,
+        Command::Check(args) => {
+            let named = args.cluster.map(|cluster| cluster.data_dir());
+            member::check(&named.or(args.data_dir).unwrap_or(args.dir)).await
+        }
         Command::Down(args) => down::run(&args.data.data_dir, args.grace.limit()).await,
     }
 }

@@ -128,6 +128,11 @@ pub(crate) fn configure(
     b = with(b, network, Builder::with_network_kind);
     let (primary, secondary) = addresses(args)?;
     b = with(b, primary, Builder::with_address);
+    b = with(
+        b,
+        primary.filter(|_| args.bind_node_ip),
+        Builder::with_bind_address,
+    );
     b = with(b, secondary, Builder::with_secondary_address);
     let external = args.node_external_ip.iter().copied();
     b = external.fold(b, Builder::with_external_address);

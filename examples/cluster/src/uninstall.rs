@@ -101,7 +101,7 @@ fn data_dir(args: &Uninstall, unit_dir: &Path, unit: Option<&Unit>) -> Outcome<P
 }
 
 /// Deletes a data directory. One that is a mount point, or has files of the user's, stays.
-fn remove_data(data: DataDir) -> Outcome {
+pub(crate) fn remove_data(data: DataDir) -> Outcome {
     let path = data.path().to_owned();
     let kept = data.remove()?;
 

@@ -3,9 +3,9 @@
 use crate::{
     Outcome,
     args::{Server, Up},
-    console, displacement, down_request, kubectl, leftover_pods,
+    catalog, console, displacement, down_request, kubectl, leftover_pods,
     machine::shutdown_signal,
-    node,
+    named, node,
     output::announce,
     progress::Progress,
     rootless, server,
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
         )),
         Err(why) => tracing::warn!("{why}; `luthier console` tries again"),
     }
-    let config = luthier::terms::shell_word(kubeconfig_path(&cluster).as_ref());
+    let config = luthier::terms::shell_word(cluster.kubeconfig_path().unwrap_or(Path::new("")));
     announce(&format!(
         "\nThe cluster is ready. In another terminal:\n\n  export KUBECONFIG={config}\n  kubectl get nodes"
     ));
@@ -147,6 +147,10 @@ async fn start(
         shutdown.clone(),
     );
     env.spawn("manifests", manifests).detach();
+    if let Some(entry) = catalog::Cluster::of_data_dir(&args.data.data_dir) {
+        env.spawn("named cluster", named::upkeep::run(env.clone(), entry))
+            .detach();
+    }
     if args.disable_agent {
         args.node.flags.save_without_node(data.path());
         return Ok((cluster, None));

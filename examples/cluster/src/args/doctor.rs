@@ -15,6 +15,9 @@ pub(crate) struct Doctor {
     /// The address at which an agent serves its metrics
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: Option<SocketAddr>,
+    /// Check this named cluster, with its flags
+    #[arg(long, value_name = "NAME", value_parser = crate::selection::existing)]
+    pub(crate) cluster: Option<crate::catalog::Cluster>,
     #[command(flatten)]
     pub(crate) up: Up,
 }

@@ -50,6 +50,7 @@ const KEPT: &[&str] = &[
 /// The flags that end when they are omitted, besides the kubelet's.
 const REPORTED: &[&str] = &[
     "allowed-unsafe-sysctls",
+    "bind-node-ip",
     "cni-timeout",
     "disable-tunnels",
     "node-external-ip",

@@ -1,6 +1,6 @@
 //! Flags of `luthier etcd` and `luthier snapshot`. Names and meanings follow etcd.
 
-use super::{DataDir, duration};
+use super::{DataDir, OwnDataDir, duration};
 use crate::kubeconfig::Kubeconfig;
 use clap::{Args, Subcommand, ValueEnum, builder::RangedU64ValueParser};
 use luthier::store::Limits;
@@ -10,7 +10,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 #[command(args_override_self = true)]
 pub(crate) struct Etcd {
     #[command(flatten)]
-    pub(crate) data: DataDir,
+    pub(crate) data: OwnDataDir,
     /// Name of this member
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) name: String,

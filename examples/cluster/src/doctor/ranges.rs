@@ -174,7 +174,12 @@ pub(super) fn saved_ranges(start: &Start<'_>) -> Option<NodeRanges> {
     saved.filter(|saved| !saved.services.is_empty())
 }
 
-pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
+/// Returns whether a new cluster can have `range` on this machine.
+pub(crate) fn is_unused(range: IpNet) -> bool {
+    !host_networks().iter().any(|one| one.collides_with(range))
+}
+
+pub(crate) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 

@@ -3,6 +3,7 @@
 
 mod install;
 mod manual;
+mod named;
 mod one_node;
 mod refusals;
 mod workdir;

@@ -2,6 +2,7 @@
 
 mod isolation;
 mod lifecycle;
+mod named;
 mod network;
 mod prerequisites;
 
@@ -108,7 +109,8 @@ impl Drop for Workstation {
     fn drop(&mut self) {
         let down = "for dir in luthier-data .local/share/luthier; do
             [ ! -e $dir/namespaces ] || luthier down --max-grace-period 0 --data-dir $dir
-        done";
+        done
+        luthier cluster list --quiet | xargs -r luthier cluster delete --max-grace-period 0";
         if let Err(why) = output(self.cluster.user_command().args(["sh", "-c", down])) {
             eprintln!("{why}");
         }

@@ -28,7 +28,7 @@ fn run_database(machine: &Workstation) {
 
 /// Lists the files that the user cannot delete, the processes in the host's own namespaces other
 /// than root's, and the files in the user's run directory.
-fn leftovers(machine: &Workstation) -> String {
+pub(super) fn leftovers(machine: &Workstation) -> String {
     let id = User::ID;
     machine.on_host(
         0,

@@ -1,0 +1,304 @@
+//! The context of a named cluster in the user's kubeconfig.
+//!
+//! The file is chosen as by `PathOptions` in client-go's `tools/clientcmd/config.go`.
+
+use crate::{
+    Context, Outcome,
+    catalog::{CONTEXT_PREFIX, Cluster, Record},
+    discovery, kubeconfig,
+    output::announce,
+};
+use luthier::{
+    env::Env,
+    rootless::is_machine_root,
+    server::kubeconfig_file::{self, Document, Lock},
+    terms::shell_word,
+};
+use nix::unistd::{AccessFlags, access};
+use std::{
+    collections::BTreeSet,
+    env,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown},
+    path::{self, Path, PathBuf},
+};
+
+const MAX_PREVIOUS_CONTEXTS: usize = 256;
+const OTHER_FILE: &str = "name another file with --kubeconfig";
+
+/// The kubeconfig that gets a cluster's context.
+pub(super) struct Destination {
+    path: PathBuf,
+}
+
+/// Returns the cluster's own kubeconfig, under the name of its context.
+pub(super) fn own(cluster: &Cluster) -> Outcome<Document> {
+    let path = cluster.data_dir().join(kubeconfig::FILE_NAME);
+    let own = read(&path)?.extract(kubeconfig::CONTEXT);
+    if own.authority().is_none() {
+        let name = &cluster.name;
+        return Err(format!(
+            "the cluster has no kubeconfig yet: run `luthier cluster start {name}`"
+        )
+        .into());
+    }
+    Ok(own.renamed(&cluster.context_name()))
+}
+
+impl Destination {
+    pub(super) fn choose(given: Option<&Path>, record: &Record) -> Outcome<Self> {
+        let listed = files_of_kubectl();
+        let usual = listed.iter().find(|file| file.exists()).or(listed.last());
+        let recorded = record.kubeconfigs.first().map(Path::new);
+        let path = given.or(recorded).or(usual.map(PathBuf::as_path));
+        let path = path.ok_or("this user has no home directory: pass --kubeconfig")?;
+        Ok(Self {
+            path: path::absolute(path)?,
+        })
+    }
+
+    /// Fails if the context could not be added, before anything starts.
+    pub(super) fn check(&self, cluster: &Cluster) -> Outcome {
+        if self.is_discarded() {
+            return Ok(());
+        }
+        self.check_writable().context(self.path.display())?;
+
+        // kubectl takes each name from the first of its files that has it.
+        let mut files = files_of_kubectl();
+        if !files.contains(&self.path) {
+            files = vec![self.path.clone()];
+        }
+        for file in files.iter().filter(|file| file.is_file()) {
+            require_free_name(cluster, &read(file)?).context(file.display())?;
+        }
+        Ok(())
+    }
+
+    fn check_writable(&self) -> Outcome {
+        let path = &self.path;
+        let nearest = path.ancestors().find(|one| one.exists()).unwrap_or(path);
+        let is_protected = fs::metadata(nearest)?.permissions().readonly();
+
+        let fault = if path.exists() && !path.is_file() {
+            "it is not a regular file:"
+        } else if is_protected || access(nearest, AccessFlags::W_OK).is_err() {
+            "it is read-only: make it writable, or"
+        } else if is_in_data_dir(path) {
+            // The commands for that directory would follow the new context.
+            "it is the kubeconfig of a data directory: unset KUBECONFIG, or"
+        } else {
+            return Ok(());
+        };
+        Err(format!("{fault} {OTHER_FILE}").into())
+    }
+
+    /// Adds or updates the context of a running cluster, and makes it the current one.
+    pub(super) async fn add(&self, env: &Env, cluster: &Cluster) -> Outcome {
+        let own = own(cluster)?;
+        let path = &self.path;
+        let mut record = cluster.record()?;
+        record.authority = own.authority().map(str::to_owned);
+        prepend(&mut record.kubeconfigs, vec![path.display().to_string()]);
+        if self.is_discarded() {
+            return cluster.save(&record);
+        }
+
+        create_if_missing(path, false).context(path.display())?;
+        let _lock = Lock::acquire(env, path).await.context(path.display())?;
+        let mut file = read(path)?;
+        require_free_name(cluster, &file).context(path.display())?;
+
+        // First, so that no file has a context that `delete` does not find.
+        prepend(
+            &mut record.previous_contexts,
+            history(file.current_context()),
+        );
+        record
+            .previous_contexts
+            .retain(|name| *name != cluster.context_name());
+        record.previous_contexts.truncate(MAX_PREVIOUS_CONTEXTS);
+        cluster.save(&record)?;
+
+        file.insert(&own);
+        kubeconfig_file::save_private(path, &file).context(path.display())
+    }
+
+    /// Returns the text that tells a user how to reach the cluster.
+    pub(super) fn instructions(&self, cluster: &Cluster) -> String {
+        if self.is_discarded() {
+            return format!(
+                "`luthier cluster kubeconfig {}` prints its kubeconfig.",
+                cluster.name
+            );
+        }
+
+        let path = shell_word(&self.path);
+        let mut text = format!(
+            "Its context {} is the current one in {path}:\n\n",
+            cluster.context_name()
+        );
+        if files_of_kubectl().iter().find(|file| file.exists()) != Some(&self.path) {
+            text += &format!("  export KUBECONFIG={path}\n");
+        }
+        text + "  kubectl get nodes"
+    }
+
+    fn is_discarded(&self) -> bool {
+        self.path == Path::new("/dev/null")
+    }
+}
+
+/// Removes the cluster's entries from the files that got them, and from those that kubectl reads.
+pub(super) async fn remove(env: &Env, cluster: &Cluster, record: &Record) -> Outcome {
+    let own = own(cluster).ok();
+    let authority = own.as_ref().and_then(Document::authority);
+    let Some(authority) = record.authority.as_deref().or(authority) else {
+        return Ok(());
+    };
+    let name = cluster.context_name();
+
+    // A damaged file is an obstacle only if it is known to have had the context.
+    let mut listed = Vec::new();
+    let mut paths = BTreeSet::from_iter(record.kubeconfigs.iter().map(PathBuf::from));
+    for path in files_of_kubectl().into_iter().filter(|path| path.is_file()) {
+        if let Ok(file) = read(&path) {
+            paths.extend(file.list_with(&name).map(|_| path));
+            listed.push(file);
+        }
+    }
+
+    for path in paths.iter().filter(|path| path.is_file()) {
+        let _lock = Lock::acquire(env, path).await.context(path.display())?;
+        let mut file = read(path)?;
+        let before = file.current_context().map(str::to_owned);
+        let next = record.previous_contexts.iter().find(|previous| {
+            // Another command may have deleted a named cluster since `listed` was read.
+            let is_elsewhere = !previous.starts_with(CONTEXT_PREFIX)
+                && listed.iter().any(|other| other.has_context(previous));
+            previous.is_empty() || file.has_context(previous) || is_elsewhere
+        });
+
+        file.remove(&name, authority, next.map(String::as_str));
+        kubeconfig_file::save(path, &file).context(path.display())?;
+        if file.is_changed() {
+            announce(&format!(
+                "removed the context {name} from {}",
+                path.display()
+            ));
+        }
+        if let Some(current) = file.current_context()
+            && !current.is_empty()
+            && before.as_deref() != Some(current)
+        {
+            announce(&format!("the current context is {current} again"));
+        }
+    }
+    Ok(())
+}
+
+/// Copies the cluster's current credentials to each file that has its context.
+pub(super) async fn renew(env: &Env, cluster: &Cluster) -> Outcome {
+    let own = own(cluster)?;
+    let record = cluster.record()?;
+    for path in &record.kubeconfigs {
+        let path = Path::new(path);
+        if !path.is_file() {
+            continue;
+        }
+
+        let _lock = Lock::acquire(env, path).await.context(path.display())?;
+        let mut file = read(path)?;
+        file.renew(&own);
+        kubeconfig_file::save(path, &file).context(path.display())?;
+    }
+    Ok(())
+}
+
+/// Returns the current context and, if it is a named cluster's, those before it. That cluster may
+/// be deleted first.
+fn history(current: Option<&str>) -> Vec<String> {
+    let mut contexts = Vec::from_iter(current.map(str::to_owned));
+    if let Some(name) = current.and_then(|context| context.strip_prefix(CONTEXT_PREFIX))
+        && let Ok(record) = Cluster::find(name).and_then(|cluster| cluster.record())
+    {
+        contexts.extend(record.previous_contexts);
+    }
+    contexts
+}
+
+fn prepend(list: &mut Vec<String>, mut first: Vec<String>) {
+    list.retain(|item| !first.contains(item));
+    first.append(list);
+    *list = first;
+}
+
+fn require_free_name(cluster: &Cluster, file: &Document) -> Outcome {
+    let name = cluster.context_name();
+    let list = match own(cluster) {
+        Ok(own) => file.conflict_with(&own),
+        // The start writes a lost kubeconfig again, and the check is then repeated.
+        Err(_) if cluster.exists() => None,
+        Err(_) => file.list_with(&name),
+    };
+    let Some(list) = list else {
+        return Ok(());
+    };
+
+    let kind = list.trim_end_matches('s');
+    Err(format!(
+        "its {kind} {name} belongs to another cluster: choose another name, run `kubectl config \
+         delete-{kind} {name}`, or {OTHER_FILE}"
+    )
+    .into())
+}
+
+fn read(path: &Path) -> Outcome<Document> {
+    kubeconfig_file::read(path).context(path.display())
+}
+
+fn is_in_data_dir(path: &Path) -> bool {
+    let has_name = path
+        .canonicalize()
+        .is_ok_and(|real| real.ends_with(kubeconfig::FILE_NAME));
+    has_name && discovery::data_dir_holding(&[path.to_owned()]).is_some()
+}
+
+/// Returns the absolute paths of the files that kubectl merges.
+fn files_of_kubectl() -> Vec<PathBuf> {
+    let list = env::var_os("KUBECONFIG").unwrap_or_default();
+    let mut files = Vec::from_iter(env::split_paths(&list).filter(|file| file != Path::new("")));
+    if files.is_empty() {
+        files.extend(env::home_dir().map(|home| home.join(".kube/config")));
+    }
+    files.iter().flat_map(path::absolute).collect()
+}
+
+/// Creates an empty file or a directory, with its parents. Under `sudo -E` they must belong to the
+/// user in whose home they are.
+fn create_if_missing(path: &Path, is_directory: bool) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.exists()) else {
+        return Ok(());
+    };
+    create_if_missing(parent, true)?;
+
+    let created = if is_directory {
+        DirBuilder::new().mode(0o700).create(path)
+    } else {
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)
+            .map(drop)
+    };
+    match created {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Ok(()) if is_machine_root() => {
+            let owner = fs::metadata(parent)?;
+            lchown(path, Some(owner.uid()), Some(owner.gid()))
+        }
+        other => other,
+    }
+}
