@@ -7,26 +7,32 @@ use crate::{
         test_server::{ImageScript, Step, TestServer},
     },
     failure::Context,
+    kubeconfig,
     machine::shutdown_signal,
 };
 use luthier::{
     env::Env,
+    server::kubeconfig_file::{self, Document, Lock},
     testing::{Served, TestCluster},
 };
 use std::{
     fs::File,
     io::{self, Write},
     net::Ipv4Addr,
+    path::Path,
 };
 
 pub(crate) async fn run(args: TestServer) -> Outcome {
-    let stop = shutdown_signal(&Env::real());
+    let env = Env::real();
+    let stop = shutdown_signal(&env);
     let served = luthier::env::select! {
         () = stop.cancelled() => return Ok(()),
         served = start(&args) => served?,
     };
+    let mut shared = None;
     if let Some(file) = &args.write_kubeconfig {
-        luthier::write_private(file, served.kubeconfig().as_bytes()).context(file.display())?;
+        let merged = kubeconfig_file::merge(&env, file, served.kubeconfig()).await;
+        shared = merged.context(file.display())?.map(|before| (file, before));
     }
     print_and_close(served.kubeconfig()).context("standard output")?;
     // The reader of standard error may have gone, which must not end the cluster.
@@ -36,7 +42,28 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
         "the test cluster is at {url}; Ctrl-C stops it"
     );
     stop.cancelled().await;
+
+    if let Some((file, before)) = shared.filter(|(file, _)| file.exists()) {
+        let removed = remove_context(&env, file, served.kubeconfig(), &before).await;
+        removed.context(file.display())?;
+    }
     Ok(())
+}
+
+/// Removes the context from a file that has others, because a test cluster never returns.
+async fn remove_context(env: &Env, path: &Path, own: &str, before: &Document) -> io::Result<()> {
+    let own = Document::parse(own)?;
+    let _lock = Lock::acquire(env, path).await?;
+    let mut file = kubeconfig_file::read(path)?;
+
+    let is_gone = |name: &str| before.has_context(name) && !file.has_context(name);
+    let previous = before.current_context().filter(|name| !is_gone(name));
+    file.remove(
+        kubeconfig::CONTEXT,
+        own.authority().unwrap_or_default(),
+        previous,
+    );
+    kubeconfig_file::save(path, &file)
 }
 
 async fn start(args: &TestServer) -> Outcome<Served> {

@@ -34,7 +34,8 @@ pub(crate) struct TestServer {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     #[arg(value_parser = admission::available_name)]
     pub(crate) enable_admission_plugins: Vec<String>,
-    /// Also write the kubeconfig to this file, with mode 0600, before it is printed
+    /// Also write the kubeconfig to this file, with mode 0600, before it is printed. Its other
+    /// contexts are kept
     #[arg(short = 'o', long, value_name = "FILE")]
     pub(crate) write_kubeconfig: Option<PathBuf>,
 }
