@@ -13,6 +13,7 @@ mod gaps;
 mod interceptor;
 mod invariants;
 mod judge;
+mod log;
 mod objects;
 mod pool;
 mod progress;
@@ -37,7 +38,7 @@ use acceptance::Acceptance;
 use futures::FutureExt;
 use luthier_env::Cancel;
 use progress::Output;
-use runner::{Returned, Scenario};
+use runner::{Record, Returned, Scenario};
 use std::{
     fmt::{self, Debug},
     sync::Arc,
@@ -204,6 +205,14 @@ impl Explorer {
         self
     }
 
+    /// Calls `callback` with the [log](TestCluster::log) and the [requests](TestCluster::requests)
+    /// of the first undisturbed run, in the order of their times, even if that run fails. A
+    /// [replay](Self::replay) calls it again with those of its own run.
+    pub fn on_log(mut self, callback: impl Fn(&[String]) + Send + Sync + 'static) -> Self {
+        self.output.on_log = Some(Arc::new(callback));
+        self
+    }
+
     /// Replaces the advice in reports, which names Rust methods, by the sentences of `wording`.
     pub fn with_hints(
         mut self,
@@ -243,6 +252,12 @@ impl Explorer {
 
     fn hint(&self, hint: Hint<'_>) -> String {
         (self.output.wording)(hint)
+    }
+
+    fn show_log(&self, record: &Record) {
+        if let Some(callback) = &self.output.on_log {
+            callback(&record.whole_log);
+        }
     }
 
     fn uses(&self, disturbance: Disturbance) -> bool {

@@ -27,13 +27,19 @@ use crate::{Context, Outcome, args::explore::Explore, machine::shutdown_signal, 
 use hints::Hints;
 use junit::{Status, Suite};
 use luthier::{
-    env::{Cancel, Env},
+    env::{Cancel, Env, lock},
     testing::{Builder, Exploration, Explorer, TestCluster},
 };
 use program::{Mode, Program};
 use report::Reporter;
 use scenario::Scenario;
-use std::{fs, path::Path, process::ExitCode, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    process::ExitCode,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(20);
 /// The virtual time that a run may take for each step, besides that step's own timeout.
@@ -126,6 +132,10 @@ impl Command {
         if scenarios.len() > 1 && !self.flags.replay.is_empty() {
             return Err("--replay needs one scenario; choose it with --test".into());
         }
+        if scenarios.len() > 1 && self.flags.program_log.is_some() {
+            return Err("--program-log needs one scenario; choose it with --test".into());
+        }
+        self.write_log("")?;
         Ok((scenarios, Program::new(&self.flags)?))
     }
 
@@ -146,9 +156,13 @@ impl Command {
         let hints = Hints::new(&luthier.to_string_lossy(), &self.flags, &scenario.folder);
         let reporter = Arc::new(Reporter::new(hints));
         let started = self.env.now();
-        let result = reporter
-            .attach(self.explorer(scenario, program, budget))
-            .try_run();
+        let mut explorer = reporter.attach(self.explorer(scenario, program, budget));
+        let log = Arc::<Mutex<String>>::default();
+        if self.flags.program_log.is_some() {
+            let log = log.clone();
+            explorer = explorer.on_log(move |lines| *lock(&log) = lines.join("\n") + "\n");
+        }
+        let result = explorer.try_run();
         reporter.finish();
 
         let (verdict, ending) = match &result {
@@ -163,6 +177,7 @@ impl Command {
         };
         let output = ending.trim_end().to_owned() + &report::unanswered(scenario);
         outln!("{output}")?;
+        self.write_log(&lock(&log))?;
 
         let status = match verdict {
             Verdict::Passed | Verdict::Findings => Status::Passed,
@@ -284,13 +299,26 @@ impl Command {
     }
 
     fn write_report(&self, suites: &[Suite]) -> Outcome {
-        let Some(file) = &self.flags.junit else {
-            return Ok(());
-        };
-        let created = file.parent().map_or(Ok(()), fs::create_dir_all);
-        let written = created.and_then(|()| fs::write(file, junit::render(suites)));
-        written.context(format!("--junit {}", file.display()))
+        write_output(
+            "--junit",
+            self.flags.junit.as_deref(),
+            &junit::render(suites),
+        )
     }
+
+    fn write_log(&self, text: &str) -> Outcome {
+        write_output("--program-log", self.flags.program_log.as_deref(), text)
+    }
+}
+
+/// Writes the file that `flag` names, if it is set.
+fn write_output(flag: &str, file: Option<&Path>, text: &str) -> Outcome {
+    let Some(file) = file else {
+        return Ok(());
+    };
+    let created = file.parent().map_or(Ok(()), fs::create_dir_all);
+    let written = created.and_then(|()| fs::write(file, text));
+    written.context(format!("{flag} {}", file.display()))
 }
 
 fn has_effective_run(exploration: &Exploration) -> bool {

@@ -3,6 +3,7 @@
 use super::{
     Disturbance, Explorer, Hint,
     interceptor::Verdict,
+    log::clip,
     rights,
     runner::{MIN_RETRIES, Record},
     step::{Action, Start, Step},
@@ -183,7 +184,8 @@ pub(super) fn repeated_error(log: &[String], recent: usize) -> Option<String> {
         .into_values()
         .filter(|(_, last)| *last >= recent)
         .max()?;
-    (count >= MIN_RETRIES).then(|| format!("an error is logged again and again: {}", log[last]))
+    (count >= MIN_RETRIES)
+        .then(|| format!("an error is logged again and again: {}", clip(&log[last])))
 }
 
 fn gap_line(gap: &Gap, explorer: &Explorer) -> String {

@@ -18,7 +18,7 @@ use luthier_env::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, Once, OnceLock},
 };
 
 type End = Arc<Trial<Returned>>;
@@ -56,8 +56,10 @@ impl<'a> Baseline<'a> {
             }
             .execute()
         };
+        let first_run = Once::new();
         let (trial, record) = with_replay(|transcript| {
             let (outcome, record) = run(transcript);
+            first_run.call_once(|| explorer.show_log(&record));
             let trial = outcome
                 .into_end()
                 .map_err(|failure| gaps::explain(failure, explorer, &record))?;

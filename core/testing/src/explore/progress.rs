@@ -4,6 +4,7 @@ use super::Finding;
 use std::{fmt, sync::Arc, time::Duration};
 
 pub(super) type Wording = Arc<dyn Fn(Hint<'_>) -> String + Send + Sync>;
+type LogCallback = Arc<dyn Fn(&[String]) + Send + Sync>;
 
 /// The state of a search, for [`Explorer::on_progress`](super::Explorer::on_progress).
 #[derive(Clone, Debug)]
@@ -47,6 +48,7 @@ pub enum Hint<'a> {
 pub(super) struct Output {
     pub(super) on_progress: Option<Arc<dyn Fn(&Progress) + Send + Sync>>,
     pub(super) on_finding: Arc<dyn Fn(&Finding) + Send + Sync>,
+    pub(super) on_log: Option<LogCallback>,
     pub(super) wording: Wording,
 }
 
@@ -54,6 +56,7 @@ impl Default for Output {
     fn default() -> Self {
         Self {
             on_progress: None,
+            on_log: None,
             on_finding: Arc::new(|finding| {
                 if !finding.is_accepted() {
                     eprintln!("explore: found {finding}\n");

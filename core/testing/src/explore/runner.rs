@@ -3,12 +3,11 @@
 use super::{
     Explorer,
     acceptance::Triggers,
-    candidates::count,
     drifts, gaps,
     interceptor::{Interceptor, Observations, Verdict},
-    rights, specs,
+    log, rights, specs,
     step::{Action, Step},
-    symptom::{leading_kind, role},
+    symptom::leading_kind,
     timing::{DELETION_DELAY, FIRST_RETRY, PATIENCE, REPAIR_TIME},
 };
 use crate::{
@@ -35,8 +34,6 @@ pub(super) const MIN_RETRIES: usize = 5;
 /// A process that has started this often, and once more after the scenario, is in a crash loop.
 const CRASH_LOOP_STARTS: usize = 3;
 const REPORTED_REQUESTS: usize = 5;
-const FOLDED_LOG_LINES: usize = 1000;
-const REPORTED_LOG_LINES: usize = 15;
 
 pub(super) type Scenario =
     Arc<dyn Fn(TestCluster) -> LocalBoxFuture<'static, Result<Returned>> + Send + Sync>;
@@ -87,6 +84,8 @@ pub(super) struct Record {
     pub(super) failed_requests: Vec<String>,
     /// The last lines that the processes logged.
     pub(super) log: Vec<String>,
+    /// All lines and requests, if `on_log` asks for them.
+    pub(super) whole_log: Vec<String>,
     pub(super) has_failed_main: bool,
     /// Whether the scenario itself returned an error or panicked.
     pub(super) has_scenario_failed: bool,
@@ -399,13 +398,16 @@ impl Probe {
         let failed_requests = latest_distinct(failed, REPORTED_REQUESTS);
         let mut users = state.users.clone();
         users.retain(|actor, _| state.processes.contains_key(actor));
+        let whole_log = match (&self.log, &run.explorer.output.on_log) {
+            (Some(lines), Some(_)) => log::whole(lines, state.log.iter()),
+            _ => vec![],
+        };
         Record {
             trace: state.trace.take().unwrap_or_default(),
             hits,
             failed_requests,
-            log: self
-                .log
-                .map_or(vec![], |log| fold_repeats(&log.last(FOLDED_LOG_LINES))),
+            log: self.log.as_deref().map_or(vec![], log::excerpt),
+            whole_log,
             has_failed_main: state.has_failed_main,
             broken_invariant: own.broken_invariant,
             lacks_owner: own.absent_owner.is_some(),
@@ -416,18 +418,6 @@ impl Probe {
             ..self.record
         }
     }
-}
-
-/// Returns the last lines of `log`. Of those that differ only in numbers, it keeps the latest two.
-fn fold_repeats(log: &[String]) -> Vec<String> {
-    let mut counts = BTreeMap::new();
-    let kept = log
-        .iter()
-        .rev()
-        .filter(|line| count(&mut counts, role(line, &[])) <= 2);
-    let mut lines = Vec::from_iter(kept.take(REPORTED_LOG_LINES).cloned());
-    lines.reverse();
-    lines
 }
 
 /// Returns the write at which `process` crashed, if it got that far.

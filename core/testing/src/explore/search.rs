@@ -114,6 +114,7 @@ impl<'a> Search<'a> {
 
     fn replay(&mut self, plan: &[Step]) -> Result<(), Failure> {
         let Judged { symptoms, record } = self.baseline.judge(plan);
+        self.explorer.show_log(&record);
         if self.explorer.stop.is_cancelled() {
             return Ok(());
         }

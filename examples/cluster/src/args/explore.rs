@@ -83,6 +83,9 @@ pub(crate) struct Explore {
     /// Replace the search by one run with this disturbance from a finding; repeatable
     #[arg(long, value_name = "STEP", help_heading = "Search")]
     pub(crate) replay: Vec<String>,
+    /// Write the program's output and requests in the replay, or else the undisturbed run, to this file
+    #[arg(long, value_name = "FILE", help_heading = "Search")]
+    pub(crate) program_log: Option<PathBuf>,
     /// Also write the report to this file as JUnit XML
     #[arg(long, value_name = "FILE", help_heading = "Search")]
     pub(crate) junit: Option<PathBuf>,

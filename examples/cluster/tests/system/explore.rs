@@ -101,7 +101,12 @@ fn bug_of_the_manual_is_found_reported_as_junit_and_replayed_by_the_printed_comm
         .find(|line| line.starts_with("luthier explore "))
         .unwrap();
     assert_has(&checkout.run(1, replay), "it still has the finalizers");
-    checkout.run(0, &replay.replace(CARELESS, CORRECT));
+    let logged = replay.replace(" -- ", " --program-log out/log -- ");
+    checkout.run(0, &logged.replace(CARELESS, CORRECT));
+    assert_has(
+        &checkout.read("out/log"),
+        "[request] delete configmaps kube-public/default.shop: connection reset",
+    );
 }
 
 #[test]
@@ -174,14 +179,16 @@ fn search_in_which_no_disturbance_takes_effect_exits_with_2() {
 
 #[test]
 fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
-    let line =
-        format!("luthier explore {SCENARIO} --nodes 0 -- sh -c 'echo $((6 * 7)) flags; exit 1'");
+    let checkout = Checkout::new();
+    let program = "sh -c 'echo $((6 * 7)) flags; exit 1'";
+    let line = format!("luthier explore {SCENARIO} --nodes 0 --program-log log -- {program}");
 
-    let output = Checkout::new().run(2, &line);
+    let output = checkout.run(2, &line);
 
     assert_has(&output, "keeps ending before its first request");
     assert_has(&output, "42 flags");
     assert!(output.matches("42 flags").count() <= 3, "{output}");
+    assert_has(&checkout.read("log"), "42 flags");
 }
 
 #[test]
