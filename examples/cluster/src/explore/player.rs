@@ -15,6 +15,11 @@ use luthier::testing::{Main, Result, TestCluster};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
 
+/// After this time, a wait in a disturbed run polls less and less often. It is probably one for
+/// the operator's backoff or in vain, and its polls would be the largest cost of the run.
+const FAST_POLL_TIME: Duration = Duration::from_secs(60);
+const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(10);
+
 /// Runs `scenario` in `cluster`, with `program` as its operator.
 pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Main) -> Result {
     let settings = &scenario.settings;
@@ -184,7 +189,16 @@ impl Player<'_> {
                 Some(timeout) if self.cluster.is_disturbed() => timeout.saturating_add(patience),
                 timeout => timeout.unwrap_or(patience),
             });
+            let started = cluster.env().now();
             let is_decided = async || {
+                let waited = cluster.env().now() - started;
+                // The last polls are frequent again, so that none of the timeout is lost.
+                let left = cluster.timeout().saturating_sub(waited);
+                if cluster.is_disturbed() && waited > FAST_POLL_TIME {
+                    cluster
+                        .sleep(MAX_EXTRA_PAUSE.min(waited.min(left) / 10))
+                        .await;
+                }
                 outcome = self.retry(goal).await;
                 match &outcome {
                     Err(Obstacle::Passing(why)) => Err(self.operator.explain(why).into()),
