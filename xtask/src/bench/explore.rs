@@ -22,38 +22,44 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) fn run(args: &[String]) -> Outcome {
     let (luthier, others) = split_binary(args)?;
-    if let Some(other) = others.first() {
-        return Err(format!("{other}: expected only --luthier FILE"));
-    }
+    let [test, operator] = match Vec::from_iter(others.iter().map(String::as_str))[..] {
+        [] => build_test()?,
+        ["--library", test, operator] => [existing(test)?, existing(operator)?],
+        _ => return Err("expected only --luthier FILE and --library TEST OPERATOR".to_owned()),
+    };
     if luthier.is_none() {
         succeed(&mut release_build())?;
     }
     let luthier = luthier.unwrap_or_else(|| root().join("target/release/luthier"));
 
-    let mut build = crate::cargo();
-    build.args([
-        "test",
-        "--no-run",
-        "--package",
-        PACKAGE,
-        "--test",
-        TEST_BINARY,
-    ]);
-    build.arg("--message-format=json-render-diagnostics");
-    let artifacts = capture(build.current_dir(root()).stderr(Stdio::inherit()))?;
-
-    let mut library = Command::new(executable(&artifacts, TEST_BINARY)?);
+    let mut library = Command::new(test);
     library.args(["--exact", TEST, "--nocapture"]);
     library.env(luthier_lab::FULL_RUN_VARIABLE, "1");
     let library_rate = measure("the library, debug build", &mut library)?;
 
     let mut command = Command::new(luthier);
-    command.args(["explore", "scenario", "--"]);
-    command.arg(executable(&artifacts, PACKAGE)?);
+    command.args(["explore", "scenario", "--"]).arg(operator);
     let command_rate = measure("luthier explore", &mut command)?;
 
     println!("ratio: {:.1}", command_rate / library_rate);
     Ok(())
+}
+
+/// Builds the test and its operator with the workspace's profile, and returns their paths.
+fn build_test() -> Result<[PathBuf; 2], String> {
+    let mut build = crate::cargo();
+    build.args(["test", "--no-run", "--package", PACKAGE]);
+    build.args(["--test", TEST_BINARY]);
+    build.arg("--message-format=json-render-diagnostics");
+    let artifacts = capture(build.current_dir(root()).stderr(Stdio::inherit()))?;
+    Ok([
+        executable(&artifacts, TEST_BINARY)?,
+        executable(&artifacts, PACKAGE)?,
+    ])
+}
+
+fn existing(file: &str) -> Result<PathBuf, String> {
+    fs::canonicalize(file).map_err(|e| format!("{file}: {e}"))
 }
 
 /// Returns the program of a target, from cargo's messages.
