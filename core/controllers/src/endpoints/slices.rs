@@ -144,7 +144,11 @@ impl EndpointSliceController {
         let trigger_time = if existing.is_empty() {
             TriggerTime::of_creation(&service)
         } else {
-            TriggerTime::since_slices(&existing, &pods)
+            let written = changes_by_family.iter().flat_map(|changes| {
+                let updates = changes.update.iter().map(|(_, new)| new);
+                changes.create.iter().chain(updates)
+            });
+            TriggerTime::of_slices(&existing, written, &pods)
         };
         for mut changes in changes_by_family {
             let updates = changes.update.iter_mut().map(|(_, new)| new);

@@ -3,7 +3,7 @@
 //! Source: `k8s.io/endpointslice/util/trigger_time_tracker.go`. That remembers each pod's last
 //! transition. Here the published endpoints show which pods have changed, also after a restart.
 
-use crate::pod_status::{condition, is_ready};
+use crate::pod_status::condition;
 use k8s_openapi::{
     api::{
         core::v1::{Endpoints, ObjectReference, Service},
@@ -16,6 +16,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) const ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
+/// The published readiness of pods, by UID.
+type Readiness<'a> = BTreeMap<Option<&'a str>, bool>;
+
 /// The time of the earliest change that a write publishes. A deletion has none.
 pub(super) struct TriggerTime(Option<Time>);
 
@@ -25,27 +28,18 @@ impl TriggerTime {
         Self(service.metadata.creation_timestamp.clone())
     }
 
-    pub(super) fn since_slices(old: &[Arc<EndpointSlice>], pods: &[Arc<TrimmedPod>]) -> Self {
-        let mut published = BTreeMap::new();
-        for endpoint in old
-            .iter()
-            .flat_map(|slice| slice.endpoints.iter().flatten())
-        {
-            let serving = endpoint.conditions.as_ref().and_then(|all| all.serving);
-            published.insert(uid(endpoint.target_ref.as_ref()), serving == Some(true));
-        }
-        Self::earliest(pods, |pod| {
-            published.get(&pod.metadata.uid.as_deref()) != Some(&is_ready(pod))
-        })
+    /// Returns the time for the slices that are `written` in place of, or beside, the `old` ones.
+    pub(super) fn of_slices<'a>(
+        old: &[Arc<EndpointSlice>],
+        written: impl Iterator<Item = &'a EndpointSlice>,
+        pods: &[Arc<TrimmedPod>],
+    ) -> Self {
+        let before = serving_by_uid(old.iter().map(|slice| &**slice));
+        Self::earliest(&before, &serving_by_uid(written), pods)
     }
 
     pub(super) fn between(old: &Endpoints, new: &Endpoints, pods: &[Arc<TrimmedPod>]) -> Self {
-        let before = readiness_by_uid(old);
-        let after = readiness_by_uid(new);
-        Self::earliest(pods, |pod| {
-            let uid = pod.metadata.uid.as_deref();
-            after.contains_key(&uid) && after.get(&uid) != before.get(&uid)
-        })
+        Self::earliest(&readiness_by_uid(old), &readiness_by_uid(new), pods)
     }
 
     /// Sets the annotation, or removes that of an earlier change.
@@ -58,14 +52,26 @@ impl TriggerTime {
         }
     }
 
-    fn earliest(pods: &[Arc<TrimmedPod>], has_changed: impl Fn(&TrimmedPod) -> bool) -> Self {
-        let changed = pods.iter().filter(|pod| has_changed(pod));
+    fn earliest(before: &Readiness<'_>, after: &Readiness<'_>, pods: &[Arc<TrimmedPod>]) -> Self {
+        let changed = pods.iter().filter(|pod| {
+            let uid = pod.metadata.uid.as_deref();
+            after.contains_key(&uid) && after.get(&uid) != before.get(&uid)
+        });
         let times = changed.filter_map(|pod| condition(pod, "Ready")?.last_transition_time.clone());
         Self(times.min_by_key(|time| time.0))
     }
 }
 
-fn readiness_by_uid(endpoints: &Endpoints) -> BTreeMap<Option<&str>, bool> {
+fn serving_by_uid<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Readiness<'a> {
+    let mut all = BTreeMap::new();
+    for endpoint in slices.flat_map(|slice| slice.endpoints.iter().flatten()) {
+        let serving = endpoint.conditions.as_ref().and_then(|state| state.serving);
+        all.insert(uid(endpoint.target_ref.as_ref()), serving == Some(true));
+    }
+    all
+}
+
+fn readiness_by_uid(endpoints: &Endpoints) -> Readiness<'_> {
     let mut all = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
         for (addresses, ready) in [
@@ -90,26 +96,29 @@ mod tests {
     use crate::{pod_status::test_pods::pod, time::at};
     use serde_json::{from_value, json};
 
+    fn slice(uids: &[&str]) -> EndpointSlice {
+        let endpoints = uids
+            .iter()
+            .map(|uid| json!({ "addresses": [], "targetRef": { "uid": uid } }));
+        let endpoints = Vec::from_iter(endpoints);
+        from_value(json!({ "addressType": "IPv4", "endpoints": endpoints })).unwrap()
+    }
+
     #[test]
     fn time_is_the_earliest_unpublished_transition_and_is_removed_without_one() {
-        let pods = [("a", 1), ("b", 7), ("c", 5)];
+        let pods = [("a", 1), ("b", 7), ("c", 5), ("never-published", 2)];
         let pods = pods.map(|(name, since)| Arc::new(pod(name, "n", Some(since))));
-        let endpoint = json!({
-            "addresses": [],
-            "targetRef": { "uid": "uid-a" },
-            "conditions": { "serving": true },
-        });
-        let slice = json!({ "addressType": "IPv4", "endpoints": [endpoint] });
-        let old: [Arc<EndpointSlice>; 1] = [Arc::new(from_value(slice).unwrap())];
+        let old = [Arc::new(slice(&["uid-a"]))];
         let mut metadata = ObjectMeta::default();
 
-        TriggerTime::since_slices(&old, &pods).annotate(&mut metadata);
+        let grown = [slice(&["uid-a", "uid-b", "uid-c"])];
+        TriggerTime::of_slices(&old, grown.iter(), &pods).annotate(&mut metadata);
         assert_eq!(
             metadata.annotations.as_ref().unwrap()[ANNOTATION],
             at(5).to_string()
         );
 
-        TriggerTime::since_slices(&old, &pods[..1]).annotate(&mut metadata);
+        TriggerTime::of_slices(&old, [slice(&[])].iter(), &pods).annotate(&mut metadata);
         assert!(metadata.annotations.unwrap().is_empty());
     }
 }
