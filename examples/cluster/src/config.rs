@@ -25,6 +25,8 @@ pub(crate) struct Config {
     pub(crate) settings: Vec<Setting>,
     /// The parts that could not be read.
     pub(crate) faults: Vec<Remark>,
+    /// A sentence for the user, if the given file is missing and has drop-ins.
+    pub(crate) note: Option<String>,
 }
 
 impl Config {
@@ -64,6 +66,9 @@ impl Config {
         let is_required = given.is_some() && drop_ins.is_empty();
         if is_required || main.try_exists().context(main.display())? {
             config.merge(main)?;
+        } else if given.is_some() {
+            let file = main.display();
+            config.note = Some(format!("{file} does not exist, so only {file}.d applies"));
         }
         for path in drop_ins {
             config.merge(&path)?;

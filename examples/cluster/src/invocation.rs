@@ -67,8 +67,9 @@ impl Invocation {
             return Err(invalid(faults.into()));
         }
 
+        notes.extend(config.note.clone());
         notes.extend(settings.notes());
-        let implied = Vec::from_iter(settings.words());
+        let implied = settings.words();
         Ok(Self {
             cli,
             command: command.clone(),

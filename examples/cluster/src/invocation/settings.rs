@@ -58,7 +58,11 @@ impl<'a> Settings<'a> {
 
         // Luthier's own flags come first, because some translations depend on them.
         let mut all = settings.collect(config);
-        all.sort_by_key(|one| (one.name == interface::FLAG, is_of_k3s(&one.name)));
+        all.sort_by_key(|one| match one.name.as_str() {
+            "bind-address" => 3,
+            interface::FLAG => 2,
+            name => u8::from(is_of_k3s(name)),
+        });
         for setting in &all {
             settings.translate(setting);
         }

@@ -78,6 +78,8 @@ fn mistake_in_a_file_is_reported_with_its_line() {
             "max-pods: 1\nmax-pods: 2",
             "line 2: `max-pods` is given twice",
         ),
+        ("anonymous-auth: ''", "expected true or false"),
+        ("bind-address: ''", "`bind-address` is refused"),
         ("cluster-init: maybe", "expected true or false"),
         ("node-label:\n  a: b", "line 2: expected a flag's value"),
         ("max-pods=1", "expected `flag-name: value`"),
@@ -213,6 +215,9 @@ fn agent_skips_the_settings_of_a_server_but_not_a_listen_address() {
 
     let error = parse("agent", &["bind-address: 127.0.0.1"]).unwrap_err();
     assert!(error.contains("listen address"), "{error}");
+
+    let parsed = parse("agent", &["bind-address: 127.0.0.1\nflannel-iface: lo"]).unwrap();
+    assert!(matches!(parsed, Command::Agent(agent) if agent.node.bind_node_ip));
 }
 
 #[test]

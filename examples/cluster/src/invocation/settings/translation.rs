@@ -83,6 +83,16 @@ impl Settings<'_> {
                 }
                 Err(why) => self.refuse(setting, format!("is invalid: {why}")),
             },
+            "address" => {
+                let node_ip = self.values("node-ip").join(",");
+                if node_ip.split(',').next() == Some(value) {
+                    self.honour(setting, "bind-node-ip", "true");
+                } else {
+                    let reason = "Luthier has no listen address for a node but its first \
+                                  --node-ip; see --bind-node-ip";
+                    self.lack(setting, reason);
+                }
+            }
             "advertise-port" | "apiserver-port" | "supervisor-port" => {
                 let own = self.values("https-listen-port");
                 if value != "0" && value != own.first().map_or("6443", String::as_str) {

@@ -15,13 +15,31 @@ use std::io;
 /// The value names of the flags that take a whole list as one value.
 pub(super) const LISTS: [&str; 5] = ["AMOUNTS", "CIDRS", "PERIODS", "RESOURCES", "THRESHOLDS"];
 
-/// The flags that accept any text, and that an empty one leaves unset.
-const UNSET_IF_EMPTY: [&str; 5] = [
+/// The flags of k3s that an empty value leaves unset, as templates write it. None restricts access.
+const UNSET_IF_EMPTY: &[&str] = &[
+    "advertise-address",
+    "cluster-cidr",
+    "cluster-dns",
+    "cluster-domain",
     "container-runtime-endpoint",
     "datastore-endpoint",
+    "default-local-storage-path",
+    "disable",
+    "etcd-snapshot-dir",
+    "node-external-ip",
+    "node-ip",
+    "node-label",
+    "node-name",
+    "node-taint",
     "pause-image",
+    "resolv-conf",
     "server",
+    "service-cidr",
+    "tls-san",
     "token",
+    "token-file",
+    "write-kubeconfig",
+    "write-kubeconfig-mode",
 ];
 
 /// The flags that name a file without which a server does not start.
@@ -48,11 +66,8 @@ impl Settings<'_> {
                         .extend(difference(&setting, has_network).map(|text| setting.remark(text)));
                     self.keep(setting);
                 }
-                Err(why) if !setting.value.is_empty() => {
-                    self.refuse(&setting, format!("is refused: {why}"))
-                }
-                // Templates leave a value empty, which k3s takes as unset.
-                Ok(None) | Err(_) => {}
+                Ok(None) => {}
+                Err(why) => self.refuse(&setting, format!("is refused: {why}")),
             }
         }
     }
@@ -81,8 +96,8 @@ impl Settings<'_> {
         if has_node {
             check_for_node(name, &value)?;
         }
-        // A service may be installed before its files, and `doctor` has its own checks.
-        if self.command.get_name() != "doctor" && find(self.command, "no-start").is_none() {
+        // A service may be installed before its files.
+        if find(self.command, "no-start").is_none() {
             self.check_input(name, &value, has_node)?;
         }
         Ok(Some(value))
