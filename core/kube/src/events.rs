@@ -66,7 +66,9 @@ impl Drop for Writer {
 
 #[derive(Debug, Hash)]
 struct PendingEvent {
+    /// The namespace of the event, which is `default` for an object that has none.
     namespace: String,
+    is_object_namespaced: bool,
     uid: String,
     kind: String,
     name: String,
@@ -161,6 +163,7 @@ impl Recorder {
         tracing::debug!(kind = &*K::kind(kind), object = ?key, reason, note, "recording an event");
 
         let pending = PendingEvent {
+            is_object_namespaced: !key.namespace.is_empty(),
             namespace: if key.namespace.is_empty() {
                 "default".to_owned()
             } else {
@@ -314,7 +317,7 @@ fn event(
             api_version: non_empty(&pending.api_version),
             kind: non_empty(&pending.kind),
             name: non_empty(&pending.name),
-            namespace: non_empty(&pending.namespace),
+            namespace: non_empty(&pending.namespace).filter(|_| pending.is_object_namespaced),
             uid: non_empty(&pending.uid),
             resource_version: non_empty(&version),
             field_path: non_empty(&pending.field),

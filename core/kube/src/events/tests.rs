@@ -1,6 +1,6 @@
 use super::*;
 use http_body_util::{BodyExt, Full};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use serde_json::{Value, json};
 
 /// The method, path and body of each request.
@@ -52,6 +52,22 @@ async fn repeated_event_raises_the_count_of_the_first() {
         format!("/api/v1/namespaces/a/events/{first}")
     );
     assert_eq!(requests[2].2["count"], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_gives_no_namespace_to_an_object_with_cluster_scope() {
+    let env = Env::simulated(1);
+    let (recorder, requests) = recorder(&env);
+    let node: Node = serde_json::from_value(json!({ "metadata": { "name": "n" } })).unwrap();
+
+    recorder.normal(&node, "Reason", "note");
+    recorder.normal(&object("x"), "Reason", "note");
+    env.sleep(Duration::from_secs(1)).await;
+
+    let requests = lock(&requests);
+    assert_eq!(requests[0].1, "/api/v1/namespaces/default/events");
+    assert_eq!(requests[0].2["involvedObject"].get("namespace"), None);
+    assert_eq!(requests[1].2["involvedObject"]["namespace"], "a");
 }
 
 #[tokio::test(start_paused = true)]
