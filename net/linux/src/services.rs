@@ -136,6 +136,7 @@ impl NftServices {
     ///
     /// # Errors
     /// If the table cannot be written. The ranges are kept, and the next resync writes them.
+    #[doc(hidden)]
     pub async fn set_cluster_ranges(&self, ranges: &NodeRanges, cluster: &[IpNet]) -> Result<()> {
         let of_peers = ranges.peers.iter().flat_map(|peer| &peer.pods);
         let of_nodes = of_peers.clone().chain(&ranges.pods);

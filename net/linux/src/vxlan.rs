@@ -233,6 +233,7 @@ impl Vxlan {
     ///
     /// # Errors
     /// If the interfaces cannot be listed.
+    #[doc(hidden)]
     pub async fn conflicting_interfaces(env: &Env) -> Result<Vec<String>> {
         with_netlink(env, "list", "VXLAN interfaces", device::conflicting).await
     }

@@ -5,6 +5,7 @@ use ipnet::IpNet;
 use luthier_net::{NodeRanges, Result, ServiceDataplane, UserspaceProxy};
 use luthier_net_linux::NftServices;
 use std::{net::IpAddr, sync::Arc};
+use tokio::sync::Mutex;
 
 /// A node's dataplane for service addresses: nftables, or else a proxy in this process. Clones
 /// share it.
@@ -13,8 +14,15 @@ pub struct NodeServices {
     dataplane: Dataplane,
     /// The ranges that another plugin may divide among the nodes.
     plugin_ranges: Vec<IpNet>,
-    /// Whether the node routes the others' pod ranges, so that an address shows a pod's node.
-    has_overlay: bool,
+    needs_own_pods: bool,
+    /// Held while they are written, so that an older state cannot overtake a newer one.
+    clients: Arc<Mutex<Clients>>,
+}
+
+#[derive(Debug, Default)]
+struct Clients {
+    ranges: NodeRanges,
+    own_pods: Option<Vec<IpAddr>>,
 }
 
 #[derive(Clone, Debug)]
@@ -35,10 +43,13 @@ impl NodeServices {
         };
 
         let options = &inputs.options;
+        let plugin_ranges = options.plugin_ranges();
+        let has_overlay = options.overlay != OverlayKind::None || options.own_overlay.is_some();
         Ok(Self {
             dataplane,
-            plugin_ranges: options.plugin_ranges(),
-            has_overlay: options.overlay != OverlayKind::None || options.own_overlay.is_some(),
+            needs_own_pods: !has_overlay && !plugin_ranges.is_empty(),
+            plugin_ranges,
+            clients: Arc::default(),
         })
     }
 
@@ -56,24 +67,41 @@ impl NodeServices {
     /// Beside another plugin, every client in the [cluster's ranges](crate::NetworkOptions::with_cluster)
     /// is a pod, as with kube-proxy's `--detect-local-mode=ClusterCIDR`.
     pub async fn set_ranges(&self, ranges: &NodeRanges) -> Result<()> {
-        let of_plugin = &self.plugin_ranges;
-        let locates_pods = self.has_overlay || of_plugin.is_empty();
+        let mut clients = self.clients.lock().await;
+        clients.ranges = ranges.clone();
+        self.write(&clients).await
+    }
+
+    /// Returns whether another program both attaches the pods and connects the nodes, so that a
+    /// pod's address does not show its node.
+    pub fn needs_own_pods(&self) -> bool {
+        self.needs_own_pods
+    }
+
+    /// Sets the addresses of this node's pods, in place of its pod ranges. They keep their source
+    /// at this node's own ports of a service that keeps client addresses.
+    pub async fn set_own_pods(&self, addresses: Vec<IpAddr>) -> Result<()> {
+        let mut clients = self.clients.lock().await;
+        clients.own_pods = Some(addresses);
+        self.write(&clients).await
+    }
+
+    async fn write(&self, clients: &Clients) -> Result<()> {
+        let mut ranges = clients.ranges.clone();
+        let mut cluster = self.plugin_ranges.clone();
+        if let Some(own) = &clients.own_pods {
+            // Nodes keep their ranges when the cluster's has changed.
+            cluster.append(&mut ranges.pods);
+            cluster.extend(ranges.peers.drain(..).flat_map(|peer| peer.pods));
+            ranges.pods.extend(own.iter().copied().map(IpNet::from));
+            ranges
+                .pods
+                .retain(|pod| cluster.iter().any(|range| range.contains(pod)));
+        }
+
         match &self.dataplane {
-            Dataplane::Kernel(kernel) if locates_pods => {
-                kernel.set_cluster_ranges(ranges, of_plugin).await
-            }
-            Dataplane::Kernel(kernel) => {
-                // Nodes keep their ranges when the cluster's has changed.
-                let mut pods = [&of_plugin[..], &ranges.pods[..]].concat();
-                pods.extend(ranges.peers.iter().flat_map(|peer| &peer.pods));
-                kernel.set_ranges(pods, ranges.services.clone()).await
-            }
-            Dataplane::Proxy(proxy) if locates_pods => proxy.set_node_ranges(ranges).await,
-            Dataplane::Proxy(proxy) => {
-                let mut ranges = ranges.clone();
-                ranges.pods.extend(of_plugin);
-                proxy.set_node_ranges(&ranges).await
-            }
+            Dataplane::Kernel(kernel) => kernel.set_cluster_ranges(&ranges, &cluster).await,
+            Dataplane::Proxy(proxy) => proxy.set_node_ranges(&ranges).await,
         }
     }
 

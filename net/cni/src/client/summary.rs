@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use luthier_net::Result;
 
 /// A description of the configuration that a [`Cni`](crate::Cni) would run.
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConfigSummary {

@@ -173,7 +173,7 @@ impl State {
 
         let admits = |address: &IpAddr| choice.admits(*address, &self.primary);
         let secondary = machine.difference(&self.primary).copied().filter(admits);
-        let mut secondary = secondary.filter(|address| is_usable(*address, own, peers));
+        let mut secondary = secondary.filter(|address| is_usable(*address, machine, own, peers));
         let primary = self.primary.iter().copied().chain([LOCALHOST]);
         let mut node_ports = Vec::from_iter(primary.filter(admits));
         node_ports.extend(secondary.by_ref().take(MAX_SECONDARY_ADDRESSES));
@@ -191,7 +191,12 @@ impl State {
 }
 
 /// Returns whether a client can have a reason to use this address of the machine for this node.
-fn is_usable(address: IpAddr, own: Option<&NodeRoute>, peers: &[NodeRoute]) -> bool {
+fn is_usable(
+    address: IpAddr,
+    machine: &BTreeSet<IpAddr>,
+    own: Option<&NodeRoute>,
+    peers: &[NodeRoute],
+) -> bool {
     // These are for the machine's own programs, such as a DNS cache on 169.254.20.10.
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
@@ -199,9 +204,15 @@ fn is_usable(address: IpAddr, own: Option<&NodeRoute>, peers: &[NodeRoute]) -> b
     };
     let mut own_pods = own.iter().flat_map(|own| &own.pods);
     let is_tunnels = own_pods.any(|range| range.network() == address);
-    // Several nodes can share a network namespace, and each serves its own addresses.
+    // Several nodes can share a network namespace, and each serves its own addresses. The podCIDR
+    // of a node elsewhere means nothing here: a CNI plugin may give this machine an address of it.
     let is_peers = peers.iter().any(|peer| {
-        peer.via.contains(&address) || peer.pods.iter().any(|range| range.contains(&address))
+        let is_here = peer
+            .via
+            .iter()
+            .all(|a| a.is_loopback() || machine.contains(a));
+        let has_range = peer.pods.iter().any(|range| range.contains(&address));
+        peer.via.contains(&address) || (is_here && has_range)
     });
     !(address.is_loopback() || is_link_local || is_tunnels || is_peers)
 }
@@ -242,7 +253,10 @@ mod tests {
             "127.0.0.1 ::1 fe80::1 192.0.2.1 192.0.2.2 100.64.0.1 fd00::1 \
              10.42.0.0 10.42.0.1 10.42.1.1 169.254.20.10",
         );
-        let sibling = [node("10.42.1.0/24", "192.0.2.2")];
+        let peers = [
+            node("10.42.1.0/24", "192.0.2.2"),
+            node("100.64.0.0/24", "192.0.2.3"),
+        ];
         for (primary, choice, expected) in [
             (
                 "192.0.2.1",
@@ -258,7 +272,7 @@ mod tests {
             let parsed = choice.map_or(NodePortAddresses::All, |text| text.parse().unwrap());
             let own = node("10.42.0.0/24", primary);
 
-            let chosen = state(primary).update(&parsed, &machine, Some(&own), &sibling);
+            let chosen = state(primary).update(&parsed, &machine, Some(&own), &peers);
 
             assert_eq!(chosen.node_ports, addresses(expected), "{choice:?}");
         }

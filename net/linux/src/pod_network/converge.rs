@@ -174,10 +174,7 @@ impl Node {
             self.rules(shared, ranges, true),
         );
         shared.ipv4.load(&self.env, nft, &ipv4, verify).await?;
-        let needed = ipv6.range.is_some()
-            || !ipv6.plugin_ranges.is_empty()
-            || !ipv6.dns.is_empty()
-            || !ipv6.stale.is_empty();
+        let needed = ipv6.range.is_some() || !ipv6.dns.is_empty() || !ipv6.stale.is_empty();
         if needed || shared.ipv6.is_loaded() {
             shared.ipv6.load(&self.env, nft, &ipv6, verify).await?;
         }
@@ -194,6 +191,7 @@ impl Node {
         let saved = self.view().saved.clone();
         let ours = |address: &IpAddr| address.is_ipv6() == ipv6;
         let pods = saved.ranges.peers.iter().flat_map(|peer| &peer.pods);
+        let pods = pods.chain(&self.options.plugin_ranges);
         let nodes = shared.neighbours.iter().map(|a| IpNet::from(*a));
         let cluster = pods.copied().chain(nodes);
         let with_pod = |(key, port): (_, HostPort)| {
@@ -203,13 +201,11 @@ impl Node {
         let dns = self.options.dns_addresses.iter().copied().filter(ours);
         let server = shared.dns_servers.iter().find(|server| ours(&server.ip()));
         let stale = self.stale_addresses(ranges).into_iter();
-        let plugin_ranges = self.options.plugin_ranges.iter().copied();
         Rules {
             id: self.options.id,
             mode: self.options.mode,
             ipv6,
             range: ranges.iter().copied().find(|range| ours(&range.addr())),
-            plugin_ranges: plugin_ranges.filter(|range| ours(&range.addr())).collect(),
             cluster: cluster.filter(|range| ours(&range.addr())).collect(),
             stale: stale.filter(ours).collect(),
             host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),

@@ -88,8 +88,7 @@ impl PodNetworkOptions {
     }
 
     /// Sets the ranges of the whole cluster's pods, for [`Mode::External`]. The other plugin may
-    /// give a pod on any node any of their addresses. Traffic within them keeps its source, and
-    /// traffic that leaves them is masqueraded. By default only the nodes' pod ranges count.
+    /// give a pod on any node any of their addresses, so traffic to them is never masqueraded.
     pub fn with_plugin_ranges(mut self, ranges: Vec<IpNet>) -> Self {
         self.plugin_ranges = ranges;
         self

@@ -21,8 +21,6 @@ pub(super) struct Rules {
     pub(super) ipv6: bool,
     /// The node's pod range.
     pub(super) range: Option<IpNet>,
-    /// The further ranges from which another plugin may give addresses to the pods of any node.
-    pub(super) plugin_ranges: Vec<IpNet>,
     /// The destinations that see a pod's own address: pod ranges, and nodes with a route back.
     pub(super) cluster: Vec<IpNet>,
     /// Pods that have an address of an earlier range, to which no other node has a route.
@@ -174,14 +172,11 @@ impl Rules {
 
     fn source_nat(&self) -> Vec<String> {
         let mut rules = vec!["type nat hook postrouting priority 101".to_owned()];
-        let sources = [self.range.as_slice(), &self.plugin_ranges[..]].concat();
-        if sources.is_empty() {
+        let Some(range) = self.range else {
             return rules;
-        }
-
-        let ip = self.ip();
-        if let Some((pods, range)) = self.pods().zip(self.range) {
-            let gateway = ranges::gateway(&range);
+        };
+        let (ip, gateway) = (self.ip(), ranges::gateway(&range));
+        if let Some(pods) = self.pods() {
             if !self.ipv6 {
                 rules.push(format!(
                     "oifname {pods} ip saddr 127.0.0.0/8 snat to {gateway}"
@@ -203,11 +198,10 @@ impl Rules {
             rules.push(format!("{ip} saddr {stale} masquerade fully-random"));
         }
         // nft rejects a set whose intervals overlap.
-        let cluster = [&self.cluster[..], &sources[..]].concat();
+        let cluster = [&self.cluster[..], &[range]].concat();
         let cluster = list(&IpNet::aggregate(&cluster));
-        let sources = list(&IpNet::aggregate(&sources));
         rules.push(format!(
-            "{ip} saddr {sources} {ip} daddr != {cluster} masquerade fully-random"
+            "{ip} saddr {range} {ip} daddr != {cluster} masquerade fully-random"
         ));
         rules
     }

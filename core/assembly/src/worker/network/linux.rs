@@ -3,6 +3,7 @@
 mod changeover;
 mod dns;
 mod faults;
+mod own_pods;
 mod peers;
 mod stray_addresses;
 mod taken_ranges;
@@ -125,6 +126,9 @@ async fn add_loops(
             cx.settings.note(faults::services_fault(&error));
         }
         services.set_ranges(&network.pods().ranges()).await?;
+        if services.needs_own_pods() {
+            own_pods::follow(cx, services.clone(), runner);
+        }
         dataplane = Some(services.dataplane());
         dataplanes.services = Some(services.clone());
         ranges = ranges.with_consumer(move |ranges| {

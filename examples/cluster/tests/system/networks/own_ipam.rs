@@ -12,7 +12,7 @@ use crate::{
 };
 use luthier_lab::{Families, Topology};
 use serde_json::json;
-use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 
 /// The addresses of each host's pods. In each family, one block is a podCIDR and the other is not.
 const BLOCKS: [[&str; 2]; 2] = [
@@ -62,7 +62,7 @@ fn pods_of_a_plugin_with_its_own_addresses_keep_them_and_resolve_names() {
         assert_spans(&Client::outside(&testbed), node_port, &pods, None);
     }
 
-    outside_sees_the_node(&testbed, &pods[1]);
+    local_policy_keeps_the_address_of_the_nodes_own_pod(&testbed, &pods[1]);
     dns_passes_the_policy(&testbed, &pods[0]);
     doctor_finds_a_network_with_another_range(&testbed);
 }
@@ -98,14 +98,16 @@ fn start_node(testbed: &mut Testbed, host: usize) {
 }
 
 /// `pod` runs on host 1.
-fn outside_sees_the_node(testbed: &Testbed, pod: &Pod) {
-    let (gateway, _) = testbed.cluster.network.gateway(1);
-    let listener = TcpListener::bind((gateway, 0)).unwrap();
-    let server = listener.local_addr().unwrap();
-
-    let _stream = eventually("the pod reaches the outside", || pod.connect(server));
-    let (_, client) = listener.accept().unwrap();
-    assert_eq!(client.ip(), testbed.cluster.addresses(1)[0]);
+fn local_policy_keeps_the_address_of_the_nodes_own_pod(testbed: &Testbed, pod: &Pod) {
+    let spec = json!({
+        "type": "NodePort",
+        "externalTrafficPolicy": "Local",
+        "selector": { "name": "web-0" },
+    });
+    let port = Service::create(testbed, "local", spec).node_port();
+    for node in testbed.cluster.addresses(1) {
+        assert_eq!(pod.reach((node, port)).source, like(&pod.addresses, node));
+    }
 }
 
 /// `pod` runs on the server.
