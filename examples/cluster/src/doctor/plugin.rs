@@ -152,7 +152,9 @@ impl Facts {
         }
 
         let own = &self.nodes.pods;
-        let address = self.addresses.iter().find(|one| !covers(own, **one))?;
+        let has_range = |one: &&IpAddr| own.iter().any(|r| r.addr().is_ipv4() == one.is_ipv4());
+        let mut routable = self.addresses.iter().filter(has_range);
+        let address = routable.find(|one| !covers(own, **one))?;
         let cause = format!(
             "a pod has the address {address}, but the backend {backend} routes only the Node's \
              podCIDRs to this node"
@@ -175,8 +177,16 @@ impl Facts {
 
     fn mismatch_with_cluster(&self, installed: &Installed, range: IpNet) -> Option<Problem> {
         let Installed { name, setting, .. } = installed;
-        let mut restart = self.start_with(&format!("--cluster-cidr {range}"), "cluster-cidr");
         let is_of_family = |other: &&IpNet| other.addr().is_ipv4() == range.addr().is_ipv4();
+
+        // A dual-stack cluster keeps its other family, and their order.
+        let mut fitting = self.cluster.clone();
+        match fitting.iter().position(|one| is_of_family(&one)) {
+            Some(index) => fitting[index] = range,
+            None => fitting.push(range),
+        }
+        let flag = format!("--cluster-cidr {}", comma_separated(&fitting));
+        let mut restart = self.start_with(&flag, "cluster-cidr");
 
         let cause = if installed.uses_pod_cidrs {
             if !self.is_new {
@@ -210,7 +220,7 @@ impl Facts {
     }
 
     fn outside_cluster(&self, subject: &str) -> String {
-        let cluster = Vec::from_iter(self.cluster.iter().map(IpNet::to_string)).join(",");
+        let cluster = comma_separated(&self.cluster);
         format!(
             "{subject} is not within the cluster's range {cluster}, so Services hide such pods \
              behind their node's address"
@@ -227,6 +237,10 @@ impl Facts {
             )
         }
     }
+}
+
+fn comma_separated(ranges: &[IpNet]) -> String {
+    Vec::from_iter(ranges.iter().map(IpNet::to_string)).join(",")
 }
 
 fn covers(ranges: &[IpNet], address: IpAddr) -> bool {

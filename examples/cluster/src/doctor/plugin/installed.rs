@@ -6,7 +6,7 @@
 
 use crate::health::ask;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, PodSpec};
 use kube::{
     Api, Client,
     api::{ApiResource, DynamicObject, GroupVersionKind, ListParams},
@@ -35,27 +35,33 @@ pub(super) struct Installed {
 
 impl Installed {
     pub(super) async fn of_pods(env: &Env, client: &Client, pods: &[Pod]) -> Option<Self> {
+        let find = |name| Daemon::find(env, client, pods, name);
         // Before Calico, which only enforces policies if it runs beside Flannel.
-        if let Some((pod, _)) = find_container(pods, "kube-flannel") {
-            let ranges = flannel_networks(env, client, pod).await;
+        if let Some(flannel) = find("kube-flannel") {
+            let ranges = flannel_networks(&flannel).await;
             return Some(Self::flannel(ranges.unwrap_or_default()));
         }
-        if let Some((_, weave)) = find_container(pods, "weave") {
-            let range = variable(weave, "IPALLOC_RANGE", WEAVE_DEFAULT_RANGE);
-            return Some(Self::weave(parse_ranges(range)));
+        if let Some(weave) = find("weave") {
+            let range = weave.variable("IPALLOC_RANGE", WEAVE_DEFAULT_RANGE).await;
+            return Some(Self::weave(parse_ranges(range.as_deref())));
         }
 
-        let (_, calico) = find_container(pods, "calico-node")?;
-        if variable(calico, "CALICO_NETWORKING_BACKEND", "bird") == Some("none") {
+        let calico = find("calico-node")?;
+        if calico.variable("CALICO_NETWORKING_BACKEND", "bird").await? == "none" {
             return None;
         }
         let mut ranges = calico_pools(env, client).await;
         // The variable only seeds the first pool.
         if ranges.as_ref().is_some_and(Vec::is_empty) {
-            let first = variable(calico, "CALICO_IPV4POOL_CIDR", CALICO_DEFAULT_RANGE);
-            ranges = Some(parse_ranges(first));
+            let first = calico
+                .variable("CALICO_IPV4POOL_CIDR", CALICO_DEFAULT_RANGE)
+                .await;
+            ranges = Some(parse_ranges(first.as_deref()));
         }
-        Some(Self::calico(ranges.unwrap_or_default()))
+        Some(Self {
+            uses_pod_cidrs: calico.variable("USE_POD_CIDR", "false").await? == "true",
+            ..Self::calico(ranges.unwrap_or_default())
+        })
     }
 
     pub(super) fn of_config(config: ConfigSummary) -> Self {
@@ -115,30 +121,54 @@ pub(super) fn parse_ranges<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<
     texts.filter_map(|text| text.trim().parse().ok()).collect()
 }
 
-/// Finds a container of a pod on the node's network.
-fn find_container<'a>(pods: &'a [Pod], name: &str) -> Option<(&'a Pod, &'a Container)> {
-    pods.iter().find_map(|pod| {
-        let spec = pod.spec.as_ref()?;
-        let container = spec.containers.iter().find(|one| one.name == name)?;
-        (spec.host_network == Some(true)).then_some((pod, container))
-    })
+/// A container of a pod on the node's network, with the means to read its settings.
+struct Daemon<'a> {
+    env: &'a Env,
+    maps: Api<ConfigMap>,
+    pod: &'a PodSpec,
+    container: &'a Container,
 }
 
-/// Returns `None` if the value comes from another object.
-fn variable<'a>(container: &'a Container, name: &str, default: &'a str) -> Option<&'a str> {
-    match container.env.iter().flatten().rfind(|one| one.name == name) {
-        Some(variable) => variable.value.as_deref(),
-        None => Some(default),
+impl<'a> Daemon<'a> {
+    fn find(env: &'a Env, client: &Client, pods: &'a [Pod], name: &str) -> Option<Self> {
+        pods.iter().find_map(|pod| {
+            let spec = pod.spec.as_ref().filter(|s| s.host_network == Some(true))?;
+            Some(Self {
+                env,
+                container: spec.containers.iter().find(|one| one.name == name)?,
+                maps: Api::namespaced(client.clone(), pod.metadata.namespace.as_deref()?),
+                pod: spec,
+            })
+        })
+    }
+
+    /// Returns `None` if the value cannot be read.
+    async fn variable(&self, name: &str, default: &str) -> Option<String> {
+        let mut variables = self.container.env.iter().flatten();
+        let Some(variable) = variables.rfind(|one| one.name == name) else {
+            return Some(default.to_owned());
+        };
+        let Some(source) = &variable.value_from else {
+            return variable.value.clone();
+        };
+        let entry = source.config_map_key_ref.as_ref()?;
+        self.config_map_entry(&entry.name, &entry.key).await
+    }
+
+    async fn config_map_entry(&self, name: &str, key: &str) -> Option<String> {
+        let map = ask(self.env, self.maps.get(name)).await.ok()?;
+        map.data?.remove(key)
     }
 }
 
-async fn flannel_networks(env: &Env, client: &Client, pod: &Pod) -> Option<Vec<IpNet>> {
-    let mut volumes = pod.spec.as_ref()?.volumes.iter().flatten();
+async fn flannel_networks(flannel: &Daemon<'_>) -> Option<Vec<IpNet>> {
+    let mut volumes = flannel.pod.volumes.iter().flatten();
     let source = volumes.find_map(|volume| volume.config_map.as_ref())?;
-    let maps = Api::<ConfigMap>::namespaced(client.clone(), pod.metadata.namespace.as_deref()?);
-    let files = ask(env, maps.get(&source.name)).await.ok()?.data?;
+    let text = flannel
+        .config_map_entry(&source.name, "net-conf.json")
+        .await?;
 
-    let config: Value = serde_json::from_str(files.get("net-conf.json")?).ok()?;
+    let config: Value = serde_json::from_str(&text).ok()?;
     let networks = ["Network", "IPv6Network"].map(|key| config[key].as_str());
     Some(parse_ranges(networks.into_iter().flatten()))
 }

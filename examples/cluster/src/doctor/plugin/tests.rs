@@ -30,7 +30,7 @@ fn assert_remedies(facts: &Facts, expected: &[&str]) {
 #[test]
 fn default_range_of_each_network_is_reported_with_the_flags_that_fit_it() {
     let flannel = node(Some(Installed::flannel(nets("10.244.0.0/16"))));
-    assert_remedies(&flannel, &["--cluster-cidr 10.244.0.0/16"]);
+    assert_remedies(&flannel, &["--cluster-cidr 10.244.0.0/16,fd42::/56"]);
 
     let weave = node(Some(Installed::weave(nets("10.32.0.0/12"))));
     assert_remedies(&weave, &["--service-cidr", "--cluster-cidr 10.32.0.0/12"]);
