@@ -2,7 +2,7 @@
 
 use crate::{Clock, MonotonicTime, sync::lock};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Display,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -19,6 +19,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_LINES_PER_WINDOW: u32 = 5;
 const LOG_WINDOW: Duration = Duration::from_secs(30);
 const MAX_CAUSE_BYTES: usize = 1024;
+const MAX_LISTED_CAUSES: usize = 128;
 
 /// The aggregate health endpoints that a failing [`Check`] affects, in addition to its own.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,7 +181,8 @@ impl Health {
     /// The paths are `/livez`, `/readyz` and `/healthz`, and `/NAME` below each, in the format of
     /// Kubernetes. `/livez` has only the check `ping`. `query` may have `verbose` and
     /// `exclude=NAME`. Causes can name objects and addresses, so they appear only below `/NAME`,
-    /// and only with `show_causes`.
+    /// and only with `show_causes`. There `verbose` lists up to 128 of them: one for each first
+    /// word of a subject, such as the name of a control loop.
     pub fn respond(&self, path: &str, query: &str, show_causes: bool) -> Option<(u16, String)> {
         let path = path.strip_prefix('/')?;
         let (endpoint, only) = match path.split_once('/') {
@@ -197,17 +199,24 @@ impl Health {
         let groups = registry.listed().filter(|_| threshold.is_some());
         let groups = groups.map(|(name, group)| (name, group.most_severe()));
         let mut checks = [("ping", None)].into_iter().chain(groups);
-        if let Some(only) = only {
-            return Some(match checks.find(|(name, _)| *name == only)?.1 {
-                None => (200, "ok".to_owned()),
-                Some((_, cause)) if show_causes => (500, format!("{only} failed: {cause}\n")),
-                Some(_) => (500, format!("{only} failed: reason withheld\n")),
-            });
-        }
         let parameters = || {
             let pairs = query.split('&');
             pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
         };
+        let is_verbose = parameters().any(|(key, _)| key == "verbose");
+
+        if let Some(only) = only {
+            return Some(match checks.find(|(name, _)| *name == only)?.1 {
+                None => (200, "ok".to_owned()),
+                Some(_) if show_causes && is_verbose => {
+                    let causes = registry.groups.get(registry.resolve(only))?.samples();
+                    let lines = causes.map(|cause| format!("{only} failed: {cause}\n"));
+                    (500, lines.collect())
+                }
+                Some((_, cause)) if show_causes => (500, format!("{only} failed: {cause}\n")),
+                Some(_) => (500, format!("{only} failed: reason withheld\n")),
+            });
+        }
         let is_excluded = |name: &str| {
             let mut excluded = parameters().filter(|(key, _)| *key == "exclude");
             excluded.any(|(_, other)| registry.resolve(other) == registry.resolve(name))
@@ -229,7 +238,7 @@ impl Health {
         }
         Some(if failed {
             (500, format!("{text}{endpoint} check failed\n"))
-        } else if parameters().any(|(key, _)| key == "verbose") {
+        } else if is_verbose {
             (200, format!("{text}{endpoint} check passed\n"))
         } else {
             (200, "ok".to_owned())
@@ -257,6 +266,14 @@ impl Registry {
 impl Group {
     fn reported(&self) -> impl Iterator<Item = &(Impact, String)> {
         self.failures.values().filter_map(|f| f.reported.as_ref())
+    }
+
+    /// Iterates over one message for each first word, so that many of a kind hide no other.
+    fn samples(&self) -> impl Iterator<Item = &str> {
+        let mut seen = BTreeSet::new();
+        let messages = self.reported().map(|(_, message)| message.as_str());
+        let distinct = messages.filter(move |&message| seen.insert(message.split(' ').next()));
+        distinct.take(MAX_LISTED_CAUSES)
     }
 
     fn most_severe(&self) -> Option<&(Impact, String)> {

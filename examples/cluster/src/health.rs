@@ -24,10 +24,15 @@ impl Health {
         let list = CheckList::parse(&get(env, client, "/healthz?verbose").await?);
 
         // The list withholds the causes, because everybody may read it.
-        let explain = async |name: String| match get(env, client, &format!("/healthz/{name}")).await
+        let explain = async |name: String| match get(
+            env,
+            client,
+            &format!("/healthz/{name}?verbose"),
+        )
+        .await
         {
             Ok(text) => FailedCheck::parse(&name, &text),
-            Err(why) => Some(FailedCheck::withheld(&name, why)),
+            Err(why) => vec![FailedCheck::withheld(&name, why)],
         };
         let failed = join_all(list.failed.into_iter().map(explain)).await;
 

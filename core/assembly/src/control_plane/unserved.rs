@@ -74,7 +74,7 @@ impl UnservedObjects {
             Key::Service(name) => {
                 let service = self.services.get(name)?;
                 let has_announcer = has_pool_address(&service) && has_announcer(&self.nodes);
-                let unserved = Unserved::of_service(&service, has_announcer)?;
+                let unserved = Unserved::of_unrefused_service(&service, has_announcer)?;
                 Some(self.report(env, key, &*service, unserved).await)
             }
         }
@@ -147,7 +147,7 @@ impl ControlLoop for UnservedObjects {
             all.map(|ingress| Key::Ingress(key_of(&*ingress))).collect()
         });
         sources.watch(&*self.services, |service: &Service| {
-            let may_be_unserved = Unserved::of_service(service, false).is_some();
+            let may_be_unserved = Unserved::of_unrefused_service(service, false).is_some();
             Vec::from_iter(may_be_unserved.then(|| Key::Service(key_of(service))))
         });
 

@@ -48,18 +48,15 @@ async fn checks(cx: &Context) -> Result<Markup> {
     }
 
     // The list withholds the causes, because everybody may read it.
-    let mut of_server = Vec::new();
-    let mut of_objects = Vec::new();
+    let mut failures = Vec::new();
     for name in &failed {
-        let check = match probe(cx, &format!("/healthz/{}", encode(name))).await {
-            Ok(text) => FailedCheck::parse(name, &text),
-            Err(error) => Some(FailedCheck::withheld(name, error)),
-        };
-        match check {
-            Some(check) if check.blame == Blame::Server => of_server.push(check),
-            other => of_objects.extend(other),
+        match probe(cx, &format!("/healthz/{}?verbose", encode(name))).await {
+            Ok(text) => failures.extend(FailedCheck::parse(name, &text)),
+            Err(error) => failures.push(FailedCheck::withheld(name, error)),
         }
     }
+    let is_of_server = |check: &FailedCheck| check.blame == Blame::Server;
+    let (of_server, of_objects): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_of_server);
 
     Ok(html! {
         @for check in &of_server {

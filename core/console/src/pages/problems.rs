@@ -165,7 +165,7 @@ async fn unserved(object: &Object<'_>) -> Option<Unserved> {
                 let visit = |node: Node| has_announcer |= is_announcer(&node);
                 object.cx.api.for_each("/api/v1/nodes", visit).await.ok()?;
             }
-            judge_service(&service, has_announcer)
+            Unserved::of_service(&service, has_announcer)
         }
         _ => None,
     }
@@ -174,7 +174,7 @@ async fn unserved(object: &Object<'_>) -> Option<Unserved> {
 async fn load_balancers(cx: &Context, has_announcer: bool) -> Result<Problems> {
     let mut problems = Problems::default();
     let visit = |service: Service| {
-        let unserved = when_due(cx, judge_service(&service, has_announcer));
+        let unserved = when_due(cx, Unserved::of_service(&service, has_announcer));
         problems.add_unserved("services", &service, unserved);
     };
     let path = "/api/v1/services?fieldSelector=spec.type%3DLoadBalancer";
@@ -203,10 +203,6 @@ async fn classes(cx: &Context) -> Result<Vec<IngressClass>> {
         .api
         .decode::<k8s_openapi::List<IngressClass>>(&list)?
         .items)
-}
-
-fn judge_service(service: &Service, has_announcer: bool) -> Option<Unserved> {
-    Unserved::refusal(service).or_else(|| Unserved::of_service(service, has_announcer))
 }
 
 fn when_due(cx: &Context, unserved: Option<Unserved>) -> Option<Unserved> {

@@ -452,6 +452,28 @@ async fn fault_of_a_pod_is_no_failing_check_of_the_server() {
     assert!(of_objects.contains("web: no such ConfigMap"), "{page}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_faults_of_objects_do_not_hide_a_failing_loop_of_the_server() {
+    let f = Fixture::new().await;
+    let fail = |index: usize| {
+        let name = if index == 200 {
+            "routes"
+        } else {
+            "job-controller"
+        };
+        let subject = format!("{name} {index}");
+        let check = f
+            .env
+            .check("reconcile", subject, luthier_env::Impact::Advisory);
+        let check = check.with_grace(std::time::Duration::ZERO);
+        check.failed("reconcile failed: denied");
+        check
+    };
+    let _checks = Vec::from_iter((0..400).map(fail));
+
+    expect(f.get("/health").await, 200, "fails: </b>routes 200");
+}
+
 const TROUBLED: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress

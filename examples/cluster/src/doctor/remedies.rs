@@ -93,6 +93,8 @@ pub(super) fn of_check(check: &FailedCheck) -> Problem {
             "start that server, and open the peer port to it. If it is lost for good, see \
              `luthier member remove`"
         }
+        _ if check.cause.contains("No space left") => "free some space on that disk",
+        "pod-setup" => "check the node's network plugin, and that its range has free addresses",
         "store-space" => "free some disk space, or raise --quota-backend-bytes",
         "etcd-connection" | "compaction" => "start etcd, or correct --datastore-endpoint",
         "pod-record" | "cluster-position" | "dns-file" | "mesh-peers" | "snapshots" => {

@@ -27,7 +27,7 @@ const SYMPTOMS: &[(Pattern, &[Pattern])] = &[
     (("node", "reports DataplaneUnavailable"), &[("nft", ""), ("forwarding", "")]),
     (("node", "reports FirewallBlocksPods"), &[("firewall", "")]),
     (("node", "reports DiskPressure"), &[("disk", "")]),
-    (("node", "network not ready"), &[("node", "reports DataplaneUnavailable")]),
+    (("node", "network not ready"), &[("cni", ""), ("node", "reports DataplaneUnavailable")]),
     (("node", "reports NotReady"), &[("runtime", ""), ("health", "check container-runtime ")]),
     (("node", "reports NotReady"), NO_ADDRESS),
     (("node", "cannot read the Node"), &[("server", ""), ("health", "does not respond")]),
@@ -36,6 +36,7 @@ const SYMPTOMS: &[(Pattern, &[Pattern])] = &[
     (("health", "check container-runtime "), &[("runtime", "")]),
     (("health", "check docker"), &[("runtime", "")]),
     (("health", "check store-space "), &[("disk", "is full")]),
+    (("health", "the pod's network"), &[("cni", ""), ("nft", "")]),
     (("health", "No space left"), &[("disk", "")]),
     (("health", "check reconcile fails: services "), &[
         ("node", "reports DataplaneUnavailable"),

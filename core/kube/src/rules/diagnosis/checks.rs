@@ -4,10 +4,9 @@
 const ALIASES: [&str; 2] = ["etcd-readiness", "informer-sync"];
 
 /// The checks that an object can fail on a sound server. Any other check is the server's.
-const OF_OBJECTS: [(&str, Blame); 12] = [
+const OF_OBJECTS: [(&str, Blame); 11] = [
     ("container-start", Blame::Container),
     ("pod-setup", Blame::Pod),
-    ("pod-status", Blame::Pod),
     ("pod-teardown", Blame::Pod),
     ("volume-refresh", Blame::Pod),
     ("volume-watch", Blame::Pod),
@@ -17,6 +16,12 @@ const OF_OBJECTS: [(&str, Blame); 12] = [
     ("definitions", Blame::Object),
     ("metadata-watch", Blame::Object),
     ("undecodable-object", Blame::Object),
+];
+
+/// The parts of a cause by which a pod suffers from its machine.
+const OF_MACHINE: [&str; 2] = [
+    "No space left on device",
+    "Failed to set up the pod's network",
 ];
 
 /// The check that all control loops share. Its cause begins with the loop's name.
@@ -72,14 +77,21 @@ pub struct FailedCheck {
 }
 
 impl FailedCheck {
-    /// Reads the text of `/healthz/NAME`. Returns `None` if the check has recovered.
-    pub fn parse(name: &str, text: &str) -> Option<Self> {
-        let cause = text.split_once("failed: ")?.1.trim();
-        Some(Self {
-            name: name.to_owned(),
-            cause: cause.to_owned(),
-            blame: blame(name, Some(cause)),
-        })
+    /// Reads the text of `/healthz/NAME?verbose`, and returns the first failure of each party. There
+    /// is none if the check has recovered.
+    pub fn parse(name: &str, text: &str) -> Vec<Self> {
+        let mut failures = Vec::<Self>::new();
+        for (_, cause) in text.lines().filter_map(|line| line.split_once("failed: ")) {
+            let blame = blame(name, cause);
+            if failures.iter().all(|known| known.blame != blame) {
+                failures.push(Self {
+                    name: name.to_owned(),
+                    cause: cause.trim().to_owned(),
+                    blame,
+                });
+            }
+        }
+        failures
     }
 
     /// Describes a check whose cause could not be read.
@@ -87,13 +99,16 @@ impl FailedCheck {
         Self {
             name: name.to_owned(),
             cause: format!("the cause is withheld: {why}"),
-            blame: blame(name, None),
+            blame: blame(name, ""),
         }
     }
 }
 
-fn blame(name: &str, cause: Option<&str>) -> Blame {
-    if name == RECONCILE && cause.is_none_or(is_about_object) {
+fn blame(name: &str, cause: &str) -> Blame {
+    if OF_MACHINE.iter().any(|part| cause.contains(part)) {
+        return Blame::Server;
+    }
+    if name == RECONCILE && is_about_object(cause) {
         return Blame::Object;
     }
     let listed = OF_OBJECTS.iter().find(|(listed, _)| *listed == name);

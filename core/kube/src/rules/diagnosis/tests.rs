@@ -2,11 +2,10 @@ use super::*;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, from_value, json};
 
-fn class(name: &str, controller: &str, is_default: bool, second: u8) -> IngressClass {
+fn class(name: &str, controller: &str, second: u8) -> IngressClass {
     let metadata = json!({
         "name": name,
         "creationTimestamp": format!("1970-01-01T00:00:{second:02}Z"),
-        "annotations": { "ingressclass.kubernetes.io/is-default-class": is_default.to_string() },
     });
     from_value(json!({ "metadata": metadata, "spec": { "controller": controller } })).unwrap()
 }
@@ -17,9 +16,9 @@ fn judge_ingress(ingress: &Value, classes: &[&IngressClass]) -> Option<Unserved>
 
 #[test]
 fn ingress_without_an_address_gets_the_remedy_and_the_patience_for_its_class() {
-    let edge = class("edge", "example.com/edge", false, 0);
-    let late = class("late", "example.com/late", true, 30);
-    let nginx = class("nginx", "k8s.io/ingress-nginx", false, 0);
+    let edge = class("edge", "example.com/edge", 0);
+    let late = class("late", "example.com/late", 30);
+    let nginx = class("nginx", "k8s.io/ingress-nginx", 0);
     let named = |name: &str| json!({ "spec": { "ingressClassName": name } });
     let legacy =
         json!({ "metadata": { "annotations": { "kubernetes.io/ingress.class": "edge" } } });
@@ -29,7 +28,7 @@ fn ingress_without_an_address_gets_the_remedy_and_the_patience_for_its_class() {
         (named("x"), vec![], "x does not exist: install", 5),
         (named("x"), vec![&edge, &late], "to edge or late", 5),
         (json!({}), vec![&edge], "names no class", 20),
-        (json!({}), vec![&edge, &late], "example.com/late", 50),
+        (json!({}), vec![&edge, &late], "to edge or late", 50),
         (named("edge"), vec![&edge, &late], "example.com/edge", 20),
         (legacy, vec![&edge, &late], "example.com/edge", 20),
         (named("nginx"), vec![&nginx], "IngressClass nginx", 80),
@@ -74,7 +73,7 @@ fn load_balancer_is_unserved_without_an_address_or_an_announcer() {
         let spec = json!({ "type": "LoadBalancer", "loadBalancerClass": class });
         let service = from_value(json!({ "spec": spec, "status": status })).unwrap();
 
-        let found = Unserved::of_service(&service, has_announcer).xor(Unserved::refusal(&service));
+        let found = Unserved::of_service(&service, has_announcer);
 
         let message = found.map_or("is served".to_owned(), |found| found.message);
         assert!(message.contains(part), "{message}");
@@ -108,13 +107,14 @@ fn server_is_blamed_only_for_checks_that_no_object_fails() {
             "routes (): reconcile failed: denied",
             Blame::Server,
         ),
+        ("pod-setup", "web: No space left on device", Blame::Server),
         ("fan", "it is stuck", Blame::Server),
     ] {
-        let check = FailedCheck::parse(name, &format!("{name} failed: {cause}\n")).unwrap();
+        let check = FailedCheck::parse(name, &format!("{name} failed: {cause}\n")).remove(0);
 
         assert_eq!((check.cause.as_str(), check.blame), (cause, blame));
     }
-    assert!(FailedCheck::parse("fan", "ok").is_none());
+    assert!(FailedCheck::parse("fan", "ok").is_empty());
 }
 
 #[test]

@@ -17,7 +17,6 @@ use std::time::Duration;
 /// The annotation of a Node that announces the addresses of the load balancer pool.
 pub const ANNOUNCER_ANNOTATION: &str = "luthier/announces-load-balancers";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// The time for a class to follow an Ingress of the same manifest.
 const CLASS_PATIENCE: Duration = Duration::from_secs(5);
@@ -52,17 +51,16 @@ impl Unserved {
         }
 
         let spec = ingress.spec.as_ref();
-        let named = spec.and_then(|spec| spec.ingress_class_name.as_ref());
-        let named = named.or(ingress.annotations().get(CLASS_ANNOTATION));
-        let class = classes.iter().find(|class| match named {
-            Some(name) => class.metadata.name.as_ref() == Some(name),
-            None => is_default(class),
-        });
+        let field = spec.and_then(|spec| spec.ingress_class_name.as_ref());
+        let named = ingress.annotations().get(CLASS_ANNOTATION).or(field);
+        let class = classes
+            .iter()
+            .find(|class| class.metadata.name.as_ref() == named);
 
-        // Some controllers also take an Ingress without a class, so each of them gets its time.
-        let candidates = match (named, class) {
-            (None, _) => classes,
-            (Some(_), Some(class)) => std::slice::from_ref(class),
+        // Without the field, any controller may take an Ingress, so each of them gets its time.
+        let candidates = match (field, class) {
+            (_, Some(class)) => std::slice::from_ref(class),
+            (None, None) => classes,
             (Some(_), None) => &classes[..0],
         };
         let deadlines = candidates.iter().flat_map(|class| {
@@ -89,7 +87,8 @@ impl Unserved {
                 )
             }
             (None, None) => format!(
-                "this Ingress names no class, and no IngressClass is the default: {}",
+                "this Ingress names no class, and a default class applies only to new ones: {}, \
+                 and check that its controller runs",
                 remedy(classes)
             ),
         };
@@ -100,9 +99,13 @@ impl Unserved {
         })
     }
 
-    /// Judges a Service that the built-in load balancer has not [refused](Self::refusal).
-    /// `has_announcer` matters only for one that [`has_pool_address`].
+    /// Judges a Service. `has_announcer` matters only for one that [`has_pool_address`].
     pub fn of_service(service: &Service, has_announcer: bool) -> Option<Self> {
+        Self::refusal(service).or_else(|| Self::of_unrefused_service(service, has_announcer))
+    }
+
+    /// Judges a Service, unless the built-in load balancer has refused it with an event of its own.
+    pub fn of_unrefused_service(service: &Service, has_announcer: bool) -> Option<Self> {
         let spec = service.spec.as_ref()?;
         let is_balancer = spec.type_.as_deref() == Some("LoadBalancer");
         let is_deleted = service.metadata.deletion_timestamp.is_some();
@@ -135,8 +138,7 @@ impl Unserved {
         })
     }
 
-    /// Returns the built-in load balancer's refusal of a Service, which has an event already.
-    pub fn refusal(service: &Service) -> Option<Self> {
+    fn refusal(service: &Service) -> Option<Self> {
         let refused = assignment(service).filter(|condition| condition.status == "False")?;
         Some(Self {
             reason: refused.reason.clone(),
@@ -159,11 +161,6 @@ pub fn is_announcer(node: &Node) -> bool {
 fn assignment(service: &Service) -> Option<&Condition> {
     let all = service.status.as_ref()?.conditions.as_ref()?;
     conditions::find(all, "LoadBalancerAssigned")
-}
-
-fn is_default(class: &IngressClass) -> bool {
-    let value = class.annotations().get(DEFAULT_CLASS_ANNOTATION);
-    value.is_some_and(|value| value == "true")
 }
 
 fn controller(class: &IngressClass) -> &str {
