@@ -51,7 +51,7 @@ pub(crate) enum Command {
 pub(crate) struct Create {
     #[command(flatten)]
     pub(crate) start: Start,
-    /// IP address of the API. With any but loopback, the node's ports are open to other machines too
+    /// IP address of the API and of the node's ports; 0.0.0.0 opens them at all addresses
     /// [default: 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub(crate) bind_address: Option<IpAddr>,

@@ -42,9 +42,7 @@ pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<St
         flags.push("--config=/dev/null".to_owned());
     }
 
-    let mut chosen = flags.clone();
-    let implied = invocation(cluster, &flags)?.implied;
-    chosen.extend(implied.iter().map(|flag| flag.display().to_string()));
+    let chosen = with_implied(cluster, &flags)?;
     let is_set = |name: &str| has(&chosen, name);
     let mut defaults = defaults(cluster, &parse(cluster, &flags)?);
     // Without root, each node has a network namespace of its own.
@@ -67,6 +65,14 @@ pub(super) fn parse(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
     }
 }
 
+/// Returns `flags`, and those that their configuration file adds.
+fn with_implied(cluster: &Cluster, flags: &[String]) -> Outcome<Vec<String>> {
+    let mut all = flags.to_vec();
+    let implied = invocation(cluster, flags)?.implied;
+    all.extend(implied.iter().map(|flag| flag.display().to_string()));
+    Ok(all)
+}
+
 fn invocation(cluster: &Cluster, flags: &[String]) -> Outcome<Invocation> {
     let mut words = Vec::from(["luthier", "server", "--data-dir"].map(OsString::from));
     words.push(cluster.data_dir().into());
@@ -86,9 +92,12 @@ fn defaults(cluster: &Cluster, given: &Server) -> Vec<String> {
         "--kubelet-port=0".to_owned(),
         "--peer-port=0".to_owned(),
     ];
-    if address.is_loopback() {
+    if !address.is_unspecified() {
         flags.push(format!("--node-ip={address}"));
         flags.push("--bind-node-ip".to_owned());
+        flags.push("--nodeport-addresses=primary".to_owned());
+    }
+    if address.is_loopback() {
         // A tunnel's port is open on all addresses.
         flags.push("--flannel-backend=host-gw".to_owned());
     }
@@ -99,13 +108,15 @@ fn defaults(cluster: &Cluster, given: &Server) -> Vec<String> {
 fn free_ranges<'a>(names: impl Iterator<Item = &'a str>, own: &[String]) -> Outcome<Vec<String>> {
     let mut flags = own.to_vec();
     // A cluster with a damaged record does not start again.
-    for record in catalog::all()?.iter().flat_map(Cluster::record) {
-        flags.extend(record.flags);
+    for other in catalog::all()? {
+        let recorded = other.record().unwrap_or_default().flags;
+        flags.extend(with_implied(&other, &recorded).unwrap_or(recorded));
     }
     flags.retain(|flag| RANGE_FLAGS.contains(&name_of(flag)));
     let ranges = flags
         .iter()
-        .filter_map(|flag| flag.split_once('=')?.1.parse::<IpNet>().ok());
+        .flat_map(|flag| flag.split(['=', ',']))
+        .filter_map(|part| part.parse::<IpNet>().ok());
     let taken = Vec::from_iter(ranges);
 
     let mut free = RANGE_NUMBERS
