@@ -180,7 +180,10 @@ async fn remove(env: &Env, cluster: &Cluster, grace_limit: Duration) -> Outcome 
     if has_data(cluster) {
         data = Some(down::stop_and_purge(&cluster.data_dir(), grace_limit).await?);
     }
-    contexts::remove(env, cluster, &record).await?;
+    let removed = contexts::remove(env, cluster, &record).await;
+    removed.map_err(|why| {
+        format!("{why}. The cluster is stopped; delete it again once that file can be changed")
+    })?;
     if let Some(data) = data {
         uninstall::remove_data(data)?;
     }

@@ -29,12 +29,13 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
         () = stop.cancelled() => return Ok(()),
         served = start(&args) => served?,
     };
+    let text = served.kubeconfig().to_owned() + &kubeconfig_file::disposable_mark(served.url());
     let mut shared = None;
     if let Some(file) = &args.write_kubeconfig {
-        let merged = kubeconfig_file::merge(&env, file, served.kubeconfig()).await;
+        let merged = kubeconfig_file::merge(&env, file, &text).await;
         shared = merged.context(file.display())?.map(|before| (file, before));
     }
-    print_and_close(served.kubeconfig()).context("standard output")?;
+    print_and_close(&text).context("standard output")?;
     // The reader of standard error may have gone, which must not end the cluster.
     let url = served.url();
     let _ = writeln!(
@@ -44,7 +45,7 @@ pub(crate) async fn run(args: TestServer) -> Outcome {
     stop.cancelled().await;
 
     if let Some((file, before)) = shared.filter(|(file, _)| file.exists()) {
-        let removed = remove_context(&env, file, served.kubeconfig(), &before).await;
+        let removed = remove_context(&env, file, &text, &before).await;
         removed.context(file.display())?;
     }
     Ok(())

@@ -10,12 +10,14 @@ pub use document::Document;
 pub use lock::Lock;
 
 use super::private_file::{write_private, write_with_mode};
+use crate::rootless::is_active;
 use luthier_env::{Env, decode_text};
+use nix::unistd::geteuid;
 use std::{
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io,
     net::SocketAddr,
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown},
     path::Path,
     time::Duration,
 };
@@ -68,12 +70,17 @@ pub async fn merge(env: &Env, path: &Path, text: &str) -> io::Result<Option<Docu
     }
 
     let own = Document::parse(text)?;
+    // Only the directories, because a script may wait for the file to appear.
+    if let Some(directory) = std::path::absolute(path)?.parent() {
+        create_if_missing(directory, true)?;
+    }
     let _lock = Lock::acquire(env, path).await?;
     let before = match read(path) {
         Err(_) if fs::read(path).is_ok_and(|bytes| has_no_entries(&bytes)) => Document::parse("")?,
         found => found?,
     };
-    if before.has_only_names_of(&own) && is_superseded(env, &before, &own).await {
+    let is_empty = before.source().is_empty();
+    if is_empty || (before.has_only_names_of(&own) && is_superseded(env, &before, &own).await) {
         return write_through_link(path, text).map(|()| None);
     }
 
@@ -87,6 +94,20 @@ pub async fn merge(env: &Env, path: &Path, text: &str) -> io::Result<Option<Docu
     let mut merged = before.clone();
     merged.insert(&named);
     save_private(path, &merged).map(|()| Some(before))
+}
+
+/// Returns the last line of the kubeconfig of a test cluster at `url`. Once that has ended,
+/// [`merge`] replaces a file that has no other cluster.
+pub fn disposable_mark(url: &str) -> String {
+    format!("# The test cluster at {url} ends with its process.\n")
+}
+
+/// Creates an empty kubeconfig, with its directories, unless it exists. `path` is absolute.
+///
+/// # Errors
+/// Returns any file system error.
+pub fn create(path: &Path) -> io::Result<()> {
+    create_if_missing(path, false)
 }
 
 /// Returns the new text of a data directory's kubeconfig: `text`, with the entries that were added
@@ -109,9 +130,16 @@ fn has_no_entries(bytes: &[u8]) -> bool {
     decode_text(bytes).is_ok_and(|text| !words.iter().any(|word| text.contains(word)))
 }
 
-/// Returns whether `old` is the output of an earlier run, whose server has gone.
+/// Returns whether `old` leads to a test cluster that has ended. Any other cluster may only be
+/// stopped, or behind a tunnel that is closed.
 async fn is_superseded(env: &Env, old: &Document, new: &Document) -> bool {
-    if old.conflict_with(new).is_none() || old.server() == new.server() {
+    if !old
+        .server()
+        .is_some_and(|url| old.source().ends_with(&disposable_mark(url)))
+    {
+        return false;
+    }
+    if old.server() == new.server() {
         return true;
     }
     let is_local = |address: &SocketAddr| address.ip().is_loopback();
@@ -135,4 +163,32 @@ fn write_through_link(path: &Path, text: &str) -> io::Result<()> {
             .open(path)?;
     }
     write_private(path, text.as_bytes())
+}
+
+/// Creates an empty file or a directory, with its parents. Under `sudo -E` they must belong to the
+/// user in whose home they are.
+fn create_if_missing(path: &Path, is_directory: bool) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.exists()) else {
+        return Ok(());
+    };
+    create_if_missing(parent, true)?;
+
+    let created = if is_directory {
+        DirBuilder::new().mode(0o700).create(path)
+    } else {
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)
+            .map(drop)
+    };
+    match created {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Ok(()) if geteuid().is_root() && !is_active() => {
+            let owner = fs::metadata(parent)?;
+            lchown(path, Some(owner.uid()), Some(owner.gid()))
+        }
+        other => other,
+    }
 }

@@ -42,8 +42,9 @@ impl Kubeconfigs {
                 let text = kubeconfig_file::with_added_entries(file, &self.text);
                 text.and_then(|text| self.write(file, &text))
             } else {
+                let earlier_mode = mode_of(file);
                 let merged = kubeconfig_file::merge(env, file, &self.text).await;
-                merged.and_then(|_| self.set_mode(file))
+                merged.and_then(|_| self.set_mode(file, earlier_mode))
             };
             written.map_err(|e| explain(file, &e))?;
         }
@@ -51,15 +52,28 @@ impl Kubeconfigs {
     }
 
     fn write(&self, file: &Path, text: &str) -> io::Result<()> {
+        let earlier_mode = mode_of(file);
         write_private(file, text.as_bytes())?;
-        self.set_mode(file)
+        self.set_mode(file, earlier_mode)
     }
 
-    fn set_mode(&self, file: &Path) -> io::Result<()> {
-        match self.mode.filter(|_| file.is_file()) {
-            Some(mode) => fs::set_permissions(file, fs::Permissions::from_mode(mode)),
-            None => Ok(()),
+    fn set_mode(&self, file: &Path, earlier_mode: u32) -> io::Result<()> {
+        let Some(mut mode) = self.mode.filter(|_| file.is_file()) else {
+            return Ok(());
+        };
+
+        let allowed = mode & (earlier_mode | 0o700);
+        let has_only_own_key =
+            || kubeconfig_file::read(file).is_ok_and(|found| !found.has_several_users());
+        if allowed != mode && !has_only_own_key() {
+            warn!(
+                "{} gets mode {allowed:o}, not {mode:o}, because it has other credentials too: \
+                 change its mode yourself, or choose another file",
+                file.display()
+            );
+            mode = allowed;
         }
+        fs::set_permissions(file, fs::Permissions::from_mode(mode))
     }
 
     /// Replaces only the certificate and the key in each file, because users edit kubeconfigs.
@@ -85,6 +99,10 @@ impl Kubeconfigs {
         self.text = new;
         Ok(())
     }
+}
+
+fn mode_of(file: &Path) -> u32 {
+    fs::metadata(file).map_or(0, |found| found.permissions().mode())
 }
 
 /// The task that keeps the certificates in a data directory valid.

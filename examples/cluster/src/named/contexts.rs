@@ -10,17 +10,13 @@ use crate::{
 };
 use luthier::{
     env::Env,
-    rootless::is_machine_root,
     server::kubeconfig_file::{self, Document, Lock},
     terms::shell_word,
 };
 use nix::unistd::{AccessFlags, access};
 use std::{
     collections::BTreeSet,
-    env,
-    fs::{self, DirBuilder, File},
-    io,
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown},
+    env, fs,
     path::{self, Path, PathBuf},
 };
 
@@ -105,7 +101,7 @@ impl Destination {
             return cluster.save(&record);
         }
 
-        create_if_missing(path, false).context(path.display())?;
+        kubeconfig_file::create(path).context(path.display())?;
         let _lock = Lock::acquire(env, path).await.context(path.display())?;
         let mut file = read(path)?;
         require_free_name(cluster, &file).context(path.display())?;
@@ -139,8 +135,12 @@ impl Destination {
             "Its context {} is the current one in {path}:\n\n",
             cluster.context_name()
         );
-        if files_of_kubectl().iter().find(|file| file.exists()) != Some(&self.path) {
+        let listed = files_of_kubectl();
+        if !listed.contains(&self.path) {
             text += &format!("  export KUBECONFIG={path}\n");
+        } else if listed.iter().find(|file| file.exists()) != Some(&self.path) {
+            // The current context of an earlier file takes precedence.
+            text += &format!("  kubectl config use-context {}\n", cluster.context_name());
         }
         text + "  kubectl get nodes"
     }
@@ -273,32 +273,4 @@ fn files_of_kubectl() -> Vec<PathBuf> {
         files.extend(env::home_dir().map(|home| home.join(".kube/config")));
     }
     files.iter().flat_map(path::absolute).collect()
-}
-
-/// Creates an empty file or a directory, with its parents. Under `sudo -E` they must belong to the
-/// user in whose home they are.
-fn create_if_missing(path: &Path, is_directory: bool) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|_| !path.exists()) else {
-        return Ok(());
-    };
-    create_if_missing(parent, true)?;
-
-    let created = if is_directory {
-        DirBuilder::new().mode(0o700).create(path)
-    } else {
-        File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)
-            .map(drop)
-    };
-    match created {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        Ok(()) if is_machine_root() => {
-            let owner = fs::metadata(parent)?;
-            lchown(path, Some(owner.uid()), Some(owner.gid()))
-        }
-        other => other,
-    }
 }

@@ -136,9 +136,9 @@ impl Document {
 
     /// Adds or updates the entries of `own`, and makes its context the current one.
     pub fn insert(&mut self, own: &Self) {
-        if self.fields.is_empty() {
-            self.fields.clone_from(&own.fields);
-            return;
+        // Some clients require these.
+        for (key, value) in [("apiVersion", "v1"), ("kind", "Config")] {
+            self.fields.entry(key).or_insert(value.into());
         }
 
         for list in LISTS {
@@ -197,6 +197,14 @@ impl Document {
         };
     }
 
+    pub(super) fn source(&self) -> &str {
+        &self.source
+    }
+
+    pub(crate) fn has_several_users(&self) -> bool {
+        self.entries(USERS).len() > 1
+    }
+
     pub(super) fn has_only_names_of(&self, own: &Self) -> bool {
         let name = own.current_context().unwrap_or_default();
         let mut entries = LISTS.into_iter().flat_map(|list| self.entries(list));
@@ -226,7 +234,7 @@ impl Document {
     fn put(&mut self, list: &str, new: &Value) {
         let mut entries = self.entries(list).to_vec();
         match entries.iter().position(|old| name_of(old) == name_of(new)) {
-            Some(index) => entries[index] = new.clone(),
+            Some(index) => overlay(&mut entries[index], new),
             None => entries.push(new.clone()),
         }
         self.fields.insert(list.to_owned(), entries.into());
@@ -243,6 +251,18 @@ impl fmt::Debug for Document {
     /// Leaves out the content, which has keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Document").finish_non_exhaustive()
+    }
+}
+
+/// Sets the fields of `new`, and keeps those that the user has added, such as `proxy-url`.
+fn overlay(old: &mut Value, new: &Value) {
+    match (old, new) {
+        (Value::Object(fields), Value::Object(changes)) => {
+            for (key, value) in changes {
+                overlay(fields.entry(key.clone()).or_insert(Value::Null), value);
+            }
+        }
+        (old, _) => *old = new.clone(),
     }
 }
 

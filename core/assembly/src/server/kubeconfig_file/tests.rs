@@ -1,11 +1,13 @@
 //! Tests of changes to a shared kubeconfig.
 
 use super::*;
+use crate::server::renewal::Kubeconfigs;
 use std::{net::TcpListener, os::unix::fs::symlink, time::UNIX_EPOCH};
 
 const FOREIGN: &str = "\
 # My clusters
 kind: Config
+apiVersion: v1
 clusters:
   # Careful!
   - name: work
@@ -28,6 +30,10 @@ unknown: [1, 2]
 fn own(authority: &str, port: u16) -> String {
     let url = format!("https://127.0.0.1:{port}");
     luthier_pki::kubeconfig_with_token("luthier", &url, authority, authority)
+}
+
+fn disposable(authority: &str, port: u16) -> String {
+    own(authority, port) + &disposable_mark(&format!("https://127.0.0.1:{port}"))
 }
 
 fn add_and_remove(source: &str) -> String {
@@ -91,7 +97,7 @@ fn concurrent_writers_through_a_link_and_its_target_each_get_a_context() {
 }
 
 #[tokio::test]
-async fn output_of_an_earlier_run_is_replaced_unless_its_server_runs() {
+async fn kubeconfig_of_a_test_cluster_is_replaced_unless_it_runs() {
     let env = Env::real();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config");
@@ -99,8 +105,8 @@ async fn output_of_an_earlier_run_is_replaced_unless_its_server_runs() {
     let stopped = tokio::net::TcpSocket::new_v4().unwrap();
     stopped.bind("127.0.0.1:0".parse().unwrap()).unwrap();
 
-    fs::write(&path, own("a", stopped.local_addr().unwrap().port())).unwrap();
-    let second = own("b", running.local_addr().unwrap().port());
+    fs::write(&path, disposable("a", stopped.local_addr().unwrap().port())).unwrap();
+    let second = disposable("b", running.local_addr().unwrap().port());
     merge(&env, &path, &second).await.unwrap();
     assert_eq!(fs::read_to_string(&path).unwrap(), second);
 
@@ -151,4 +157,48 @@ async fn lock_of_kubectl_is_respected_until_it_is_stale() {
     held.set_modified(UNIX_EPOCH).unwrap();
     drop(Lock::acquire(&env, &path).await.unwrap());
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn edits_and_the_context_of_a_stopped_cluster_at_the_same_address_are_kept() {
+    let env = Env::real();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(".kube/config");
+    merge(&env, &path, &own("a", 1)).await.unwrap();
+    let edited = own("a", 1).replace("    server:", "    tls-server-name: mine\n    server:");
+    fs::write(&path, edited + "    namespace: shop\n").unwrap();
+
+    merge(&env, &path, &own("a", 2)).await.unwrap();
+    merge(&env, &path, &own("b", 2)).await.unwrap();
+
+    let text = fs::read_to_string(&path).unwrap();
+    for part in [
+        "tls-server-name: mine",
+        "namespace: shop",
+        "token: a",
+        "token: b",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(!text.contains("127.0.0.1:1"), "{text}");
+}
+
+#[tokio::test]
+async fn given_mode_does_not_expose_the_credentials_of_other_clusters() {
+    for (before, expected) in [("", 0o644), (FOREIGN, 0o600)] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, before).unwrap();
+        let all = Kubeconfigs {
+            address: "127.0.0.1:1".parse().unwrap(),
+            shared: None,
+            text: own("a", 1),
+            files: vec![file.path().to_owned()],
+            own_file: None,
+            mode: Some(0o644),
+        };
+
+        all.write_all(&Env::real()).await.unwrap();
+
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, expected);
+    }
 }

@@ -22,7 +22,7 @@ pub(super) fn parse(text: &str) -> io::Result<Fields> {
 }
 
 pub(super) fn invalid(why: impl Display) -> io::Error {
-    let text = format!("not a valid kubeconfig ({why}): correct it, or choose another file");
+    let text = format!("not a valid kubeconfig ({why}): correct it, or move it away");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
