@@ -23,6 +23,8 @@ const FILE_ARG: &str = "config_file";
 pub(crate) struct Config {
     /// A setting for each value that no later key has replaced.
     pub(crate) settings: Vec<Setting>,
+    /// The keys without a value, which may be unset variables of a template.
+    pub(crate) nulls: Vec<Setting>,
     /// The parts that could not be read.
     pub(crate) faults: Vec<Remark>,
     /// A sentence for the user, if the given file is missing and has drop-ins.
@@ -91,6 +93,10 @@ impl Config {
             let name = field.key.strip_suffix('+').unwrap_or(&field.key);
             if name == field.key {
                 self.settings.retain(|earlier| earlier.name != name);
+            }
+            self.nulls.retain(|earlier| earlier.name != name);
+            if field.values.is_empty() && !field.is_list && name == field.key {
+                self.nulls.push(Setting::new(origin(field.line), name, ""));
             }
             for (line, value) in &field.values {
                 self.settings.push(Setting::new(origin(*line), name, value));

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub(super) struct Field {
     pub(super) key: String,
+    pub(super) line: usize,
+    pub(super) is_list: bool,
     pub(super) values: Vec<(usize, String)>,
 }
 
@@ -75,11 +77,13 @@ impl Reader {
             (Key, Event::MappingEnd) => self.expected = End,
             (Key, Event::Scalar(key, ..)) => self.begin_field(key.into_owned(), line),
             (Value, Event::SequenceStart(_, list_anchor, _)) => {
-                self.expected = Item { list_anchor }
+                self.expected = Item { list_anchor };
             }
             (Item { list_anchor }, Event::SequenceEnd) => {
-                let values = self.file.fields.last().map(|field| field.values.clone());
-                self.anchors.insert(list_anchor, values.unwrap_or_default());
+                if let Some(field) = self.file.fields.last_mut() {
+                    field.is_list = true;
+                    self.anchors.insert(list_anchor, field.values.clone());
+                }
                 self.expected = Key;
             }
             (Value | Item { .. }, Event::Scalar(text, style, anchor, _)) => {
@@ -110,6 +114,8 @@ impl Reader {
         }
         self.file.fields.push(Field {
             key,
+            line,
+            is_list: false,
             values: Vec::new(),
         });
         self.expected = Expected::Value;

@@ -50,7 +50,11 @@ impl<'a> Settings<'a> {
             own: BTreeMap::new(),
             refused: BTreeSet::new(),
             faults: config.faults.iter().cloned().collect(),
-            notes: BTreeSet::new(),
+            notes: config
+                .nulls
+                .iter()
+                .map(|null| null.remark("has no value, and stays unset"))
+                .collect(),
         };
         if !config::is_read_by(command) {
             return settings;
@@ -59,7 +63,7 @@ impl<'a> Settings<'a> {
         // Luthier's own flags come first, because some translations depend on them.
         let mut all = settings.collect(config);
         all.sort_by_key(|one| match one.name.as_str() {
-            "bind-address" => 3,
+            "bind-address" | "container-runtime-endpoint" => 3,
             interface::FLAG => 2,
             name => u8::from(is_of_k3s(name)),
         });
@@ -76,6 +80,7 @@ impl<'a> Settings<'a> {
         settings.check_values();
         settings.drop_idle();
         settings.check_conflicts();
+        settings.note_differences();
         settings
     }
 
@@ -126,8 +131,8 @@ impl<'a> Settings<'a> {
             let name = setting.name.as_str();
             if self.typed(name).is_empty() || (name.ends_with("-arg") && name != KUBELET_ARG) {
                 all.push(setting.clone());
-            } else if name == KUBELET_ARG {
-                self.skip(setting, "--kubelet-arg replaces the file's list");
+            } else if find(self.command, name).is_some_and(is_repeatable) {
+                self.skip(setting, "the command line replaces the file's list");
             }
         }
 
@@ -147,7 +152,7 @@ impl<'a> Settings<'a> {
             all.retain(|one| !one.is_fallback);
         }
 
-        if matches!(arg.get_action(), ArgAction::Append) {
+        if is_repeatable(arg) {
             let mut seen = BTreeSet::from_iter(typed);
             let items = all.iter().flat_map(|one| items(arg, one));
             return items
@@ -263,6 +268,10 @@ impl<'a> Settings<'a> {
         self.refused.insert(setting.name.clone());
         self.faults.insert(setting.remark(predicate));
     }
+}
+
+fn is_repeatable(arg: &Arg) -> bool {
+    matches!(arg.get_action(), ArgAction::Append)
 }
 
 fn is_of_k3s(name: &str) -> bool {

@@ -14,9 +14,12 @@ const RENAMED: &[(&str, &str)] = &[
     ("authentication.webhook.cacheTTL", "authentication-token-webhook-cache-ttl"),
     ("authentication.webhook.enabled", "authentication-token-webhook"),
     ("authentication.x509.clientCAFile", "client-ca-file"),
+    ("contentType", "kube-api-content-type"),
     ("cpuCFSQuota", "cpu-cfs-quota"),
     ("cpuCFSQuotaPeriod", "cpu-cfs-quota-period"),
     ("crashLoopBackOff.maxContainerRestartPeriod", "max-container-restart-period"),
+    ("enableContentionProfiling", "contention-profiling"),
+    ("enableProfilingHandler", "profiling"),
     ("eventRecordQPS", "event-qps"),
     ("failCgroupV1", "fail-cgroupv1"),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
@@ -31,9 +34,11 @@ const RENAMED: &[(&str, &str)] = &[
     ("podPidsLimit", "pod-max-pids"),
     ("registryPullQPS", "registry-qps"),
     ("reservedSystemCPUs", "reserved-cpus"),
+    ("runOnce", "runonce"),
     ("serverTLSBootstrap", "rotate-server-certificates"),
     ("staticPodPath", "pod-manifest-path"),
     ("staticPodURL", "manifest-url"),
+    ("staticPodURLHeader", "manifest-url-header"),
 ];
 
 /// The fields that hold further fields. Any other mapping is the value of one flag.
@@ -57,6 +62,10 @@ pub(super) fn read(config: &Setting) -> Outcome<Vec<Setting>> {
 
     let mut settings = Vec::new();
     for (field, mut value) in fields {
+        // Generated files have Go's zero values, which stand for the defaults.
+        if value == "0s" || (value == "0" && matches!(field.as_str(), "maxPods" | "port")) {
+            continue;
+        }
         if matches!(field.as_str(), "staticPodPath" | "resolvConf") && !value.is_empty() {
             value = path.with_file_name(&value).display().to_string();
         }

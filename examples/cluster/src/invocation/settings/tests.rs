@@ -267,3 +267,21 @@ fn every_honoured_flag_of_the_table_has_a_counterpart() {
         assert!(is_found, "{flag:?}");
     }
 }
+
+#[test]
+fn setting_that_restricts_less_than_in_k3s_is_noted() {
+    for (text, expected) in [
+        ("bind-address: 127.0.0.1", "bind-node-ip"),
+        ("anonymous-auth:", "has no value"),
+        ("disable: servicelb", "replaces the file's list"),
+        (
+            "node-label: svccontroller.k3s.cattle.io/enablelb=true",
+            "load balancers",
+        ),
+    ] {
+        let notes = invocation("server --disable traefik", &[text])
+            .unwrap()
+            .notes;
+        assert!(notes.concat().contains(expected), "{text}: {notes:?}");
+    }
+}

@@ -21,13 +21,19 @@ impl Settings<'_> {
         let is_agent = self.command.get_name() == "agent";
         match Flag::of_k3s(&setting.name) {
             Some(flag) if is_agent && flag.program == k3s::SERVER => {
-                self.skip(setting, ONLY_SERVERS)
+                self.skip(setting, ONLY_SERVERS);
             }
             Some(flag) => self.apply(flag, setting),
             None if setting.name == KUBELET_ARG => self.unwrap_argument(KUBELET, setting),
             // On an agent, k3s passes it to the kubelet.
             None if is_agent && setting.name == "bind-address" => {
                 self.translate_for(KUBELET, &setting.translated("address", &setting.value));
+            }
+            None if setting.name == "container-runtime-endpoint"
+                && self.is_on("docker")
+                && !setting.value.is_empty() =>
+            {
+                self.honour(setting, "docker-endpoint", &setting.value);
             }
             None => self.honour(setting, &setting.name, &setting.value),
         }
@@ -56,7 +62,7 @@ impl Settings<'_> {
         };
         match flag.treatment {
             Treatment::Honoured => {
-                self.honour(setting, flag.detail.unwrap_or(&setting.name), &value)
+                self.honour(setting, flag.detail.unwrap_or(&setting.name), &value);
             }
             _ if flag.holds(&value) => {}
             Treatment::Special => self.apply_special(setting, &value),
@@ -156,6 +162,10 @@ impl Settings<'_> {
 
     fn translate_for(&mut self, program: &str, setting: &Setting) {
         let Setting { name, value, .. } = setting;
+        // For the kubelet, an empty path turns the machine's resolvers off.
+        if program == KUBELET && name == "resolv-conf" && value.is_empty() {
+            return self.honour(setting, name, "/dev/null");
+        }
         if program == KUBELET && KubeletOptions::FLAGS.iter().any(|flag| flag.name == name) {
             return self.honour(setting, name, value);
         }

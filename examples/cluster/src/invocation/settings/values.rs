@@ -57,18 +57,46 @@ impl Settings<'_> {
     /// Refuses invalid values, and gives the others the form that clap reads.
     pub(super) fn check_values(&mut self) {
         let has_node = !self.is_on("disable-agent");
-        let has_network = !self.values("network").is_empty();
         for mut setting in std::mem::take(&mut self.own).into_values().flatten() {
             match self.checked(&setting, has_node) {
                 Ok(Some(value)) => {
                     setting.value = value;
-                    self.notes
-                        .extend(difference(&setting, has_network).map(|text| setting.remark(text)));
                     self.keep(setting);
                 }
                 Ok(None) => {}
                 Err(why) => self.refuse(&setting, format!("is refused: {why}")),
             }
+        }
+    }
+
+    /// Notes each setting that has another effect than in k3s.
+    pub(super) fn note_differences(&mut self) {
+        let all = self.own.values().flatten();
+        let notes = Vec::from_iter(all.filter_map(|one| Some(one.remark(self.difference(one)?))));
+        self.notes.extend(notes);
+    }
+
+    fn difference(&self, setting: &Setting) -> Option<&'static str> {
+        match (setting.name.as_str(), setting.value.as_str()) {
+            ("disable", "coredns") => Some(
+                "names coredns, but each node serves DNS until the Service kube-dns selects your pods",
+            ),
+            ("disable", "flannel" | "kube-proxy" | "network-policy") => Some(
+                "does not affect the network, as in k3s: see flannel-backend, disable-kube-proxy and \
+             disable-network-policy",
+            ),
+            ("flannel-backend", "none") if self.values("network").is_empty() => {
+                Some("is none, but a CNI plugin attaches pods only with `network: cni`")
+            }
+            ("bind-address", "0.0.0.0" | "::") => None,
+            ("bind-address", _) if !self.is_on("disable-agent") && !self.is_on("bind-node-ip") => {
+                Some("binds only the API server: bind-node-ip binds the kubelet's port")
+            }
+            ("node-label", label) if label.starts_with("svccontroller.k3s.cattle.io/") => Some(
+                "does not select the nodes of load balancers: see load-balancer-pool, and the label \
+             node.kubernetes.io/exclude-from-external-load-balancers",
+            ),
+            _ => None,
         }
     }
 
@@ -123,23 +151,6 @@ impl Settings<'_> {
                 .context(value)?;
         }
         Ok(())
-    }
-}
-
-/// Describes a setting that has another effect than in k3s.
-fn difference(setting: &Setting, has_network: bool) -> Option<&'static str> {
-    match (setting.name.as_str(), setting.value.as_str()) {
-        ("disable", "coredns") => Some(
-            "names coredns, but each node serves DNS until the Service kube-dns selects your pods",
-        ),
-        ("disable", "flannel" | "kube-proxy" | "network-policy") => Some(
-            "does not affect the network, as in k3s: see flannel-backend, disable-kube-proxy and \
-             disable-network-policy",
-        ),
-        ("flannel-backend", "none") if !has_network => {
-            Some("is none, but a CNI plugin attaches pods only with `network: cni`")
-        }
-        _ => None,
     }
 }
 
