@@ -72,7 +72,10 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     version.map(drop).map_err(|why| {
         let remedy = match dir {
             Some(dir) if !luthier::DataDir::is_locked(dir) => {
-                format!("No server is running in {}: start it", dir.display())
+                match crate::catalog::Cluster::of_data_dir(dir) {
+                    Some(named) => format!("Run `luthier cluster start {}`", named.name),
+                    None => format!("No server is running in {}: start it", dir.display()),
+                }
             }
             _ => "Run `luthier doctor` on the server".to_owned(),
         };
