@@ -4,6 +4,7 @@ use crate::{
     Outcome, agent,
     args::{Clustering, Component, Server, StoreKind},
     components, node,
+    registries::PullFlags,
 };
 use luthier::{
     Builder, ClusterNetwork, ControlPlane, DataDir,
@@ -19,6 +20,11 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     if let Some(defaults) = args.node.defaults {
         data.set_defaults(defaults)?;
     }
+    if !args.disable_agent {
+        // The node reads the file only once the control plane runs.
+        PullFlags::of(&args.node).registries(data.path())?;
+    }
+
     let proxies = if args.proxy_webhooks.unwrap_or(true) {
         components::proxies()
     } else {

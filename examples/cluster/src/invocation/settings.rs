@@ -14,7 +14,10 @@ use crate::{
     config::{self, Config, Origin, Remark, Setting, find, is_given},
     k3s::Flag,
 };
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{
+    Arg, ArgAction, ArgMatches, Command,
+    error::{ContextKind, ContextValue},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
@@ -86,16 +89,8 @@ impl<'a> Settings<'a> {
 
     /// Returns the valid settings as words of a command line.
     pub(super) fn words(&self) -> Vec<OsString> {
-        let word = |Setting { name, value, .. }: &Setting| match find(self.command, name) {
-            Some(arg) if !arg.get_action().takes_values() => format!("--{name}"),
-            _ => format!("--{name}={value}"),
-        };
-        self.own
-            .values()
-            .flatten()
-            .map(word)
-            .map(OsString::from)
-            .collect()
+        let all = self.own.values().flatten();
+        all.map(|setting| self.word(setting)).collect()
     }
 
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
@@ -114,7 +109,7 @@ impl<'a> Settings<'a> {
                 .own
                 .values()
                 .flatten()
-                .filter(|one| names(error, &one.name));
+                .filter(|one| names(error, &one.name) || self.requires_flag_in(error, one));
             let places = BTreeSet::from_iter(named.map(|one| one.remark("is involved")));
             if !lines.is_empty() || !places.is_empty() {
                 lines.push(error.to_owned());
@@ -122,6 +117,29 @@ impl<'a> Settings<'a> {
             }
         }
         (!lines.is_empty()).then(|| lines.join("\n"))
+    }
+
+    fn word(&self, Setting { name, value, .. }: &Setting) -> OsString {
+        match find(self.command, name) {
+            Some(arg) if !arg.get_action().takes_values() => format!("--{name}").into(),
+            _ => format!("--{name}={value}").into(),
+        }
+    }
+
+    /// Returns whether `setting` requires a flag that `error` names. clap names only the latter.
+    fn requires_flag_in(&self, error: &str, setting: &Setting) -> bool {
+        let command = self.command.clone().ignore_errors(false);
+        let Err(alone) =
+            command.try_get_matches_from([OsString::from("luthier"), self.word(setting)])
+        else {
+            return false;
+        };
+        match alone.get(ContextKind::InvalidArg) {
+            Some(ContextValue::Strings(missing)) => {
+                missing.iter().any(|flag| error.contains(flag.as_str()))
+            }
+            _ => false,
+        }
     }
 
     /// Returns the file's settings that the command line does not replace, then its flags of k3s.

@@ -80,6 +80,7 @@ fn mistake_in_a_file_is_reported_with_its_line() {
         ),
         ("anonymous-auth: ''", "expected true or false"),
         ("bind-address: ''", "`bind-address` is refused"),
+        ("oidc-client-id: a", "line 1: `oidc-client-id` is involved"),
         ("cluster-init: maybe", "expected true or false"),
         ("node-label:\n  a: b", "line 2: expected a flag's value"),
         ("max-pods=1", "expected `flag-name: value`"),
