@@ -67,6 +67,8 @@ mod master;
 mod needed_rights;
 mod node;
 mod pace;
+#[cfg(any(feature = "containers", unix))]
+mod plain_json;
 mod process;
 #[cfg(any(feature = "containers", all(target_os = "linux", target_env = "gnu")))]
 mod relay;

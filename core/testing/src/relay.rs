@@ -1,9 +1,9 @@
 //! An HTTP server that passes the requests of another process to a client of the cluster.
 
-use crate::faults::BoxError;
+use crate::{faults::BoxError, plain_json};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, upgrade::OnUpgrade};
 use hyper_util::{
@@ -35,8 +35,7 @@ pub(crate) fn serve(
 /// Sends a request with `api`. After an upgrade, a task of `env` carries the stream.
 pub(crate) async fn forward(env: &Env, api: &Client, request: Request<Bytes>) -> Answer {
     let (mut parts, body) = request.into_parts();
-    // The faults read the responses.
-    parts.headers.remove(header::ACCEPT_ENCODING);
+    let body = plain_json::convert(&mut parts, body);
     let near = parts.extensions.remove::<OnUpgrade>();
 
     let mut response = api.send(Request::from_parts(parts, body.into())).await?;

@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::FutureExt;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use ipnet::IpNet;
@@ -135,9 +135,7 @@ impl PodGateway {
     }
 
     async fn answer(self, mut request: Request<Incoming>) -> Answer {
-        let headers = request.headers_mut();
-        prefer_json(headers);
-        let identity = match headers.remove(header::AUTHORIZATION) {
+        let identity = match request.headers_mut().remove(header::AUTHORIZATION) {
             Some(credentials) => self.authenticate(credentials).await?,
             None => Some(Identity::anonymous()),
         };
@@ -182,53 +180,10 @@ impl PodGateway {
     }
 }
 
-/// Asks for JSON in place of protobuf and CBOR, because the faults read the responses. client-go
-/// decodes by the response's type.
-fn prefer_json(headers: &mut HeaderMap) {
-    let is_binary = |kind: &&str| {
-        kind.starts_with("application/vnd.kubernetes.protobuf")
-            || kind.starts_with("application/cbor")
-    };
-    let Some(Ok(accepted)) = headers.get(header::ACCEPT).map(HeaderValue::to_str) else {
-        return;
-    };
-    let kinds = accepted.split(',').map(str::trim);
-    let others = Vec::from_iter(kinds.filter(|kind| !is_binary(kind))).join(",");
-    match HeaderValue::try_from(others) {
-        Ok(others) if !others.is_empty() => headers.insert(header::ACCEPT, others),
-        _ => headers.remove(header::ACCEPT),
-    };
-}
-
 fn unauthorized() -> Answer {
     let status = failure_status(401, "Unauthorized").to_string();
     let response = Response::builder()
         .status(StatusCode::UNAUTHORIZED)
         .header(header::CONTENT_TYPE, "application/json");
     Ok(response.body(erase_body(Full::new(Bytes::from(status))))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn binary_encodings_are_dropped_from_accept_and_other_types_stay() {
-        let openapi = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
-        for (accepted, expected) in [
-            ("application/vnd.kubernetes.protobuf, */*", Some("*/*")),
-            (
-                "application/vnd.kubernetes.protobuf;as=Table,application/json;as=Table",
-                Some("application/json;as=Table"),
-            ),
-            ("application/cbor", None),
-            (openapi, Some(openapi)),
-        ] {
-            let mut headers = HeaderMap::new();
-            headers.insert(header::ACCEPT, HeaderValue::from_static(accepted));
-            prefer_json(&mut headers);
-            let left = headers.get(header::ACCEPT).map(|v| v.to_str().unwrap());
-            assert_eq!(left, expected);
-        }
-    }
 }

@@ -1,9 +1,9 @@
 //! A loopback port that passes the requests of another program to the client of a process.
 
-use crate::Result;
+use crate::{Result, plain_json};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use http::{HeaderValue, Request, Response, StatusCode, header, request::Parts};
+use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
@@ -11,16 +11,12 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use kube::{Client, client::Body, config::Kubeconfig};
-use luthier_apiserver::request::{Info, Query};
 use luthier_env::Env;
-use luthier_object::{kinds::Table, wire};
 use luthier_pki::{self as pki, CertificateAuthority, CertificateTemplate, ServerIdentity};
 use std::{io, net::Ipv4Addr, sync::Arc};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-const JSON: &str = "application/json";
-const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 /// Above the API server's limit, so that a program gets that server's own rejection.
 const MAX_BODY_BYTES: usize = 64 << 20;
 
@@ -109,36 +105,13 @@ where
     })
 }
 
-async fn forward(client: Client, mut parts: Parts, mut body: Bytes) -> Result<Response<Body>> {
+async fn forward(client: Client, mut parts: Parts, body: Bytes) -> Result<Response<Body>> {
     if parts.headers.contains_key(header::UPGRADE) {
         let why = "a program of a test cannot use exec, attach or port-forward";
         let response = Response::builder().status(StatusCode::NOT_IMPLEMENTED);
         return Ok(response.body(Bytes::from(why).into())?);
     }
 
-    // Faults and crash points read names and events from plain JSON.
-    parts.headers.remove(header::ACCEPT_ENCODING);
-    if let Some(accepted) = parts.headers.get_mut(header::ACCEPT) {
-        *accepted = HeaderValue::try_from(accepted.to_str()?.replace(PROTOBUF, JSON))?;
-    }
-    if let Some(json) = created_object_as_json(&parts, &body) {
-        body = json.into();
-        parts.headers.remove(header::CONTENT_LENGTH);
-        let json = HeaderValue::from_static(JSON);
-        parts.headers.insert(header::CONTENT_TYPE, json);
-    }
+    let body = plain_json::convert(&mut parts, body);
     Ok(client.send(Request::from_parts(parts, body.into())).await?)
-}
-
-/// Converts the body of a create from protobuf. The API server rejects one that cannot be decoded.
-fn created_object_as_json(request: &Parts, body: &[u8]) -> Option<Vec<u8>> {
-    let info = Info::new(&request.method, &request.uri, &Query::parse(""));
-    let is_protobuf = request.headers.get(header::CONTENT_TYPE)? == PROTOBUF;
-    if !is_protobuf || info.verb != "create" || !info.subresource.is_empty() {
-        return None;
-    }
-    let kinds = Table::builtin();
-    let kind = kinds.resource(&info.group, &info.version, &info.resource)?;
-    let object = wire::from_protobuf(&kind.schema, kind.root, body).ok()?;
-    Some(object.bytes())
 }
