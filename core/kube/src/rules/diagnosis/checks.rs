@@ -82,6 +82,8 @@ impl FailedCheck {
     pub fn parse(name: &str, text: &str) -> Vec<Self> {
         let mut failures = Vec::<Self>::new();
         for (_, cause) in text.lines().filter_map(|line| line.split_once("failed: ")) {
+            // An API error of kube ends with a dump of the Status, which repeats its message.
+            let cause = cause.split(" (Status {").next().unwrap_or(cause);
             let blame = blame(name, cause);
             if failures.iter().all(|known| known.blame != blame) {
                 failures.push(Self {
