@@ -127,7 +127,10 @@ impl Facts {
 
     fn second_overlay(&self) -> Option<Problem> {
         let backend = self.backend.as_deref().filter(|name| *name != "none")?;
-        let remedy = self.start_with("--flannel-backend none", "network");
+        let mut remedy = self.start_with("--flannel-backend none", "network");
+        if !self.is_new {
+            remedy.push_str(". Repeat the cluster's other network flags, or that start drops them");
+        }
 
         if let Some(installed) = self.installed.as_ref().filter(|one| one.connects_nodes) {
             let name = &installed.name;
