@@ -65,9 +65,11 @@ impl EndState {
             }
         }
         let (mut all, mut listed) = (vec![], BTreeSet::from(HISTORY));
+        let mut failures = BTreeMap::new();
         // Kinds that cannot be watched are computed from the others.
         for kind in kinds.iter().filter(|kind| kind.verbs.contains("watch")) {
-            if listed.contains(&(&*kind.group, &*kind.plural)) {
+            let resource = (&*kind.group, &*kind.plural);
+            if listed.contains(&resource) {
                 continue;
             }
             let root = if kind.group.is_empty() { "api" } else { "apis" };
@@ -77,11 +79,14 @@ impl EndState {
                 Ok(list) => list,
                 // A master that was killed may remember a definition that is gone.
                 Err(kube::Error::Api(status)) if status.code == 404 => continue,
+                // Without its conversion webhook, a kind can still be read in its stored version.
                 Err(error) => {
-                    return Err(format!("cannot read the end state: {path}: {error}").into());
+                    failures.insert(resource, format!("{path}: {error}"));
+                    continue;
                 }
             };
-            listed.insert((&kind.group, &kind.plural));
+            listed.insert(resource);
+            failures.remove(&resource);
             for mut object in list["items"]
                 .as_array_mut()
                 .map(std::mem::take)
@@ -92,6 +97,10 @@ impl EndState {
                 all.push(object);
             }
         }
+        if let Some((_, failure)) = failures.pop_first() {
+            return Err(format!("cannot read the end state: {failure}").into());
+        }
+
         let ledgers = cluster.faults().traffic().lock().processes.clone();
         let generated = ledgers
             .values()

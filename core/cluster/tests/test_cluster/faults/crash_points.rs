@@ -221,3 +221,40 @@ fn difference_that_a_requeue_would_remove_is_reported_with_the_remedy() {
     assert_failure(check(secs(60)), FailureKind::EndStateDiffers, &parts);
     assert_eq!(check(secs(310)).unwrap().len(), 4);
 }
+
+#[test]
+fn end_state_is_read_although_a_conversion_webhook_does_not_run() {
+    const MANIFESTS: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: notes.example.com }
+spec:
+  group: example.com
+  scope: Namespaced
+  names: { kind: Note, plural: notes }
+  versions:
+    - { name: v1, served: true, storage: false, schema: { openAPIV3Schema: { type: object } } }
+    - { name: v2, served: true, storage: true, schema: { openAPIV3Schema: { type: object } } }
+  conversion:
+    strategy: Webhook
+    webhook:
+      conversionReviewVersions: [v1]
+      clientConfig: { service: { namespace: default, name: absent } }
+---
+apiVersion: example.com/v2
+kind: Note
+metadata: { name: first }
+";
+    async fn write_once(client: Client) -> kube::Result<()> {
+        let maps = Api::<ConfigMap>::default_namespaced(client);
+        let map = Patch::Apply(config_map("only", 1));
+        maps.patch("only", &PatchParams::apply("op"), &map).await?;
+        pending().await
+    }
+    let points = api_only().each_crash_point(async |c| {
+        c.apply_yaml(MANIFESTS).await?;
+        c.process("op", Identity::admin(), write_once);
+        Ok(())
+    });
+    assert_eq!(points.len(), 2);
+}
