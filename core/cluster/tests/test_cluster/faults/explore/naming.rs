@@ -31,7 +31,7 @@ async fn operate(client: Client, blocks: Blocks) {
             }
         }
     }
-    pending().await
+    pending::<()>().await;
 }
 
 fn explorer(seed: u64, blocks: Blocks, awaited_maps: usize) -> Explorer {
