@@ -232,7 +232,8 @@ impl HostNetwork {
         let remedy = if interface.starts_with(DEVICE_PREFIX) {
             format!(
                 "that interface is another cluster's: stop it with `luthier down --data-dir DIR`, \
-                 or choose another range with --{setting}"
+                 or choose another range with --{setting}. To check that cluster itself, pass its \
+                 --cluster or --data-dir"
             )
         } else if is_new {
             format!("choose a range that no network of yours uses with --{setting}")

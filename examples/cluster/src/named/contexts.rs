@@ -62,10 +62,7 @@ impl Destination {
         self.check_writable().context(self.path.display())?;
 
         // kubectl takes each name from the first of its files that has it.
-        let mut files = files_of_kubectl();
-        if !files.contains(&self.path) {
-            files = vec![self.path.clone()];
-        }
+        let files = merged_with(&self.path);
         for file in files.iter().filter(|file| file.is_file()) {
             require_free_name(cluster, &read(file)?).context(file.display())?;
         }
@@ -188,14 +185,31 @@ pub(super) async fn remove(env: &Env, cluster: &Cluster, record: &Record) -> Out
                 path.display()
             ));
         }
-        if let Some(current) = file.current_context()
-            && !current.is_empty()
-            && before.as_deref() != Some(current)
+        if before.as_deref() != file.current_context()
+            && let Some(current) = current_context(&merged_with(path))
         {
             announce(&format!("the current context is {current} again"));
         }
     }
     Ok(())
+}
+
+/// Returns the files that kubectl reads when it reads `path`, in their order.
+fn merged_with(path: &Path) -> Vec<PathBuf> {
+    let files = files_of_kubectl();
+    if files.iter().any(|file| file == path) {
+        return files;
+    }
+    vec![path.to_owned()]
+}
+
+/// Returns the context that kubectl uses: that of the first of `files` which names one.
+fn current_context(files: &[PathBuf]) -> Option<String> {
+    let existing = files.iter().filter(|path| path.is_file());
+    existing.flat_map(|path| read(path)).find_map(|file| {
+        let name = file.current_context().filter(|name| !name.is_empty());
+        name.map(str::to_owned)
+    })
 }
 
 /// Copies the cluster's current credentials to each file that has its context.
@@ -273,4 +287,22 @@ fn files_of_kubectl() -> Vec<PathBuf> {
         files.extend(env::home_dir().map(|home| home.join(".kube/config")));
     }
     files.iter().flat_map(path::absolute).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn current_context_is_that_of_the_first_file_which_names_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ["absent", "empty", "work", "other"].map(|name| dir.path().join(name));
+        for (path, name) in files[1..].iter().zip(["", "work", "other"]) {
+            let text = format!("apiVersion: v1\nkind: Config\ncurrent-context: '{name}'\n");
+            fs::write(path, text).unwrap();
+        }
+
+        assert_eq!(current_context(&files).as_deref(), Some("work"));
+        assert_eq!(current_context(&files[..2]), None);
+    }
 }

@@ -11,7 +11,7 @@ use luthier::{
 };
 use std::path::Path;
 
-const ELSEWHERE: &str = "not shown: run this command on a server";
+const ELSEWHERE: &str = "not shown: run this command on a server, with --cluster or --data-dir";
 
 pub(super) fn certificates(data_dir: Option<&Path>, now: WallTime) -> Outcome<Section> {
     let Some(dir) = data_dir else {
