@@ -43,7 +43,7 @@ impl Acceptance {
         for entry in &self.0 {
             match entry.split_once('@') {
                 Some((name, list)) => {
-                    singles.extend(list.split('+').map(|it| format!("{name}@{it}")))
+                    singles.extend(list.split('+').map(|it| format!("{name}@{it}")));
                 }
                 None => singles.push(entry.clone()),
             }
