@@ -1,4 +1,5 @@
-//! Records a warning event for each Ingress and load balancer that nothing serves.
+//! Records a warning event for each Ingress and load balancer that nothing serves, and a normal one
+//! for an Ingress whose controller has published no address.
 //!
 //! The loop writes nothing else, so it cannot get in the way of a controller that comes later.
 
@@ -15,7 +16,7 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{
     ObjectKey, Objects, Parts, Recorder, key_of,
-    rules::diagnosis::{Unserved, has_pool_address, is_announcer},
+    rules::diagnosis::{Severity, UNCONFIRMED_ADDRESS, Unserved, has_pool_address, is_announcer},
 };
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, convert::Infallible, sync::Mutex, time::Duration};
@@ -69,6 +70,10 @@ impl UnservedObjects {
                 let classes = self.classes.list();
                 let classes = Vec::from_iter(classes.iter().map(|class| &**class));
                 let unserved = Unserved::of_ingress(&ingress, &classes)?;
+                // A controller has taken this Ingress, and may well work without a class.
+                if unserved.reason == UNCONFIRMED_ADDRESS {
+                    return None;
+                }
                 Some(self.report(env, key, &*ingress, unserved).await)
             }
             Key::Service(name) => {
@@ -88,8 +93,12 @@ impl UnservedObjects {
         if let Some(wait) = self.postpone(env, key, object.uid(), &unserved) {
             return wait;
         }
-        self.recorder
-            .warning(object, &unserved.reason, unserved.message);
+        let reason = &unserved.reason;
+        if unserved.severity == Severity::Note {
+            self.recorder.normal(object, reason, unserved.message);
+        } else {
+            self.recorder.warning(object, reason, unserved.message);
+        }
         env.sleep(EVENT_SPACING).await;
         REMINDER_INTERVAL
     }

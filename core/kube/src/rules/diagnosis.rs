@@ -4,10 +4,14 @@
 
 mod checks;
 mod nodes;
+mod standing;
 #[cfg(test)]
 mod tests;
 mod unserved;
 
-pub use checks::{Blame, CheckList, FailedCheck};
+pub use checks::{Blame, CheckList, FailedCheck, MachineFault};
 pub use nodes::{NOT_READY, NodeProblem, Severity, condition_severity, node_problems};
-pub use unserved::{ANNOUNCER_ANNOTATION, Unserved, has_pool_address, is_announcer};
+pub use standing::{Fault, Judged, Standing, container_fault};
+pub use unserved::{
+    ANNOUNCER_ANNOTATION, UNCONFIRMED_ADDRESS, Unserved, has_pool_address, is_announcer,
+};

@@ -1,7 +1,7 @@
 use super::{REMINDER_INTERVAL, UnservedObjects};
 use k8s_openapi::api::{
     core::v1::{Event, Service},
-    networking::v1::Ingress,
+    networking::v1::{Ingress, IngressClass},
 };
 use kube::{Api, Client, api::Patch};
 use luthier_apiserver::{ApiServer, Identity};
@@ -91,6 +91,30 @@ async fn ingress_has_one_event_that_is_repeated_until_it_is_served() {
 
     f.serve("late").await;
     assert_eq!(f.events_after(REMINDER_INTERVAL).await, repeated);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ingress_of_a_class_gets_a_warning_only_when_the_class_is_removed() {
+    let f = Fixture::start(|_| true).await;
+    let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
+    let metadata = json!({ "name": "edge", "annotations": annotations });
+    let class = json!({ "metadata": metadata, "spec": { "controller": "example.com/edge" } });
+    let class = from_value(class).unwrap();
+    let classes = Api::<IngressClass>::all(f.client.clone());
+    classes.create(&Default::default(), &class).await.unwrap();
+    f.env.sleep(MINUTE).await;
+    f.create_ingress("web").await;
+    assert_eq!(f.events_after(MINUTE).await, ["web NoAddress 1"]);
+
+    f.serve("web").await;
+    classes.delete("edge", &Default::default()).await.unwrap();
+
+    let both = ["web NoAddress 1", "web NoIngressController 1"];
+    assert_eq!(f.events_after(MINUTE).await, both);
+    let events = Api::<Event>::all(f.client.clone());
+    let events = events.list(&Default::default()).await.unwrap();
+    let types = Vec::from_iter(events.into_iter().filter_map(|event| event.type_));
+    assert_eq!(types, ["Normal", "Warning"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,9 +19,12 @@ const OF_OBJECTS: [(&str, Blame); 11] = [
 ];
 
 /// The parts of a cause by which a pod suffers from its machine.
-const OF_MACHINE: [&str; 2] = [
-    "No space left on device",
-    "Failed to set up the pod's network",
+const OF_MACHINE: [(&str, MachineFault); 2] = [
+    ("No space left on device", MachineFault::DiskFull),
+    (
+        "Failed to set up the pod's network",
+        MachineFault::PodNetwork,
+    ),
 ];
 
 /// The check that all control loops share. Its cause begins with the loop's name.
@@ -38,6 +41,15 @@ pub enum Blame {
     Pod,
     /// Another object, such as a ReplicaSet beyond its quota or a webhook without pods.
     Object,
+}
+
+/// A fault of a machine that fails the checks of other parts.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum MachineFault {
+    /// A disk has no space left.
+    DiskFull,
+    /// A pod cannot be attached to the network.
+    PodNetwork,
 }
 
 /// The names in the text of `/healthz?verbose`.
@@ -104,10 +116,28 @@ impl FailedCheck {
             blame: blame(name, ""),
         }
     }
+
+    /// Returns the fault of the machine that fails the check, if the cause names one.
+    pub fn machine_fault(&self) -> Option<MachineFault> {
+        machine_fault(&self.cause)
+    }
+
+    /// Returns the name of the control loop that fails, if this is the check of the loops.
+    pub fn control_loop(&self) -> Option<&str> {
+        self.cause
+            .split(' ')
+            .next()
+            .filter(|_| self.name == RECONCILE)
+    }
+}
+
+fn machine_fault(cause: &str) -> Option<MachineFault> {
+    let known = OF_MACHINE.iter().find(|(part, _)| cause.contains(part));
+    known.map(|(_, fault)| *fault)
 }
 
 fn blame(name: &str, cause: &str) -> Blame {
-    if OF_MACHINE.iter().any(|part| cause.contains(part)) {
+    if machine_fault(cause).is_some() {
         return Blame::Server;
     }
     if name == RECONCILE && is_about_object(cause) {

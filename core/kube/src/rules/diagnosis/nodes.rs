@@ -9,12 +9,12 @@ pub const NOT_READY: &str = "NotReady";
 /// cause, the Node has `DataplaneUnavailable` too.
 const NOTES: [&str; 1] = ["NetworkPolicyUnenforced"];
 
-/// The weight of a [`NodeProblem`], with the heaviest last.
+/// The weight of a finding, with the heaviest last.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// The node works as it was configured, and there is nothing to repair.
+    /// Nothing is known to need repair.
     Note,
-    /// A part of the node does not work.
+    /// A part of the node, or the object, does not work.
     Warning,
     /// The node is not Ready.
     Failure,

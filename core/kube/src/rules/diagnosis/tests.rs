@@ -1,5 +1,13 @@
 use super::*;
-use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::{
+    api::{
+        apps::v1::Deployment,
+        batch::v1::Job,
+        core::v1::{PersistentVolumeClaim, Pod},
+        networking::v1::IngressClass,
+    },
+    serde::de::DeserializeOwned,
+};
 use serde_json::{Value, from_value, json};
 
 fn class(name: &str, controller: &str, second: u8) -> IngressClass {
@@ -24,8 +32,8 @@ fn ingress_without_an_address_gets_the_remedy_and_the_patience_for_its_class() {
         json!({ "metadata": { "annotations": { "kubernetes.io/ingress.class": "edge" } } });
 
     for (ingress, classes, part, second) in [
-        (json!({}), vec![], "none built in: install", 5),
-        (named("x"), vec![], "x does not exist: install", 5),
+        (json!({}), vec![], "no address: install", 5),
+        (named("x"), vec![], "x does not exist", 5),
         (named("x"), vec![&edge, &late], "to edge or late", 5),
         (json!({}), vec![&edge], "names no class", 20),
         (json!({}), vec![&edge, &late], "to edge or late", 50),
@@ -41,12 +49,36 @@ fn ingress_without_an_address_gets_the_remedy_and_the_patience_for_its_class() {
 }
 
 #[test]
-fn ingress_with_an_address_or_in_deletion_is_not_reported() {
-    let served = json!({ "status": { "loadBalancer": { "ingress": [{ "hostname": "a.test" }] } } });
-    let deleted = json!({ "metadata": { "deletionTimestamp": "2030-01-01T00:00:00Z" } });
+fn ingress_that_a_controller_may_serve_gets_no_warning() {
+    let edge = class("edge", "example.com/edge", 0);
+    let note = Some(Severity::Note);
+    let warning = Some(Severity::Warning);
+    let annotated = |name: &str| json!({ "annotations": { "kubernetes.io/ingress.class": name } });
+    let deleted = json!({ "deletionTimestamp": "2030-01-01T00:00:00Z" });
 
-    assert_eq!(judge_ingress(&served, &[]), None);
-    assert_eq!(judge_ingress(&deleted, &[]), None);
+    // The severities are those without and with an address.
+    for (metadata, field, classes, expected) in [
+        (json!({}), Some("edge"), vec![&edge], [note, None]),
+        (json!({}), Some("gone"), vec![&edge], [warning, warning]),
+        (json!({}), Some("gone"), vec![], [warning, warning]),
+        (json!({}), None, vec![&edge], [note, None]),
+        (json!({}), None, vec![], [warning, note]),
+        (annotated("edge"), None, vec![&edge], [note, None]),
+        (annotated("gone"), None, vec![&edge], [warning, note]),
+        (annotated("gone"), Some("edge"), vec![&edge], [note, None]),
+        (deleted, None, vec![], [None, None]),
+    ] {
+        let found = [json!([]), json!([{ "hostname": "a.test" }])].map(|addresses| {
+            let ingress = json!({
+                "metadata": metadata,
+                "spec": { "ingressClassName": field },
+                "status": { "loadBalancer": { "ingress": addresses } },
+            });
+            judge_ingress(&ingress, &classes).map(|found| found.severity)
+        });
+
+        assert_eq!(found, expected, "{metadata} {field:?}");
+    }
 }
 
 #[test]
@@ -138,4 +170,95 @@ fn problems_of_a_node_are_ordered_by_severity() {
         ("NetworkPolicyUnenforced", Severity::Note),
     ];
     assert_eq!(Vec::from_iter(found), expected);
+}
+
+/// Judges an object at one o'clock, and returns its state with the reason of its fault.
+fn standing<K: Judged + DeserializeOwned>(object: Value) -> String {
+    let now = "2030-01-01T01:00:00Z".parse().unwrap();
+    match from_value::<K>(object).unwrap().standing(now) {
+        Standing::Degraded(fault) => format!("Degraded {}", fault.reason),
+        Standing::Failing(fault) => format!("Failing {}", fault.reason),
+        other => format!("{other:?}"),
+    }
+}
+
+#[test]
+fn pod_is_failing_for_a_fault_or_after_five_minutes_without_being_ready() {
+    let old = "2030-01-01T00:00:00Z";
+    let new = "2030-01-01T00:59:00Z";
+    let condition = |kind: &str, status: &str, reason: &str, at: &str| {
+        let one =
+            json!({ "type": kind, "status": status, "reason": reason, "lastTransitionTime": at });
+        json!({ "conditions": [one] })
+    };
+    let waiting = |reason: &str| json!({ "initContainerStatuses": [{ "state": { "waiting": { "reason": reason } } }] });
+    let killed = json!([{ "state": { "terminated": { "exitCode": 137, "reason": "OOMKilled" } } }]);
+    let evicted = json!({ "reason": "Evicted", "containerStatuses": killed });
+    let killed = json!({ "containerStatuses": killed });
+    let unschedulable = condition("PodScheduled", "False", "Unschedulable", new);
+    let gated = condition("PodScheduled", "False", "SchedulingGated", old);
+    let bound = condition("PodScheduled", "True", "", new);
+    let unready = |since: &str| condition("Ready", "False", "", since);
+
+    for (created, deleted, status, expected) in [
+        (old, None, condition("Ready", "True", "", old), "Ready"),
+        (old, None, unready(new), "Starting"),
+        (old, None, unready(old), "Failing NotReady"),
+        (old, None, json!({}), "Failing NotReady"),
+        (new, None, unschedulable, "Failing Unschedulable"),
+        (old, None, gated, "Starting"),
+        (old, None, bound, "Starting"),
+        (new, None, waiting("ContainerCreating"), "Starting"),
+        (new, None, waiting("ErrImagePull"), "Failing ErrImagePull"),
+        (new, None, killed.clone(), "Failing OOMKilled"),
+        (new, None, evicted, "Failing Evicted"),
+        (old, None, json!({ "phase": "Succeeded" }), "Finished"),
+        (old, Some(new), killed, "Terminating"),
+        (old, Some(old), json!({}), "Failing Terminating"),
+    ] {
+        let metadata = json!({ "creationTimestamp": created, "deletionTimestamp": deleted });
+        let pod = json!({ "metadata": metadata, "status": status });
+
+        assert_eq!(standing::<Pod>(pod), expected, "{status}");
+    }
+}
+
+#[test]
+fn deployment_is_judged_by_its_ready_pods_and_its_rollout() {
+    let stalled = "ProgressDeadlineExceeded";
+    for (ready, desired, progress, expected) in [
+        (0, 0, "", "Finished"),
+        (0, 2, stalled, "Failing PodsNotReady"),
+        (1, 2, "", "Degraded PodsNotReady"),
+        (3, 2, "", "Ready"),
+        (2, 2, stalled, "Degraded ProgressDeadlineExceeded"),
+    ] {
+        let status = json!({ "readyReplicas": ready, "conditions": [{ "reason": progress }] });
+        let deployment = json!({ "spec": { "replicas": desired }, "status": status });
+
+        assert_eq!(standing::<Deployment>(deployment), expected);
+    }
+}
+
+#[test]
+fn job_is_failing_as_soon_as_its_failure_is_decided() {
+    for (kind, status, expected) in [
+        ("FailureTarget", "True", "Failing Failed"),
+        ("Failed", "True", "Failing Failed"),
+        ("Complete", "True", "Finished"),
+        ("Suspended", "False", "Ready"),
+    ] {
+        let job = json!({ "status": { "conditions": [{ "type": kind, "status": status }] } });
+
+        assert_eq!(standing::<Job>(job), expected);
+    }
+}
+
+#[test]
+fn claim_is_failing_only_if_it_is_lost() {
+    let claims = ["Pending", "Bound", "Lost"].map(|phase| json!({ "status": { "phase": phase } }));
+
+    let found = claims.map(standing::<PersistentVolumeClaim>);
+
+    assert_eq!(found, ["Starting", "Ready", "Failing Lost"]);
 }

@@ -1,7 +1,10 @@
 //! The Ingresses and load balancers that the API has accepted and nothing serves.
 //!
-//! An address in the status is the only sign of service that all controllers give.
+//! The API has two signs of an Ingress controller, its IngressClass and the address that it
+//! publishes. A controller can work without either, and can leave either behind. So an Ingress gets
+//! a warning if it has neither or refers to a missing class, and a note if it has only one.
 
+use super::Severity;
 use crate::conditions;
 use k8s_openapi::{
     api::{
@@ -16,6 +19,8 @@ use std::time::Duration;
 
 /// The annotation of a Node that announces the addresses of the load balancer pool.
 pub const ANNOUNCER_ANNOTATION: &str = "luthier/announces-load-balancers";
+/// The reason of the note on an Ingress that has an address, but no IngressClass.
+pub const UNCONFIRMED_ADDRESS: &str = "UnconfirmedAddress";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// The time for a class to follow an Ingress of the same manifest.
@@ -29,13 +34,15 @@ const MAX_NAMED_CLASSES: usize = 5;
 
 const INSTALL: &str = "install an Ingress controller, such as Traefik by docs/features/ingress.md";
 
-/// The finding that nothing serves an object.
+/// The finding that nothing serves an object, or that nothing is known to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unserved {
     /// The reason of the event.
     pub reason: String,
     /// The cause and the remedy.
     pub message: String,
+    /// A warning, or a note if a controller may be serving the object.
+    pub severity: Severity,
     /// The time from which to report it. Until then a controller may be on its way.
     pub due: Timestamp,
 }
@@ -46,16 +53,20 @@ impl Unserved {
         let status = ingress.status.as_ref();
         let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
         let has_address = addresses.is_some_and(|all| !all.is_empty());
-        if has_address || ingress.metadata.deletion_timestamp.is_some() {
+        if ingress.metadata.deletion_timestamp.is_some() {
             return None;
         }
 
         let spec = ingress.spec.as_ref();
         let field = spec.and_then(|spec| spec.ingress_class_name.as_ref());
-        let named = ingress.annotations().get(CLASS_ANNOTATION).or(field);
-        let class = classes
-            .iter()
-            .find(|class| class.metadata.name.as_ref() == named);
+        let annotation = ingress.annotations().get(CLASS_ANNOTATION);
+        let named = annotation.or(field);
+        // Controllers differ in which of the two they read first.
+        let class = annotation.into_iter().chain(field).find_map(|name| {
+            classes
+                .iter()
+                .find(|class| class.metadata.name.as_ref() == Some(name))
+        });
 
         // Without the field, any controller may take an Ingress, so each of them gets its time.
         let candidates = match (field, class) {
@@ -68,33 +79,23 @@ impl Unserved {
         });
         let due = deadlines.fold(after(&ingress.metadata, CLASS_PATIENCE), Ord::max);
 
-        let message = match (named, class) {
-            (_, Some(class)) => format!(
-                "the controller {} of the IngressClass {} has given this Ingress no address: check \
-                 that it runs, accepts this Ingress, and publishes its address",
-                controller(class),
-                class.name_any()
-            ),
-            (Some(name), None) => {
-                format!(
-                    "the IngressClass {name} does not exist: {}",
-                    remedy(classes)
-                )
-            }
-            (None, None) if classes.is_empty() => {
-                format!(
-                    "no controller serves this Ingress, and Luthier has none built in: {INSTALL}"
-                )
-            }
-            (None, None) => format!(
-                "this Ingress names no class, and a default class applies only to new ones: {}, \
-                 and check that its controller runs",
-                remedy(classes)
-            ),
+        let has_class = class.is_some() || (named.is_none() && !classes.is_empty());
+        let (severity, reason) = match (has_class, has_address) {
+            (true, true) => return None,
+            (true, false) => (Severity::Note, "NoAddress"),
+            // Only the field refers to an object. The annotation is older than IngressClasses.
+            (false, true) if field.is_none() => (Severity::Note, UNCONFIRMED_ADDRESS),
+            (false, _) => (Severity::Warning, "NoIngressController"),
+        };
+        let message = if has_class {
+            without_address(class.copied(), classes)
+        } else {
+            without_class(named.map(String::as_str), has_address, classes)
         };
         Some(Self {
-            reason: "NoIngressController".to_owned(),
+            reason: reason.to_owned(),
             message,
+            severity,
             due,
         })
     }
@@ -134,6 +135,7 @@ impl Unserved {
         Some(Self {
             reason: "NoLoadBalancer".to_owned(),
             message,
+            severity: Severity::Warning,
             due: after(&service.metadata, CONTROLLER_PATIENCE),
         })
     }
@@ -143,6 +145,7 @@ impl Unserved {
         Some(Self {
             reason: refused.reason.clone(),
             message: refused.message.clone(),
+            severity: Severity::Warning,
             due: Timestamp::UNIX_EPOCH,
         })
     }
@@ -174,6 +177,40 @@ fn patience(class: &IngressClass) -> Duration {
         NGINX_PATIENCE
     } else {
         CONTROLLER_PATIENCE
+    }
+}
+
+/// Describes an Ingress without an address, which the controller of a class may serve.
+fn without_address(class: Option<&IngressClass>, classes: &[&IngressClass]) -> String {
+    match class {
+        Some(class) => format!(
+            "the controller {} of the IngressClass {} has published no address for this Ingress. \
+             If requests fail, check that it runs and accepts this Ingress",
+            controller(class),
+            class.name_any()
+        ),
+        None => format!(
+            "this Ingress has no address and names no class, which only some controllers accept. \
+             If requests fail, {}, and check that its controller runs",
+            remedy(classes)
+        ),
+    }
+}
+
+/// Describes an Ingress to which none of `classes` applies.
+fn without_class(named: Option<&str>, has_address: bool, classes: &[&IngressClass]) -> String {
+    let lack = match named {
+        Some(name) => format!("the IngressClass {name} does not exist"),
+        None => "the cluster has no IngressClass".to_owned(),
+    };
+    let remedy = remedy(classes);
+    if has_address {
+        format!(
+            "{lack}, so this Ingress's address may be from a controller that was removed. If \
+             requests fail, {remedy}"
+        )
+    } else {
+        format!("{lack}, and this Ingress has no address: {remedy}")
     }
 }
 
