@@ -1,9 +1,20 @@
-//! The health of an object, judged from its row in a Table.
+//! The state of an object in a list.
+//!
+//! The kinds that `luthier status` judges get its rules, which need the object's status. Any other
+//! kind is judged from the cells of its row in a Table.
 
-use crate::{
-    table::{Column, Row},
-    view,
+use crate::view;
+use k8s_openapi::{
+    api::{
+        apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
+        batch::v1::Job,
+        core::v1::{Node, PersistentVolumeClaim, Pod, ReplicationController},
+    },
+    jiff::Timestamp,
 };
+use luthier_kube::rules::diagnosis::{Fault, Judged, Severity, Standing, node_problems};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
 
 /// The states, each as its CSS class and its name in a query.
 pub(crate) const STATES: [(&str, &str); 4] = [
@@ -16,71 +27,145 @@ pub(crate) const STATES: [(&str, &str); 4] = [
 /// The name in a query for both `waiting` and `failing`.
 pub(crate) const UNHEALTHY: &str = "unhealthy";
 
-/// Returns whether the rows of a Table have a state.
-pub(crate) fn has_state(columns: &[Column]) -> bool {
-    let mut names = columns.iter().map(|column| &*column.name);
-    names.any(|name| matches!(name, "Status" | "Phase" | "Ready"))
+/// A function that judges an object. It returns `None` if the object cannot be decoded.
+pub(crate) type Rule = fn(&Value, Timestamp) -> Option<(State, Option<Fault>)>;
+
+/// The beginning and the end of a collection's path, and the rule for its objects.
+const RULES: [(&str, &str, Rule); 9] = [
+    ("/api/", "/nodes", judge_node),
+    ("/api/", "/pods", judge::<Pod>),
+    (
+        "/api/",
+        "/persistentvolumeclaims",
+        judge::<PersistentVolumeClaim>,
+    ),
+    (
+        "/api/",
+        "/replicationcontrollers",
+        judge::<ReplicationController>,
+    ),
+    ("/apis/apps/", "/daemonsets", judge::<DaemonSet>),
+    ("/apis/apps/", "/deployments", judge::<Deployment>),
+    ("/apis/apps/", "/replicasets", judge::<ReplicaSet>),
+    ("/apis/apps/", "/statefulsets", judge::<StatefulSet>),
+    ("/apis/batch/", "/jobs", judge::<Job>),
+];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum State {
+    Ready,
+    /// A Node that counts as ready, but has a warning or is cordoned.
+    Limited,
+    Waiting,
+    Failing,
+    #[default]
+    Finished,
 }
 
-/// Returns the CSS class for the state of an object of the kind `kind`.
-pub(crate) fn tone(kind: &str, columns: &[Column], row: &Row) -> &'static str {
-    let cell = |name| row.named(columns, name);
-    let status = Some(cell("Status")).filter(|status| !status.is_empty());
-    let status = status.unwrap_or_else(|| cell("Phase"));
-    judge(kind, &status, &cell("Ready"), &cell("Desired"))
-}
+impl State {
+    pub(crate) fn of(standing: &Standing) -> Self {
+        match standing {
+            Standing::Ready => Self::Ready,
+            Standing::Starting | Standing::Terminating | Standing::Degraded(_) => Self::Waiting,
+            Standing::Failing(_) => Self::Failing,
+            Standing::Finished => Self::Finished,
+        }
+    }
 
-/// Returns whether `tone` belongs to the state that a query names.
-pub(crate) fn is_in(state: &str, tone: &str) -> bool {
-    match state {
-        UNHEALTHY => matches!(tone, "warn" | "bad"),
-        _ => STATES.contains(&(tone, state)),
+    pub(crate) fn of_node(node: &Node) -> Self {
+        let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+        match node_problems(node).first().map(|problem| problem.severity) {
+            Some(Severity::Failure) => Self::Failing,
+            Some(Severity::Warning) => Self::Limited,
+            _ if is_cordoned => Self::Limited,
+            _ => Self::Ready,
+        }
+    }
+
+    /// Judges an object without a [`Rule`] by the cells `Status`, `Ready` and `Desired`.
+    pub(crate) fn of_cells(status: &str, ready: &str, desired: &str) -> Self {
+        let (count, wanted) = ready.split_once('/').unwrap_or((ready, desired));
+        if let (Ok(count), Ok(wanted)) = (count.parse(), wanted.parse()) {
+            return Self::of(&Standing::of_replicas(Some(count), Some(wanted)));
+        }
+        match view::tone(status) {
+            _ if ready.eq_ignore_ascii_case("true") => Self::Ready,
+            _ if ready.eq_ignore_ascii_case("false") => Self::Failing,
+            "good" => Self::Ready,
+            "warn" => Self::Waiting,
+            "bad" => Self::Failing,
+            _ => Self::Finished,
+        }
+    }
+
+    /// Returns the CSS class.
+    pub(crate) fn tone(self) -> &'static str {
+        match self {
+            Self::Ready => "good",
+            Self::Limited | Self::Waiting => "warn",
+            Self::Failing => "bad",
+            Self::Finished => "idle",
+        }
+    }
+
+    /// Returns whether a query for the state `name` selects this one.
+    pub(crate) fn is_in(self, name: &str) -> bool {
+        match name {
+            "ready" => matches!(self, Self::Ready | Self::Limited),
+            UNHEALTHY => matches!(self, Self::Limited | Self::Waiting | Self::Failing),
+            _ => STATES.contains(&(self.tone(), name)),
+        }
     }
 }
 
-fn judge(kind: &str, status: &str, ready: &str, desired: &str) -> &'static str {
-    let (count, wanted) = ready.split_once('/').unwrap_or((ready, desired));
-    let counts = count.parse::<u64>().ok().zip(wanted.parse::<u64>().ok());
+/// Returns the rule for the objects at the URL of a collection.
+pub(crate) fn rule_of(collection: &str) -> Option<Rule> {
+    let path = collection.split('?').next()?;
+    let mut rules = RULES.into_iter();
+    let found =
+        rules.find(|(group, plural, _)| path.starts_with(*group) && path.ends_with(*plural));
+    found.map(|(.., rule)| rule)
+}
 
-    if kind == "Pod" {
-        return match view::tone(status) {
-            "good" if counts.is_none_or(|(count, wanted)| count < wanted) => "warn",
-            // Any other word is the reason why a container has ended or does not start.
-            "idle" if !matches!(status, "Completed" | "Succeeded") => "bad",
-            tone => tone,
-        };
+fn judge<K>(object: &Value, now: Timestamp) -> Option<(State, Option<Fault>)>
+where
+    K: Judged + DeserializeOwned,
+{
+    let standing = K::deserialize(object).ok()?.standing(now);
+    let state = State::of(&standing);
+    match standing {
+        Standing::Degraded(fault) | Standing::Failing(fault) => Some((state, Some(fault))),
+        _ => Some((state, None)),
     }
-    match counts {
-        Some((_, 0)) => "idle",
-        Some((0, _)) => "bad",
-        Some((count, wanted)) if count < wanted => "warn",
-        Some(_) => "good",
-        None if ready.eq_ignore_ascii_case("true") => "good",
-        None if ready.eq_ignore_ascii_case("false") => "bad",
-        None => view::tone(status),
-    }
+}
+
+/// Returns no fault, because a Node's page lists all its problems.
+fn judge_node(object: &Value, _: Timestamp) -> Option<(State, Option<Fault>)> {
+    Some((State::of_node(&Node::deserialize(object).ok()?), None))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn only_an_object_with_all_parts_ready_is_good() {
-        for (kind, status, ready, desired, tone) in [
-            ("Pod", "Running", "2/2", "", "good"),
-            ("Pod", "Running", "0/1", "", "warn"),
-            ("Pod", "Init:CrashLoopBackOff", "0/1", "", "bad"),
-            ("Pod", "Preempting", "0/1", "", "bad"),
-            ("Pod", "Completed", "0/1", "", "idle"),
-            ("Deployment", "", "0/1", "", "bad"),
-            ("Deployment", "", "1/2", "", "warn"),
-            ("Deployment", "", "3/2", "", "good"),
-            ("Deployment", "", "0/0", "", "idle"),
-            ("DaemonSet", "", "2", "3", "warn"),
-            ("Node", "NotReady,SchedulingDisabled", "", "", "bad"),
-            ("Certificate", "Issuing", "False", "", "bad"),
+    fn object_without_a_rule_is_judged_by_its_cells() {
+        for (status, ready, desired, state) in [
+            ("", "0/1", "", State::Failing),
+            ("", "3/2", "", State::Ready),
+            ("", "0/0", "", State::Finished),
+            ("", "2", "3", State::Waiting),
+            ("Issuing", "False", "", State::Failing),
+            ("Terminating", "", "", State::Waiting),
         ] {
-            let judged = super::judge(kind, status, ready, desired);
-            assert_eq!(judged, tone, "{kind} {status} {ready}");
+            assert_eq!(State::of_cells(status, ready, desired), state, "{ready}");
         }
+    }
+
+    #[test]
+    fn custom_kind_does_not_get_the_rule_of_a_built_in_kind_of_its_name() {
+        assert!(rule_of("/apis/batch/v1/namespaces/a/jobs?labelSelector=b").is_some());
+        assert!(rule_of("/apis/batch.volcano.sh/v1alpha1/jobs").is_none());
+        assert!(rule_of("/apis/batch/v1/cronjobs").is_none());
     }
 }

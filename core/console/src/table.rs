@@ -4,10 +4,13 @@ use crate::{
     budget::{Charge, estimate},
     context::Context,
     error::Result,
+    request::url,
+    state::{self, Rule, State},
 };
+use k8s_openapi::jiff::Timestamp;
 use luthier_apimachinery::quantity;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{borrow::Cow, cmp::Reverse};
 
 const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1";
@@ -19,6 +22,14 @@ pub(crate) struct Table {
     pub(crate) rows: Vec<Row>,
     /// The number of matching objects, including those outside the page.
     pub(crate) total: usize,
+}
+
+impl Table {
+    /// Returns whether the rows have a state.
+    pub(crate) fn has_state(&self) -> bool {
+        let mut names = self.columns.iter().map(|column| &*column.name);
+        names.any(|name| matches!(name, "Status" | "Phase" | "Ready"))
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -34,12 +45,24 @@ pub(crate) struct Column {
 pub(crate) struct Row {
     cells: Vec<Value>,
     object: Partial,
+    #[serde(skip)]
+    pub(crate) state: State,
 }
 
+/// The parts of an object that a list shows or that a [`Rule`] reads.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Partial {
     metadata: Metadata,
+    spec: Option<Spec>,
+    status: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    replicas: Value,
+    unschedulable: Value,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,6 +72,8 @@ pub(crate) struct Metadata {
     pub(crate) namespace: String,
     pub(crate) uid: String,
     pub(crate) owner_references: Vec<Owner>,
+    creation_timestamp: Option<String>,
+    deletion_timestamp: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -91,6 +116,32 @@ impl Row {
         size_of::<Self>() + texts.map(|bytes| bytes + size_of::<Value>()).sum::<usize>()
     }
 
+    /// Sets the state, and drops the parts of the object that only its rule needs.
+    fn judge(&mut self, rule: Option<Rule>, columns: &[Column], now: Timestamp) {
+        let metadata = &mut self.object.metadata;
+        let spec = self.object.spec.take().unwrap_or_default();
+        let status = self.object.status.take();
+        let judged = rule.and_then(|rule| {
+            let mut object = json!({
+                "metadata": {
+                    "creationTimestamp": metadata.creation_timestamp.take(),
+                    "deletionTimestamp": metadata.deletion_timestamp.take(),
+                },
+                "spec": { "replicas": spec.replicas, "unschedulable": spec.unschedulable },
+            });
+            object["status"] = status;
+            rule(&object, now)
+        });
+        self.state = judged.map_or_else(|| self.state_of_cells(columns), |(state, _)| state);
+    }
+
+    fn state_of_cells(&self, columns: &[Column]) -> State {
+        let cell = |name| self.named(columns, name);
+        let status = Some(cell("Status")).filter(|status| !status.is_empty());
+        let status = status.unwrap_or_else(|| cell("Phase"));
+        State::of_cells(&status, &cell("Ready"), &cell("Desired"))
+    }
+
     fn contains(&self, word: &str) -> bool {
         self.metadata().namespace.contains(word)
             || (0..self.cells.len()).any(|i| self.cell(i).to_lowercase().contains(word))
@@ -126,10 +177,13 @@ impl Cursor {
             return Ok(None);
         };
         self.charge = None;
+        let rule = state::rule_of(&self.collection);
+        let included = if rule.is_some() { "Object" } else { "" };
+        let collection = url(&self.collection, &[("includeObject", included)]);
         let mut limit = self.chunk_rows;
         let read = cx
             .api
-            .chunk::<Chunk>(&self.collection, TABLE, &token, &mut limit);
+            .chunk::<Chunk>(&collection, TABLE, &token, &mut limit);
         let (chunk, charge) = read.await?;
         self.charge = Some(charge);
         // A limit that was lowered stays so, but the first may have been just one page.
@@ -145,7 +199,13 @@ impl Cursor {
             self.version = text("resourceVersion");
             self.columns = chunk.column_definitions.unwrap_or_default();
         }
-        Ok(Some(chunk.rows.unwrap_or_default()))
+
+        let now = cx.now();
+        let mut rows = chunk.rows.unwrap_or_default();
+        for row in &mut rows {
+            row.judge(rule, &self.columns, now);
+        }
+        Ok(Some(rows))
     }
 
     /// Makes the page depend on this list.
@@ -155,7 +215,7 @@ impl Cursor {
 }
 
 /// A test that a row must pass.
-pub(crate) type Filter = Box<dyn Fn(&[Column], &Row) -> bool + Send + Sync>;
+pub(crate) type Filter = Box<dyn Fn(&Row) -> bool + Send + Sync>;
 
 /// A choice of rows.
 #[derive(Default)]
@@ -190,7 +250,7 @@ impl Query {
         while let Some(mut rows) = cursor.next(cx).await? {
             rows.retain(|row| self.words.iter().all(|word| row.contains(word)));
             if let Some(passes) = &self.filter {
-                rows.retain(|row| passes(&cursor.columns, row));
+                rows.retain(|row| passes(row));
             }
             kept_bytes += rows.iter().map(Row::bytes).sum::<usize>();
             kept.grow_to(kept_bytes)?;

@@ -44,15 +44,17 @@ pub(crate) async fn run(args: &Args) -> Outcome {
     if let Ok(version) = &version {
         let summary = format!("{url}, Kubernetes {}", version.git_version);
         sections.push(("Cluster", Ok(Section::new(summary))));
-        let (general, unserved, shared, mesh) = futures::future::join4(
+        let (general, claims, unserved, shared, mesh) = futures::future::join5(
             api_sections(&env, &client),
-            unserved::section(&env, &client),
+            objects::claims(&env, &client),
+            unserved::sections(&env, &client),
             control_plane::virtual_ip(&env, &client),
             mesh::section(&env, &client),
         )
         .await;
         sections.extend(general);
-        sections.extend(unserved.transpose().map(|found| ("Unserved", found)));
+        sections.extend(claims.transpose().map(|found| ("Claims", found)));
+        sections.extend(unserved);
         sections.extend(shared.map(|shared| ("Virtual IP", Ok(shared))));
         sections.extend(mesh.map(|mesh| ("Mesh", mesh)));
     }

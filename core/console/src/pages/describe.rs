@@ -62,7 +62,7 @@ async fn jobs(cron_job: &Object<'_>) -> Result<Markup> {
     let kind = cx.kinds().await?.by_id("jobs.batch")?;
     let uid = cron_job.uid().to_owned();
     let query = Query {
-        filter: Some(Box::new(move |_, row| {
+        filter: Some(Box::new(move |row| {
             let mut owners = row.metadata().owner_references.iter();
             owners.any(|owner| owner.uid == uid)
         })),

@@ -13,9 +13,11 @@ use crate::{
     error::{Error, Result},
     mask::LAST_APPLIED,
     request::url,
+    state::State,
     view, yaml,
 };
 use http::Method;
+use luthier_kube::rules::diagnosis::Standing;
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 use std::cmp::Reverse;
@@ -112,7 +114,9 @@ fn row(workload: &Object<'_>, kind: &Kind, revision: &Revision) -> Markup {
             td.prose { (record.text(CHANGE_CAUSE)) }
             td {
                 @if let Some(wanted @ 1..) = record["spec"]["replicas"].as_i64() {
-                    @let tone = if ready < wanted { "warn" } else { "good" };
+                    @let standing =
+                        Standing::of_replicas(ready.try_into().ok(), wanted.try_into().ok());
+                    @let tone = State::of(&standing).tone();
                     (view::badge(tone, &format!("{ready}/{wanted}")))
                 }
             }

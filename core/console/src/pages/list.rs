@@ -6,7 +6,7 @@ use crate::{
     discovery::{Kind, list_page, object_page},
     error::{Error, Result},
     request::{check_name, url},
-    state::{self, STATES, UNHEALTHY},
+    state::{STATES, UNHEALTHY},
     table::{Column, Filter, Query, Row, Table},
     view,
 };
@@ -59,7 +59,7 @@ pub(super) async fn page(cx: &Context, id: &str) -> Result<Page> {
     };
     let query = Query {
         words,
-        filter: state_filter(kind, params.get("state"))?,
+        filter: state_filter(params.get("state"))?,
         sort: sort.into(),
         skip: offset(cx, PAGE_ROWS),
         take: PAGE_ROWS,
@@ -77,7 +77,7 @@ pub(super) async fn page(cx: &Context, id: &str) -> Result<Page> {
         Err(error) => Err(error),
     };
     let spans_namespaces = kind.is_namespaced && namespace.is_empty();
-    let has_state = table.as_ref().is_ok_and(|t| state::has_state(&t.columns));
+    let has_state = table.as_ref().is_ok_and(Table::has_state);
     let filters = filters(cx, kind, has_state || params.has("state")).await;
     let content = html! {
         h1 { (kind.title()) " " small { (kind.api_version) } }
@@ -218,8 +218,8 @@ pub(super) fn cell(cx: &Context, kind: &Kind, table: &Table, row: &Row, index: u
         _ if text.is_empty() => html! {},
         _ if text == "<none>" || text == "<unset>" => html! { span.muted { "–" } },
         ("Pod", "Ready") => html! { (text) },
-        ("Pod", "Status") | (_, "Ready") => {
-            view::badge(state::tone(&kind.name, &table.columns, row), &text)
+        ("Pod" | "Node" | "Job" | "PersistentVolumeClaim", "Status") | (_, "Ready") => {
+            view::badge(row.state.tone(), &text)
         }
         (_, "Status" | "Phase") | ("Event", "Type") => view::status(&text),
         ("Event", "Object") => event_subject(cx, row, &text),
@@ -242,21 +242,18 @@ fn event_subject(cx: &Context, event: &Row, text: &str) -> Markup {
 }
 
 /// Returns the filter for the objects in the state `name`, or none if that is empty.
-pub(super) fn state_filter(kind: &Kind, name: &str) -> Result<Option<Filter>> {
+pub(super) fn state_filter(name: &str) -> Result<Option<Filter>> {
     if name.is_empty() {
         return Ok(None);
     }
-    if !STATES.iter().any(|(tone, _)| state::is_in(name, tone)) {
+    if name != UNHEALTHY && !STATES.iter().any(|(_, known)| *known == name) {
         return Err(Error::invalid(format!(
             "unknown state {name:?}: expected ready, waiting, failing, finished or {UNHEALTHY}"
         )));
     }
 
-    let kind = kind.name.clone();
     let name = name.to_owned();
-    Ok(Some(Box::new(move |columns, row| {
-        state::is_in(&name, state::tone(&kind, columns, row))
-    })))
+    Ok(Some(Box::new(move |row: &Row| row.state.is_in(&name))))
 }
 
 /// Returns the number of items before the requested page.

@@ -6,7 +6,7 @@ use crate::{
     discovery::{Kind, NO_NAMESPACE, list_page, object_page},
     error::Result,
     request::url,
-    selector, state,
+    selector,
     table::{Query, Table},
     view,
 };
@@ -132,7 +132,7 @@ impl<'a> Object<'a> {
     /// Returns the CSS class for the object's state, if the user can list it.
     pub(super) fn tone(&self) -> Option<&'static str> {
         let row = self.table.rows.first()?;
-        Some(state::tone(&self.kind.name, &self.table.columns, row))
+        Some(row.state.tone())
     }
 
     pub(super) fn has_rollouts(&self) -> bool {

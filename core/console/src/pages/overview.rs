@@ -11,7 +11,7 @@ use crate::{
     discovery::{list_page, object_page},
     error::{Error, Result},
     request::url,
-    state::{self, STATES},
+    state::{STATES, State},
     table::Cursor,
     usage, view,
 };
@@ -146,10 +146,10 @@ async fn read_nodes(cx: &Context) -> Result<Nodes> {
                     .add(estimate::decoded(node.to_string().as_bytes()))?;
                 nodes.shown.push(node.clone());
             }
-            nodes.ready += usize::from(is_ready(node));
             nodes.total += 1;
 
             let node = problems::decode_node(node);
+            nodes.ready += usize::from(State::of_node(&node) != State::Failing);
             nodes.problems.add_node(&node);
             nodes.has_announcer |= is_announcer(&node);
         }
@@ -171,11 +171,6 @@ pub(super) async fn in_time<T>(
     metrics.map_err(|_| Error::new(504, "the metrics API is slow to respond"))?
 }
 
-fn is_ready(node: &Value) -> bool {
-    let mut conditions = node.items("/status/conditions").iter();
-    conditions.any(|c| c["type"] == "Ready" && c["status"] == "True")
-}
-
 async fn placement(cx: &Context, shown: &[Value]) -> Result<Placement> {
     let shown = Vec::from_iter(shown.iter().map(|node| node.text("/metadata/name")));
     let mut placement = Placement::new();
@@ -185,7 +180,7 @@ async fn placement(cx: &Context, shown: &[Value]) -> Result<Placement> {
             let [node, status, ready] =
                 ["Node", "Status", "Ready"].map(|c| row.named(&cursor.columns, c));
             let node = node.trim_start_matches("<none>");
-            let tone = state::tone("Pod", &cursor.columns, &row);
+            let tone = row.state.tone();
             let pods = placement.entry(node.into()).or_default();
             let count = pods.counts.entry(tone).or_default();
             *count += 1;

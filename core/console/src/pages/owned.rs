@@ -2,7 +2,7 @@
 //! kind in the owner's scope.
 
 use super::object::Object;
-use crate::{discovery::Kind, error::Result, state, table::Cursor, view};
+use crate::{discovery::Kind, error::Result, table::Cursor, view};
 use maud::{Markup, html};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -61,7 +61,7 @@ async fn collect<'a>(owner: &Object<'_>, kind: &'a Kind, all: &mut Dependents<'a
                 name: object.name.clone(),
                 status: row.named(&cursor.columns, "Status").into(),
                 ready: row.named(&cursor.columns, "Ready").into(),
-                tone: state::tone(&kind.name, &cursor.columns, &row),
+                tone: row.state.tone(),
             });
             for reference in &object.owner_references {
                 all.entry(reference.uid.clone())

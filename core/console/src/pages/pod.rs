@@ -9,8 +9,11 @@ use crate::{
     usage::{self, METRICS, Usage},
     view,
 };
+use k8s_openapi::api::core::v1::ContainerStatus;
+use luthier_kube::rules::diagnosis::container_fault;
 use luthier_sched_kube::PodExplanation;
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::Value;
 
 const MAX_EXPLAINED_NODES: usize = 500;
@@ -88,6 +91,8 @@ fn state(status: &Value) -> Markup {
         .as_object()
         .and_then(|state| state.iter().next());
     let last = &status["lastState"]["terminated"];
+    let decoded = ContainerStatus::deserialize(status);
+    let has_fault = decoded.is_ok_and(|status| container_fault(&status).is_some());
     html! {
         @match current {
             None => { (view::status("Not started")) }
@@ -96,7 +101,9 @@ fn state(status: &Value) -> Markup {
                 @else { (view::badge("warn", "Running")) " not ready" }
             }
             Some((_, state)) => {
-                (view::status(state.text("/reason"))) " " (state.text("/message"))
+                @let reason = state.text("/reason");
+                @if has_fault { (view::badge("bad", reason)) } @else { (view::status(reason)) }
+                " " (state.text("/message"))
                 @if let Some(code) = state["exitCode"].as_i64() { " exit code " (code) }
             }
         }

@@ -1,7 +1,13 @@
-//! The problems of Nodes, Ingresses and load balancers, by the rules of `luthier status`.
+//! The problems of objects, by the rules of `luthier status`.
 
 use super::object::Object;
-use crate::{api::JSON, context::Context, discovery::object_page, error::Result, view};
+use crate::{
+    api::{Fields, JSON},
+    context::Context,
+    discovery::object_page,
+    error::Result,
+    state, view,
+};
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     networking::v1::{Ingress, IngressClass},
@@ -38,11 +44,13 @@ impl Problems {
     where
         K: Resource<DynamicType = ()>,
     {
-        if let Some(Unserved {
-            reason, message, ..
-        }) = unserved
-        {
-            self.add(kind, object, view::badge("warn", &reason), &message);
+        if let Some(found) = unserved.filter(|found| found.severity > Severity::Note) {
+            self.add(
+                kind,
+                object,
+                view::badge("warn", &found.reason),
+                &found.message,
+            );
         }
     }
 
@@ -102,14 +110,35 @@ pub(super) async fn notices(object: &Object<'_>) -> Markup {
     };
     let unserved = when_due(object.cx, unserved(object).await);
     html! {
+        (fault(object))
         @for problem in &of_node {
             p class={ "notice " (tone(Some(problem.severity))) } {
                 b { (problem.name) ": " } (problem.message)
             }
         }
         @if let Some(unserved) = &unserved {
-            p.notice.warn { b { (unserved.reason) ": " } (unserved.message) }
+            p class={ "notice " (tone(Some(unserved.severity))) } {
+                b { (unserved.reason) ": " } (unserved.message)
+            }
         }
+    }
+}
+
+/// Renders the reason why an object is failing or degraded, and the message of its status.
+fn fault(object: &Object<'_>) -> Markup {
+    let rule = state::rule_of(&object.kind.collection(""));
+    let judged = rule.and_then(|rule| rule(&object.value, object.cx.now()));
+    let (state, fault) = judged.unwrap_or_default();
+
+    let message = object.value.text("/status/message");
+    let is_repeated = fault.as_ref().is_some_and(|fault| fault.message == message);
+    html! {
+        @if let Some(fault) = &fault {
+            p class={ "notice " (state.tone()) } {
+                b { (fault.reason) @if !fault.message.is_empty() { ": " } } (fault.message)
+            }
+        }
+        @if !message.is_empty() && !is_repeated { p.notice.warn { (message) } }
     }
 }
 
@@ -131,7 +160,7 @@ pub(super) fn badges(problems: &[NodeProblem]) -> Markup {
     html! { @if !others.is_empty() { div.badges { @for one in &others { (one) " " } } } }
 }
 
-/// Returns the CSS class for a condition of a Node.
+/// Returns the CSS class for the severity of a finding.
 pub(super) fn tone(severity: Option<Severity>) -> &'static str {
     match severity {
         None => "good",

@@ -98,9 +98,6 @@ fn facts(object: &Object<'_>, kinds: &Kinds) -> Markup {
                 }
             }
         }
-        @if !value.text("/status/message").is_empty() {
-            p.notice.warn { (value.text("/status/message")) }
-        }
         dl.facts.card {
             @for row in &table.rows {
                 @for (index, column) in table.columns.iter().enumerate().skip(1) {

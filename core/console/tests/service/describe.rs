@@ -289,6 +289,8 @@ async fn overview_links_to_the_pods_that_it_counts_as_failing() {
         let pod = json!({ "metadata": { "name": name }, "spec": spec });
         let mut pod = f.call("POST", PODS, pod).await;
         pod["status"]["phase"] = "Running".into();
+        let ready = if is_ready { "True" } else { "False" };
+        pod["status"]["conditions"] = json!([{ "type": "Ready", "status": ready }]);
         pod["status"]["containerStatuses"] = json!([{
             "name": "c", "image": "x", "imageID": "", "restartCount": 0,
             "ready": is_ready, "state": state,

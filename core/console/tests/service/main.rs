@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod describe;
+mod states;
 
 use futures::StreamExt;
 use http::{Request, Response, request::Builder};

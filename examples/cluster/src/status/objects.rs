@@ -1,27 +1,27 @@
-//! The sections on nodes, workloads and pods. Lists are read in pages, and problems are counted by
-//! reason, so that neither memory nor the screen fills up in a large cluster.
+//! The sections on nodes, workloads, pods and claims. Lists are read in pages, and problems are
+//! counted by reason, so that neither memory nor the screen fills up in a large cluster.
 
 use super::screen::Section;
 use crate::{Outcome, health::ask};
 use k8s_openapi::{
     api::{
-        apps::v1::{DaemonSet, Deployment, StatefulSet},
+        apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
         batch::v1::Job,
-        core::v1::{ContainerStatus, Node, Pod, PodStatus},
+        core::v1::{Node, PersistentVolumeClaim, Pod, ReplicationController},
     },
-    jiff::{SignedDuration, Timestamp},
     serde::de::DeserializeOwned,
 };
-use kube::{Api, Client, Resource, ResourceExt, api::ListParams};
+use kube::{Api, Client, Resource, ResourceExt, api::ListParams, client::Body};
 use luthier::{
     env::Env,
-    kube::rules::diagnosis::{NOT_READY, Severity, node_problems},
+    kube::{
+        key_of,
+        rules::diagnosis::{Judged, NOT_READY, Severity, Standing, node_problems},
+    },
 };
 use std::{cmp::Reverse, collections::BTreeMap, fmt::Debug};
 
 const PAGE_OBJECTS: u32 = 500;
-/// The time after which a pod that is still starting, or still terminating, counts as failing.
-const PATIENCE: SignedDuration = SignedDuration::from_mins(5);
 
 pub(super) async fn nodes(env: &Env, client: &Client) -> Outcome<Section> {
     let mut problems = Problems::default();
@@ -53,52 +53,62 @@ pub(super) async fn nodes(env: &Env, client: &Client) -> Outcome<Section> {
 }
 
 pub(super) async fn workloads(env: &Env, client: &Client) -> Outcome<Section> {
-    let mut total = 0;
-    // The number of ready pods, and the line.
-    let mut failing = Vec::new();
-    let mut add = |name: String, ready: Option<i32>, desired: Option<i32>| {
-        total += 1;
-        let [ready, desired] = [ready, desired].map(Option::unwrap_or_default);
-        if ready < desired {
-            failing.push((ready, format!("{name}: {ready} of {desired} pods ready")));
-        }
-    };
+    let mut all = Workloads::default();
+    all.add::<Deployment>(env, client, |_| true).await?;
+    all.add::<StatefulSet>(env, client, |_| true).await?;
+    all.add::<DaemonSet>(env, client, |_| true).await?;
+    all.add::<Job>(env, client, |_| true).await?;
+    // A role that was written for the usual kinds may lack these two.
+    if may_list::<ReplicaSet>(env, client).await? {
+        all.add::<ReplicaSet>(env, client, is_without_deployment)
+            .await?;
+    }
+    if may_list::<ReplicationController>(env, client).await? {
+        all.add::<ReplicationController>(env, client, |_| true)
+            .await?;
+    }
 
-    for_each(env, client, |one: Deployment| {
-        let name = title(&one);
-        let desired = one.spec.and_then(|spec| spec.replicas);
-        add(name, one.status.and_then(|s| s.ready_replicas), desired);
-    })
-    .await?;
-    for_each(env, client, |one: StatefulSet| {
-        let name = title(&one);
-        let desired = one.spec.and_then(|spec| spec.replicas);
-        add(name, one.status.and_then(|s| s.ready_replicas), desired);
-    })
-    .await?;
-    for_each(env, client, |one: DaemonSet| {
-        let status = one.status.as_ref();
-        let desired = status.map(|s| s.desired_number_scheduled);
-        add(title(&one), status.map(|s| s.number_ready), desired);
-    })
-    .await?;
-    for_each(env, client, |job: Job| {
-        total += 1;
-        let name = title(&job);
-        let mut conditions = job.status.and_then(|s| s.conditions).into_iter().flatten();
-        if let Some(failed) = conditions.find(|c| c.type_ == "Failed" && c.status == "True") {
-            let message = failed.message.or(failed.reason).unwrap_or_default();
-            failing.push((0, format!("{name}: failed: {message}")));
-        }
-    })
-    .await?;
-
-    // A workload without any ready pod is down, and not only degraded.
-    failing.sort_by_key(|(ready, _)| *ready > 0);
+    let details = [all.failing, all.degraded].concat();
     Ok(Section {
-        summary: format!("{} of {total} healthy", total - failing.len()),
-        details: failing.into_iter().map(|(_, line)| line).collect(),
+        summary: format!("{} of {} healthy", all.total - details.len(), all.total),
+        details,
     })
+}
+
+/// The number of workloads, and a line for each that has a fault.
+#[derive(Debug, Default)]
+struct Workloads {
+    total: usize,
+    failing: Vec<String>,
+    degraded: Vec<String>,
+}
+
+impl Workloads {
+    async fn add<K>(&mut self, env: &Env, client: &Client, is_counted: fn(&K) -> bool) -> Outcome
+    where
+        K: Judged + Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+    {
+        let now = luthier::kube::time(env.wall()).0;
+        for_each(env, client, |workload: K| {
+            if !is_counted(&workload) {
+                return;
+            }
+            self.total += 1;
+            let (lines, fault) = match workload.standing(now) {
+                Standing::Failing(fault) => (&mut self.failing, fault),
+                Standing::Degraded(fault) => (&mut self.degraded, fault),
+                _ => return,
+            };
+            lines.push(format!("{}: {}", title(&workload), fault.message));
+        })
+        .await
+    }
+}
+
+fn is_without_deployment(set: &ReplicaSet) -> bool {
+    set.owner_references()
+        .iter()
+        .all(|owner| owner.kind != "Deployment")
 }
 
 pub(super) async fn pods(env: &Env, client: &Client) -> Outcome<Section> {
@@ -106,11 +116,13 @@ pub(super) async fn pods(env: &Env, client: &Client) -> Outcome<Section> {
     let mut problems = Problems::default();
     let mut counts = BTreeMap::from([("ready", 0)]);
     for_each(env, client, |pod: Pod| {
-        let state = match pod_state(&pod, now) {
-            PodState::Fine(state) => state,
-            PodState::Failing { reason, message } => {
-                let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
-                problems.add(reason, &name, &message);
+        let state = match pod.standing(now) {
+            Standing::Ready => "ready",
+            Standing::Starting => "starting",
+            Standing::Terminating => "terminating",
+            Standing::Finished => "completed",
+            Standing::Degraded(fault) | Standing::Failing(fault) => {
+                problems.add(fault.reason, &key_of(&pod).to_string(), &fault.message);
                 "failing"
             }
         };
@@ -126,88 +138,27 @@ pub(super) async fn pods(env: &Env, client: &Client) -> Outcome<Section> {
     })
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum PodState {
-    /// The word for the summary.
-    Fine(&'static str),
-    Failing {
-        reason: String,
-        message: String,
-    },
-}
+/// Returns `None` unless a claim that the user may list is failing.
+pub(super) async fn claims(env: &Env, client: &Client) -> Outcome<Option<Section>> {
+    if !may_list::<PersistentVolumeClaim>(env, client).await? {
+        return Ok(None);
+    }
 
-impl PodState {
-    fn failing(reason: &str, message: Option<&String>) -> Self {
-        Self::Failing {
-            reason: reason.to_owned(),
-            message: message.cloned().unwrap_or_default(),
+    let now = luthier::kube::time(env.wall()).0;
+    let mut problems = Problems::default();
+    let mut failing = 0;
+    for_each(env, client, |claim: PersistentVolumeClaim| {
+        if let Standing::Failing(fault) = claim.standing(now) {
+            failing += 1;
+            problems.add(fault.reason, &key_of(&claim).to_string(), &fault.message);
         }
-    }
-}
+    })
+    .await?;
 
-pub(super) fn pod_state(pod: &Pod, now: Timestamp) -> PodState {
-    let no_status = PodStatus::default();
-    let status = pod.status.as_ref().unwrap_or(&no_status);
-    let condition = |name: &str| status.conditions.iter().flatten().find(|c| c.type_ == name);
-    let is_overdue = |since: Timestamp| now.duration_since(since) > PATIENCE;
-
-    let phase = status.phase.as_deref();
-    match &pod.metadata.deletion_timestamp {
-        Some(due) if is_overdue(due.0) => return PodState::failing("Terminating", None),
-        Some(_) => return PodState::Fine("terminating"),
-        None if phase == Some("Succeeded") => return PodState::Fine("completed"),
-        None => {}
-    }
-    let ready = condition("Ready");
-    if ready.is_some_and(|ready| ready.status == "True") {
-        return PodState::Fine("ready");
-    }
-
-    // The pod's own reason, such as Evicted, explains why its containers have ended.
-    if let Some(reason) = &status.reason {
-        return PodState::failing(reason, status.message.as_ref());
-    }
-    let containers = [&status.init_container_statuses, &status.container_statuses];
-    if let Some(state) = containers
-        .into_iter()
-        .flatten()
-        .flatten()
-        .find_map(container_fault)
-    {
-        return state;
-    }
-    if phase == Some("Failed") {
-        return PodState::failing("Failed", status.message.as_ref());
-    }
-    let scheduled = condition("PodScheduled");
-    if let Some(scheduled) = scheduled.filter(|c| c.reason.as_deref() == Some("Unschedulable")) {
-        return PodState::failing("Unschedulable", scheduled.message.as_ref());
-    }
-
-    let changed = ready.and_then(|ready| ready.last_transition_time.as_ref());
-    let since = changed.or(pod.metadata.creation_timestamp.as_ref());
-    if since.is_some_and(|since| is_overdue(since.0)) {
-        return PodState::failing("NotReady", ready.and_then(|ready| ready.message.as_ref()));
-    }
-    PodState::Fine("starting")
-}
-
-fn container_fault(container: &ContainerStatus) -> Option<PodState> {
-    let state = container.state.as_ref()?;
-    if let Some(ended) = state.terminated.as_ref().filter(|t| t.exit_code != 0) {
-        let message = format!(
-            "container {} exited with {}",
-            container.name, ended.exit_code
-        );
-        let reason = ended.reason.as_deref().unwrap_or("Error");
-        return Some(PodState::failing(reason, Some(&message)));
-    }
-
-    let waiting = state.waiting.as_ref()?;
-    match waiting.reason.as_deref()? {
-        "ContainerCreating" | "PodInitializing" => None,
-        reason => Some(PodState::failing(reason, waiting.message.as_ref())),
-    }
+    Ok((failing > 0).then(|| Section {
+        summary: format!("{failing} failing"),
+        details: problems.lines(),
+    }))
 }
 
 /// For each reason, the number of objects that have it, and the first of them with its message.
@@ -264,4 +215,15 @@ where
             return Ok(());
         }
     }
+}
+
+/// Returns whether the API serves a kind, and the user may list it.
+pub(super) async fn may_list<K: Resource<DynamicType = ()>>(
+    env: &Env,
+    client: &Client,
+) -> Outcome<bool> {
+    let path = format!("{}?limit=1", K::url_path(&(), None));
+    let request = http::Request::get(path).body(Body::empty())?;
+    let response = ask(env, client.send(request)).await?;
+    Ok(!matches!(response.status().as_u16(), 403 | 404))
 }

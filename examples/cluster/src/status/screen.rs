@@ -39,7 +39,7 @@ pub(super) fn render(sections: Sections) -> String {
         let is_cut = *granted < section.details.len();
         let shown = granted.saturating_sub(is_cut.into());
         lines.extend(section.details[..shown].iter().map(|text| detail(text)));
-        if is_cut {
+        if is_cut && *granted > 0 {
             lines.push(format!("  and {} more", section.details.len() - shown));
         }
     }

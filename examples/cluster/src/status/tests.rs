@@ -1,10 +1,6 @@
-//! Tests of the layout, and of the states of pods.
+//! Tests of the layout.
 
-use super::{
-    objects::{PodState, pod_state},
-    screen::{self, MAX_COLUMNS, MAX_LINES, Section},
-};
-use serde_json::json;
+use super::screen::{self, MAX_COLUMNS, MAX_LINES, Section};
 
 fn section(details: usize) -> Section {
     Section {
@@ -58,65 +54,10 @@ fn long_message_is_cut_and_cannot_control_the_terminal() {
 }
 
 #[test]
-fn pod_is_failing_for_a_fault_or_after_five_minutes_without_being_ready() {
-    let (old, new) = ("2030-01-01T00:00:00Z", "2030-01-01T00:59:00Z");
-    let now = "2030-01-01T01:00:00Z".parse().unwrap();
-    let container = |state| json!([{ "name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state }]);
-    let waiting = |reason| container(json!({ "waiting": { "reason": reason } }));
-    let killed = container(json!({ "terminated": { "exitCode": 137, "reason": "OOMKilled" } }));
-    let ready = |is, at| json!([{ "type": "Ready", "status": is, "lastTransitionTime": at }]);
-    let unschedulable =
-        json!([{ "type": "PodScheduled", "status": "False", "reason": "Unschedulable" }]);
+fn more_sections_with_problems_than_spare_lines_fit_the_screen() {
+    let sections = (0..13).map(|_| ("Title", Ok(section(3))));
 
-    for (deleted, status, expected) in [
-        (None, json!({ "conditions": ready("True", old) }), "ready"),
-        (
-            None,
-            json!({ "conditions": ready("False", new) }),
-            "starting",
-        ),
-        (
-            None,
-            json!({ "conditions": ready("False", old) }),
-            "NotReady",
-        ),
-        (
-            None,
-            json!({ "conditions": unschedulable }),
-            "Unschedulable",
-        ),
-        (
-            None,
-            json!({ "containerStatuses": waiting("ContainerCreating") }),
-            "starting",
-        ),
-        (
-            None,
-            json!({ "initContainerStatuses": waiting("ErrImagePull") }),
-            "ErrImagePull",
-        ),
-        (None, json!({ "containerStatuses": killed }), "OOMKilled"),
-        (
-            None,
-            json!({ "reason": "Evicted", "containerStatuses": killed }),
-            "Evicted",
-        ),
-        (None, json!({ "phase": "Succeeded" }), "completed"),
-        (
-            Some(new),
-            json!({ "containerStatuses": killed }),
-            "terminating",
-        ),
-        (Some(old), json!({}), "Terminating"),
-    ] {
-        let metadata = json!({ "creationTimestamp": new, "deletionTimestamp": deleted });
-        let pod = json!({ "metadata": metadata, "status": status });
+    let text = screen::render(sections.collect());
 
-        let state = match pod_state(&serde_json::from_value(pod).unwrap(), now) {
-            PodState::Fine(state) => state.to_owned(),
-            PodState::Failing { reason, .. } => reason,
-        };
-
-        assert_eq!(state, expected, "{status}");
-    }
+    assert_eq!(text.lines().count(), MAX_LINES, "{text}");
 }

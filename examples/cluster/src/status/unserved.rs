@@ -1,22 +1,54 @@
-//! The section on the Ingresses and load balancers that nothing serves.
+//! The sections on the Ingresses and load balancers that nothing serves, or is known to serve.
 
 use super::{
-    objects::{for_each, title},
+    objects::{for_each, may_list, title},
     screen::Section,
 };
-use crate::{Outcome, health::ask};
+use crate::Outcome;
 use k8s_openapi::api::{
     core::v1::{Node, Service},
     networking::v1::{Ingress, IngressClass},
 };
-use kube::{Client, Resource, client::Body};
+use kube::Client;
 use luthier::{
     env::Env,
-    kube::rules::diagnosis::{Unserved, has_pool_address, is_announcer},
+    kube::rules::diagnosis::{Severity, Unserved, has_pool_address, is_announcer},
 };
 
-/// Returns `None` if everything that the user may list is served.
-pub(super) async fn section(env: &Env, client: &Client) -> Outcome<Option<Section>> {
+/// Returns the sections that have findings, with their titles.
+pub(super) async fn sections(env: &Env, client: &Client) -> Vec<(&'static str, Outcome<Section>)> {
+    let found = match findings(env, client).await {
+        Ok(found) => found,
+        Err(why) => return vec![("Unserved", Err(why))],
+    };
+
+    let mut sections = Vec::new();
+    for (title, severity, predicate) in [
+        (
+            "Unserved",
+            Severity::Warning,
+            "no address that is known to work",
+        ),
+        (
+            "Unconfirmed",
+            Severity::Note,
+            "no sure sign of a controller",
+        ),
+    ] {
+        let own = found.iter().filter(|(_, one)| one.severity == severity);
+        let details = Vec::from_iter(own.map(|(name, one)| format!("{name}: {}", one.message)));
+        let summary = match details.len() {
+            0 => continue,
+            1 => format!("1 object has {predicate}"),
+            count => format!("{count} objects have {predicate}"),
+        };
+        sections.push((title, Ok(Section { summary, details })));
+    }
+    sections
+}
+
+/// Returns the findings that are due, on the objects that the user may list.
+async fn findings(env: &Env, client: &Client) -> Outcome<Vec<(String, Unserved)>> {
     // An Ingress controller takes its address from a load balancer, so those come first.
     let mut found = Vec::new();
     if may_list::<Service>(env, client).await? {
@@ -28,14 +60,7 @@ pub(super) async fn section(env: &Env, client: &Client) -> Outcome<Option<Sectio
 
     let now = luthier::kube::time(env.wall()).0;
     found.retain(|(_, unserved)| unserved.due <= now);
-    let summary = match found.len() {
-        0 => return Ok(None),
-        1 => "1 object has no working address".to_owned(),
-        count => format!("{count} objects have no working address"),
-    };
-    let line = |(name, unserved): (String, Unserved)| format!("{name}: {}", unserved.message);
-    let details = found.into_iter().map(line).collect();
-    Ok(Some(Section { summary, details }))
+    Ok(found)
 }
 
 async fn load_balancers(env: &Env, client: &Client) -> Outcome<Vec<(String, Unserved)>> {
@@ -75,12 +100,4 @@ async fn ingresses(env: &Env, client: &Client) -> Outcome<Vec<(String, Unserved)
     })
     .await?;
     Ok(found)
-}
-
-/// Returns whether the API serves a kind, and the user may list it.
-async fn may_list<K: Resource<DynamicType = ()>>(env: &Env, client: &Client) -> Outcome<bool> {
-    let path = format!("{}?limit=1", K::url_path(&(), None));
-    let request = http::Request::get(path).body(Body::empty())?;
-    let response = ask(env, client.send(request)).await?;
-    Ok(!matches!(response.status().as_u16(), 403 | 404))
 }

@@ -74,7 +74,7 @@ async fn pods(namespace: &Object<'_>) -> Result<Markup> {
     let cx = namespace.cx;
     let kind = cx.kinds().await?.by_id("pods")?;
     let query = Query {
-        filter: list::state_filter(kind, UNHEALTHY)?,
+        filter: list::state_filter(UNHEALTHY)?,
         ..Query::first(MAX_PODS)
     };
     let table = query.run(cx, &kind.collection(namespace.name)).await?;

@@ -1,7 +1,7 @@
 //! The state of a pod, a workload or a claim.
 //!
-//! Of an object's metadata, these rules read only the times of its creation and deletion. The
-//! console passes no more.
+//! These rules read only an object's status, `spec.replicas`, and the times of its creation and
+//! deletion. The console's lists decode no more.
 
 use k8s_openapi::{
     api::{
