@@ -3,6 +3,7 @@
 //! A check reports only what keeps the start, or a part of the cluster, from working with the given
 //! flags. Each problem has a cause and a remedy.
 
+mod cause;
 mod cluster;
 mod dns;
 mod host;
@@ -26,6 +27,7 @@ use crate::{
     output::{print, wrap},
     unit::{Manager, Unit},
 };
+use cause::Cause;
 use start::Start;
 use std::{ffi::OsString, fmt::Display};
 
@@ -34,6 +36,7 @@ const NAME_COLUMNS: usize = 16;
 
 #[derive(Debug, PartialEq, Eq)]
 struct Problem {
+    kind: Cause,
     cause: String,
     remedy: String,
 }
@@ -41,9 +44,14 @@ struct Problem {
 impl Problem {
     fn new(cause: impl Display, remedy: impl Display) -> Self {
         Self {
+            kind: Cause::Other,
             cause: cause.to_string(),
             remedy: remedy.to_string(),
         }
+    }
+
+    fn with_kind(self, kind: Cause) -> Self {
+        Self { kind, ..self }
     }
 }
 

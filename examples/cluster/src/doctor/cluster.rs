@@ -1,7 +1,7 @@
 //! The checks that involve a server: the way to it, its health, and this machine's Node.
 
 use super::{
-    Findings, Problem, Skipped, remedies,
+    Cause, Findings, Problem, Skipped, remedies,
     start::{Start, skip_if},
 };
 use crate::{
@@ -114,7 +114,9 @@ pub(super) async fn health(start: &Start<'_>) -> Findings {
         Ok(health) => health,
         Err(why) => {
             let cause = format!("the server is running, but its API does not respond: {why}");
-            return Ok(vec![Problem::new(cause, SEE_LOG)]);
+            return Ok(vec![
+                Problem::new(cause, SEE_LOG).with_kind(Cause::ApiUnresponsive),
+            ]);
         }
     };
 
@@ -134,7 +136,9 @@ pub(super) async fn node(start: &Start<'_>) -> Findings {
         Ok(node) => node.ok_or(Skipped("the cluster has no Node of this machine's name"))?,
         Err(why) => {
             let cause = format!("cannot read the Node {name}: {why}");
-            return Ok(vec![Problem::new(cause, SEE_LOG)]);
+            return Ok(vec![
+                Problem::new(cause, SEE_LOG).with_kind(Cause::NodeUnreadable),
+            ]);
         }
     };
 

@@ -1,9 +1,13 @@
 //! The remedies for the conditions of a Node and the failing checks of a server.
 
-use super::Problem;
-use luthier::kube::rules::diagnosis::{FailedCheck, NOT_READY, NodeProblem, Severity};
+use super::{
+    Problem,
+    cause::{Cause, Limitation},
+};
+use luthier::kube::rules::diagnosis::{FailedCheck, MachineFault, NodeProblem, Severity};
 
 /// The source of a remedy.
+#[derive(Clone, Copy)]
 enum Remedy {
     Text(&'static str),
     /// The message's own, which follows the last of these separators.
@@ -12,72 +16,71 @@ enum Remedy {
 
 use Remedy::{After, Text};
 
-/// The condition whose message lists several causes.
-const RUNTIME_LIMITED: &str = "RuntimeLimited";
-
-/// A condition, a part of its message, and the remedy. The first row that fits applies.
+/// The remedy for each condition that has only one cause.
 #[rustfmt::skip]
-const OF_CONDITIONS: &[(&str, &str, Remedy)] = &[
-    ("DiskPressure", "", Text("free some space on the disk of the data directory")),
-    ("MemoryPressure", "", Text("free some memory, or move pods to other nodes")),
-    ("PIDPressure", "", Text("end some processes, or raise the sysctl kernel.pid_max")),
-    ("AddressUnavailable", "", After(": ")),
-    ("FirewallBlocksPods", "", After(". ")),
-    ("HostPortsUnavailable", "", After(": ")),
-    ("PodEgressUnavailable", "", After(": ")),
-    ("PodNetworkIsolated", "", After(": ")),
-    ("StandardPathsUnavailable", "", After(". ")),
-    ("DataplaneUnavailable", "", Text(
+const OF_CONDITIONS: &[(&str, Remedy)] = &[
+    ("DiskPressure", Text("free some space on the disk of the data directory")),
+    ("MemoryPressure", Text("free some memory, or move pods to other nodes")),
+    ("PIDPressure", Text("end some processes, or raise the sysctl kernel.pid_max")),
+    ("AddressUnavailable", After(": ")),
+    ("FirewallBlocksPods", After(". ")),
+    ("HostPortsUnavailable", After(": ")),
+    ("PodEgressUnavailable", After(": ")),
+    ("PodNetworkIsolated", After(": ")),
+    ("StandardPathsUnavailable", After(". ")),
+    ("DataplaneUnavailable", Text(
         "give the machine nft and what else docs/operate/firewalls.md lists, and restart the node",
     )),
-    ("NetworkUnavailable", "", Text(
+    ("NetworkUnavailable", Text(
         "check the pods of the network's plugin, or restart the node with the cluster's \
          --flannel-backend",
     )),
-    ("TunnelUnavailable", "", Text(
+    ("TunnelUnavailable", Text(
         "let this machine reach the API port of every server (docs/operate/nat.md)",
-    )),
-    (RUNTIME_LIMITED, "limits are not enforced", After(". ")),
-    (RUNTIME_LIMITED, "subordinate IDs", After(": ")),
-    (RUNTIME_LIMITED, "needs Linux", After(": ")),
-    (RUNTIME_LIMITED, "", Text(
-        "run the node as root on a machine that has this feature, or keep the pods that need it on \
-         other nodes (docs/features/containers.md)",
-    )),
-    (NOT_READY, "network not ready", Text(
-        "with --network cni, install a plugin and check its pods (docs/features/cni.md). Otherwise \
-         the node's log names the step that fails",
-    )),
-    (NOT_READY, "", Text(
-        "check that the node reaches a server and that its runtime responds. Its log names the step \
-         that fails",
     )),
 ];
 
 /// Returns a problem for each cause in a condition of the Node `node`.
 pub(super) fn of_condition(node: &str, condition: &NodeProblem) -> Vec<Problem> {
-    let name = &condition.name;
-    let messages = match condition.severity {
-        Severity::Note => Vec::new(),
-        _ if name == RUNTIME_LIMITED => Vec::from_iter(condition.message.split("; ")),
-        _ => vec![condition.message.as_str()],
-    };
+    if condition.severity == Severity::Note {
+        return Vec::new();
+    }
 
+    let name = &condition.name;
     let unknown = format!(
         "see the log of the program that sets this condition. `kubectl get node {node} -o yaml \
          --show-managed-fields` names it"
     );
-    let problem = |message: &str| {
-        let (cause, remedy) = with_remedy(name, message).unwrap_or((message, unknown.as_str()));
-        Problem::new(format!("the Node {node} reports {name}: {cause}"), remedy)
+    let problem = |(kind, message): (Cause, &str)| {
+        let (cause, remedy) = with_remedy(&kind, message).unwrap_or((message, unknown.as_str()));
+        Problem::new(format!("the Node {node} reports {name}: {cause}"), remedy).with_kind(kind)
     };
-    messages.into_iter().map(problem).collect()
+    Cause::of_condition(condition)
+        .into_iter()
+        .map(problem)
+        .collect()
 }
 
-fn with_remedy<'a>(condition: &str, message: &'a str) -> Option<(&'a str, &'a str)> {
-    let mut rows = OF_CONDITIONS.iter();
-    let (.., remedy) = rows.find(|(name, part, _)| *name == condition && message.contains(part))?;
-    match *remedy {
+fn with_remedy<'a>(kind: &Cause, message: &'a str) -> Option<(&'a str, &'a str)> {
+    let remedy = match kind {
+        Cause::Condition(name) => OF_CONDITIONS.iter().find(|row| row.0 == name.as_str())?.1,
+        Cause::RuntimeLimited(Limitation::Delegation) => After(". "),
+        Cause::RuntimeLimited(Limitation::SubordinateIds | Limitation::Kernel) => After(": "),
+        Cause::RuntimeLimited(_) => Text(
+            "run the node as root on a machine that has this feature, or keep the pods that need \
+             it on other nodes (docs/features/containers.md)",
+        ),
+        Cause::NetworkNotReady => Text(
+            "with --network cni, install a plugin and check its pods (docs/features/cni.md). \
+             Otherwise the node's log names the step that fails",
+        ),
+        Cause::NotReady => Text(
+            "check that the node reaches a server and that its runtime responds. Its log names \
+             the step that fails",
+        ),
+        _ => return None,
+    };
+    match remedy {
         Text(text) => Some((message, text)),
         After(separator) => message.rsplit_once(separator),
     }
@@ -93,7 +96,9 @@ pub(super) fn of_check(check: &FailedCheck) -> Problem {
             "start that server, and open the peer port to it. If it is lost for good, see \
              `luthier member remove`"
         }
-        _ if check.cause.contains("No space left") => "free some space on that disk",
+        _ if check.machine_fault() == Some(MachineFault::DiskFull) => {
+            "free some space on that disk"
+        }
         "pod-setup" => "check the node's network plugin, and that its range has free addresses",
         "store-space" => "free some disk space, or raise --quota-backend-bytes",
         "etcd-connection" | "compaction" => "start etcd, or correct --datastore-endpoint",
@@ -119,4 +124,5 @@ pub(super) fn of_check(check: &FailedCheck) -> Problem {
     };
     let FailedCheck { name, cause, .. } = check;
     Problem::new(format!("the check {name} fails: {cause}"), remedy)
+        .with_kind(Cause::of_check(check))
 }

@@ -1,7 +1,7 @@
 //! The checks of the data directory, its disk, and the files that a start reads.
 
 use super::{
-    Findings, Problem, Skipped,
+    Cause, Findings, Problem, Skipped,
     start::{Start, skip_if},
 };
 use crate::{
@@ -85,10 +85,11 @@ pub(super) fn disk(start: &Start<'_>) -> Findings {
         .map_or(0, |all| all.min_free_disk_bytes(capacity));
     // Some file systems report no sizes.
     if capacity > 0 && free < MIN_FREE_BYTES {
-        problems.push(Problem::new(
+        let problem = Problem::new(
             format!("the disk of {path} is full: only {} are free", size(free)),
             "free some space, or choose another disk with --data-dir",
-        ));
+        );
+        problems.push(problem.with_kind(Cause::DiskFull));
     } else if free < threshold {
         problems.push(Problem::new(
             format!(

@@ -3,71 +3,109 @@
 //! The checks of the machine, the server's health and the Node's conditions overlap. The problem
 //! that is nearest to the cause has the best remedy.
 
-use super::{Findings, Problem, Skipped};
+use super::{
+    Findings, Problem, Skipped,
+    cause::{Cause, Limitation},
+};
+use luthier::kube::rules::diagnosis::MachineFault;
 
-/// The name of a check, and a part of a problem's cause.
-type Pattern = (&'static str, &'static str);
+/// A set of problems.
+enum Pattern {
+    /// All that a check of the doctor finds.
+    Check(&'static str),
+    /// Those with this cause.
+    Is(Cause),
+    /// A limitation of the Node's runtime.
+    Lacks(Limitation),
+    /// A condition of the Node, by its type.
+    Condition(&'static str),
+    /// A health check of the server, by its name.
+    Health(&'static str),
+    /// A control loop of the server, by its name.
+    Loop(&'static str),
+    /// Any health check that this fault of the machine fails.
+    Machine(MachineFault),
+}
 
-const NO_QUORUM: Pattern = ("health", "check store-quorum ");
-const NO_ETCD: Pattern = ("health", "check etcd-connection ");
-const NO_STORE: &[Pattern] = &[NO_QUORUM, NO_ETCD];
-const NO_PRIVILEGES: &[Pattern] = &[("root", ""), ("user-namespaces", "")];
-const NO_ADDRESS: &[Pattern] = &[("node", "reports AddressUnavailable")];
+use Pattern::{Check, Condition, Health, Is, Lacks, Loop, Machine};
+
+impl Pattern {
+    fn matches(&self, found_by: &str, problem: &Problem) -> bool {
+        match (self, &problem.kind) {
+            (Check(name), _) => *name == found_by,
+            (Is(wanted), kind) => wanted == kind,
+            (Lacks(wanted), Cause::RuntimeLimited(limitation)) => wanted == limitation,
+            (Condition(name), Cause::Condition(condition)) => name == condition,
+            (Health(name), Cause::Health { check, .. }) => name == check,
+            (Loop(name), Cause::Health { control_loop, .. }) => {
+                control_loop.as_deref() == Some(*name)
+            }
+            (Machine(wanted), Cause::Health { fault, .. }) => *fault == Some(*wanted),
+            _ => false,
+        }
+    }
+}
+
+const NO_STORE: &[Pattern] = &[Health("store-quorum"), Health("etcd-connection")];
+const NO_CGROUPS: &[Pattern] = &[Check("delegation"), Check("cgroups")];
+const NO_PRIVILEGES: &[Pattern] = &[Check("root"), Check("user-namespaces")];
+const NO_NODE: &[Pattern] = &[
+    Check("runtime"),
+    Health("container-runtime"),
+    Condition("AddressUnavailable"),
+];
 
 /// Each symptom, with the problems that explain it. No chain of rows may lead back to its start.
 #[rustfmt::skip]
 const SYMPTOMS: &[(Pattern, &[Pattern])] = &[
-    (("node", "cgroup"), &[("delegation", ""), ("cgroups", "")]),
-    (("node", "no cgroups"), NO_PRIVILEGES),
-    (("node", "only host programs"), NO_PRIVILEGES),
-    (("node", "are not allowed here"), NO_PRIVILEGES),
-    (("node", "subordinate IDs"), &[("subordinate-ids", "")]),
-    (("node", "needs Linux"), &[("kernel", "")]),
-    (("node", "reports PodEgressUnavailable"), &[("gateway", "")]),
-    (("node", "reports DataplaneUnavailable"), &[("nft", ""), ("forwarding", "")]),
-    (("node", "reports FirewallBlocksPods"), &[("firewall", "")]),
-    (("node", "reports DiskPressure"), &[("disk", "")]),
-    (("node", "network not ready"), &[("cni", ""), ("node", "reports DataplaneUnavailable")]),
-    (("node", "reports NotReady"), &[("runtime", ""), ("health", "check container-runtime ")]),
-    (("node", "reports NotReady"), NO_ADDRESS),
-    (("node", "cannot read the Node"), &[("server", ""), ("health", "does not respond")]),
-    (("node", "cannot read the Node"), NO_STORE),
-    (("health", "check address "), NO_ADDRESS),
-    (("health", "check container-runtime "), &[("runtime", "")]),
-    (("health", "check docker"), &[("runtime", "")]),
-    (("health", "check store-space "), &[("disk", "is full")]),
-    (("health", "the pod's network"), &[("cni", ""), ("nft", "")]),
-    (("health", "No space left"), &[("disk", "")]),
-    (("health", "check reconcile fails: services "), &[
-        ("node", "reports DataplaneUnavailable"),
-        ("node", "reports HostPortsUnavailable"),
-    ]),
-    (("health", "check etcd "), NO_STORE),
-    (("health", "check store-cache "), NO_STORE),
-    (("health", "check store-peer "), NO_STORE),
-    (("health", "check election "), NO_STORE),
-    (("health", "check events "), NO_STORE),
-    (("health", "check heartbeat "), NO_STORE),
-    (("health", "check node-status "), NO_STORE),
-    (("health", "check watch "), NO_STORE),
+    (Lacks(Limitation::Delegation), NO_CGROUPS),
+    (Lacks(Limitation::Controller), NO_CGROUPS),
+    (Lacks(Limitation::Cgroups), NO_CGROUPS),
+    (Lacks(Limitation::Cgroups), NO_PRIVILEGES),
+    (Lacks(Limitation::Privileges), NO_PRIVILEGES),
+    (Lacks(Limitation::SubordinateIds), &[Check("subordinate-ids")]),
+    (Lacks(Limitation::Kernel), &[Check("kernel")]),
+    (Condition("PodEgressUnavailable"), &[Check("gateway")]),
+    (Condition("DataplaneUnavailable"), &[Check("nft"), Check("forwarding")]),
+    (Condition("FirewallBlocksPods"), &[Check("firewall")]),
+    (Condition("DiskPressure"), &[Check("disk")]),
+    (Is(Cause::NetworkNotReady), &[Check("cni"), Condition("DataplaneUnavailable")]),
+    (Is(Cause::NetworkNotReady), NO_NODE),
+    (Is(Cause::NotReady), NO_NODE),
+    (Is(Cause::NodeUnreadable), &[Check("server"), Is(Cause::ApiUnresponsive)]),
+    (Is(Cause::NodeUnreadable), NO_STORE),
+    (Health("address"), &[Condition("AddressUnavailable")]),
+    (Health("container-runtime"), &[Check("runtime")]),
+    (Health("docker"), &[Check("runtime")]),
+    (Health("docker-logs"), &[Check("runtime")]),
+    (Health("store-space"), &[Is(Cause::DiskFull)]),
+    (Machine(MachineFault::PodNetwork), &[Check("cni"), Check("nft")]),
+    (Machine(MachineFault::DiskFull), &[Check("disk")]),
+    (Loop("services"), &[Condition("DataplaneUnavailable"), Condition("HostPortsUnavailable")]),
+    (Health("etcd"), NO_STORE),
+    (Health("store-cache"), NO_STORE),
+    (Health("store-peer"), NO_STORE),
+    (Health("election"), NO_STORE),
+    (Health("events"), NO_STORE),
+    (Health("heartbeat"), NO_STORE),
+    (Health("node-status"), NO_STORE),
+    (Health("watch"), NO_STORE),
 ];
 
 pub(super) fn remove(checks: &mut [(&'static str, Findings)]) {
-    let is_found = |(check, part): &Pattern| {
-        let named = checks.iter().filter(|(name, _)| name == check);
-        let mut problems = named.flat_map(|(_, findings)| findings.iter().flatten());
-        problems.any(|problem| problem.cause.contains(part))
+    let is_found = |pattern: &Pattern| {
+        checks.iter().any(|(name, findings)| {
+            let mut problems = findings.iter().flatten();
+            problems.any(|problem| pattern.matches(name, problem))
+        })
     };
     let explained = SYMPTOMS
         .iter()
         .filter(|(_, causes)| causes.iter().any(is_found));
-    let explained = Vec::from_iter(explained.map(|(symptom, _)| *symptom));
+    let explained = Vec::from_iter(explained.map(|(symptom, _)| symptom));
 
     for (name, findings) in checks {
-        let is_symptom = |problem: &Problem| {
-            let mut patterns = explained.iter();
-            patterns.any(|(check, part)| *check == *name && problem.cause.contains(part))
-        };
+        let is_symptom = |problem: &Problem| explained.iter().any(|one| one.matches(name, problem));
         if let Ok(problems) = findings
             && !problems.is_empty()
         {
@@ -81,8 +119,11 @@ pub(super) fn remove(checks: &mut [(&'static str, Findings)]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::remedies::of_condition, *};
-    use luthier::kube::rules::diagnosis::node_problems;
+    use super::{
+        super::remedies::{of_check, of_condition},
+        *,
+    };
+    use luthier::kube::rules::diagnosis::{FailedCheck, node_problems};
     use serde_json::json;
 
     /// Returns the problems of a ready Node with one more condition, while `failing` fails too.
@@ -115,6 +156,26 @@ mod tests {
         assert_eq!(remedies("dns"), ["Delegate one", "install uidmap"]);
         assert_eq!(remedies("delegation"), ["install uidmap"]);
         assert_eq!(remedies("subordinate-ids"), ["Delegate one"]);
+    }
+
+    #[test]
+    fn condition_that_only_mentions_another_cause_is_kept() {
+        let problems = remaining("KernelDeadlock", "a task hangs in a cgroup", "delegation");
+
+        assert_eq!(problems.len(), 1);
+    }
+
+    #[test]
+    fn lost_quorum_explains_only_the_checks_that_need_the_store() {
+        let problem =
+            |name: &str| of_check(&FailedCheck::parse(name, "failed: check etcd first")[0]);
+        let found = ["store-quorum", "etcd", "manifests"].map(problem);
+        let mut checks = [("health", Ok(Vec::from(found)))];
+
+        remove(&mut checks);
+
+        let [(_, left)] = checks;
+        assert_eq!(left.unwrap(), ["store-quorum", "manifests"].map(problem));
     }
 
     #[test]
