@@ -1,6 +1,6 @@
 //! The context of a named cluster in the user's kubeconfig.
 //!
-//! The file is chosen as by `PathOptions` in client-go's `tools/clientcmd/config.go`.
+//! The choice of the file follows `PathOptions` in client-go's `tools/clientcmd/config.go`.
 
 use crate::{
     Context, Outcome,
@@ -17,6 +17,7 @@ use nix::unistd::{AccessFlags, access};
 use std::{
     collections::BTreeSet,
     env, fs,
+    os::unix::fs::MetadataExt,
     path::{self, Path, PathBuf},
 };
 
@@ -28,7 +29,8 @@ pub(super) struct Destination {
     path: PathBuf,
 }
 
-/// Returns the cluster's own kubeconfig, under the name of its context.
+/// Reads the kubeconfig in the cluster's data directory, and renames its entries to the cluster's
+/// context name.
 pub(super) fn own(cluster: &Cluster) -> Outcome<Document> {
     let path = cluster.data_dir().join(kubeconfig::FILE_NAME);
     let own = read(&path)?.extract(kubeconfig::CONTEXT);
@@ -54,14 +56,15 @@ impl Destination {
         })
     }
 
-    /// Fails if the context could not be added, before anything starts.
+    /// Checks that the context can be added, so that a command fails before it starts the cluster.
     pub(super) fn check(&self, cluster: &Cluster) -> Outcome {
         if self.is_discarded() {
             return Ok(());
         }
         self.check_writable().context(self.path.display())?;
 
-        // kubectl takes each name from the first of its files that has it.
+        // kubectl merges its files and keeps the first entry of each name, so the name must be
+        // unused in all of them.
         let files = merged_with(&self.path);
         for file in files.iter().filter(|file| file.is_file()) {
             require_free_name(cluster, &read(file)?).context(file.display())?;
@@ -79,7 +82,7 @@ impl Destination {
         } else if is_protected || access(nearest, AccessFlags::W_OK).is_err() {
             "it is read-only: make it writable, or"
         } else if is_in_data_dir(path) {
-            // The commands for that directory would follow the new context.
+            // Commands on that data directory use this file, and would reach the wrong cluster.
             "it is the kubeconfig of a data directory: unset KUBECONFIG, or"
         } else {
             return Ok(());
@@ -103,7 +106,8 @@ impl Destination {
         let mut file = read(path)?;
         require_free_name(cluster, &file).context(path.display())?;
 
-        // First, so that no file has a context that `delete` does not find.
+        // The record is saved before the kubeconfig, so that `delete` finds the context even if
+        // this process is killed between the two writes.
         prepend(
             &mut record.previous_contexts,
             history(file.current_context()),
@@ -114,11 +118,20 @@ impl Destination {
         record.previous_contexts.truncate(MAX_PREVIOUS_CONTEXTS);
         cluster.save(&record)?;
 
+        let mode = fs::metadata(path).context(path.display())?.mode() & 0o777;
         file.insert(&own);
-        kubeconfig_file::save_private(path, &file).context(path.display())
+        kubeconfig_file::save_private(path, &file).context(path.display())?;
+        if mode & 0o077 != 0 {
+            announce(&format!(
+                "changed the mode of {} from {mode:o} to 600, because it now holds an \
+                 administrator's key",
+                path.display()
+            ));
+        }
+        Ok(())
     }
 
-    /// Returns the text that tells a user how to reach the cluster.
+    /// Returns the instructions for connecting to the cluster with kubectl.
     pub(super) fn instructions(&self, cluster: &Cluster) -> String {
         if self.is_discarded() {
             return format!(
@@ -147,7 +160,9 @@ impl Destination {
     }
 }
 
-/// Removes the cluster's entries from the files that got them, and from those that kubectl reads.
+/// Removes the cluster's entries from the recorded kubeconfigs and from those that kubectl reads.
+///
+/// Each file keeps its current mode, because it may have gained other credentials since `add`.
 pub(super) async fn remove(env: &Env, cluster: &Cluster, record: &Record) -> Outcome {
     let own = own(cluster).ok();
     let authority = own.as_ref().and_then(Document::authority);
@@ -156,7 +171,7 @@ pub(super) async fn remove(env: &Env, cluster: &Cluster, record: &Record) -> Out
     };
     let name = cluster.context_name();
 
-    // A damaged file is an obstacle only if it is known to have had the context.
+    // An unreadable file is skipped, unless the cluster's record lists it.
     let mut listed = Vec::new();
     let mut paths = BTreeSet::from_iter(record.kubeconfigs.iter().map(PathBuf::from));
     for path in files_of_kubectl().into_iter().filter(|path| path.is_file()) {
@@ -194,7 +209,7 @@ pub(super) async fn remove(env: &Env, cluster: &Cluster, record: &Record) -> Out
     Ok(())
 }
 
-/// Returns the files that kubectl reads when it reads `path`, in their order.
+/// Returns `path` and the files that kubectl merges with it, in order of precedence.
 fn merged_with(path: &Path) -> Vec<PathBuf> {
     let files = files_of_kubectl();
     if files.iter().any(|file| file == path) {
@@ -203,7 +218,7 @@ fn merged_with(path: &Path) -> Vec<PathBuf> {
     vec![path.to_owned()]
 }
 
-/// Returns the context that kubectl uses: that of the first of `files` which names one.
+/// Returns the first `current-context` that is set in `files`, as kubectl does.
 fn current_context(files: &[PathBuf]) -> Option<String> {
     let existing = files.iter().filter(|path| path.is_file());
     existing.flat_map(|path| read(path)).find_map(|file| {
@@ -230,8 +245,8 @@ pub(super) async fn renew(env: &Env, cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// Returns the current context and, if it is a named cluster's, those before it. That cluster may
-/// be deleted first.
+/// Returns the contexts that `remove` may restore, most recent first. If `current` belongs to a
+/// named cluster, its previous contexts follow, because that cluster may be deleted earlier.
 fn history(current: Option<&str>) -> Vec<String> {
     let mut contexts = Vec::from_iter(current.map(str::to_owned));
     if let Some(name) = current.and_then(|context| context.strip_prefix(CONTEXT_PREFIX))
@@ -252,7 +267,7 @@ fn require_free_name(cluster: &Cluster, file: &Document) -> Outcome {
     let name = cluster.context_name();
     let list = match own(cluster) {
         Ok(own) => file.conflict_with(&own),
-        // The start writes a lost kubeconfig again, and the check is then repeated.
+        // Starting the cluster recreates its missing kubeconfig, and `add` then checks again.
         Err(_) if cluster.exists() => None,
         Err(_) => file.list_with(&name),
     };

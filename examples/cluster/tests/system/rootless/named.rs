@@ -32,9 +32,10 @@ fn two_clusters_run_on_loopback_beside_a_foreign_context_and_leave_nothing() {
         mount --bind resolv.conf /etc/resolv.conf",
     );
     machine.file("foreign", FOREIGN);
-    machine.as_user("install -D -m 600 /var/lib/lab/foreign .kube/config");
+    machine.as_user("install -D -m 644 /var/lib/lab/foreign .kube/config");
 
-    let created = machine.as_user(&block("named-create").text);
+    let created = machine.as_user(&format!("exec 2>&1; {}", block("named-create").text));
+    assert_eq!(created.matches("from 644 to 600").count(), 1, "{created}");
     assert_eq!(created.matches(" Running ").count(), 2, "{created}");
     assert!(created.contains("luthier-dev   Ready"), "{created}");
     let pods = "kubectl get node luthier-test -o jsonpath={.status.capacity.pods}";
@@ -47,6 +48,7 @@ fn two_clusters_run_on_loopback_beside_a_foreign_context_and_leave_nothing() {
 
     machine.as_user(&block("named-delete").text);
     assert_eq!(machine.as_user("cat .kube/config"), FOREIGN);
+    assert_eq!(machine.as_user("stat --printf %a .kube/config"), "600");
     assert_eq!(machine.as_user("ls -A .local/share/luthier-clusters"), "");
     assert_eq!(leftovers(&machine), "");
 }
