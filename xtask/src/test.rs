@@ -105,7 +105,7 @@ impl Run {
         let mut report = Report::default();
         let is_full = self.extent == Extent::Full;
         // Announced now and installed after the first tier, which must pass without them.
-        let installation = tools::Plan::announce(&self.packages.programs());
+        let installation = tools::Plan::announce(&self.packages.programs(is_full));
         let outside = is_full.then(|| {
             // At a low priority it would end last, with a chain of crates that uses one core.
             Project::create("packages", "latest")

@@ -86,11 +86,12 @@ impl Selection {
     }
 
     /// Returns the programs that the selected system tests need.
-    pub(super) fn programs(&self) -> Vec<&'static str> {
-        self.system
-            .iter()
-            .flat_map(|name| programs_of(name))
-            .collect()
+    pub(super) fn programs(&self, runs_large_tests: bool) -> Vec<&'static str> {
+        let mut programs = Vec::from_iter(self.system.iter().flat_map(|name| programs_of(name)));
+        if runs_large_tests && self.system.iter().any(|name| name == "luthier-cli") {
+            programs.extend(tools::OF_LARGE_TESTS);
+        }
+        programs
     }
 
     /// Returns whether a selected system test starts a program that another package builds.
@@ -136,10 +137,12 @@ mod tests {
     #[test]
     fn only_the_selected_system_tests_get_their_programs() {
         let mut selection = Selection::workspace(&root()).unwrap();
-        assert!(selection.programs().contains(&"chromium"));
+        assert!(selection.programs(false).contains(&"chromium"));
+        assert!(!selection.programs(false).contains(&"traefik"));
+        assert!(selection.programs(true).contains(&"traefik"));
 
         selection.system = vec!["luthier-net-dns".to_owned()];
-        assert_eq!(selection.programs(), ["dig"]);
+        assert_eq!(selection.programs(true), ["dig"]);
     }
 
     #[test]
