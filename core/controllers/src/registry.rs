@@ -138,6 +138,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 nodes: i.all(),
                 slices: SliceControl::new(i.all(), cx.writer()),
                 batching: Batching::new(&cx.shared, i.all()),
+                trigger_times: Default::default(),
                 hinted: Default::default(),
             },
         );
@@ -153,6 +154,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 endpoints: i.all(),
                 writer: cx.writer(),
                 batching: Batching::new(&cx.shared, i.all()),
+                trigger_times: Default::default(),
                 expectations: Arc::new(Expectations::new()),
             },
         );

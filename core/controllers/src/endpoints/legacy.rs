@@ -7,7 +7,7 @@ use super::{
     HEADLESS,
     backends::{addresses, families, family, has_managed_endpoints, hostname, is_headless, port},
     batching::{Batching, backends_of},
-    trigger_time::TriggerTime,
+    trigger_time::TriggerTimes,
 };
 use crate::{
     error::{Error, Result},
@@ -47,6 +47,7 @@ pub(crate) struct EndpointsController {
     pub(crate) endpoints: Objects<Endpoints>,
     pub(crate) writer: Writer,
     pub(crate) batching: Batching,
+    pub(crate) trigger_times: TriggerTimes,
     pub(crate) expectations: Arc<Expectations<ObjectKey>>,
 }
 
@@ -95,6 +96,7 @@ impl EndpointsController {
         let existing = self.endpoints.get(key);
         let Some(service) = self.services.get(key) else {
             self.expectations.forget(key);
+            self.trigger_times.forget(key);
             if let Some(e) = existing {
                 // The cache may be missing a new Service with the same name.
                 let live = self.writer.get::<Service>(Some(&key.namespace), &key.name);
@@ -111,6 +113,7 @@ impl EndpointsController {
             return Ok(Next::Done);
         }
         let pods = backends_of(&service, &self.pods);
+        let trigger_time = self.trigger_times.advance(&service, &pods);
 
         let mut subsets = subsets(&service, &pods);
         let truncated = truncate(&mut subsets, MAX_ADDRESSES);
@@ -134,7 +137,7 @@ impl EndpointsController {
                 },
                 subsets,
             };
-            TriggerTime::of_creation(&service).annotate(&mut new.metadata);
+            trigger_time.annotate(&mut new.metadata);
             return match self
                 .writer
                 .create_returning_version(&new, "the Service has no Endpoints")
@@ -158,7 +161,7 @@ impl EndpointsController {
                 |e| {
                     e.subsets.clone_from(&subsets);
                     e.metadata.labels = Some(labels.clone());
-                    TriggerTime::between(&old, e, &pods).annotate(&mut e.metadata);
+                    trigger_time.annotate(&mut e.metadata);
                     let annotations = e.annotations_mut();
                     annotations.remove(OVER_CAPACITY);
                     if truncated {

@@ -9,7 +9,7 @@ use super::{
     packing::{Group, Groups, pack, port_key},
     slice_control::SliceControl,
     topology,
-    trigger_time::TriggerTime,
+    trigger_time::TriggerTimes,
 };
 use crate::{
     error::{Error, Result},
@@ -49,6 +49,7 @@ pub(crate) struct EndpointSliceController {
     pub(crate) nodes: Objects<Node>,
     pub(crate) slices: SliceControl,
     pub(crate) batching: Batching,
+    pub(crate) trigger_times: TriggerTimes,
     /// The Services whose topology-aware hints were computed from the current nodes.
     pub(crate) hinted: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
@@ -85,7 +86,11 @@ impl ControlLoop for EndpointSliceController {
 impl EndpointSliceController {
     async fn sync(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
         let existing = self.slices.of(key, MANAGER).await;
-        let Some(service) = self.services.get(key).filter(|s| has_managed_endpoints(s)) else {
+        let service = self.services.get(key);
+        if service.is_none() {
+            self.trigger_times.forget(key);
+        }
+        let Some(service) = service.filter(|s| has_managed_endpoints(s)) else {
             // The Service was deleted or no longer selects pods.
             lock(&self.hinted).remove(key);
             return self.slices.clear(key, existing).await;
@@ -141,15 +146,7 @@ impl EndpointSliceController {
             .iter()
             .any(|changes| !changes.update.is_empty());
 
-        let trigger_time = if existing.is_empty() {
-            TriggerTime::of_creation(&service)
-        } else {
-            let written = changes_by_family.iter().flat_map(|changes| {
-                let updates = changes.update.iter().map(|(_, new)| new);
-                changes.create.iter().chain(updates)
-            });
-            TriggerTime::of_slices(&existing, written, &pods)
-        };
+        let trigger_time = self.trigger_times.advance(&service, &pods);
         for mut changes in changes_by_family {
             let updates = changes.update.iter_mut().map(|(_, new)| new);
             for slice in changes.create.iter_mut().chain(updates) {

@@ -194,6 +194,7 @@ async fn endpoint_slice_controller_passes_the_contract() {
             nodes: cx.informers.all(),
             slices: SliceControl::new(cx.informers.all(), cx.writer()),
             batching: Batching::new(&cx.shared, cx.informers.all()),
+            trigger_times: Default::default(),
             hinted: Default::default(),
         })
         .await;
@@ -209,6 +210,7 @@ async fn endpoints_controller_passes_the_contract() {
             endpoints: cx.informers.all(),
             writer: cx.writer(),
             batching: Batching::new(&cx.shared, cx.informers.all()),
+            trigger_times: Default::default(),
             expectations: Arc::new(Expectations::new()),
         })
         .await;
