@@ -4,6 +4,7 @@ mod announcements;
 mod cluster;
 mod plan;
 mod pool;
+mod selection;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
@@ -51,6 +52,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///   of a pod is not granted to a Service of another namespace.
 /// - The condition `LoadBalancerAssigned` and an event report each outcome. The condition also
 ///   marks the status as this loop's: an ingress that another program wrote is never changed.
+/// - The labels `enablelb` and `lbpool` of k3s select the nodes. Services of different node pools
+///   can have the same port.
 /// - The statuses are the only state, so a new leader continues where the last one stopped.
 ///
 /// # Bounds
@@ -63,6 +66,8 @@ pub struct LoadBalancers {
     needs_pods: Cancel,
     /// The few pods that have host ports, so that a plan does not go through all.
     port_holders: Arc<MemoryCache<ObjectKey, TrimmedPod>>,
+    /// The warnings in force about labels that select no node, each with the UID of its Service.
+    unselected: Mutex<BTreeSet<(Option<String>, String)>>,
     client: Client,
     recorder: Recorder,
     settings: Settings,
@@ -88,6 +93,7 @@ impl LoadBalancers {
             relevant: Arc::default(),
             needs_pods: Cancel::new(),
             port_holders: Arc::default(),
+            unselected: Mutex::default(),
             client: parts.client.clone(),
             recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
             settings: Settings::default(),
@@ -118,6 +124,18 @@ impl LoadBalancers {
         let keys = lock(&self.relevant).clone();
         let services = keys.iter().filter_map(|key| self.cluster.services.get(key));
         services.collect()
+    }
+
+    fn warn_of_unselected(&self, services: &[Arc<Service>]) {
+        let mut warned = lock(&self.unselected);
+        let before = std::mem::take(&mut *warned);
+        for (service, note) in announcements::unselected(&self.cluster, services) {
+            let warning = (service.metadata.uid.clone(), note.clone());
+            if !before.contains(&warning) {
+                self.recorder.warning(&*service, "NoLoadBalancer", note);
+            }
+            warned.insert(warning);
+        }
     }
 
     /// Writes the status of `service`, unless it has `outcome` already.
@@ -203,6 +221,7 @@ impl ControlLoop for LoadBalancers {
         }
 
         let all = self.relevant_services();
+        self.warn_of_unselected(&all);
         let mut result = Ok(Next::Done);
         for (service, outcome) in plan::plan(&self.settings, &self.cluster, &all, pods.as_ref()) {
             if let Err(error) = self.publish(cx, &service, &outcome).await {

@@ -1,6 +1,7 @@
 use super::{
     WRITE_TIMEOUT,
     cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host},
+    selection::Selection,
     status::{self, Origin},
 };
 use ipnet::IpNet;
@@ -146,10 +147,12 @@ pub(super) fn elect(
     let neighbors = Vec::from_iter(neighbors);
     let mut won = BTreeSet::new();
     for service in services {
+        let selection = cluster::selection(service, &hosts);
         for address in status::addresses(service) {
             let family = IpFamily::of(address);
             let able = neighbors.iter().copied();
-            let able = able.filter(|host| host.address(family).is_some());
+            let able = able
+                .filter(|host| host.address(family).is_some() && selection.admits(&host.labels));
             let candidates = slices.receivers(service, family, able).into_iter();
             let winner = candidates.max_by_key(|host| weight(host, address));
             let is_a_nodes = hosts.iter().any(|host| host.addresses.contains(&address));
@@ -159,6 +162,30 @@ pub(super) fn elect(
         }
     }
     won
+}
+
+/// Returns a warning for each Service with a pool address whose labels select none of the nodes
+/// that announce. It keeps the address, which a refusal would give to another Service.
+pub(super) fn unselected(
+    cluster: &Cluster,
+    services: &[Arc<Service>],
+) -> Vec<(Arc<Service>, String)> {
+    if !services.iter().any(|service| is_pooled(service)) {
+        return Vec::new();
+    }
+
+    let hosts = cluster.hosts();
+    let mut warnings = Vec::new();
+    for service in services.iter().filter(|service| is_pooled(service)) {
+        let selection = cluster::selection(service, &hosts);
+        let is_able = |host: &Host| host.announces && selection.admits(&host.labels);
+        if selection != Selection::All && !hosts.iter().any(is_able) {
+            let labels = selection.qualifier();
+            let note = format!("no node{labels} announces the pool's addresses: label one");
+            warnings.push((service.clone(), note));
+        }
+    }
+    warnings
 }
 
 /// Hashes with FNV-1a and the finalizer of SplitMix64. Nodes of different releases must agree on

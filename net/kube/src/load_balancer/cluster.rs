@@ -2,6 +2,7 @@
 
 pub(super) use luthier_kube::rules::diagnosis::ANNOUNCER_ANNOTATION;
 
+use super::selection::{NodeLabels, Selection};
 use crate::service_fields::{family_name, port_number, protocol, slice_key};
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::{
@@ -157,6 +158,8 @@ pub(super) struct Host {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) kubelet_port: Option<u16>,
     pub(super) announces: bool,
+    pub(super) labels: NodeLabels,
+    pub(super) excluded: bool,
     /// Whether it is ready, not being deleted, and not excluded by its label.
     eligible: bool,
 }
@@ -175,6 +178,8 @@ impl Host {
             addresses: internal.filter_map(|a| a.address.parse().ok()).collect(),
             kubelet_port: kubelet.and_then(|endpoint| port_number(endpoint.port)),
             announces: (meta.annotations.iter()).any(|all| all.contains_key(ANNOUNCER_ANNOTATION)),
+            labels: NodeLabels::of(node),
+            excluded,
             eligible: ready && !excluded && meta.deletion_timestamp.is_none(),
         }
     }
@@ -183,6 +188,11 @@ impl Host {
         let mut all = self.addresses.iter().copied();
         all.find(|address| IpFamily::of(*address) == family)
     }
+}
+
+/// Returns the selection of `service` in a cluster of `hosts`.
+pub(super) fn selection(service: &Service, hosts: &[Host]) -> Selection {
+    Selection::of(service, hosts.iter().map(|host| &host.labels))
 }
 
 fn api_service() -> ObjectKey {

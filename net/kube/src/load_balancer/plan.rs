@@ -3,6 +3,7 @@
 use super::{
     AddressPool,
     cluster::{self, Cluster, Host, Port, Slices},
+    selection::Selection,
     status::{self, Origin},
 };
 use crate::service_fields::family_name;
@@ -68,7 +69,7 @@ pub(super) fn plan(
         hosts: cluster.hosts(),
         slices: cluster.slices_of(&own),
         api_ports: cluster.api_ports(),
-        ports: BTreeMap::new(),
+        ports: Ports::default(),
         host_ports: BTreeMap::new(),
         addresses: BTreeMap::new(),
         external_ips: all.iter().flat_map(|s| external_ips(s)).collect(),
@@ -81,12 +82,20 @@ pub(super) fn plan(
         for pod in pods.list() {
             for port in cluster::host_ports(&pod) {
                 let users = planner.host_ports.entry(port).or_default();
-                users.push(key_of(&*pod));
+                users.push(pod.clone());
             }
         }
     }
     planner.reserve(settings, all, &others);
-    own.iter().for_each(|service| planner.keep(service));
+
+    // A Service that has changed or left its node pool must not evict one that has stayed.
+    let mut holders = own.clone();
+    if settings.pool.is_empty() {
+        holders
+            .sort_by_cached_key(|service| (planner.has_moved(service), planner.selection(service)));
+    }
+    holders.iter().for_each(|service| planner.keep(service));
+
     // A Service that may take any address must not take the one that another requests.
     own.sort_by_key(|service| requested(service).is_none());
     for service in own {
@@ -121,16 +130,35 @@ impl Holder {
     }
 }
 
+/// The ports in use on the nodes' addresses, each with the nodes on which its holders have it.
+#[derive(Debug, Default)]
+struct Ports(BTreeMap<(IpFamily, Port), Vec<(Selection, Holder)>>);
+
+impl Ports {
+    /// Gives `port` to `holder`, unless it is taken on `nodes`.
+    fn hold(&mut self, family: IpFamily, port: Port, nodes: &Selection, holder: Holder) {
+        if self.holder(family, port, nodes).is_none() {
+            let holders = self.0.entry((family, port)).or_default();
+            holders.push((nodes.clone(), holder));
+        }
+    }
+
+    fn holder(&self, family: IpFamily, port: Port, nodes: &Selection) -> Option<&Holder> {
+        let holders = self.0.get(&(family, port))?;
+        let (_, holder) = holders.iter().find(|(held, _)| held.overlaps(nodes))?;
+        Some(holder)
+    }
+}
+
 #[derive(Debug)]
 struct Planner<'a> {
     pool: &'a AddressPool,
     hosts: Vec<Host>,
     slices: Slices,
     api_ports: Vec<Port>,
-    /// The ports in use on the nodes' addresses.
-    ports: BTreeMap<(IpFamily, Port), Holder>,
+    ports: Ports,
     /// Not granted anew to a Service of another namespace.
-    host_ports: BTreeMap<Port, Vec<ObjectKey>>,
+    host_ports: BTreeMap<Port, Vec<Arc<TrimmedPod>>>,
     addresses: BTreeMap<IpAddr, Holder>,
     /// Not picked from the pool. They evict nothing, because any user can list any address.
     external_ips: BTreeSet<IpAddr>,
@@ -149,13 +177,13 @@ impl Planner<'_> {
             .chain(reserved);
         for family in [IpFamily::V4, IpFamily::V6] {
             for (port, name) in system.clone() {
-                let entry = self.ports.entry((family, port));
-                entry.or_insert(Holder::System(name));
+                self.ports
+                    .hold(family, port, &Selection::All, Holder::System(name));
             }
             for service in all {
                 for port in cluster::node_ports(service) {
-                    let entry = self.ports.entry((family, port));
-                    entry.or_insert_with(|| Holder::of(service));
+                    self.ports
+                        .hold(family, port, &Selection::All, Holder::of(service));
                 }
             }
         }
@@ -167,13 +195,46 @@ impl Planner<'_> {
         (self.addresses).extend(of_nodes.map(|address| (*address, Holder::System("a node"))));
     }
 
+    fn selection(&self, service: &Service) -> Selection {
+        cluster::selection(service, &self.hosts)
+    }
+
+    /// Returns whether none of the nodes that `service` lists is still selected for it.
+    fn has_moved(&self, service: &Service) -> bool {
+        let selection = self.selection(service);
+        let listed = status::addresses(service);
+        let selected = self
+            .hosts
+            .iter()
+            .filter(|host| selection.admits(&host.labels));
+        !selected
+            .flat_map(|host| &host.addresses)
+            .any(|address| listed.contains(address))
+    }
+
+    /// Returns a pod outside `namespace` that has `port` on a selected node, or on an unknown one.
+    fn foreign_pod(&self, port: Port, namespace: &str, selection: &Selection) -> Option<ObjectKey> {
+        let pods = self.host_ports.get(&port)?.iter();
+        let mut foreign = pods.filter(|pod| pod.metadata.namespace.as_deref() != Some(namespace));
+        let pod = foreign.find(|pod| {
+            let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+            let host = self
+                .hosts
+                .iter()
+                .find(|host| Some(host.name.as_str()) == node);
+            host.is_none_or(|host| selection.admits(&host.labels))
+        })?;
+        Some(key_of(&**pod))
+    }
+
     /// Records what `service` has and still wants, before any Service gets something new.
     fn keep(&mut self, service: &Service) {
+        let selection = self.selection(service);
         let granted = status::granted_ports(service).unwrap_or_default();
         for family in families(service) {
             for port in cluster::ports(service).filter(|port| granted.contains(port)) {
-                let entry = self.ports.entry((family, port));
-                entry.or_insert_with(|| Holder::of(service));
+                self.ports
+                    .hold(family, port, &selection, Holder::of(service));
             }
             if let Some(address) = self.current(service, family) {
                 let entry = self.addresses.entry(address);
@@ -195,6 +256,7 @@ impl Planner<'_> {
 
     fn assign(&mut self, service: &Service) -> Result<(Origin, Vec<IpAddr>), Refusal> {
         let families = families(service);
+        let selection = self.selection(service);
         let requested = requested(service).map(|text| {
             let address = text.parse().ok();
             let address = address.filter(|address| families.contains(&IpFamily::of(*address)));
@@ -207,7 +269,7 @@ impl Planner<'_> {
         for family in &families {
             let requested = requested.filter(|address| IpFamily::of(*address) == *family);
             let found = if self.pool.is_empty() {
-                self.on_nodes(service, *family, requested)?
+                self.on_nodes(service, &selection, *family, requested)?
             } else {
                 Vec::from_iter(self.in_pool(service, *family, requested)?)
             };
@@ -217,7 +279,8 @@ impl Planner<'_> {
         if addresses.is_empty() || (needs_all && missing.is_some()) {
             let family = family_name(missing.unwrap_or(IpFamily::V4));
             let why = if self.pool.is_empty() {
-                format!("no node that is ready and not excluded has an {family} address")
+                let labels = selection.qualifier();
+                format!("no node{labels} that is ready and not excluded has an {family} address")
             } else {
                 format!("the pool has no free {family} address; enlarge it")
             };
@@ -229,8 +292,10 @@ impl Planner<'_> {
             return Ok((Origin::Pool, addresses));
         }
         for family in families {
-            let held = cluster::ports(service).map(|port| ((family, port), Holder::of(service)));
-            self.ports.extend(held);
+            for port in cluster::ports(service) {
+                self.ports
+                    .hold(family, port, &selection, Holder::of(service));
+            }
         }
         Ok((Origin::Nodes, addresses))
     }
@@ -238,6 +303,7 @@ impl Planner<'_> {
     fn on_nodes(
         &self,
         service: &Service,
+        selection: &Selection,
         family: IpFamily,
         requested: Option<IpAddr>,
     ) -> Result<Vec<IpAddr>, Refusal> {
@@ -245,11 +311,14 @@ impl Planner<'_> {
         let granted = status::granted_ports(service).unwrap_or_default();
         let namespace = key_of(service).namespace;
         for port @ (protocol, number) in cluster::ports(service) {
-            let holder = self.ports.get(&(family, port));
+            let holder = self.ports.holder(family, port, selection);
             let own_check = protocol == Protocol::Tcp && health == Some(number.into());
             let own_check = own_check.then(|| "the Service's health check".to_owned());
-            let mut pods = self.host_ports.get(&port).into_iter().flatten();
-            let pod = pods.find(|pod| pod.namespace != namespace && !granted.contains(&port));
+            let pod = if granted.contains(&port) {
+                None
+            } else {
+                self.foreign_pod(port, &namespace, selection)
+            };
             let pod = pod.map(|pod| format!("pod {pod}"));
             if let Some(holder) = holder
                 .and_then(|h| h.other_than(service))
@@ -264,22 +333,25 @@ impl Planner<'_> {
                 return Err(("PortConflict", why));
             }
         }
+
+        let selected = self.hosts.iter().filter(|h| selection.admits(&h.labels));
         if let Some(address) = requested {
-            return if self.hosts.iter().any(|h| h.addresses.contains(&address)) {
-                Ok(vec![address])
-            } else {
-                Err(unavailable(
-                    address,
-                    "is not a node's, and there is no pool",
-                ))
-            };
+            if selected.clone().any(|h| h.addresses.contains(&address)) {
+                return Ok(vec![address]);
+            }
+            let labels = selection.qualifier();
+            let why = format!("belongs to no node{labels}, and there is no pool");
+            return Err(unavailable(address, &why));
         }
-        let hosts = self.hosts.iter().filter(|h| h.address(family).is_some());
+
+        let hosts = selected.clone().filter(|h| h.address(family).is_some());
         let hosts = self.slices.receivers(service, family, hosts).into_iter();
         let mut addresses = BTreeSet::from_iter(hosts.filter_map(|host| host.address(family)));
         if addresses.is_empty() {
             // The ingress is the record of the granted ports, and must outlast an outage.
-            let known = self.hosts.iter().filter_map(|host| host.address(family));
+            let known = selected
+                .filter(|host| !host.excluded)
+                .filter_map(|host| host.address(family));
             let listed = status::addresses(service);
             addresses.extend(known.filter(|address| listed.contains(address)));
         }

@@ -1,3 +1,5 @@
+mod labels;
+
 use super::*;
 use crate::endpoints::{LocalNode, frontends};
 use k8s_openapi::api::{core::v1::Node, discovery::v1::EndpointSlice};
