@@ -71,6 +71,7 @@ struct Inner {
     local_ranges: Vec<IpNet>,
     /// Whether the endpoints are on another network than the listeners.
     has_other_network: bool,
+    has_loopback_balancers: bool,
     /// The ranges of this node's pods.
     pods: Vec<IpNet>,
     state: ServiceState,
@@ -82,6 +83,19 @@ struct Inner {
 }
 
 impl Inner {
+    /// Returns whether `address` is one on loopback that repeats the node's load balancers.
+    fn is_loopback_alias(&self, address: IpAddr) -> bool {
+        self.has_loopback_balancers
+            && address.is_loopback()
+            && !self.addresses.primary.contains(&address)
+    }
+
+    /// Returns whether a frontend of `kind` counts as served without its port at `address`.
+    fn is_dispensable(&self, kind: FrontendKind, address: IpAddr) -> bool {
+        self.addresses.is_secondary(address)
+            || (kind == FrontendKind::LoadBalancer && self.is_loopback_alias(address))
+    }
+
     /// Returns the clients that `externalTrafficPolicy: Local` spares: the node and its pods.
     fn internal_clients(&self) -> Arc<[IpNet]> {
         let addresses = &self.addresses;
@@ -185,6 +199,15 @@ impl UserspaceProxy {
         self
     }
 
+    /// Sets whether a load balancer on a primary address also answers on the loopback addresses
+    /// that have node ports. A port that is taken there is logged and tried again, and does not
+    /// count as blocked. Default `false`.
+    #[doc(hidden)]
+    pub fn with_loopback_balancers(mut self, enabled: bool) -> Self {
+        self.inner.get_mut().has_loopback_balancers = enabled;
+        self
+    }
+
     /// Sets the ranges of this node's pods and, unless `ranges` has none, replaces the
     /// [local ranges](Self::with_local_ranges) with its service ranges.
     ///
@@ -218,7 +241,12 @@ impl UserspaceProxy {
 
         let addresses: Vec<IpAddr> = match frontend.address {
             Some(address) if kind == FrontendKind::LoadBalancer && node.contains(address) => {
-                let aliases = node.aliases(address).filter(is_unclaimed);
+                let loopback = node.node_ports.iter().copied().filter(|other| {
+                    node.primary.contains(&address)
+                        && other.is_ipv4() == address.is_ipv4()
+                        && inner.is_loopback_alias(*other)
+                });
+                let aliases = node.aliases(address).chain(loopback).filter(is_unclaimed);
                 aliases.chain([address]).collect()
             }
             Some(address) if node.contains(address) || in_range(&address) => vec![address],
@@ -282,7 +310,7 @@ impl UserspaceProxy {
                 || inner.addresses.is_secondary(address.ip());
             let opened = Port::open(&self.env, protocol, address, balancer, &self.budgets);
             if let Err(error) = &opened
-                && !inner.addresses.is_secondary(address.ip())
+                && !inner.is_dispensable(service.kind, address.ip())
                 && !is_unrouted(inner, address, error)
             {
                 let port = BlockedPort::new(&service.name, protocol, address, error.kind());

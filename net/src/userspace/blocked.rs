@@ -20,7 +20,7 @@ pub(super) fn ports(inner: &Inner) -> Vec<BlockedPort> {
 
         let protocol = frontend.protocol;
         for address in UserspaceProxy::listeners(inner, frontend, service.kind) {
-            if !inner.addresses.is_secondary(address.ip())
+            if !inner.is_dispensable(service.kind, address.ip())
                 && let Err(error) = try_bind(protocol, address)
                 && (inner.has_other_network || error.kind() != io::ErrorKind::AddrInUse)
             {

@@ -351,6 +351,32 @@ async fn load_balancer_port_in_use_is_no_error_and_opens_once_it_is_free() {
 }
 
 #[tokio::test]
+async fn load_balancer_takes_a_free_loopback_port_only_where_node_ports_answer() {
+    let env = Env::real();
+    let service = Service::new("web", [server(&env).await]).with_kind(FrontendKind::LoadBalancer);
+    for (is_enabled, has_node_ports) in [(true, true), (true, false), (false, true)] {
+        let node = own_address();
+        let loopback = own_address();
+        let proxy = UserspaceProxy::new(&env, [node]).with_loopback_balancers(is_enabled);
+        let addresses =
+            NodeAddresses::new([node]).with_node_ports(has_node_ports.then_some(loopback));
+        proxy.set_node_addresses(&addresses).await.unwrap();
+        let frontend = Frontend::address(node, Protocol::Tcp, 8080);
+        let state = ServiceState::new(1, [(frontend, service.clone())]);
+
+        let other_program = TcpListener::bind((loopback, 8080)).await.unwrap();
+        proxy.resync(&state).await.unwrap();
+        assert_eq!(proxy.blocked_ports().await, []);
+        TcpStream::connect((node, 8080)).await.unwrap();
+
+        drop(other_program);
+        proxy.verify().await.unwrap();
+        let answers = TcpStream::connect((loopback, 8080)).await.is_ok();
+        assert_eq!(answers, is_enabled && has_node_ports);
+    }
+}
+
+#[tokio::test]
 async fn load_balancer_leaves_the_port_of_its_endpoints_free_for_a_pod_on_this_node() {
     let address = own_address();
     let proxy = UserspaceProxy::new(&Env::real(), [address]);

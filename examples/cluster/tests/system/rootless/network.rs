@@ -86,9 +86,7 @@ fn application_has_a_service_dns_logs_and_published_ports() {
         let request = get(&format!("{node}:{port}"));
         await_page(&request, || machine.as_user(&request));
         await_page(&request, || machine.sh(&request));
-    }
-    // A load balancer's port is only on its own address, as on a node with root.
-    for port in [30080, 8080] {
+
         let request = get(&format!("127.0.0.1:{port}"));
         await_page(&request, || machine.as_user(&request));
     }
