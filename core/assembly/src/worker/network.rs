@@ -289,11 +289,13 @@ pub(super) async fn start(
 }
 
 /// Returns whether the node has a network of its own, whose relays open the machine's ports.
-#[cfg_attr(not(feature = "rootless"), allow(unused_variables))]
+#[cfg(feature = "rootless")]
 fn has_relays(cx: &Context, attachment: Attachment) -> bool {
-    #[cfg(feature = "rootless")]
-    return rootless::namespaces(cx, attachment).is_some();
-    #[cfg(not(feature = "rootless"))]
+    rootless::namespaces(cx, attachment).is_some()
+}
+
+#[cfg(not(feature = "rootless"))]
+fn has_relays(_: &Context, _: Attachment) -> bool {
     false
 }
 
