@@ -48,11 +48,19 @@ struct Shared {
     api: Api<Node>,
     nodes: Objects<Node>,
     node: ObjectKey,
-    /// The reason and the message of each type. `None`: the Node should not have it.
-    wanted: Mutex<BTreeMap<&'static str, Option<(&'static str, String)>>>,
+    /// The state of each type. `None`: the Node should not have it.
+    wanted: Mutex<BTreeMap<&'static str, Option<Fault>>>,
     changed: Notify,
     /// Keeps the cache alive.
     _informers: Informers,
+}
+
+/// The fields of a condition that a Node should have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Fault {
+    pub(crate) status: &'static str,
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
 }
 
 impl NodeConditions {
@@ -77,7 +85,16 @@ impl NodeConditions {
         reason: &'static str,
         message: Option<String>,
     ) -> bool {
-        let fault = message.map(|message| (reason, message));
+        let fault = message.map(|message| Fault {
+            status: "True",
+            reason,
+            message,
+        });
+        self.set(kind, fault)
+    }
+
+    /// As [`report`](Self::report), with any status.
+    pub(crate) fn set(&self, kind: &'static str, fault: Option<Fault>) -> bool {
         let before = lock(&self.0.wanted).insert(kind, fault.clone());
         let has_changed = before != Some(fault);
         if has_changed {
@@ -122,19 +139,24 @@ impl NodeConditions {
         for (kind, fault) in lock(&self.0.wanted).iter() {
             let all = node.status.iter().flat_map(|status| &status.conditions);
             let current = all.flatten().find(|condition| condition.type_ == *kind);
-            let Some((reason, message)) = fault else {
+            let Some(Fault {
+                status,
+                reason,
+                message,
+            }) = fault
+            else {
                 changes.extend(current.map(|_| json!({ "type": kind, "$patch": "delete" })));
                 continue;
             };
 
-            let current = current.filter(|condition| condition.status == "True");
+            let current = current.filter(|condition| condition.status == *status);
             if current.is_some_and(|condition| condition.message.as_ref() == Some(message)) {
                 continue;
             }
             let since = current.and_then(|condition| condition.last_transition_time.clone());
             changes.push(json!({
                 "type": kind,
-                "status": "True",
+                "status": status,
                 "reason": reason,
                 "message": message,
                 "lastHeartbeatTime": time(env.wall()),

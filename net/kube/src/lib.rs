@@ -66,7 +66,7 @@ pub use health::PROXY_HEALTH_PORT;
 pub use load_balancer::{AddressPool, Announcements, LoadBalancers};
 pub use mesh::{MeshPlan, MeshView};
 pub use nodes::{Ranges, Routes};
-pub use policy::{Policies, PolicyKey, UnenforcedPolicies};
+pub use policy::{Enforcement, Policies, PolicyKey, UnenforcedPolicies};
 pub use reserved::Reservations;
 pub use routed::RoutedRanges;
 pub use services::{NodePortAddresses, Services, SyncKey};

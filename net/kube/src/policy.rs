@@ -8,7 +8,7 @@ mod pods;
 mod saved;
 mod unenforced;
 
-pub use unenforced::UnenforcedPolicies;
+pub use unenforced::{Enforcement, UnenforcedPolicies};
 
 use crate::conditions::NodeConditions;
 use enforcer::Enforcer;

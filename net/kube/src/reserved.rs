@@ -38,6 +38,7 @@ pub struct Reservations {
     sockets: Option<Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>>,
     pods: Option<Objects<Pod>>,
     pod_ports: Option<Arc<dyn Fn() -> BTreeSet<Port> + Send + Sync>>,
+    ignores_pod_ranges: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Reservations {
@@ -72,6 +73,14 @@ impl Reservations {
         self.pod_ports = Some(Arc::new(move || {
             BTreeSet::from_iter(pods.list().iter().flat_map(|pod| ports(pod)))
         }));
+        self
+    }
+
+    /// Reserves no address of the Nodes' pod ranges while `is_so` holds, for a network in which a
+    /// pod can have any of them. Each sync calls it, so it must not block.
+    #[doc(hidden)]
+    pub fn ignoring_pod_ranges(mut self, is_so: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        self.ignores_pod_ranges = Some(Arc::new(is_so));
         self
     }
 
@@ -148,6 +157,7 @@ pub(crate) struct Reserved {
     pod_ports: Option<BTreeSet<Port>>,
     /// All addresses of this machine, also those that its Node does not publish.
     machine: BTreeSet<IpAddr>,
+    ignores_pod_ranges: bool,
     hosts: BTreeMap<String, Host>,
     hosts_by_address: BTreeSet<(IpAddr, String)>,
     /// The API servers, by the name of the slice that lists them.
@@ -248,6 +258,10 @@ impl Reserved {
         let pod_ports = self.given.pod_ports.as_ref().map(|read| read());
         self.has_changed |= pod_ports != self.pod_ports;
         self.pod_ports = pod_ports;
+
+        let ignores = self.given.ignores_pod_ranges.iter().any(|read| read());
+        self.has_changed |= ignores != self.ignores_pod_ranges;
+        self.ignores_pod_ranges = ignores;
     }
 
     /// Returns the pods whose changes call for a [`refresh`](Self::refresh).
@@ -257,7 +271,7 @@ impl Reserved {
 
     /// Returns whether an endpoint is a port of this machine that is closed because no pod has it.
     pub(crate) fn is_closed(&self, address: IpAddr, port: Port) -> bool {
-        let is_at = |own: &Host| own.addresses().any(|other| other == address);
+        let is_at = |own: &Host| self.is_at(own, address);
         self.pod_ports
             .as_ref()
             .is_some_and(|open| !open.contains(&port))
@@ -385,6 +399,12 @@ impl Reserved {
         let from = self.hosts_by_address.range((address, String::new())..);
         from.take_while(move |(other, _)| *other == address)
             .filter_map(|(_, name)| self.hosts.get(name))
+            .filter(move |host| self.is_at(host, address))
+    }
+
+    fn is_at(&self, host: &Host, address: IpAddr) -> bool {
+        host.published.contains(&address)
+            || (!self.ignores_pod_ranges && host.gateways.contains(&address))
     }
 }
 

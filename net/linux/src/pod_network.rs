@@ -23,6 +23,7 @@ pub use options::{PodNetworkOptions, PtpOptions};
 
 use crate::netlink::with_netlink;
 use async_trait::async_trait;
+use ipnet::IpNet;
 use luthier_env::{Cancel, Env};
 use luthier_macros::compiled_once;
 use luthier_net::{
@@ -157,6 +158,35 @@ impl PodNetwork {
     pub async fn resize_pods(&self) -> Result<()> {
         self.verb("resize", |node| async move { node.resize_pods().await })
             .await
+    }
+
+    /// Sets the subnets that the other plugin of [`Mode::External`] has in place of the node's pod
+    /// ranges, which are then masqueraded only where it uses them. The list is empty for a plugin
+    /// that manages addresses and egress itself. It is saved, and `None` restores the default.
+    ///
+    /// # Errors
+    /// If it cannot be saved, or if a table cannot be loaded, which the next resync tries again.
+    #[doc(hidden)]
+    pub async fn set_plugin_subnets(&self, subnets: Option<Vec<IpNet>>) -> Result<()> {
+        if self.0.view().saved.plugin_subnets == subnets {
+            return Ok(());
+        }
+        self.verb("configure", move |node| async move {
+            let mut shared = node.shared.lock().await;
+            node.save(&mut shared, |saved| saved.plugin_subnets = subnets)
+                .await?;
+            let ranges = node.view().ranges.clone();
+            node.load_tables(&mut shared, &ranges, false).await
+        })
+        .await
+    }
+
+    /// Returns whether the other plugin may give a pod the first addresses of a node's pod range.
+    #[doc(hidden)]
+    pub fn plugin_spans_pod_ranges(&self) -> bool {
+        let view = self.0.view();
+        let subnets = view.saved.plugin_subnets.as_deref();
+        subnets.is_some_and(|subnets| ranges::spans(subnets, &view.ranges))
     }
 
     /// Returns the ranges in force: the saved ones at first, then those of the last `configure`.

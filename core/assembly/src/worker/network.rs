@@ -37,7 +37,8 @@ use luthier_core::{Options, Runner};
 use luthier_env::{Env, Message, Term, message};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{
-    Announcements, MeshView, NodeConditions, RoutedRanges, Services, UnenforcedPolicies,
+    Announcements, Enforcement, MeshView, NodeConditions, RoutedRanges, Services,
+    UnenforcedPolicies,
 };
 use luthier_net_node::mesh_status;
 use std::{
@@ -93,10 +94,20 @@ struct PodNetwork {
     served_dns: Vec<IpAddr>,
     /// The reason why the node does not enforce NetworkPolicies.
     unenforced: Option<&'static str>,
+    /// The configuration of the CNI plugins, if they attach the pods.
+    cni: Option<Arc<dyn CniFacts>>,
     /// Whether it has the built-in node-level network, whichever plugin attaches the pods.
     is_built_in: bool,
     /// Whether this start has created it, so that no pod can be using it yet.
     is_new: bool,
+}
+
+/// The current facts about a node's CNI plugins, which can be installed or replaced at any time.
+trait CniFacts: std::fmt::Debug + Send + Sync {
+    fn enforcement(&self) -> Enforcement;
+
+    /// Returns whether the first addresses of a Node's podCIDR can be a pod's and not that node's.
+    fn ignores_pod_ranges(&self) -> bool;
 }
 
 /// Checks that the chosen network fits the runtime and this process.
@@ -331,6 +342,7 @@ impl Network {
             }
         }
         runner.add(conditions.clone(), Options::default());
+        let cni = pods.as_ref().and_then(|pods| pods.cni.clone());
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
             let is_wanted = !cx.network.no_proxy;
@@ -362,13 +374,16 @@ impl Network {
             let services = services.with_node_port_addresses(cx.informers.all(), &cx.name, choice);
             let mode = proxy_mode(settings, pods.as_ref());
             let services = services.with_proxy_health(cx.informers.all(), &cx.name, mode);
-            let services = reserved::guard(cx, services, pods.as_ref());
+            let services = reserved::guard(cx, services, pods.as_ref(), cni.clone());
             runner.add(services, Options::default());
         }
         add_announcements(cx, is_built_in, &mut runner);
         let on_host = Some("its pods share the machine's network");
         if let Some(why) = pods.as_ref().map_or(on_host, |pods| pods.unenforced) {
-            let reporter = UnenforcedPolicies::new(env, &cx.informers, &cx.name, why);
+            let mut reporter = UnenforcedPolicies::new(env, &cx.informers, &cx.name, why);
+            if let Some(cni) = cni {
+                reporter = reporter.with_probe(move || cni.enforcement());
+            }
             runner.add(reporter, Options::default());
         }
         Ok(Self {

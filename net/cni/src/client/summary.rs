@@ -18,6 +18,8 @@ pub struct ConfigSummary {
     pub programs: Vec<String>,
     /// The subnets that the `ipam` sections name, in the forms of `host-local`.
     pub subnets: Vec<IpNet>,
+    /// Whether a plugin receives the node's pod ranges, through the capability `ipRanges`.
+    pub takes_pod_ranges: bool,
 }
 
 impl ConfigSummary {
@@ -39,6 +41,7 @@ impl ConfigSummary {
 
         let programs = list.plugins.iter().flat_map(Plugin::programs);
         Ok(Self {
+            takes_pod_ranges: list.declares("ipRanges"),
             name: list.name,
             programs: programs.map(str::to_owned).collect(),
             subnets,

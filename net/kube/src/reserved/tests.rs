@@ -198,3 +198,20 @@ fn outside_clients_reach_a_restricted_machine_only_at_the_ports_of_its_pods() {
         assert_eq!(found, Some(endpoints), "{address}:{port}");
     }
 }
+
+#[test]
+fn pod_of_a_plugin_is_published_at_the_start_of_an_ignored_pod_range() {
+    for (address, endpoints) in [("10.42.0.0", 1), ("10.42.0.1", 1), ("192.0.2.2", 0)] {
+        let mut tracker = cluster();
+        tracker.service(external("192.0.2.9", 80));
+        tracker.slice(slice("web-1", "web", address, 6443));
+        assert_eq!(served(&mut tracker, at("192.0.2.9", 80)), Some(0));
+
+        let reserved = tracker.reserved.as_mut().unwrap();
+        reserved.given = reserved.given.clone().ignoring_pod_ranges(|| true);
+        reserved.refresh(reserved.machine.clone());
+
+        let found = served(&mut tracker, at("192.0.2.9", 80));
+        assert_eq!(found, Some(endpoints), "{address}");
+    }
+}

@@ -201,11 +201,17 @@ impl Node {
         let dns = self.options.dns_addresses.iter().copied().filter(ours);
         let server = shared.dns_servers.iter().find(|server| ours(&server.ip()));
         let stale = self.stale_addresses(ranges).into_iter();
+
+        let mut range = ranges.iter().copied().find(|range| ours(&range.addr()));
+        if let (Mode::External, Some(subnets)) = (self.options.mode, &saved.plugin_subnets) {
+            let whole = &self.options.plugin_ranges;
+            range = range.and_then(|range| ranges::masqueraded(range, subnets, whole));
+        }
         Rules {
             id: self.options.id,
             mode: self.options.mode,
             ipv6,
-            range: ranges.iter().copied().find(|range| ours(&range.addr())),
+            range,
             cluster: cluster.filter(|range| ours(&range.addr())).collect(),
             stale: stale.filter(ours).collect(),
             host_ports: saved.host_ports.into_iter().filter_map(with_pod).collect(),

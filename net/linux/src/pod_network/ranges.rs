@@ -56,3 +56,52 @@ pub(super) fn of_family(ranges: &[IpNet], address: IpAddr) -> Option<IpNet> {
 pub(super) fn covers(ranges: &[IpNet], address: IpAddr) -> bool {
     ranges.iter().any(|range| range.contains(&address))
 }
+
+/// Returns the sources to masquerade for a plugin that has `subnets` on a node with the pod `range`.
+pub(super) fn masqueraded(range: IpNet, subnets: &[IpNet], cluster: &[IpNet]) -> Option<IpNet> {
+    let overlaps = |subnet: &&IpNet| subnet.contains(&range) || range.contains(*subnet);
+    let subnet = subnets.iter().find(overlaps)?;
+
+    // A subnet that exceeds the cluster's range may have other machines.
+    if subnet.contains(&range) && cluster.iter().any(|whole| whole.contains(subnet)) {
+        Some(subnet.trunc())
+    } else {
+        Some(range)
+    }
+}
+
+/// Returns whether a plugin's `subnets` are unknown, or wider than the node's pod `ranges`.
+pub(super) fn spans(subnets: &[IpNet], ranges: &[IpNet]) -> bool {
+    let is_wider = |subnet: &IpNet| {
+        of_family(ranges, subnet.addr()).is_some_and(|own| subnet.prefix_len() < own.prefix_len())
+    };
+    subnets.is_empty() || subnets.iter().any(is_wider)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nets(text: &str) -> Vec<IpNet> {
+        text.split_whitespace()
+            .map(|net| net.parse().unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn pod_range_counts_only_as_far_as_the_plugin_uses_it() {
+        let own = nets("10.42.1.0/24");
+        for (subnets, sources, is_spanning) in [
+            ("", "", true),
+            ("10.42.9.0/24", "", false),
+            ("fd42::/64 10.42.1.0/24", "10.42.1.0/24", false),
+            ("10.42.1.0/25 10.42.1.128/25", "10.42.1.0/24", false),
+            ("10.42.0.0/16", "10.42.0.0/16", true),
+            ("10.0.0.0/8", "10.42.1.0/24", true),
+        ] {
+            let found = masqueraded(own[0], &nets(subnets), &nets("10.42.0.0/16"));
+            assert_eq!(Vec::from_iter(found), nets(sources), "{subnets}");
+            assert_eq!(spans(&nets(subnets), &own), is_spanning, "{subnets}");
+        }
+    }
+}

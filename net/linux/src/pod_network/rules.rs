@@ -19,7 +19,7 @@ pub(super) struct Rules {
     pub(super) id: NodeId,
     pub(super) mode: Mode,
     pub(super) ipv6: bool,
-    /// The node's pod range.
+    /// The node's pod range. Beside another plugin, the sources to masquerade.
     pub(super) range: Option<IpNet>,
     /// The destinations that see a pod's own address: pod ranges, and nodes with a route back.
     pub(super) cluster: Vec<IpNet>,

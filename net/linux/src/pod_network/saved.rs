@@ -26,6 +26,9 @@ pub(super) struct Saved {
     pub(super) mode: Mode,
     #[serde(default)]
     pub(super) macvlans: Vec<Macvlan>,
+    /// See [`PodNetwork::set_plugin_subnets`](crate::PodNetwork::set_plugin_subnets).
+    #[serde(default)]
+    pub(super) plugin_subnets: Option<Vec<IpNet>>,
 }
 
 /// The namespace and MAC address of a pod's macvlan, recorded before it is created.

@@ -1,16 +1,24 @@
 //! Attaches pods with CNI plugins, alongside the built-in node-level network.
 
-use super::{CNI_DIRECTORY, Context, NetworkKind};
+mod followed;
+mod known_plugins;
+
+use super::{CNI_DIRECTORY, CniFacts, Context, NetworkKind};
 use crate::{
     DataDir, Error, ErrorKind,
     terms::{NETWORK_CNI, PURGE},
 };
+use followed::Followed;
 use luthier_env::{Env, message};
-use luthier_net::{NetworkPlugin, Result};
+use luthier_net::{NetworkPlugin, Result, Wrapped};
 use luthier_net_cni::{Cni, CniOptions};
+use luthier_net_node::NodeNetwork;
 use std::sync::Arc;
 
-pub(super) async fn open(cx: &Context) -> Result<Arc<dyn NetworkPlugin>> {
+pub(super) async fn open(
+    cx: &Context,
+    network: &NodeNetwork,
+) -> Result<(Arc<dyn NetworkPlugin>, Arc<dyn CniFacts>)> {
     let settings = &cx.settings;
     let mut options =
         CniOptions::new(cx.data.join(CNI_DIRECTORY)).with_shared_network(settings.uses_cri());
@@ -23,7 +31,10 @@ pub(super) async fn open(cx: &Context) -> Result<Arc<dyn NetworkPlugin>> {
     if let Some(limit) = settings.cni_timeout {
         options = options.with_timeout(limit);
     }
-    Ok(Arc::new(Cni::open(&cx.env, options).await?))
+
+    let cni = Cni::open(&cx.env, options.clone()).await?;
+    let followed = Followed::new(cni, options, network.clone());
+    Ok((Arc::new(Wrapped(followed.clone())), Arc::new(followed)))
 }
 
 /// Rejects another network while pods run on CNI plugins, because it would detach them.

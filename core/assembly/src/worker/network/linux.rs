@@ -11,7 +11,7 @@ pub(super) mod traffic;
 
 pub(super) use traffic::close_machine_ports;
 
-use super::{Context, DIRECTORY, NetworkKind, PodNetwork, cni, kind_error, own};
+use super::{CniFacts, Context, DIRECTORY, NetworkKind, PodNetwork, cni, kind_error, own};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain, terms::PURGE, worker::KUBELET_DIR};
 use changeover::Changeover;
 use faults::Dataplanes;
@@ -103,9 +103,8 @@ async fn add_loops(
 ) -> luthier_net::Result<PodNetwork> {
     let (env, informers, name) = (&cx.env, &cx.informers, &cx.name);
     let network = &opened.network;
-    let mut plugin: Arc<dyn NetworkPlugin> = Arc::new(Wrapped(WithRemedies {
-        plugin: open_plugin(cx, kind, network).await?,
-    }));
+    let (plugin, cni) = open_plugin(cx, kind, network).await?;
+    let mut plugin: Arc<dyn NetworkPlugin> = Arc::new(Wrapped(WithRemedies { plugin }));
     let router = network.pods().clone();
     let mut ranges = Ranges::new(informers, name, plugin.clone())
         .with_cluster_ranges(cx.access.ranges.pods.clone())
@@ -154,7 +153,7 @@ async fn add_loops(
     let unenforced = match (network.nft().ok(), kind) {
         _ if cx.network.no_policy => Some(own::POLICIES_DISABLED),
         _ if enforcer.is_some() => None,
-        (_, NetworkKind::Cni) => Some("CNI plugins attach its pods, and may enforce them"),
+        (_, NetworkKind::Cni) => Some("CNI plugins attach its pods"),
         (None, _) => Some("it has no usable nft program"),
         (_, NetworkKind::Macvlan) => Some("packets between macvlan pods bypass its firewall"),
         _ if plugin.capabilities().network_policy => None,
@@ -188,29 +187,33 @@ async fn add_loops(
         dns: opened.dns.of_pods.clone(),
         served_dns: opened.dns.served.clone(),
         unenforced,
+        cni,
         is_built_in: true,
         is_new: false,
     })
 }
 
-/// Returns the plugin that attaches pods, inside the embedder's wrappers.
+/// Returns the plugin that attaches pods, inside the embedder's wrappers, and its facts if it is CNI.
 async fn open_plugin(
     cx: &Context,
     kind: NetworkKind,
     network: &NodeNetwork,
-) -> luthier_net::Result<Arc<dyn NetworkPlugin>> {
-    let other = if kind == NetworkKind::Cni {
-        Some(stray_addresses::warn_of(cx, cni::open(cx).await?))
+) -> luthier_net::Result<(Arc<dyn NetworkPlugin>, Option<Arc<dyn CniFacts>>)> {
+    let (other, facts) = if kind == NetworkKind::Cni {
+        let (plugin, facts) = cni::open(cx, network).await?;
+        (Some(stray_addresses::warn_of(cx, plugin)), Some(facts))
     } else {
         cni::purge(&cx.env, &cx.data).await?;
-        cx.settings.parts.plugin.clone()
+        network.pods().set_plugin_subnets(None).await?;
+        (cx.settings.parts.plugin.clone(), None)
     };
 
     let ranges = network.pods().ranges().pods;
-    match other {
-        Some(other) => Ok(network.beside(own::wrap(cx, other, &ranges)?)),
-        None => own::wrap(cx, Arc::new(network.pods().clone()), &ranges),
-    }
+    let plugin = match other {
+        Some(other) => network.beside(own::wrap(cx, other, &ranges)?),
+        None => own::wrap(cx, Arc::new(network.pods().clone()), &ranges)?,
+    };
+    Ok((plugin, facts))
 }
 
 /// Returns the options that follow from the node's settings.

@@ -132,6 +132,7 @@ pub(super) async fn start_alone(
         dns: cx.network.dns.clone(),
         served_dns: Vec::new(),
         unenforced,
+        cni: None,
         is_built_in: false,
         is_new: false,
     })

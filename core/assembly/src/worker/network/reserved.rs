@@ -1,10 +1,11 @@
 //! The addresses and ports that this node keeps from Services, beyond those in the API's objects.
 
-use super::{Context, PodNetwork, linux::close_machine_ports};
+use super::{CniFacts, Context, PodNetwork, linux::close_machine_ports};
 use crate::{cluster_network::MESH_PORT, machine::Latest};
 use luthier_kube::Recorder;
 use luthier_net::Protocol;
 use luthier_net_kube::{Reservations, Services};
+use std::sync::Arc;
 
 /// The default ports of etcd's clients, of Raft, and of VXLAN.
 const PORTS: [(Protocol, u16); 3] = [
@@ -14,7 +15,12 @@ const PORTS: [(Protocol, u16); 3] = [
 ];
 
 /// Keeps `services` off the cluster's own addresses and ports.
-pub(super) fn guard(cx: &Context, services: Services, pods: Option<&PodNetwork>) -> Services {
+pub(super) fn guard(
+    cx: &Context,
+    services: Services,
+    pods: Option<&PodNetwork>,
+    cni: Option<Arc<dyn CniFacts>>,
+) -> Services {
     let api = [cx.access.api, cx.access.advertised_api];
     let store = cx.access.store_sockets.clone();
     let sockets = move || {
@@ -34,7 +40,8 @@ pub(super) fn guard(cx: &Context, services: Services, pods: Option<&PodNetwork>)
         .with_ports(ports)
         .with_service_ranges(cx.access.ranges.services.clone())
         .with_addresses(cx.network.virtual_ip)
-        .with_sockets(sockets);
+        .with_sockets(sockets)
+        .ignoring_pod_ranges(move || cni.as_ref().is_some_and(|cni| cni.ignores_pod_ranges()));
     let reservations = close_machine_ports(cx, pods, reservations);
 
     let client = cx.informers.client().clone();

@@ -77,7 +77,8 @@ pub(super) async fn start(
     let keep = keep_gateway(egress, conditions.clone());
     add_service(&mut runner, "gateway", keep);
     if let Some(proxy) = proxy {
-        let services = super::reserved::guard(&cx, published_services(&cx, proxy), None);
+        let cni = network.pods.as_ref().and_then(|pods| pods.cni.clone());
+        let services = super::reserved::guard(&cx, published_services(&cx, proxy), None, cni);
         runner.add(services, Options::default());
     }
     runner.add(conditions, Options::default());

@@ -1,12 +1,16 @@
 //! The replacement of `cni.rs` in a build without the feature `net-cni`.
 
-use super::{CNI_DIRECTORY, Context};
+use super::{CNI_DIRECTORY, CniFacts, Context};
 use crate::DataDir;
 use luthier_env::Env;
 use luthier_net::{Error, ErrorKind, NetworkPlugin, Result};
+use luthier_net_node::NodeNetwork;
 use std::sync::Arc;
 
-pub(super) async fn open(_: &Context) -> Result<Arc<dyn NetworkPlugin>> {
+pub(super) async fn open(
+    _: &Context,
+    _: &NodeNetwork,
+) -> Result<(Arc<dyn NetworkPlugin>, Arc<dyn CniFacts>)> {
     Err(unsupported("run"))
 }
 

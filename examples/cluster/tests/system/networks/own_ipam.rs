@@ -65,6 +65,7 @@ fn pods_of_a_plugin_with_its_own_addresses_keep_them_and_resolve_names() {
     local_policy_keeps_the_address_of_the_nodes_own_pod(&testbed, &pods[1]);
     dns_passes_the_policy(&testbed, &pods[0]);
     doctor_finds_a_network_with_another_range(&testbed);
+    masquerading_and_policy_reports_follow_the_configuration(&testbed);
 }
 
 fn start_node(testbed: &mut Testbed, host: usize) {
@@ -153,4 +154,33 @@ fn doctor_finds_a_network_with_another_range(testbed: &Testbed) {
             text.contains("--cluster-cidr 10.32.0.0/12")
         })
     });
+}
+
+/// The programs need not exist for this, so the server's node is not ready afterwards.
+fn masquerading_and_policy_reports_follow_the_configuration(testbed: &Testbed) {
+    testbed.apply(super::policy::DENY_INGRESS);
+    let events = "kubectl get events --field-selector involvedObject.name=deny \
+        -o jsonpath='{range .items[*]}{.type} {.reason},{end}'";
+    let condition = r#"kubectl get node node-0 \
+        -o jsonpath='{.status.conditions[?(@.type=="NetworkPolicyUnenforced")].status}'"#;
+
+    for (program, event, status, is_masqueraded) in [
+        ("weave-net", "Normal NetworkPolicyDelegated", "", false),
+        ("multus", "Warning NetworkPolicyUnverified", "Unknown", true),
+    ] {
+        let config = json!({ "cniVersion": "1.0.0", "name": "pods", "type": program });
+        testbed.file("cni-0/10-pods.conf", config.to_string());
+
+        eventually(event, || {
+            check(testbed.sh(events), |text| text.contains(event))
+        });
+        eventually("the condition follows", || {
+            check(testbed.sh(condition), |text| text.trim() == status)
+        });
+        eventually("the masquerading follows", || {
+            check(testbed.on_host(0, "nft list ruleset ip"), |text| {
+                text.contains("masquerade") == is_masqueraded
+            })
+        });
+    }
 }

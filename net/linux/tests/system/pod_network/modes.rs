@@ -282,6 +282,17 @@ fn external_mode_serves_the_pods_of_another_plugin() {
         );
         assert!(outside.cannot_reach("192.0.2.1:1053"));
         assert_eq!(pod.seen_as("192.0.2.2:80", &beyond), ip(IPV4.node));
+
+        // A plugin with its own addresses decides about their egress, also after a restart.
+        outside.sh("ip route add 10.42.0.0/24 via 192.0.2.1");
+        network.set_plugin_subnets(Some(vec![])).await.unwrap();
+        assert_eq!(pod.seen_as("192.0.2.2:80", &beyond), ip("10.42.0.2"));
+        drop(network);
+        let network = open(Mode::External, &[IPV4], dir.path()).await;
+        assert_eq!(pod.seen_as("192.0.2.2:80", &beyond), ip("10.42.0.2"));
+
+        network.set_plugin_subnets(None).await.unwrap();
+        assert_eq!(pod.seen_as("192.0.2.2:80", &beyond), ip(IPV4.node));
     });
 }
 
