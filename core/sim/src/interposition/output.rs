@@ -19,6 +19,8 @@ pub(super) struct Output {
     offset: u64,
     /// Output that does not make a whole line yet.
     line: Vec<u8>,
+    /// Whether `line` has changed since `unfinished_line` returned it.
+    has_new_text: bool,
 }
 
 /// A reader of the panics that a Rust program prints.
@@ -37,6 +39,7 @@ impl Output {
             file,
             offset: 0,
             line: vec![],
+            has_new_text: false,
         })
     }
 
@@ -60,6 +63,7 @@ impl Output {
                 break;
             }
             self.offset += count as u64;
+            self.has_new_text = true;
             for piece in room[..count].split_inclusive(|byte| *byte == b'\n') {
                 self.line.extend_from_slice(piece);
                 if self.line.pop_if(|byte| *byte == b'\n').is_some()
@@ -71,6 +75,12 @@ impl Output {
             }
         }
         Ok(())
+    }
+
+    /// Returns the text after the last line break, if `forward` has added to it since the last call.
+    pub(super) fn unfinished_line(&mut self) -> Option<String> {
+        let is_new = std::mem::take(&mut self.has_new_text) && !self.line.is_empty();
+        is_new.then(|| String::from_utf8_lossy(&self.line).into_owned())
     }
 
     /// Frees the file's memory. Nothing may have been written since the last `forward`.

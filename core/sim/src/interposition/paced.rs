@@ -101,6 +101,10 @@ impl Paced {
             if let Some(message) = self.panics.read(line) {
                 host.panicked(&message);
             }
-        })
+        })?;
+        if let Some(text) = self.output.unfinished_line() {
+            host.log_unfinished(&text);
+        }
+        Ok(())
     }
 }

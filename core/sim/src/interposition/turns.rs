@@ -53,6 +53,10 @@ pub trait Host: Send {
     /// Takes a line of standard output or standard error.
     fn log(&mut self, line: &str);
 
+    /// Takes output that has no line break yet. The next call of this method or of
+    /// [`log`](Self::log) repeats that text, with whatever the program has added.
+    fn log_unfinished(&mut self, _text: &str) {}
+
     /// Takes the message of a panic that does not end the program.
     fn panicked(&mut self, message: &str);
 
@@ -398,7 +402,11 @@ impl Guest {
             if let Some(message) = self.panics.as_mut().and_then(|panics| panics.read(line)) {
                 host.panicked(&message);
             }
-        })
+        })?;
+        if let Some(text) = self.output.unfinished_line() {
+            host.log_unfinished(&text);
+        }
+        Ok(())
     }
 
     /// Kills the child's process group, which has its orphans, and the descendants that left it.

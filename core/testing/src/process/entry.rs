@@ -1,8 +1,8 @@
 //! A program that runs from its own `main`, in a process of the operating system.
 
 use super::{
-    Instance, Pod, PodOptions, Process, instance::Supervisor, ledger::OnExit, pod::Files,
-    server::Server,
+    Instance, Pod, PodOptions, Process, instance::Supervisor, ledger::OnExit, log::plain_text,
+    pod::Files, server::Server,
 };
 use crate::{FailureKind, TestCluster, faults::Gap, transport::STOPPED};
 use futures::FutureExt;
@@ -145,6 +145,7 @@ async fn launch(instance: &Arc<Instance>, api: Client) -> io::Result<ExitStatus>
     let mut host = Surroundings {
         instance: instance.clone(),
         pod: pod.clone(),
+        unfinished_line: None,
         server: Server {
             instance: instance.clone(),
             api,
@@ -207,6 +208,8 @@ struct Surroundings {
     instance: Arc<Instance>,
     pod: Arc<Pod>,
     server: Server,
+    /// The entry of the log that the program's next output replaces.
+    unfinished_line: Option<String>,
 }
 
 impl Host for Surroundings {
@@ -220,12 +223,24 @@ impl Host for Surroundings {
 
     fn log(&mut self, line: &str) {
         let supervisor = &self.instance.supervisor;
-        supervisor.shared.log.push(&supervisor.name, line);
+        let log = &supervisor.shared.log;
+        log.replace(self.unfinished_line.take(), &supervisor.name, line);
+    }
+
+    fn log_unfinished(&mut self, text: &str) {
+        let supervisor = &self.instance.supervisor;
+        let earlier = self.unfinished_line.take();
+        self.unfinished_line = Some(
+            supervisor
+                .shared
+                .log
+                .replace(earlier, &supervisor.name, text),
+        );
     }
 
     fn panicked(&mut self, message: &str) {
         let name = &self.instance.supervisor.name;
-        let message = format!("a task of the process {name:?} {message}");
+        let message = format!("a task of the process {name:?} {}", plain_text(message));
         self.instance.judge_panic(message);
     }
 

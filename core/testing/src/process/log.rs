@@ -18,6 +18,8 @@ use tracing::{
 };
 
 const MAX_LINES: usize = 10_000;
+const ESCAPE: char = '\x1b';
+const BELL: char = '\x07';
 
 /// While only one subscriber exists, tracing lets the first thread to reach a callsite decide for
 /// all, even a thread without a subscriber (tracing-core, src/callsite.rs). Hence the second.
@@ -39,7 +41,8 @@ impl TestCluster {
     ///
     /// It has the standard output and error of [`process_main`](Self::process_main). In virtual
     /// time it also has the `tracing` events of other processes from the level `INFO`, and
-    /// Luthier's own from `WARN`, unless the test has a subscriber or `RUST_LOG` is set.
+    /// Luthier's own from `WARN`, unless the test has a subscriber or `RUST_LOG` is set. Colors
+    /// and other control sequences are removed.
     pub fn log(&self) -> Vec<String> {
         self.shared().log.last(MAX_LINES)
     }
@@ -61,12 +64,25 @@ impl Log {
     }
 
     pub(super) fn push(&self, source: &str, text: &str) {
-        let line = format!("{:.3}s {source}: {text}", self.env.now().0.as_secs_f64());
+        self.replace(None, source, text);
+    }
+
+    /// Removes the entry `earlier`, appends one for `text`, and returns the new entry.
+    pub(super) fn replace(&self, earlier: Option<String>, source: &str, text: &str) -> String {
+        let seconds = self.env.now().0.as_secs_f64();
+        let line = format!("{seconds:.3}s {source}: {}", plain_text(text));
+
         let mut lines = lock(&self.lines);
+        if let Some(earlier) = earlier
+            && let Some(index) = lines.iter().rposition(|it| *it == earlier)
+        {
+            lines.remove(index);
+        }
         if lines.len() == MAX_LINES {
             lines.pop_front();
         }
-        lines.push_back(line);
+        lines.push_back(line.clone());
+        line
     }
 
     /// Collects the events of this thread, and so those of every task that a process spawns.
@@ -79,6 +95,37 @@ impl Log {
             CAPTURED.set(Some((self.clone(), guard)));
         }
     }
+}
+
+/// Removes the escape sequences of ECMA-48, and all control characters but tabs and line feeds.
+pub(super) fn plain_text(text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    let mut rest = text.trim_end_matches('\r');
+    while let Some((index, control)) = rest.char_indices().find(|(_, it)| it.is_control()) {
+        plain.push_str(&rest[..index]);
+        rest = &rest[index + control.len_utf8()..];
+        match control {
+            ESCAPE => rest = skip_sequence(rest),
+            '\t' | '\n' => plain.push(control),
+            '\r' => plain.push(' '),
+            _ => {}
+        }
+    }
+    plain + rest
+}
+
+/// Returns the text after an escape sequence. `text` starts just after the escape character.
+fn skip_sequence(text: &str) -> &str {
+    // A control string, such as a hyperlink's address, ends with a bell or another sequence.
+    if text.starts_with([']', 'P', 'X', '^', '_']) {
+        return text.trim_start_matches(|it| !matches!(it, BELL | ESCAPE | '\n'));
+    }
+    let end = match text.strip_prefix('[') {
+        Some(parameters) => parameters.trim_start_matches(|it| matches!(it, ' '..='?')),
+        None => text.trim_start_matches(|it| matches!(it, ' '..='/')),
+    };
+    end.strip_prefix(|it| matches!(it, '0'..='~'))
+        .unwrap_or(end)
 }
 
 /// Writes the events of this process, which belongs to a node, to its standard error.

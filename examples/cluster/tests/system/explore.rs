@@ -192,6 +192,36 @@ fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
 }
 
 #[test]
+fn output_is_reported_without_control_sequences_and_with_its_unfinished_line() {
+    require::program("python3");
+    let checkout = Checkout::new();
+    checkout.file(
+        "wrong/00-assert.yaml",
+        "{ apiVersion: kuttl.dev/v1beta1, kind: TestAssert, timeout: 1 }\n---\n\
+         { apiVersion: v1, kind: Namespace, metadata: { name: absent } }",
+    );
+    let script = r"
+import os, time
+os.write(1, b'\x1b[1;31mred\x1b(B\x1b[')
+time.sleep(0.1)
+os.write(1, b'm \x1b]8;;file:a\x1b\\link\x1b]8;;\x07\r\nwaiting\x1b[3')
+time.sleep(9999)";
+    checkout.file("colors.py", script);
+
+    let output = checkout.run(
+        2,
+        "luthier explore wrong --nodes 0 --junit out.xml -- python3 colors.py",
+    );
+
+    for report in [output, checkout.read("out.xml")] {
+        assert_has(&report, "operator: red link\n");
+        assert_has(&report, "operator: waiting");
+        assert!(!report.contains("operator: red\n"), "{report}");
+        assert!(!report.contains(['\x1b', '\u{fffd}']), "{report}");
+    }
+}
+
+#[test]
 fn interrupted_search_fails_and_reports_every_scenario() {
     let checkout = Checkout::new();
     checkout.run(0, "cp -r examples/custom-controller copy");
